@@ -21,7 +21,8 @@ use crate::outcome::Outcome;
 pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<Outcome> {
     let mut client = ControlClient::connect(data).await?;
     for target in targets {
-        let (node, address) = (Candidate::verify(target).await?, &target.address);
+        let node = Candidate::verify(target).await?;
+        let address = &target.address;
         let id = node.status.id;
         if node.status.cluster.as_ref().is_some_and(|it| it.cluster == client.cluster_id())
             && client.map().node(id).is_some()
@@ -42,7 +43,8 @@ pub async fn add(data: &Path, targets: &[NodeAddress]) -> anyhow::Result<Outcome
         node.join(client.initial_cluster(), Some(&map), map.groups_count()).await?;
         client.merge_map(&map);
     }
-    let (cluster, count) = (client.cluster_id(), pluralize(client.map().nodes().len() as u64, "node"));
+    let cluster = client.cluster_id();
+    let count = pluralize(client.map().nodes().len() as u64, "node");
     let text = format!("cluster {cluster} has {count}. `millrace cluster status` shows the replicas that are moving");
     Ok(Outcome::new(text, cluster, client.map()))
 }

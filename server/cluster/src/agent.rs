@@ -57,7 +57,8 @@ impl AgentTask {
     ) {
         execute_order(&peers, &worker.services.shard_client, facts.intact_store()).await;
         let changed = Arc::new(Notify::new());
-        let (on_map, on_replicas) = (Arc::clone(&changed), Arc::clone(&changed));
+        let on_map = Arc::clone(&changed);
+        let on_replicas = Arc::clone(&changed);
         peers.directory.subscribe(move || on_map.notify_one());
         peers.leaders.subscribe(move || on_replicas.notify_one());
         let task = Rc::new(Self {
@@ -192,7 +193,8 @@ impl AgentTask {
     async fn stop(&self, removal: Removal) {
         // With the tombstone in the cache, the next start stops before it opens the log.
         write_cache(&self.peers, &self.peers.map()).await;
-        let (node, detail) = (self.peers.me, removal_message(removal));
+        let node = self.peers.me;
+        let detail = removal_message(removal);
         tracing::warn!(%node, detail, "node was removed from the cluster; stopping");
         if let Err(error) = process::request_stop() {
             tracing::error!(%error, "failed to stop; stop the server manually");
@@ -230,7 +232,8 @@ pub(crate) async fn cache_map(peers: Peers, mut changes: watch::Receiver<()>) {
 
 /// Merges `map` into the cache, and returns whether that succeeded.
 async fn write_cache(peers: &Peers, map: &ClusterMap) -> bool {
-    let (file, cache) = (Arc::clone(&peers.file), cache_of(map));
+    let file = Arc::clone(&peers.file);
+    let cache = cache_of(map);
     let written = spawn_blocking(move || file.update(|file| file.map.get_or_insert_default().merge(&cache))).await;
     let written = written.map_err(std::io::Error::from).and_then(|written| written);
     written.inspect_err(|error| tracing::warn!(%error, "failed to cache the cluster map in cluster.toml")).is_ok()

@@ -27,7 +27,8 @@ impl AgentDrives {
     pub(crate) fn describe(&self, shards: &mut [ShardReplicas], health: &Health) {
         for (drive, index) in self.drives.all().iter().zip(0..) {
             let free_bytes = self.free_bytes(index, shards, health);
-            let (capacity_bytes, is_metadata_only) = (drive.log_bytes_max, drive.is_metadata_only);
+            let capacity_bytes = drive.log_bytes_max;
+            let is_metadata_only = drive.is_metadata_only;
             let is_online = drive.is_online();
             for shard in &drive.shards {
                 let status = &mut shards[usize::from(shard.0)];
@@ -48,7 +49,8 @@ impl AgentDrives {
         let is_offline = |drive: &Drive| drive.shards.iter().any(|shard| !shards[usize::from(shard.0)].is_online());
         let offline: Vec<_> =
             (0..self.drives.all().len()).filter(|index| is_offline(&self.drives.all()[*index])).collect();
-        let (drives, count) = (Arc::clone(&self.drives), offline.len());
+        let drives = Arc::clone(&self.drives);
+        let count = offline.len();
         if count == self.released_count.get() {
             return;
         }

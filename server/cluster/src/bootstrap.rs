@@ -67,7 +67,8 @@ pub(crate) async fn wait_for_membership(
 }
 
 fn print_instructions(node: &WaitingNode, address: SocketAddr, policy: &JoinPolicy, has_seeds: bool) {
-    let (id, argument) = (node.status().id, policy.argument(&address.to_string()));
+    let id = node.status().id;
+    let argument = policy.argument(&address.to_string());
     tracing::info!(%address, node = %id, "waiting to join a cluster");
     let text = if has_seeds {
         format!(

@@ -72,7 +72,9 @@ impl ControlClient {
     ///
     /// A message for the operator, if none does.
     pub async fn refresh(&mut self) -> anyhow::Result<()> {
-        let (me, digest, mut first_error) = (Some(&*self.identity), Some(self.map.digest()), None);
+        let me = Some(&*self.identity);
+        let digest = Some(self.map.digest());
+        let mut first_error = None;
         for NodeFacts { id, address, key, .. } in &self.contacts {
             match fetch_status_of(address, Some(Fingerprint(*key)), me, digest).await {
                 Ok(NodeStatus { cluster: Some(theirs), map, .. }) if theirs.cluster == self.initial_cluster.cluster => {
@@ -153,7 +155,8 @@ impl ControlClient {
 
     /// Sends an idempotent request to one member after another, until one accepts or rejects it.
     pub(crate) async fn exchange_with_any(&self, request: &HandshakeRequest) -> io::Result<HandshakeResponse> {
-        let (mut members, mut unavailable) = (self.contacts.iter().cycle(), None::<String>);
+        let mut members = self.contacts.iter().cycle();
+        let mut unavailable = None::<String>;
         let attempt = async || {
             let member = members.next().ok_or_else(|| io::Error::other("the cluster has no members"))?;
             match self.exchange_with(member, request).await {
@@ -189,7 +192,8 @@ pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> 
 
 /// Returns the members to contact: `first`, and then those that are up, beginning with the voters of group 0.
 fn contacts(map: &ClusterMap, first: Option<NodeId>) -> Vec<NodeFacts> {
-    let (mut nodes, voters): (Vec<_>, _) = (map.nodes().collect(), metadata_voters(map));
+    let mut nodes: Vec<_> = map.nodes().collect();
+    let voters = metadata_voters(map);
     nodes.sort_by_key(|node| (Some(node.facts.id) != first, node.is_down(), !voters.contains(&node.facts.id)));
     nodes.into_iter().take(CONTACTS_MAX).map(|node| node.facts.clone()).collect()
 }

@@ -55,7 +55,8 @@ impl Findings<'_> {
             on(from.id, format!("broken link: node {} cannot connect to node {to}{since}", from.id))
         }));
         conditions.extend(self.survey.statuses().filter_map(|node| {
-            let (reason, since) = (node.not_ready.as_ref()?, format_since(node.not_ready_secs));
+            let reason = node.not_ready.as_ref()?;
+            let since = format_since(node.not_ready_secs);
             Some(on(node.id, format!("node {} is not ready: {reason}{since}", node.id)))
         }));
         // The nodes report a tier mismatch themselves once they have detected it.
@@ -121,7 +122,8 @@ impl Findings<'_> {
             u64::from(node.facts.shards_count).saturating_sub(has_drives.into())
         };
         let nodes = self.survey.map.nodes().filter(|node| node.is_active());
-        let (nodes_count, shards_count) = (nodes.clone().count() as u64, nodes.map(data_shards).sum::<u64>());
+        let nodes_count = nodes.clone().count() as u64;
+        let shards_count = nodes.map(data_shards).sum::<u64>();
         let groups_count = u64::from(self.survey.map.groups_count());
         let replicas_count = groups_count * nodes_count.min(self.placement.replication_factor.into());
         (replicas_count < shards_count).then(|| {
@@ -206,7 +208,8 @@ impl Findings<'_> {
     }
 
     fn describe_degradation(&self, has_conditions: bool) -> Option<String> {
-        let (nodes_count, mut statuses) = (self.survey.map.nodes().len(), self.survey.statuses());
+        let nodes_count = self.survey.map.nodes().len();
+        let mut statuses = self.survey.statuses();
         Some(if self.down_count() > 0 {
             let up_count = nodes_count - self.down_count();
             format!("serving with {up_count} of {nodes_count} nodes; bring the other nodes back, or remove them")

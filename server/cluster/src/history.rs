@@ -20,11 +20,13 @@ use tokio::time::timeout;
 
 /// Merges the samples of this node with those of its `peers`. `previous` is the result of an earlier call.
 pub async fn cluster_history(local: &MetricHistory, peers: Option<&Peers>, previous: Option<&History>) -> History {
-    let (requested_at_ms, map) = (now_ms(), peers.map(Peers::map).unwrap_or_default());
+    let requested_at_ms = now_ms();
+    let map = peers.map(Peers::map).unwrap_or_default();
     let is_up = |id: &str| id.parse().ok().and_then(|id| map.node(id)).is_some_and(|node| !node.is_down());
     let mut points = previous.map(|previous| final_points(previous, requested_at_ms, is_up)).unwrap_or_default();
     let since_ms = points.last().map_or(0, |point| point.time_ms);
-    let (mut samples, mut missing_nodes) = (local.samples(since_ms), Vec::new());
+    let mut samples = local.samples(since_ms);
+    let mut missing_nodes = Vec::new();
     if let Some(peers) = peers {
         let others = map.nodes().filter(|node| node.facts.id != peers.me);
         let fetches = others

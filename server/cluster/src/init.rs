@@ -34,7 +34,8 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
     let mut map =
         sponsor.status.map.clone().or_else(|| initial_cluster.map(sponsor.status.groups_count)).unwrap_or_default();
     for node in nodes.iter().filter(|node| !is_member(node)) {
-        let (address, key) = (&node.target.address, node.status.key);
+        let address = &node.target.address;
+        let key = node.status.key;
         progress.set_message(format!("admitting node {} at {address}", node.status.id));
         let code = sponsor.target.code.map(|code| code.to_string());
         let request = HandshakeRequest::Admit { address: address.clone(), key, proof: None, code };

@@ -75,9 +75,10 @@ impl<'a> AutoJoin<'a> {
 
     /// Joins the cluster that some of the seeds have.
     async fn join(&mut self, node: &WaitingNode, responses: &[Response<'_>]) -> anyhow::Result<ClusterFile> {
-        (self.attempts_count, self.foundable_since) = (self.attempts_count + 1, None);
-        let (me, (member_address, member, initial_cluster)) =
-            (node.status(), choose_member(responses, self.attempts_count)?);
+        self.attempts_count += 1;
+        self.foundable_since = None;
+        let me = node.status();
+        let (member_address, member, initial_cluster) = choose_member(responses, self.attempts_count)?;
         let mut file = ClusterFile::new(initial_cluster.clone(), None);
         // An initial member that has missed the request of the first seed needs no admission.
         if !initial_cluster.has_initial_member(me.id, me.key) {

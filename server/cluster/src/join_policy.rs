@@ -58,7 +58,8 @@ impl JoinPolicy {
         if has_just_bootstrapped {
             self.record_admission();
         } else if !is_alone {
-            (self.code, self.is_open) = (None, false);
+            self.code = None;
+            self.is_open = false;
         }
     }
 
@@ -134,8 +135,10 @@ mod tests {
 
     #[test]
     fn a_proof_admits_only_the_holder_of_its_key() {
-        let (secret, other) = (JoinSecret::new(b"ours"), JoinSecret::new(b"theirs"));
-        let (proof, wrong) = (secret.proof(NEW), other.proof(NEW));
+        let secret = JoinSecret::new(b"ours");
+        let other = JoinSecret::new(b"theirs");
+        let proof = secret.proof(NEW);
+        let wrong = other.proof(NEW);
         let policy = policy(Some(secret), "127.0.0.1:7070");
         let admits = |caller, proof: &str| policy.authorize(caller, NEW, Some(proof), None).is_ok();
         assert!(admits(Caller::Authenticated(NEW), &proof) && !admits(Caller::Authenticated(NEW), &wrong));

@@ -22,7 +22,9 @@ use replication::control::Lifecycle;
 /// Follows the registered brokers, and reacts to a missing listener or a shared address. Never returns.
 pub(crate) async fn watch_kafka_listeners(services: &Services, peers: &Peers) {
     let router = &services.router;
-    let (mut changes, mut was_lacking, mut last_warnings) = (router.cluster_changes(), false, Vec::new());
+    let mut changes = router.cluster_changes();
+    let mut was_lacking = false;
+    let mut last_warnings = Vec::new();
     loop {
         changes.mark_unchanged();
         let registered = Registered::load(peers, router);

@@ -48,7 +48,8 @@ pub async fn leave(data: &Path, remaining_count: Option<usize>) -> anyhow::Resul
 
 async fn wait_until_removed(client: &mut ControlClient, id: NodeId) -> anyhow::Result<()> {
     let progress = progress::spinner(&format!("removing node {id}"));
-    let (mut leaving_at, mut refreshed_at) = (Instant::now(), Instant::now());
+    let mut leaving_at = Instant::now();
+    let mut refreshed_at = Instant::now();
     while client.map().removal(id).is_none() {
         // The queried member may need a moment to learn of the request.
         if !client.map().node(id).is_some_and(Node::is_active) {

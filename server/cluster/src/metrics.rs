@@ -30,7 +30,9 @@ pub fn collect(page: &mut MetricsPage<'_>, peers: &Peers) -> fmt::Result {
 }
 
 fn collect_replicas(page: &mut MetricsPage<'_>, shards: &[ShardReplicas]) -> fmt::Result {
-    let (mut complete_count, mut partial_count, mut removing_count) = (0_u64, 0, 0);
+    let mut complete_count = 0_u64;
+    let mut partial_count = 0;
+    let mut removing_count = 0;
     for replica in shards.iter().flat_map(|shard| &shard.replicas) {
         match replica.state.phase {
             ReplicaPhase::Complete => complete_count += 1,

@@ -140,8 +140,10 @@ impl ClusterMode {
         let seeds = Seeds::from_settings(settings)?;
         let (file, known_map) = resume_membership(config, &seeds).await?.unzip();
         let (directory, is_unused) = init_directory(config)?;
-        let (me, identity) = (directory.replica_id(), Identity::load_or_create(&settings.data)?);
-        let (key, is_new) = (identity.fingerprint(), file.is_none() && is_unused);
+        let me = directory.replica_id();
+        let identity = Identity::load_or_create(&settings.data)?;
+        let key = identity.fingerprint();
+        let is_new = file.is_none() && is_unused;
         let mut join_policy =
             JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients(), key)?;
         let part = load_part(&settings.data, is_unused)?;
@@ -149,7 +151,9 @@ impl ClusterMode {
             Some(file) => file,
             None if is_unused || part.as_ref().is_some_and(|part| part.number > 1) => {
                 seeds.require_secret(settings)?;
-                let (proof, zone, tier) = (join_policy.proof(key), settings.zone.clone(), tier.map(str::to_owned));
+                let proof = join_policy.proof(key);
+                let zone = settings.zone.clone();
+                let tier = tier.map(str::to_owned);
                 let status = NodeStatus {
                     proof,
                     zone,
@@ -234,8 +238,8 @@ impl Cluster {
         node: &Node,
     ) -> std::io::Result<Vec<WorkerClusterContext>> {
         let (_, listeners) = bind(self.listen_address, settings.workers)?;
-        let (ClusterFile { initial_cluster, epoch, intact_since_epoch, .. }, report) =
-            (self.file.contents(), node.report());
+        let ClusterFile { initial_cluster, epoch, intact_since_epoch, .. } = self.file.contents();
+        let report = node.report();
         let facts = NodeFacts {
             id: self.me,
             key: self.identity.fingerprint().0,
@@ -286,7 +290,8 @@ impl Cluster {
     /// Describes the node and its cluster for the start-up banner.
     #[must_use]
     pub fn describe(&self) -> String {
-        let (nodes, cluster) = (pluralize(self.nodes_count(), "node"), self.file.contents().initial_cluster.cluster);
+        let nodes = pluralize(self.nodes_count(), "node");
+        let cluster = self.file.contents().initial_cluster.cluster;
         format!("node {} at {} in cluster {cluster} of {nodes}", self.me, self.address)
     }
 
@@ -352,7 +357,8 @@ async fn found_alone(
             settings.data.display()
         );
     }
-    let (id, groups_count) = (directory.replica_id(), directory.placement.groups_count);
+    let id = directory.replica_id();
+    let groups_count = directory.placement.groups_count;
     let initial_member = InitialMember { id, address: own_address.towards(None).await, key: identity.fingerprint() };
     let origin = Some(OriginNode { node: id, groups_count });
     // Nodes on other machines may join later, so the cluster is encrypted even on loopback.
@@ -372,7 +378,8 @@ fn configure_engine(config: &mut NodeConfig, file: &ClusterFile, known: Option<&
     let mut map = map.context("cluster.toml lists an impossible number of initial members")?;
     let initial_digest = map.digest();
     file.map.iter().chain(known).for_each(|newer| map.merge(newer));
-    (config.membership, config.cluster_map) = (file.membership(directory.replica_id()), map);
+    config.membership = file.membership(directory.replica_id());
+    config.cluster_map = map;
     Ok(initial_digest)
 }
 

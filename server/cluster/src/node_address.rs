@@ -41,7 +41,8 @@ impl NodeAddress {
         if !has_port(&self.address) || self.is_local() || self.address.parse::<SocketAddr>().is_ok() {
             return;
         }
-        let (started, mut has_warned) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_warned = false;
         while let Err(StatusError::Unreachable(reason)) = fetch_status_of(&self.address, None, None, None).await
             && started.elapsed() < DNS_WAIT_MAX
         {
@@ -59,7 +60,8 @@ impl NodeAddress {
     /// A message for the operator, if the secret cannot be read, or the node is unreachable or has another secret.
     pub async fn with_secret_file(&self, file: Option<&Path>) -> anyhow::Result<Self> {
         let Some(file) = file.filter(|_| self.code.is_none()) else { return Ok(self.clone()) };
-        let (secret, status) = (JoinSecret::read(file)?, fetch_status_of(&self.address, None, None, None).await?);
+        let secret = JoinSecret::read(file)?;
+        let status = fetch_status_of(&self.address, None, None, None).await?;
         check_secret(&self.address, &status, secret.as_ref())?;
         Ok(Self { code: secret.map(|secret| secret.code(status.key)), address: self.address.clone() })
     }
@@ -107,8 +109,10 @@ impl Candidate {
         map: Option<&ClusterMap>,
         groups_count: u32,
     ) -> anyhow::Result<()> {
-        let (address, code) = (&self.target.address, self.target.code.map(|code| code.to_string()));
-        let (initial_cluster, map) = (initial_cluster.clone(), map.cloned());
+        let address = &self.target.address;
+        let code = self.target.code.map(|code| code.to_string());
+        let initial_cluster = initial_cluster.clone();
+        let map = map.cloned();
         let request = HandshakeRequest::Join { initial_cluster, map, code, groups_count };
         let response = async { exchange(&mut channel::open_to(address, self.status.key, None).await?, &request).await };
         let response =

@@ -63,7 +63,9 @@ fn lag_entries(shards: &[ShardStats]) -> Option<u64> {
 
 /// Returns the parts of the status that do not depend on peers.
 fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatus {
-    let (leaders, shards, drives) = (router.leaders(), health.shards(), health.drives());
+    let leaders = router.leaders();
+    let shards = health.shards();
+    let drives = health.drives();
     let groups_count = u32::try_from(leaders.groups().count() - 1).expect("group IDs have 32 bits");
     NodeStatus {
         leaders: leaders.groups().filter_map(|group| Some((group.0, leaders.leader_of(group)?))).collect(),

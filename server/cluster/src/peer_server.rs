@@ -134,7 +134,8 @@ impl PeerServer {
         source: IpAddr,
         mut stream: Channel,
     ) -> io::Result<()> {
-        let (peers, services) = (&self.peers, &self.worker.services);
+        let peers = &self.peers;
+        let services = &self.worker.services;
         let admitted = admission::authenticate(
             &request,
             caller,
@@ -158,7 +159,8 @@ impl PeerServer {
             address_hints::record(Fingerprint(member.facts.key), hint);
         }
         let feature_level_max = feature_level::supported();
-        let (time, class_shards) = (ClockReading::now(), services.shard_client.class_shards_count());
+        let time = ClockReading::now();
+        let class_shards = services.shard_client.class_shards_count();
         send_handshake(&mut stream, &HandshakeResponse::Connected { feature_level_max, time, class_shards }).await?;
         PeerConnection::new(services, peers, request.from).serve(request.kind, stream).await
     }

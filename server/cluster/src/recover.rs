@@ -69,7 +69,8 @@ async fn decide(peers: &Peers, store: Store) -> anyhow::Result<Recovery> {
     }
     check_survivor((state.last_term, state.last_index), &statuses)?;
     let group = map.group(GroupId::METADATA).context("this node has no cluster map")?;
-    let (term, index) = (state.term.max(group.report.term), state.last_index.max(group.configuration().index));
+    let term = state.term.max(group.report.term);
+    let index = state.last_index.max(group.configuration().index);
     Ok(Recovery::after(store, Some(state.id), term, index, state.configuration.revision.max(group.target().revision)))
 }
 
@@ -93,8 +94,9 @@ pub async fn survey(
 ) -> anyhow::Result<(Vec<NodeStatus>, Vec<NodeFacts>)> {
     let others = map.nodes().map(|node| &node.facts).filter(|node| node.id != me);
     let fetches = others.map(|node| async move { (node, fetch_member_status(node, Some(identity)).await) });
-    let (mut responses, mut statuses, mut unreachable) =
-        (stream::iter(fetches).buffered(FETCHES_MAX), Vec::new(), Vec::new());
+    let mut responses = stream::iter(fetches).buffered(FETCHES_MAX);
+    let mut statuses = Vec::new();
+    let mut unreachable = Vec::new();
     while let Some((node, status)) = responses.next().await {
         match status {
             Ok(status) => statuses.push(status),

@@ -103,7 +103,8 @@ fn ordered_nodes(map: &ClusterMap) -> Vec<&Node> {
 }
 
 fn describe_node(survey: &Survey, node: &Node, groups: &[RaftGroup]) -> ClusterNode {
-    let (id, name) = (node.facts.id, node.facts.id.to_string());
+    let id = node.facts.id;
+    let name = node.facts.id.to_string();
     let status = survey.status(id);
     let role = |group: &Group| group.configuration().member(id).map(|member| member.role);
     let votes = |group: &Group| role(group).is_some_and(|role| role != Role::Learner);

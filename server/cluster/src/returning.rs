@@ -67,8 +67,10 @@ pub(crate) fn removal_message(removal: Removal) -> &'static str {
 
 /// Returns the map of a node that is still a member, or `None` if its directory may be cleared.
 async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) -> anyhow::Result<Option<ClusterMap>> {
-    let (directory, data) = (init_directory(config)?.0, config.dir.display());
-    let (me, cluster) = (directory.replica_id(), file.initial_cluster.cluster);
+    let directory = init_directory(config)?.0;
+    let data = config.dir.display();
+    let me = directory.replica_id();
+    let cluster = file.initial_cluster.cluster;
     let mut map = file.initial_cluster.map(directory.placement.groups_count).unwrap_or_default();
     file.map.iter().for_each(|cached| map.merge(cached));
     for attempt in 0_u64.. {
@@ -161,7 +163,8 @@ mod tests {
 
     #[test]
     fn only_a_running_members_tombstone_of_a_drained_node_clears_the_directory() {
-        let (drained, lost) = (Some(Removal::Drained), Some(Removal::Lost));
+        let drained = Some(Removal::Drained);
+        let lost = Some(Removal::Lost);
         assert_eq!(verdict(None, None, true), Verdict::Serve);
         assert_eq!(verdict(None, drained, true), Verdict::Serve, "a recovery has undone the removal");
         assert_eq!(verdict(drained, drained, true), Verdict::Clear);

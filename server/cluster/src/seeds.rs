@@ -90,7 +90,8 @@ impl Seeds {
     /// this node's map of that cluster.
     pub(crate) async fn probe(&self, cluster: Option<ClusterId>, known: &ClusterMap) -> Probe {
         let fetches = self.addresses.iter().map(|it| async move { (it, self.fetch_status(it, Some(0), known).await) });
-        let (mut responses, mut probe) = (fetches.collect::<FuturesUnordered<_>>(), Probe::default());
+        let mut responses = fetches.collect::<FuturesUnordered<_>>();
+        let mut probe = Probe::default();
         let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
         while let Ok(Some((address, status))) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Ok(NodeStatus { cluster: Some(initial_cluster), map, .. }) = status else { continue };

@@ -56,8 +56,14 @@ impl Survey {
     /// Starts a survey with the status and the map of one node.
     pub(crate) fn new(reporter: NodeStatus, map: ClusterMap) -> Self {
         let cluster = reporter.cluster.as_ref().map(|initial_cluster| initial_cluster.cluster);
-        let (contacts, heartbeats) = (BTreeMap::new(), BTreeMap::new());
-        let mut survey = Self { reporter: reporter.id, map, cluster, contacts, controller: None, heartbeats };
+        let mut survey = Self {
+            reporter: reporter.id,
+            map,
+            cluster,
+            contacts: BTreeMap::new(),
+            controller: None,
+            heartbeats: BTreeMap::new(),
+        };
         survey.record(reporter.id, Ok(reporter));
         survey
     }

@@ -79,14 +79,17 @@ fn start_monitoring(worker: &Rc<Worker>, peers: &Peers) {
 
 /// Spawns an essential task that borrows the worker and its view of the cluster.
 fn spawn(name: &'static str, worker: &Rc<Worker>, peers: &Peers, task: impl AsyncFnOnce(&Worker, &Peers) + 'static) {
-    let (worker, peers) = (Rc::clone(worker), peers.clone());
+    let worker = Rc::clone(worker);
+    let peers = peers.clone();
     spawn_essential(name, async move { task(&worker, &peers).await });
 }
 
 /// Shows the operator of a cluster of one how to add nodes.
 fn print_invitation(WorkerClusterContext { peers, facts, join_policy, .. }: &WorkerClusterContext) {
     if peers.file.contents().was_always_alone() {
-        let (id, address, argument) = (facts.id, &facts.address, join_policy.argument(&facts.address));
+        let id = facts.id;
+        let address = &facts.address;
+        let argument = join_policy.argument(&facts.address);
         log::print(format!(
             "node {id} is a cluster of one, and is waiting on {address} for more nodes. Start them with empty data \
              directories and --join {address}, or start them without --join and run:\nmillrace cluster \

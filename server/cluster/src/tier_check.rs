@@ -24,9 +24,12 @@ use crate::node_address::fetch_member_status;
 /// different bucket. Each node publishes its bucket's identity before it compares, so at most one of two connected
 /// neighbors with different buckets confirms its own.
 pub(crate) async fn compare_tiers_periodically(peers: &Peers, health: &Health) {
-    let (tier_health, mut pause, mut is_confirmed) = (health.tier(), RETRY_MIN, false);
+    let tier_health = health.tier();
+    let mut pause = RETRY_MIN;
+    let mut is_confirmed = false;
     loop {
-        let (map, tier) = (peers.map(), tier_health.bucket_identity());
+        let map = peers.map();
+        let tier = tier_health.bucket_identity();
         let own = NodeStatus { tier, ..NodeStatus::new(peers.me, peers.identity.fingerprint(), map.groups_count()) };
         let others = neighbors(&map, peers.me).into_iter().filter_map(|id| map.node(id));
         let fetched = join_all(others.map(|node| fetch_member_status(&node.facts, Some(&*peers.identity)))).await;

@@ -32,7 +32,8 @@ impl UnauthenticatedConnections {
             match listener.accept(load).await {
                 Ok((stream, peer)) => {
                     connection_id += 1;
-                    let (connections, serving) = (Rc::clone(self), serve(connection_id, stream));
+                    let connections = Rc::clone(self);
+                    let serving = serve(connection_id, stream);
                     let task = task::spawn("incoming peer connection", async move {
                         match serving.await {
                             Err(error) if is_version_mismatch(&error) => tracing::warn!(%peer, %error, "peer refused"),

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn only_a_member_with_its_own_key_is_admitted() {
-        let (initial_cluster, member) = (initial_cluster(3), Caller::Authenticated(key(2)));
+        let initial_cluster = initial_cluster(3);
+        let member = Caller::Authenticated(key(2));
         let map = initial_cluster.map(1).unwrap();
         authenticate(&request(2), member, false, NodeId(1), &initial_cluster, &map).unwrap();
         authenticate(&request(2), Caller::Local, true, NodeId(1), &initial_cluster, &map).unwrap();

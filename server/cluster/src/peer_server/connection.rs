@@ -116,7 +116,8 @@ impl<'a> PeerConnection<'a> {
             self.outbox.enqueue(PeerFrame::Response(token, Reply::Failed(Unavailable::NotLeader.into())).encode());
             return Ok(());
         };
-        let (outbox, follows) = (Rc::clone(&self.outbox), Rc::clone(&self.follows));
+        let outbox = Rc::clone(&self.outbox);
+        let follows = Rc::clone(&self.follows);
         let task = task::spawn("forwarded request", async move {
             let mut reply = pending.await;
             if let Reply::Appended(appended) = &mut reply {
@@ -140,7 +141,8 @@ impl<'a> PeerConnection<'a> {
     /// Sends a request to its local shard. Returns `None` if the peer must retry it.
     async fn submit(&self, mut op: Op) -> Option<PendingReply> {
         let Services { shard_client, router, .. } = self.services;
-        let (mut shard, mut peer_session) = (router.shard_for(&op), None);
+        let mut shard = router.shard_for(&op);
+        let mut peer_session = None;
         if let Op::Append(Append { session: Some(session), .. }) = &mut op {
             if self.refused_sessions.borrow().contains(&*session) {
                 return None;

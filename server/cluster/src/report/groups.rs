@@ -19,9 +19,11 @@ type Claim = (NodeId, Option<LedGroup>);
 
 /// Returns all groups, in order.
 pub(super) fn describe_groups(survey: &Survey) -> Vec<RaftGroup> {
-    let (claims, sizes) = (claims(survey), group_sizes(survey.controller.as_ref()));
+    let claims = claims(survey);
+    let sizes = group_sizes(survey.controller.as_ref());
     let describe = |group: &Group| {
-        let (report, bytes) = (&group.report, sizes.get(&group.id).copied());
+        let report = &group.report;
+        let bytes = sizes.get(&group.id).copied();
         // The controller has a size only while the leader keeps reporting.
         let is_reported = bytes.is_some() && !survey.contacts.contains_key(&report.leader);
         let claim = claims.get(&group.id.0).copied().or(is_reported.then_some((report.leader, None)));
@@ -32,8 +34,11 @@ pub(super) fn describe_groups(survey: &Survey) -> Vec<RaftGroup> {
 
 /// Returns the placement. `groups` is the result of [`describe_groups`], and `now_ms` is in Unix milliseconds.
 pub(super) fn describe_placement(survey: &Survey, groups: &[RaftGroup], now_ms: u64) -> ReplicaPlacement {
-    let (map, controller) = (&survey.map, survey.controller.as_ref());
-    let (mut under_replicated, mut without_quorum, nodes_count) = (Vec::new(), Vec::new(), map.active_count());
+    let map = &survey.map;
+    let controller = survey.controller.as_ref();
+    let mut under_replicated = Vec::new();
+    let mut without_quorum = Vec::new();
+    let nodes_count = map.active_count();
     let settings = *map.settings();
     for (group, described) in map.groups().zip(groups) {
         let kept_count = group.target().voters.len().min(settings.voters_max(group.id, nodes_count));
@@ -78,8 +83,10 @@ fn claims(survey: &Survey) -> BTreeMap<u32, Claim> {
 }
 
 fn describe_group(survey: &Survey, group: &Group, claim: Option<Claim>) -> RaftGroup {
-    let (report, number) = (&group.report, group.id.0);
-    let (leader, led) = (claim.map(|(leader, _)| leader), claim.and_then(|(_, led)| led));
+    let report = &group.report;
+    let number = group.id.0;
+    let leader = claim.map(|(leader, _)| leader);
+    let led = claim.and_then(|(_, led)| led);
     let in_sync: Vec<_> = survey.map.in_sync_voters(group).filter(|node| survey.is_up(*node)).collect();
     let describe = |member: &Member| GroupReplica {
         node: member.store.node.to_string(),

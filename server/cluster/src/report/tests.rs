@@ -95,7 +95,8 @@ impl Cluster {
 }
 
 fn facts(node: u64) -> NodeFacts {
-    let (address, zone) = (format!("node-{node}:7070"), format!("zone-{}", node % 3));
+    let address = format!("node-{node}:7070");
+    let zone = format!("zone-{}", node % 3);
     let key = [u8::try_from(node).unwrap(); 32];
     NodeFacts {
         id: NodeId(node),
@@ -160,7 +161,8 @@ fn groups_without_a_quorum_are_found_without_a_controller() {
 
 #[test]
 fn a_move_shows_its_reason_and_progress() {
-    let (mut cluster, group) = (Cluster::new(4), GroupId(2));
+    let mut cluster = Cluster::new(4);
+    let group = GroupId(2);
     let request = ClusterRequest::MoveReplica { group, from: NodeId(1), to: NodeId(4) };
     assert_eq!(cluster.request(request), ClusterResponse::Done);
     let mut survey = cluster.survey();
