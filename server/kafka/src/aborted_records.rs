@@ -37,10 +37,12 @@ pub async fn list_aborted(
     let target = client.request_and_locate(check_tail).await?.1.redirect(target);
     let limits = ReadLimits { bytes: Some(READ_BYTES), batches: 1, whole_frames: true, ..ReadLimits::default() };
     let status = status_of(client, &target, query.seq_num).await?;
-    let (last_stable_offset, target) = (status.stable_seq_num, Target { stream_id: Some(status.stream), ..target });
+    let last_stable_offset = status.stable_seq_num;
+    let target = Target { stream_id: Some(status.stream), ..target };
     let end = query.end_seq_num.min(last_stable_offset).min(status.aborted_end_seq_num);
     let mut next = query.seq_num.max(status.trim_point);
-    let (mut lookup, mut pages) = (AbortedLookup::new((target.group, status.stream)), PageCache::default());
+    let mut lookup = AbortedLookup::new((target.group, status.stream));
+    let mut pages = PageCache::default();
     let mut ranges = Vec::new();
     for _ in 0..STEPS_MAX {
         if next >= end || ranges.len() >= RANGES_MAX {

@@ -61,7 +61,8 @@ macro_rules! handler {
     (@single $($path:ident)::+) => {
         |cx, request| {
             Box::pin(async move {
-                let (header, is_large) = (request.header(), is_large(&request));
+                let header = request.header();
+                let is_large = is_large(&request);
                 let request = decode(request, cx.budget.holder()).await?;
                 let (response, took_long) = detect_long_work(super::$($path)::+(&cx, request)).await;
                 response.into_outcome(Encoder::new(&cx, header, is_large || took_long)).await

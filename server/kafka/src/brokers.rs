@@ -152,7 +152,8 @@ pub(crate) fn read_replica(
     node: NodeId,
 ) -> Option<BrokerId> {
     let services = cx.services();
-    let (peers, leader) = (services.shard_client.peers()?, services.router.leaders().local_id());
+    let peers = services.shard_client.peers()?;
+    let leader = services.router.leaders().local_id();
     let hosting = map.group(group).filter(|_| node != leader && !peers.connectivity.is_unreachable(node))?;
     let in_sync: Vec<_> = map.in_sync_voters(hosting).collect();
     let listed_count = topic.replication_factor.unwrap_or(u32::MAX).min(map.settings().replication_factor.into());
@@ -186,7 +187,8 @@ fn members(services: &Services, map: &ClusterMap) -> Vec<(NodeId, Liveness)> {
     let Some(peers) = services.shard_client.peers() else {
         return vec![(services.router.leaders().local_id(), Liveness::Up)];
     };
-    let (unreachable, lost_secs) = (peers.connectivity.unreachable(), peers.connectivity.unreachable_secs());
+    let unreachable = peers.connectivity.unreachable();
+    let lost_secs = peers.connectivity.unreachable_secs();
     // A node without a majority is probably the one that is cut off. Its clients must learn of the other nodes.
     let reaches_quorum = |group: &Group| group.configuration().has_quorum(|node| !unreachable.contains(&node));
     let is_isolated = !map.group(GroupId::METADATA).is_some_and(reaches_quorum);

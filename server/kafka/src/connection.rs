@@ -68,7 +68,8 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
     state: Rc<ConnectionState>,
 ) {
     let _open = kafka.worker.metrics.kafka.open_connection();
-    let (stream, peer) = (RefCell::new(stream), state.peer);
+    let stream = RefCell::new(stream);
+    let peer = state.peer;
     let reason = exchange(&kafka, &stream, &guard, state).await;
     report(&kafka, peer, &reason);
     if !matches!(reason, CloseReason::Aborted | CloseReason::Io(_)) {
@@ -89,9 +90,10 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin>(
     guard: &ConnectionGuard,
     state: Rc<ConnectionState>,
 ) -> CloseReason {
-    let (deadline, queue) =
-        (Deadline::new(guard), RefCell::new(ResponseQueue::new(guard, &kafka.worker.metrics.kafka)));
-    let (reader, sasl) = (FrameReader::new(stream, &deadline), SaslSession::new(kafka, &state));
+    let deadline = Deadline::new(guard);
+    let queue = RefCell::new(ResponseQueue::new(guard, &kafka.worker.metrics.kafka));
+    let reader = FrameReader::new(stream, &deadline);
+    let sasl = SaslSession::new(kafka, &state);
     let budget = Rc::clone(&guard.connection.budget_client);
     let mut request_loop =
         RequestLoop { kafka, guard, deadline: &deadline, queue: &queue, state, reader, sasl, budget };
@@ -285,7 +287,8 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
     }
 
     async fn negotiate(&mut self, request: CheckedRequest) -> Outcome {
-        let (header, metrics) = (request.header(), &self.kafka.worker.metrics.kafka);
+        let header = request.header();
+        let metrics = &self.kafka.worker.metrics.kafka;
         if header.api == ApiKey::SaslHandshake {
             small_outcome(&self.sasl.handshake(&request.decode()?, header.version), header, metrics)
         } else if header.api == ApiKey::SaslAuthenticate {

@@ -72,7 +72,8 @@ pub(crate) async fn fetch(cx: &RequestContext, mut request: FetchRequest) -> Fet
     if !overlong_topics.is_empty() {
         goal.deadline = Instant::now();
     }
-    let (order, rack) = (consumer.priority_order(&session, &request), ConsumerRack::new(cx, &request.rack_id));
+    let order = consumer.priority_order(&session, &request);
+    let rack = ConsumerRack::new(cx, &request.rack_id);
     drop(request);
     let throttle = consumer.admission.borrow_mut().admit(cx).err();
     let mut open = consumer.open_all(cx, &session.partitions, &rack, &mut goal).await;
@@ -175,7 +176,8 @@ impl Consumer {
         let in_range = |offset: &u64| (status.trim_point..=status.tail.seq_num).contains(offset);
         let offset = u64::try_from(wanted.demand.offset).ok().filter(in_range).ok_or(ErrorCode::OffsetOutOfRange)?;
         let stream = (partition.route.target.group, status.stream);
-        let (kept, is_overdue) = (self.read_ahead.take(stream, offset), self.read_ahead.take_overdue(stream));
+        let kept = self.read_ahead.take(stream, offset);
+        let is_overdue = self.read_ahead.take_overdue(stream);
         let buffer = kept.filter(|buffer| buffer.isolation() == isolation).unwrap_or_else(|| {
             let committed = (isolation == Isolation::ReadCommitted).then(|| CommittedView::new(cx, stream));
             ReadBuffer::new(&cx.budget, offset, committed)
@@ -245,7 +247,8 @@ async fn statuses_of(
     for of_topic in partitions.chunk_by(|a, b| a.key.0 == b.key.0) {
         let topic = resolve_topic(cx, topic_key(&of_topic[0].key.0));
         let led = of_topic.iter().map(|wanted| {
-            let (partition, known_epoch) = (wanted.key.1, wanted.demand.leader_epoch);
+            let partition = wanted.key.1;
+            let known_epoch = wanted.demand.leader_epoch;
             if allows_follower {
                 LedPartition::resolve_on_any_replica(cx, &topic, partition, known_epoch)
             } else {
@@ -273,7 +276,8 @@ async fn take_records(
     bytes_max: usize,
 ) -> Vec<Option<TakenRecords>> {
     let mut records = collect_paced(slots.iter().map(|_| None)).await;
-    let (accepts_zstd, mut taken_bytes) = (cx.version >= ZSTD_VERSION_MIN, 0);
+    let accepts_zstd = cx.version >= ZSTD_VERSION_MIN;
+    let mut taken_bytes = 0;
     for at in order.iter().copied() {
         let Some(reader) = slots[at].as_mut().ok().filter(|reader| reader.buffer.bytes() > 0) else { continue };
         if !accepts_zstd && reader.buffer.starts_with_zstd() {

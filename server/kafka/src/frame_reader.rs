@@ -91,7 +91,8 @@ impl<'a, S: AsyncRead + Unpin> FrameReader<'a, S> {
         let mut frame = Vec::with_capacity(len.min(FIRST_ALLOCATION_BYTES_MAX));
         frame.extend_from_slice(&self.buffer);
         self.buffer.clear();
-        let (mut waiter, mut progress_len) = (MemoryWaiter::default(), 0);
+        let mut waiter = MemoryWaiter::default();
+        let mut progress_len = 0;
         while frame.len() < len {
             if frame.len() >= progress_len + PROGRESS_BYTES {
                 progress_len = frame.len();
@@ -161,8 +162,10 @@ mod tests {
         let sizes = [0, 9, READ_BUFFER_BYTES - 4, READ_BUFFER_BYTES, READ_BUFFER_BYTES + 1, 7, 3 << 20, 13_000, 5000];
         let bodies = sizes.map(|len| (0..=250).cycle().take(len).collect::<Vec<u8>>());
         for fragment_bytes in [1001, 4096, 8 << 20] {
-            let ((guard, budget), (mut client, server)) = (connect(), tokio::io::duplex(fragment_bytes));
-            let (stream, deadline) = (RefCell::new(server), Deadline::new(&guard));
+            let (guard, budget) = connect();
+            let (mut client, server) = tokio::io::duplex(fragment_bytes);
+            let stream = RefCell::new(server);
+            let deadline = Deadline::new(&guard);
             let mut reader = FrameReader::new(&stream, &deadline);
             let input = bodies.iter().flat_map(|body| framed(body)).collect::<Vec<_>>();
             let read_all = async {
@@ -183,8 +186,11 @@ mod tests {
         let budget = WorkerMemoryBudget::new(2 << 20, Arc::default());
         let monitor = Rc::new(ConnectionMonitor::new(Rc::clone(&budget), Arc::default()));
         let transfer = async |len: usize| {
-            let (guard, (mut client, server)) = (monitor.register(([127, 0, 0, 1], 1).into()), tokio::io::duplex(4096));
-            let (stream, deadline, input) = (RefCell::new(server), Deadline::new(&guard), framed(&vec![0; len]));
+            let guard = monitor.register(([127, 0, 0, 1], 1).into());
+            let (mut client, server) = tokio::io::duplex(4096);
+            let stream = RefCell::new(server);
+            let deadline = Deadline::new(&guard);
+            let input = framed(&vec![0; len]);
             let mut reader = FrameReader::new(&stream, &deadline);
             let (_, frame) = tokio::join!(client.write_all(&input), reader.read(len, &guard.connection.budget_client));
             let (used, bytes_max) = budget.usage(MemoryPool::Inbound);
@@ -197,8 +203,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_bytes_that_have_arrived_are_charged() {
-        let ((guard, budget), (mut client, server)) = (connect(), tokio::io::duplex(1 << 20));
-        let (stream, deadline) = (RefCell::new(server), Deadline::new(&guard));
+        let (guard, budget) = connect();
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let stream = RefCell::new(server);
+        let deadline = Deadline::new(&guard);
         let mut reader = FrameReader::new(&stream, &deadline);
         client.write_all(&framed(&vec![0; 4 << 20])[..LENGTH_BYTES + 50_000]).await.unwrap();
         let mut read = pin!(reader.read(4 << 20, &guard.connection.budget_client));

@@ -72,7 +72,8 @@ pub async fn describe_topic(
     name: &str,
     query: PartitionQuery,
 ) -> Result<TopicDescription, ApiError> {
-    let (Inspector { services, access, basin }, router) = (inspector, &inspector.services.router);
+    let Inspector { services, access, basin } = inspector;
+    let router = &inspector.services.router;
     let topic = router.registry_view().topic(basin.id, name).filter(|topic| inspector.sees_topic(topic)).cloned();
     let topic = topic.ok_or_else(|| {
         ApiError::new(Code::TopicNotFound, format!("topic `{name}` in basin `{}` not found", basin.name))
@@ -82,7 +83,8 @@ pub async fn describe_topic(
     let rest = visible.get(query.offset..).unwrap_or_default();
     let page = &rest[..rest.len().min(query.limit)];
     let details = Partitions { caller: Caller { services, access }, basin, topic: &topic };
-    let (mut partitions, mut size_bytes) = (details.describe(page).await, None);
+    let mut partitions = details.describe(page).await;
+    let mut size_bytes = None;
     if query.wants_sizes {
         let sizes = details.measure(if query.offset == 0 { rest } else { page }).await;
         partitions.iter_mut().zip(&sizes).for_each(|(partition, size)| partition.size_bytes = *size);

@@ -49,7 +49,8 @@ pub(crate) async fn list_offsets(cx: &RequestContext, request: ListOffsetsReques
         let next = lookups.by_ref().take(CONCURRENT_LOOKUPS);
         results.extend(join_all(next.map(|(query, status)| look_up(cx, query, status, isolation, deadline))).await);
     }
-    let (mut results, mut topics) = (results.into_iter(), Vec::new());
+    let mut results = results.into_iter();
+    let mut topics = Vec::new();
     for topic in request.topics {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(wanted, result)| {
             partition_response(cx.version, result).with_partition_index(wanted.partition_index)
@@ -95,7 +96,8 @@ async fn resolve(
         let is_repeated = |index| topic.as_ref().is_ok_and(|topic| counts[&(topic.id, index)] > 1);
         let partitions = requested.partitions.iter().map(|wanted| {
             let query = OffsetQuery::parse(wanted.timestamp, cx.version);
-            let (index, epoch) = (wanted.partition_index, wanted.current_leader_epoch);
+            let index = wanted.partition_index;
+            let epoch = wanted.current_leader_epoch;
             let partition = match query {
                 _ if is_repeated(index) => Err(ErrorCode::InvalidRequest),
                 None => Err(ErrorCode::UnsupportedVersion),
@@ -121,7 +123,9 @@ async fn look_up(
     deadline: Instant,
 ) -> Result<Option<FoundOffset>, ErrorCode> {
     let (partition, status) = status?;
-    let (trim_point, tail, end) = (status.trim_point, status.tail, isolation.end_offset(&status));
+    let trim_point = status.trim_point;
+    let tail = status.tail;
+    let end = isolation.end_offset(&status);
     // The epoch of a stored record is unknown without reading it.
     let untimed = |offset| {
         let leader_epoch = if offset == end { partition.route.leader_epoch } else { -1 };

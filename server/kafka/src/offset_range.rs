@@ -52,7 +52,8 @@ pub(crate) async fn offset_ranges(services: &Services, partitions: &[Option<Targ
     for group in services.router.cached_map().without_quorum() {
         by_group.remove(&group.id);
     }
-    let (mut ranges, groups) = (vec![OffsetRange::default(); partitions.len()], Vec::from_iter(by_group));
+    let mut ranges = vec![OffsetRange::default(); partitions.len()];
+    let groups = Vec::from_iter(by_group);
     for part in groups.chunks(CONCURRENT_REQUESTS_MAX) {
         let requests = part.iter().map(|(group, partitions)| ranges_in_group(services, *group, &partitions.streams));
         for ((_, partitions), of_group) in part.iter().zip(join_all(requests).await) {

@@ -39,7 +39,8 @@ impl Partitions<'_> {
 
     /// Returns the metered bytes of each partition that the client may measure, and that responds in time.
     pub(crate) async fn measure(self, indexes: &[u32]) -> Vec<Option<u64>> {
-        let (deadline, mut sizes) = (Instant::now() + MEASURE_TIME_MAX, Vec::new());
+        let deadline = Instant::now() + MEASURE_TIME_MAX;
+        let mut sizes = Vec::new();
         let map = self.caller.services.router.cached_map();
         // Every request for such a group would wait for a leader.
         let unavailable = &map.without_quorum().map(|group| group.id).collect::<BTreeSet<_>>();
@@ -66,7 +67,8 @@ impl Partitions<'_> {
     }
 
     fn partition(self, index: u32, group: Option<GroupId>, range: OffsetRange) -> TopicPartition {
-        let (router, stream) = (&self.caller.services.router, self.topic.stream(index));
+        let router = &self.caller.services.router;
+        let stream = self.topic.stream(index);
         let operations = self.caller.access.operations_on(AccessTarget::stream(&self.basin.name, &stream));
         let key_header = range.status.as_ref().map(key_header);
         let sees_offsets = operations.has(Operation::Read) || operations.has(Operation::CheckTail);

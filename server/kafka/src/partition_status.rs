@@ -98,7 +98,8 @@ pub(crate) async fn poll_statuses(
     cx: &RequestContext,
     partitions: Vec<Result<LedPartition, ErrorCode>>,
 ) -> Vec<PartitionStatus> {
-    let (mut statuses, mut rest) = (Vec::with_capacity(partitions.len()), partitions.into_iter());
+    let mut statuses = Vec::with_capacity(partitions.len());
+    let mut rest = partitions.into_iter();
     while rest.len() > 0 {
         pace().await;
         statuses.extend(poll_together(cx, rest.by_ref().take(POLLED_PARTITIONS_MAX).collect()).await);
@@ -158,7 +159,8 @@ pub(crate) fn wait_for_change(
         Isolation::ReadCommitted => WatchMode::WaitStable,
     };
     let wait = |request: WatchRequest| {
-        let (client, access) = (cx.services().shard_client.clone(), cx.access.clone());
+        let client = cx.services().shard_client.clone();
+        let access = cx.access.clone();
         Box::pin(async move { request.send(client.authorized(&access), mode).await })
     };
     let mut watches: Vec<_> = WatchRequest::split(cx, partitions).into_iter().map(wait).collect();
@@ -181,7 +183,8 @@ impl WatchRequest {
     fn split<'p>(cx: &RequestContext, partitions: impl Iterator<Item = (usize, &'p LedPartition, u64)>) -> Vec<Self> {
         let mut requests: Vec<Self> = Vec::new();
         for (at, LedPartition { topic_id, route, is_on_follower }, tail_seq_num) in partitions {
-            let (shard, is_on_follower) = (cx.services().router.shard(route.target.group), *is_on_follower);
+            let shard = cx.services().router.shard(route.target.group);
+            let is_on_follower = *is_on_follower;
             let has_room = |request: &Self| {
                 (request.shard, request.is_on_follower) == (shard, is_on_follower)
                     && request.streams.len() < Watch::STREAMS_MAX

@@ -128,7 +128,8 @@ impl Progress {
         Batch { topic, received, .. }: &Batch,
         data: PartitionProduceData,
     ) -> Result<Submitted, InvalidBatch> {
-        let (index, grants_version) = (data.index, self.cx.grants_version());
+        let index = data.index;
+        let grants_version = self.cx.grants_version();
         let route = resolve_partition(&self.cx, topic, index, Operation::Append);
         let route = route.map_err(|code| self.explain(code, topic, index))?;
         let PartitionRoute { target, leader_epoch } = route;
@@ -161,7 +162,8 @@ impl Progress {
     async fn wait_for_rate_limit(&mut self, stream: &StreamName, metered_bytes: u64) -> Result<(), InvalidBatch> {
         let limiter = &self.cx.worker().rate_limiter;
         let keys = limiter.keys(self.cx.access.principal(), &self.cx.basin.name, stream);
-        let (mut throttle, mut waits_since) = (AppendThrottle::default(), None);
+        let mut throttle = AppendThrottle::default();
+        let mut waits_since = None;
         let admitted = poll_fn(|task| {
             let admitted = throttle.poll_admitted(limiter, &keys, metered_bytes, task);
             if admitted.is_pending() {

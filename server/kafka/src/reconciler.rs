@@ -32,7 +32,8 @@ use super::transactions::coordinator::find_unfinished;
 /// Runs the reconciler. Never returns.
 pub(crate) async fn run_reconciler(worker: Rc<Worker>) {
     let services = &worker.services;
-    let (schedule, mut changes) = (Rc::new(Schedule::default()), services.router.cluster_changes());
+    let schedule = Rc::new(Schedule::default());
+    let mut changes = services.router.cluster_changes();
     let mut prepared_term = None;
     loop {
         changes.mark_unchanged();
@@ -133,7 +134,8 @@ async fn sync_topic(services: &Services, topic: &Arc<Topic>, term: u64) -> Resul
         return services.registry_request(plan.into_inner().finish(term)).await.map(drop);
     };
     if !is_transient(&failure) && topic.failure.is_none() {
-        let (basin, stream) = (&basin.name, topic.stream(partition));
+        let basin = &basin.name;
+        let stream = topic.stream(partition);
         tracing::warn!(%basin, topic = %topic.name, %stream, error = %failure, "cannot update a partition");
         services.registry_request(plan.into_inner().fail(format!("stream `{stream}`: {failure}"))).await?;
     }

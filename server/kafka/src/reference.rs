@@ -14,7 +14,8 @@ fn render() -> String {
     let mut apis: Vec<_> = APIS.iter().collect();
     apis.sort_by_key(|api| api.key as i16);
     let rows = apis.into_iter().map(|api| {
-        let (min, max) = (api.versions.start(), api.versions.end());
+        let min = api.versions.start();
+        let max = api.versions.end();
         let versions = if min == max { min.to_string() } else { format!("{min} to {max}") };
         [(api.key as i16).to_string(), format!("{:?}", api.key), versions]
     });

@@ -12,7 +12,8 @@ use super::context::KafkaWorker;
 
 /// Keeps this node's addresses registered. Never returns.
 pub(crate) async fn run_registration(kafka: &KafkaWorker, listeners: &[Arc<BoundListener>]) {
-    let (services, own) = (&kafka.worker.services, own_broker(kafka, listeners));
+    let services = &kafka.worker.services;
+    let own = own_broker(kafka, listeners);
     let mut last_reason = None;
     loop {
         services.router.await_registry_view(|| !is_registered(services, &own)).await;

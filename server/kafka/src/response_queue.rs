@@ -247,14 +247,16 @@ mod tests {
     #[tokio::test]
     async fn responses_leave_in_request_order_and_before_a_later_failure() {
         let monitor = Rc::new(ConnectionMonitor::new(WorkerMemoryBudget::new(1 << 20, Arc::default()), Arc::default()));
-        let (guard, metrics) = (monitor.register(([127, 0, 0, 1], 1).into()), KafkaMetrics::default());
+        let guard = monitor.register(([127, 0, 0, 1], 1).into());
+        let metrics = KafkaMetrics::default();
         let ticket = || Ticket {
             api: ApiKey::Produce,
             arrived_at: Instant::now(),
             response_charge: Charge::new(&guard.connection.budget_client, MemoryCategory::Responses),
             _open: OpenRequest::new(&monitor, &guard.connection),
         };
-        let (mut queue, mut socket) = (ResponseQueue::new(&guard, &metrics), Vec::new());
+        let mut queue = ResponseQueue::new(&guard, &metrics);
+        let mut socket = Vec::new();
         let cx = &mut Context::from_waker(Waker::noop());
         let (finish_first, first) = oneshot::channel();
         queue.push_running(ticket(), Box::pin(async { respond(first.await.unwrap()) }));

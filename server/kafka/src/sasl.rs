@@ -276,7 +276,8 @@ impl SaslSession {
         }
         self.connection.client.bind_to(identity.access.clone());
         self.kafka.worker.services.note_token_use(&identity.access);
-        (self.identity, self.established_by) = (Some(identity), Some(mechanism));
+        self.identity = Some(identity);
+        self.established_by = Some(mechanism);
         Ok(())
     }
 
@@ -284,7 +285,8 @@ impl SaslSession {
     /// so that a client can rotate it, but neither the mechanism nor the basin.
     fn check_identity(&self, mechanism: Mechanism, identity: &Identity) -> Result<(), SaslError> {
         // Neither the address nor the policy can change, so this check covers every later request.
-        let (authenticator, cache) = (&self.kafka.worker.services.authenticator, &self.connection.client.token_cache);
+        let authenticator = &self.kafka.worker.services.authenticator;
+        let cache = &self.connection.client.token_cache;
         authenticator.check_network(&identity.access, cache, &HeaderMap::new()).map_err(SaslError::Network)?;
         if let (Some(previous), Some(previous_mechanism)) = (&self.identity, self.established_by)
             && (previous.basin != identity.basin || previous_mechanism != mechanism)

@@ -32,7 +32,8 @@ pub fn start_for_worker(worker: &Rc<Worker>, index: u16, workers_count: u16) {
 
 /// Starts the tasks of a node that accepts Kafka clients.
 pub fn start_for_listeners(kafka: Rc<KafkaWorker>, listeners: Vec<Arc<BoundListener>>) {
-    let (worker, settings) = (&kafka.worker, &kafka.settings);
+    let worker = &kafka.worker;
+    let settings = &kafka.settings;
     if settings.kafka_lag_interval_secs > 0 {
         let interval = Duration::from_secs(settings.kafka_lag_interval_secs.into());
         spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));

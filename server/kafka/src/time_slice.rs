@@ -27,7 +27,8 @@ pub(crate) async fn extend_paced<I: Iterator>(collection: &mut impl Extend<I::It
 
 /// Runs a handler. Also returns whether its polls took several time slices in total, as they do for a large response.
 pub(crate) async fn detect_long_work<F: Future>(handler: F) -> (F::Output, bool) {
-    let (mut handler, mut busy) = (pin!(handler), Duration::ZERO);
+    let mut handler = pin!(handler);
+    let mut busy = Duration::ZERO;
     let output = poll_fn(|cx| {
         let started_at = Instant::now();
         let poll = handler.as_mut().poll(cx);

@@ -107,7 +107,8 @@ pub(crate) fn current_leader(cx: &RequestContext, topic: &Topic, partition: i32)
 /// # Errors
 /// NOT_COORDINATOR if this node does not lead that Raft group.
 pub(crate) fn resolve_coordinator(cx: &RequestContext, group_id: &str) -> Result<GroupId, ErrorCode> {
-    let (router, group) = (&cx.services().router, coordinator_group(cx, group_id));
+    let router = &cx.services().router;
+    let group = coordinator_group(cx, group_id);
     router.leaders().term_if_local(group).map(|_| group).ok_or(ErrorCode::NotCoordinator)
 }
 

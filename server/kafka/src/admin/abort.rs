@@ -26,7 +26,8 @@ use crate::transactions::authorize_end;
 use crate::transactions::coordinator::{call_leader, find_unfinished};
 
 pub(crate) async fn write_txn_markers(cx: &RequestContext, request: WriteTxnMarkersRequest) -> WriteTxnMarkersResponse {
-    let (deadline, mut markers) = (Deadline::after(ABORT_TIME_MAX), Vec::new());
+    let deadline = Deadline::after(ABORT_TIME_MAX);
+    let mut markers = Vec::new();
     for marker in &request.markers {
         pace().await;
         let mut topics = Vec::new();

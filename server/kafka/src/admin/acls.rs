@@ -93,7 +93,8 @@ impl ErrorFields {
 
 async fn describe(cx: &RequestContext, request: DescribeAclsRequest) -> Result<Vec<DescribeAclsResource>, KafkaError> {
     begin(cx, Operation::ListGrants, 1).await?;
-    let (filter, mut memory) = (Filter::of_describe(request)?, ResponseMemory::new(cx));
+    let filter = Filter::of_describe(request)?;
+    let mut memory = ResponseMemory::new(cx);
     let entries = load(cx, &mut memory).await?;
     // Several grants can include the same ACL.
     let mut by_resource = BTreeMap::<&Resource, BTreeSet<&Acl>>::new();
@@ -138,7 +139,8 @@ async fn delete(
     // The filters select only among the grants that the client may list.
     require_on_basin(cx, Operation::ListGrants)?;
     let mut memory = ResponseMemory::new(cx);
-    let (entries, mut selections) = (load(cx, &mut memory).await?, Vec::new());
+    let entries = load(cx, &mut memory).await?;
+    let mut selections = Vec::new();
     for filter in filters {
         selections.push(match Filter::new(filter) {
             Ok(filter) => Ok(select(&entries, &filter, &mut memory).await?),
@@ -157,7 +159,8 @@ async fn delete(
         // This may be the retry of a removal that has not reached every node.
         deadline.run(cx.services().propagate_metadata()).await??;
     }
-    let (mut outcomes, mut responses) = (BTreeMap::<usize, ErrorFields>::new(), Vec::new());
+    let mut outcomes = BTreeMap::<usize, ErrorFields>::new();
+    let mut responses = Vec::new();
     extend_paced(&mut outcomes, selected.into_keys().zip(results.iter().map(ErrorFields::of))).await;
     for selection in &selections {
         let matching = selection.iter().flatten().map(|it| matching_acl(it.acl, outcomes[&it.at].clone()));

@@ -159,7 +159,8 @@ async fn submit(
     deadline: Deadline,
 ) -> Result<Option<(TopicId, u64)>, KafkaError> {
     let change = change.clone()?;
-    let (id, validate_only) = (change.id, change.validate_only);
+    let id = change.id;
+    let validate_only = change.validate_only;
     cx.access.check()?;
     cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::operation(operation), 1);
     match deadline.run(cx.caller().registry_request(RegistryRequest::Topic(change))).await? {

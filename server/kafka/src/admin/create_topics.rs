@@ -35,7 +35,8 @@ use crate::topics::{TopicKey, find_topic};
 pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
     refresh_view(cx).await;
-    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name).await);
+    let brokers = Brokers::load(cx).await;
+    let topics = distinct(&request.topics, |topic| &topic.name).await;
     let mut changes = Vec::new();
     for (topic, is_repeated) in &topics {
         pace().await;
@@ -66,7 +67,8 @@ pub(crate) async fn create_partitions(
 ) -> CreatePartitionsResponse {
     let deadline = Deadline::of_request(request.timeout_ms);
     refresh_view(cx).await;
-    let (brokers, topics) = (Brokers::load(cx).await, distinct(&request.topics, |topic| &topic.name).await);
+    let brokers = Brokers::load(cx).await;
+    let topics = distinct(&request.topics, |topic| &topic.name).await;
     let changes = topics.iter().map(|(topic, is_repeated)| {
         check_not_repeated(*is_repeated).and_then(|()| prepare_growth(cx, topic, &brokers, request.validate_only))
     });
@@ -159,7 +161,8 @@ fn replication_factor(topic: &CreatableTopic, brokers: &Brokers) -> Result<Optio
         topic.assignments.iter().try_for_each(|assignment| check_replicas(&assignment.broker_ids, factor, brokers))?;
         return Ok(Some(factor));
     }
-    let (factor, factor_max) = (u32::try_from(topic.replication_factor).ok(), brokers.replicas_count());
+    let factor = u32::try_from(topic.replication_factor).ok();
+    let factor_max = brokers.replicas_count();
     if topic.replication_factor != -1 && !factor.is_some_and(|factor| (1..=factor_max).contains(&factor)) {
         let message = format!(
             "the replication factor must be from 1 to {factor_max}, the number of replicas in this cluster, or -1"

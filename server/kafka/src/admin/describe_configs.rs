@@ -27,7 +27,8 @@ use crate::topics::{TopicKey, visible_topics};
 
 pub(crate) async fn describe_configs(cx: &RequestContext, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     refresh_view(cx).await;
-    let (brokers, deadline) = (Brokers::load(cx).await, Deadline::after(STREAM_LOOKUPS_TIME_MAX));
+    let brokers = Brokers::load(cx).await;
+    let deadline = Deadline::after(STREAM_LOOKUPS_TIME_MAX);
     let resources = distinct(&request.resources, |resource| (resource.resource_type, &resource.resource_name)).await;
     // The large entries are built only at the end, so that a worker holds one such response at a time.
     let mut subjects = Vec::new();
@@ -60,7 +61,8 @@ pub(crate) async fn list_config_resources(
     cx: &RequestContext,
     request: ListConfigResourcesRequest,
 ) -> ListConfigResourcesResponse {
-    let (response, kinds) = (ListConfigResourcesResponse::default(), &request.resource_types);
+    let response = ListConfigResourcesResponse::default();
+    let kinds = &request.resource_types;
     if kinds.iter().any(|kind| !RESOURCE_TYPES.contains(kind)) {
         return response.with_error_code(ErrorCode::UnsupportedVersion.code());
     }
@@ -138,7 +140,8 @@ async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline
 
 /// Returns the defaults of topic settings under their broker names, and the broker settings that tools look for.
 fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Vec<Entry> {
-    let (settings, replicas) = (&cx.kafka.settings, brokers.replicas_count().to_string());
+    let settings = &cx.kafka.settings;
+    let replicas = brokers.replicas_count().to_string();
     let fixed = [
         ("advertised.listeners", LIST, Some(format!("CLIENT://{}:{}", broker.host, broker.port))),
         ("auto.create.topics.enable", BOOLEAN, Some(settings.kafka_auto_create_topics.to_string())),

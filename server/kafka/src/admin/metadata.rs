@@ -115,7 +115,8 @@ async fn find_requested<'a>(
 
 /// Creates the missing topics with default settings, and replaces their errors.
 async fn create_missing(cx: &RequestContext, found: &mut [Found<'_>]) {
-    let (mut changes, mut entries) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut entries = Vec::new();
     for entry in found {
         pace().await;
         if changes.len() < CREATIONS_MAX

@@ -31,7 +31,8 @@ pub(crate) async fn delete_records(cx: &RequestContext, request: DeleteRecordsRe
     let trims = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(move |partition| trim(cx, topic.name.as_str(), partition, deadline))
     });
-    let (mut results, mut topics) = (run_bounded(trims).await.into_iter(), Vec::new());
+    let mut results = run_bounded(trims).await.into_iter();
+    let mut topics = Vec::new();
     for topic in &request.topics {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             DeleteRecordsPartitionResult::default()
@@ -47,7 +48,8 @@ pub(crate) async fn delete_records(cx: &RequestContext, request: DeleteRecordsRe
 
 /// Reports one directory with the metered size of each partition that this node leads and the client may measure.
 pub(crate) async fn describe_log_dirs(cx: &RequestContext, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let (deadline, partitions) = (Deadline::after(MEASURE_TIME_MAX), requested_partitions(cx, &request).await);
+    let deadline = Deadline::after(MEASURE_TIME_MAX);
+    let partitions = requested_partitions(cx, &request).await;
     let sizes = run_bounded(partitions.iter().map(|(topic, partition)| measure(cx, topic, *partition, deadline))).await;
     let measured: Vec<_> =
         partitions.iter().zip(sizes).filter_map(|(partition, size)| Some((partition, size?))).collect();

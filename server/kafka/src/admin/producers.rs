@@ -19,7 +19,8 @@ pub(crate) async fn describe_producers(
     cx: &RequestContext,
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
-    let (deadline, mut remaining) = (Deadline::after(DESCRIBE_TIME_MAX), RESPONSE_PRODUCERS_MAX);
+    let deadline = Deadline::after(DESCRIBE_TIME_MAX);
+    let mut remaining = RESPONSE_PRODUCERS_MAX;
     let mut topics = Vec::new();
     for topic in request.topics {
         let mut partitions = Vec::new();

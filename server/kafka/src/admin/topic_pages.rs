@@ -25,7 +25,8 @@ pub(crate) async fn describe_topic_partitions(
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     refresh_view(cx).await;
-    let (topics, brokers) = (remaining_topics(cx, &request).await, Brokers::load(cx).await);
+    let topics = remaining_topics(cx, &request).await;
+    let brokers = Brokers::load(cx).await;
     let partitions_count = topics.iter().flat_map(|(_, found)| found).map(|topic| topic.ready_count as usize).sum();
     cx.wait_for_response_space(partitions_count).await;
     let cursor = request.cursor.as_ref();

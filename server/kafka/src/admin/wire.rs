@@ -35,7 +35,8 @@ pub(super) fn error_fields<T>(result: &Result<T, KafkaError>) -> (i16, Option<St
 
 /// Returns the first item with each key, in order, and whether a later item has the same key.
 pub(super) async fn distinct<'a, T, K: Ord>(items: &'a [T], key: impl Fn(&'a T) -> K) -> Vec<(&'a T, bool)> {
-    let (mut positions, mut firsts) = (BTreeMap::new(), Vec::<(&T, bool)>::new());
+    let mut positions = BTreeMap::new();
+    let mut firsts = Vec::<(&T, bool)>::new();
     for item in items {
         pace().await;
         let position = *positions.entry(key(item)).or_insert(firsts.len());

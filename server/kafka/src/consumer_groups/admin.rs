@@ -28,7 +28,8 @@ const MESSAGE_VERSION: i16 = 6;
 pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest) -> ListGroupsResponse {
     let states = select(&GroupState::ALL, GroupState::name, &request.states_filter).await;
     let types = select(&[GroupType::Classic, GroupType::Consumer], GroupType::name, &request.types_filter).await;
-    let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
+    let mut groups = Vec::new();
+    let mut memory = ResponseMemory::new(cx);
     for data_group in led_groups(cx.services()) {
         let keep = |mut page: Vec<GroupListing>| {
             page.retain(|group| {
@@ -52,7 +53,8 @@ pub(crate) async fn list_groups(cx: &RequestContext, request: ListGroupsRequest)
 
 /// Handles DescribeGroups.
 pub(crate) async fn describe_groups(cx: &RequestContext, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
-    let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
+    let mut groups = Vec::new();
+    let mut memory = ResponseMemory::new(cx);
     for id in request.groups {
         pace().await;
         if let Some((code, message)) = denial_fields(cx, &id, &mut memory) {
@@ -75,7 +77,8 @@ pub(crate) async fn describe_groups(cx: &RequestContext, request: DescribeGroups
 
 /// Handles DeleteGroups. A group that the request names several times has one result.
 pub(crate) async fn delete_groups(cx: &RequestContext, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
-    let (mut seen, mut results) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut results = Vec::new();
     for id in &request.groups_names {
         pace().await;
         if !seen.insert(id.as_str()) {

@@ -20,7 +20,8 @@ pub(crate) async fn consumer_group_describe(
     cx: &RequestContext,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let (mut groups, mut memory) = (Vec::new(), ResponseMemory::new(cx));
+    let mut groups = Vec::new();
+    let mut memory = ResponseMemory::new(cx);
     for id in request.group_ids {
         pace().await;
         if let Some((code, message)) = denial_fields(cx, &id, &mut memory) {

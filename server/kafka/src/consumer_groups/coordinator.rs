@@ -103,7 +103,8 @@ impl<'a> Group<'a> {
     /// Like [`Self::resolve`], even if another node coordinates the group.
     pub(super) fn resolve_replica(cx: &'a RequestContext, id: &str, permission: Permission) -> Result<Self, ErrorCode> {
         permission.check(cx, id)?;
-        let (key, data_group) = (GroupKey::new(cx.basin.id, id)?, coordinator_group(cx, id));
+        let key = GroupKey::new(cx.basin.id, id)?;
+        let data_group = coordinator_group(cx, id);
         let coordinator = Coordinator { client: cx.shard_client(), data_group };
         Ok(Self { coordinator, key, is_forwarded: cx.connection.is_gateway })
     }

@@ -45,7 +45,8 @@ pub async fn list_groups(
     query: &ListQuery,
     topic: Option<&str>,
 ) -> Result<ConsumerGroupList, ApiError> {
-    let (mut groups, mut after) = (Vec::new(), None);
+    let mut groups = Vec::new();
+    let mut after = None;
     loop {
         let mut candidates = select_candidates(inspector, query, after.as_ref()).await.map_err(replica_error)?;
         for key in &candidates {
@@ -95,12 +96,14 @@ async fn select_candidates(
 ) -> Result<BTreeSet<GroupKey>, ErrorCode> {
     let selected = &RefCell::new(BTreeSet::new());
     let scan = |data_group| async move {
-        let (mut cursor, mut has_more) = (None, true);
+        let mut cursor = None;
+        let mut has_more = true;
         while has_more {
             let read = ReplicaRead::List { basin: inspector.basin.id, after: cursor };
             let response = replica(inspector, data_group).read_replica(read).await?;
             let GroupResponse::Groups(page) = response else { unexpected(&response) };
-            (cursor, has_more) = (page.items.last().map(|last| last.key.clone()), page.has_more);
+            cursor = page.items.last().map(|last| last.key.clone());
+            has_more = page.has_more;
             let keys = page.items.into_iter().map(|listing| listing.key);
             let keys = keys.filter(|key| inspector.holds(DESCRIBE_GROUP, key.id()));
             let mut candidates = selected.borrow_mut();
@@ -138,7 +141,9 @@ async fn read_group(
         let GroupResponse::DescribedConsumerGroup(group) = described else { unexpected(&described) };
         consumer_group(inspector, group, &mut lags.page)
     };
-    (group.id, group.topics, group.lag) = (key.id().to_owned(), lags.topics, lags.total);
+    group.id = key.id().to_owned();
+    group.topics = lags.topics;
+    group.lag = lags.total;
     Ok(Some(ConsumerGroupDescription { group, members, partitions: lags.page, has_more: lags.count > page.end }))
 }
 
@@ -162,7 +167,8 @@ async fn read_offsets(
     coordinator: Coordinator<'_>,
     key: &GroupKey,
 ) -> Result<ConsumedTopics, ErrorCode> {
-    let (mut topics, mut after) = (ConsumedTopics::new(), None);
+    let mut topics = ConsumedTopics::new();
+    let mut after = None;
     loop {
         let response = coordinator.read_replica(ReplicaRead::AllOffsets { key: key.clone(), after }).await?;
         let GroupResponse::Offsets { page: Page { items, has_more }, .. } = response else { unexpected(&response) };
@@ -180,7 +186,8 @@ async fn read_offsets(
 
 /// Adds the topics that are assigned to a member. A consumer that fails on its first record never commits an offset.
 fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topics: &mut ConsumedTopics) {
-    let (view, basin) = (inspector.services.router.registry_view(), inspector.basin.id);
+    let view = inspector.services.router.registry_view();
+    let basin = inspector.basin.id;
     let mut add = |topic: Option<&Arc<Topic>>| {
         if let Some(topic) = topic.filter(|it| !topics.contains_key(it.name.as_str()) && inspector.sees_topic(it)) {
             add_topic(topics, topic);

@@ -59,7 +59,8 @@ async fn sample(services: &Services) -> GroupsSample {
         let group = Group { coordinator, key: listing.key, is_forwarded: false };
         let lags = tokio::time::timeout(GROUP_TIMEOUT, lags_of(services, basin, &group, &mut allowance)).await;
         if let Ok(Some(topics)) = lags {
-            let (basin, id) = (basin.name.clone(), group.key.id().to_owned());
+            let basin = basin.name.clone();
+            let id = group.key.id().to_owned();
             sample.groups.push(GroupSample { basin, id, members_count: listing.members_count as u64, topics });
         }
     }
@@ -68,7 +69,8 @@ async fn sample(services: &Services) -> GroupsSample {
 
 /// Counts all groups by state, and returns those whose lag is sampled.
 async fn select_groups<'a>(services: &'a Services, sample: &mut GroupsSample) -> Vec<(Coordinator<'a>, GroupListing)> {
-    let (mut active, mut empty) = (Vec::new(), Vec::new());
+    let mut active = Vec::new();
+    let mut empty = Vec::new();
     for data_group in led_groups(services) {
         let coordinator = Coordinator { client: services.shard_client.authorized(&Access::INTERNAL), data_group };
         let visit = |page: Vec<GroupListing>| {
@@ -88,7 +90,8 @@ async fn select_groups<'a>(services: &'a Services, sample: &mut GroupsSample) ->
 
 /// Returns the basins with these IDs, as far as this node knows them.
 pub(super) async fn find_basins(services: &Services, ids: BTreeSet<BasinId>) -> BTreeMap<BasinId, Arc<BasinInfo>> {
-    let (mut found, mut after) = (BTreeMap::new(), NamePrefix::empty());
+    let mut found = BTreeMap::new();
+    let mut after = NamePrefix::empty();
     while found.len() < ids.len() {
         let (page, _) = services.router.basins().list(&NamePrefix::empty(), &after, BASINS_PER_PAGE);
         let Some(Ok(last)) = page.last().map(|basin| NamePrefix::of_basin(basin.name.as_str())) else { break };
@@ -106,7 +109,8 @@ async fn lags_of(
     group: &Group<'_>,
     allowance: &mut Allowance,
 ) -> Option<BTreeMap<String, TopicLag>> {
-    let (mut lags, mut after) = (BTreeMap::<_, TopicLag>::new(), None);
+    let mut lags = BTreeMap::<_, TopicLag>::new();
+    let mut after = None;
     while allowance.offsets > 0 && lags.len() < allowance.topics {
         let (Page { items, has_more }, _) = group.call_for_offsets(GroupOp::FetchAllOffsets { after }).await.ok()?;
         after = items.last().map(|last| last.partition.clone());

@@ -121,7 +121,8 @@ async fn load(
     memory: &mut ResponseMemory,
 ) -> Result<(Vec<CommittedOffset>, BTreeSet<TopicPartition>), ErrorCode> {
     let group = Group::resolve_replica(cx, id, DESCRIBE_GROUP)?;
-    let (mut offsets, mut all_unstable) = (Vec::new(), BTreeSet::new());
+    let mut offsets = Vec::new();
+    let mut all_unstable = BTreeSet::new();
     let mut keep = |(page, unstable): OffsetsPage| {
         memory.add(page.items.iter().map(|it| it.partition.topic.as_str().len() + it.metadata.len()))?;
         offsets.extend(page.items);

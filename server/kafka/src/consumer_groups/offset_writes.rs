@@ -73,7 +73,8 @@ pub(crate) async fn offset_delete(cx: &RequestContext, request: OffsetDeleteRequ
 
 /// Commits offsets, and returns the result for each. After a part has failed, the later parts fail with it.
 async fn commit(cx: &RequestContext, request: &OffsetCommitRequest, offsets: Vec<CommittedOffset>) -> Vec<ErrorCode> {
-    let (count, mut results) = (offsets.len(), Vec::new());
+    let count = offsets.len();
+    let mut results = Vec::new();
     if count == 0 {
         return results;
     }
@@ -105,7 +106,8 @@ pub(super) async fn wait_for_rate_limit(
 ) -> Result<(), ErrorCode> {
     let row_bytes = |it: &CommittedOffset| group_id.len() + it.partition.topic.as_str().len() + it.metadata.len();
     let bytes = offsets.iter().map(|offset| OFFSET_OVERHEAD_BYTES + row_bytes(offset) as u64).sum();
-    let (limiter, mut throttle) = (&cx.worker().rate_limiter, AppendThrottle::default());
+    let limiter = &cx.worker().rate_limiter;
+    let mut throttle = AppendThrottle::default();
     let keys = limiter.basin_keys(cx.access.principal(), &cx.basin.name);
     let admitted = poll_fn(|task| throttle.poll_admitted(limiter, &keys, bytes, task)).await;
     admitted.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
@@ -115,7 +117,8 @@ pub(super) async fn wait_for_rate_limit(
 
 /// Deletes offsets, and returns the result for each. The group is checked even if there are no partitions.
 async fn delete(cx: &RequestContext, id: &str, partitions: &[TopicPartition]) -> Result<Vec<ErrorCode>, ErrorCode> {
-    let (group, mut results) = (Group::resolve(cx, id, DELETE_GROUP)?, Vec::new());
+    let group = Group::resolve(cx, id, DELETE_GROUP)?;
+    let mut results = Vec::new();
     for part in partitions.chunks(PAGE_ITEMS_MAX).chain(partitions.is_empty().then_some(partitions)) {
         results.extend(group.call_per_item(GroupOp::DeleteOffsets(part.to_vec())).await?);
     }

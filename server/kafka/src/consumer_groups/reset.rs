@@ -81,7 +81,8 @@ pub(crate) async fn select_partitions(
 
 /// Returns the number of members of a group, and its offsets.
 async fn read_group(cx: &RequestContext, id: &str) -> Result<(u64, Committed), ErrorCode> {
-    let (group, mut committed) = (Group::resolve(cx, id, CONSUME_GROUP)?, Committed::new());
+    let group = Group::resolve(cx, id, CONSUME_GROUP)?;
+    let mut committed = Committed::new();
     let members_count = match group.call(GroupOp::Describe).await {
         Ok(GroupResponse::Described(described)) => described.members.len(),
         Ok(GroupResponse::DescribedConsumerGroup(described)) => described.members.len(),
@@ -142,9 +143,11 @@ async fn change(
     target: Option<Target>,
     range: OffsetRange,
 ) -> Result<OffsetChange, KafkaError> {
-    let (name, &Selected { index, previous_offset, to, .. }) = (partition.name(), partition);
+    let name = partition.name();
+    let &Selected { index, previous_offset, to, .. } = partition;
     let (target, status) = target.zip(range.status).ok_or_else(|| explain(ErrorCode::LeaderNotAvailable, id, name))?;
-    let (start_offset, end_offset) = (status.trim_point, status.tail.seq_num);
+    let start_offset = status.trim_point;
+    let end_offset = status.tail.seq_num;
     let wanted = match to {
         OffsetTarget::Earliest => start_offset,
         OffsetTarget::Latest => end_offset,

@@ -24,7 +24,8 @@ const UNCHANGED_SECS_MAX: usize = 10;
 /// Checks the members of the groups that `shard` coordinates, periodically and after each change of the tokens or
 /// the grants. Never returns.
 pub(crate) async fn remove_revoked_members(worker: Rc<Worker>, shard: ShardId) {
-    let (services, tokens) = (&worker.services, worker.services.authenticator.tokens());
+    let services = &worker.services;
+    let tokens = worker.services.authenticator.tokens();
     let client = services.shard_client.authorized(&Access::INTERNAL);
     let current_versions = || (tokens.generation(), services.router.cluster_directory().grants_version());
     loop {

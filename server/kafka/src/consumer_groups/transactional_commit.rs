@@ -58,7 +58,8 @@ async fn commit(
     request: &TxnOffsetCommitRequest,
     offsets: Vec<CommittedOffset>,
 ) -> Vec<ErrorCode> {
-    let (count, mut results) = (offsets.len(), Vec::new());
+    let count = offsets.len();
+    let mut results = Vec::new();
     if count == 0 {
         return results;
     }
@@ -97,7 +98,8 @@ async fn commit_part(
             let GroupResponse::PerItem(results) = response else { unexpected(&response) };
             return Ok(results);
         };
-        let (api, participants) = (WriteApi::TxnOffsetCommit, vec![Participant::Group(group.key.id().to_owned())]);
+        let api = WriteApi::TxnOffsetCommit;
+        let participants = vec![Participant::Group(group.key.id().to_owned())];
         let confirmation = confirm_participants(cx, api, transactional_id, part.producer, participants).await;
         confirmation.results.into_iter().collect::<Result<(), _>>()?;
         part.verification = Some(Verification { guard, last_transaction_number: confirmation.last_transaction_number });

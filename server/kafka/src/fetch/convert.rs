@@ -113,7 +113,8 @@ impl Converter<'_> {
             writer.reserve((BatchHeader::BYTES + frame_bytes).min(self.bytes_max));
             (writer, 0, 0)
         });
-        (*end_offset, *metered_bytes) = (record.position.seq_num + 1, *metered_bytes + record.metered_bytes);
+        *end_offset = record.position.seq_num + 1;
+        *metered_bytes += record.metered_bytes;
         writer.push(record)
     }
 

@@ -167,7 +167,8 @@ impl<'a> Gather<'a> {
 
     /// Queues a slot if it has something to add to the response.
     fn enqueue(&mut self, at: usize) {
-        let (Ok(reader), (bytes, is_in_lane @ false)) = (&self.slots[at], &mut self.progress[at]) else { return };
+        let Ok(reader) = &self.slots[at] else { return };
+        let (bytes, is_in_lane @ false) = &mut self.progress[at] else { return };
         if reader.buffer.bytes().min(reader.bytes_max) > *bytes || self.goal.wants_read(reader) {
             *is_in_lane = true;
             self.lanes[if reader.is_cold() { COLD } else { HOT }].queue.push_back(at);
@@ -206,7 +207,8 @@ impl<'a> Gather<'a> {
         let charge = try_reserve(self.cx, reader, bytes).or_else(|| {
             // One read is enough to make progress, so only that one waits for memory.
             let waits = is_stuck && self.gathered_bytes == 0 && reader.buffer.bytes() == 0;
-            let (budget, category) = (&self.cx.budget, MemoryCategory::Sessions);
+            let budget = &self.cx.budget;
+            let category = MemoryCategory::Sessions;
             match waits.then(|| self.memory_waiter.poll(budget, category, RESERVED_BYTES_MIN, task))? {
                 Poll::Ready(charge) => Some(charge),
                 Poll::Pending => None,
@@ -297,14 +299,16 @@ impl<'a> Gather<'a> {
     fn fail_read(&mut self, at: usize, code: ErrorCode) {
         match &mut self.slots[at] {
             Ok(reader) if reader.buffer.bytes() > 0 => {
-                (reader.is_stopped, self.goal.deadline) = (true, self.started_at)
+                reader.is_stopped = true;
+                self.goal.deadline = self.started_at;
             }
             Ok(_) | Err(_) => self.fail(at, code),
         }
     }
 
     fn fail(&mut self, at: usize, code: ErrorCode) {
-        (self.slots[at], self.goal.deadline) = (Err(code), self.started_at);
+        self.slots[at] = Err(code);
+        self.goal.deadline = self.started_at;
         self.count(at);
     }
 }

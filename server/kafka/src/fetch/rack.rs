@@ -52,7 +52,9 @@ impl Redirects {
         wanted: &[SessionPartition],
         slots: &mut [Slot],
     ) -> bool {
-        let (map, now, mut has_redirected) = (cx.services().router.cached_map(), Instant::now(), false);
+        let map = cx.services().router.cached_map();
+        let now = Instant::now();
+        let mut has_redirected = false;
         for (wanted, slot) in wanted.iter().zip(slots) {
             pace().await;
             let Ok(reader) = slot else { continue };
@@ -91,7 +93,8 @@ mod tests {
 
     #[test]
     fn a_consumer_that_returns_is_served_for_a_while() {
-        let (redirects, start) = (Redirects::default(), Instant::now());
+        let redirects = Redirects::default();
+        let start = Instant::now();
         let admit = |group, secs| redirects.admit(GroupId(group), start + Duration::from_secs(secs));
         assert!(admit(1, 0) && admit(1, 0), "one fetch redirects all partitions of a group");
         assert!(!admit(1, 1) && admit(2, 1) && !admit(1, 4));

@@ -69,7 +69,8 @@ impl ReadAhead {
 
     /// Adds buffers, and drops the oldest ones beyond the limit.
     fn store(self: &Rc<Self>, added: impl Iterator<Item = (StreamKey, ReadBuffer)>) {
-        let (mut buffers, expires_at) = (self.buffers.borrow_mut(), Instant::now() + LIFETIME);
+        let mut buffers = self.buffers.borrow_mut();
+        let expires_at = Instant::now() + LIFETIME;
         buffers.extend(added.map(|(stream, buffer)| (stream, expires_at, buffer)));
         let excess = buffers.len().saturating_sub(BUFFERS_MAX);
         buffers.drain(..excess).for_each(|(stream, ..)| self.mark_overdue(stream));
@@ -101,7 +102,8 @@ async fn expire(read_ahead: Weak<ReadAhead>) {
     loop {
         tokio::time::sleep(LIFETIME / 2).await;
         let Some(read_ahead) = read_ahead.upgrade() else { return };
-        let (mut buffers, now) = (read_ahead.buffers.borrow_mut(), Instant::now());
+        let mut buffers = read_ahead.buffers.borrow_mut();
+        let now = Instant::now();
         let expired = buffers.extract_if(.., |(_, expires_at, _)| *expires_at <= now);
         expired.for_each(|(stream, ..)| read_ahead.mark_overdue(stream));
         if buffers.is_empty() {

@@ -110,14 +110,17 @@ impl ReadBuffer {
 
     /// Removes the batches that fit into `bytes_max`. With `takes_first`, the first one always fits (KIP-74).
     pub(super) fn take(&mut self, bytes_max: usize, takes_first: bool, accepts_zstd: bool) -> TakenRecords {
-        let (mut slices, mut bytes, mut metered_bytes) = (Vec::new(), 0, 0);
+        let mut slices = Vec::new();
+        let mut bytes = 0;
+        let mut metered_bytes = 0;
         let mut aborted = AbortedTransactions::default();
         while let Some(next) = self.batches.front() {
             let fits = bytes + next.bytes.len() <= bytes_max || (takes_first && slices.is_empty());
             if !fits || (next.is_zstd && !accepts_zstd) || !aborted.admit(next.role) {
                 break;
             }
-            (bytes, metered_bytes) = (bytes + next.bytes.len(), metered_bytes + next.metered_bytes);
+            bytes += next.bytes.len();
+            metered_bytes += next.metered_bytes;
             self.offset = next.end_offset;
             slices.extend(self.batches.pop_front().map(|batches| batches.bytes));
         }
@@ -140,9 +143,12 @@ impl PartitionReader {
     /// Ends the fetch of this partition without records, and directs the consumer to `broker`.
     pub(super) fn redirect(&mut self, broker: BrokerId) {
         let buffer = &mut self.buffer;
-        (buffer.batches, buffer.bytes, buffer.read) = (VecDeque::new(), 0, None);
+        buffer.batches = VecDeque::new();
+        buffer.bytes = 0;
+        buffer.read = None;
         buffer.charge.resize(0);
-        (self.preferred_replica, self.is_stopped) = (Some(broker), true);
+        self.preferred_replica = Some(broker);
+        self.is_stopped = true;
     }
 
     /// Returns whether the consumer's offset is below the end that its isolation level allows.
@@ -178,7 +184,8 @@ impl PartitionReader {
     pub(super) fn start_read(&mut self, cx: &RequestContext, bytes: usize, charge: Charge) -> Result<(), ErrorCode> {
         let route = &self.partition.route;
         let target = Target { stream_id: Some(self.status.stream), ..route.target.clone() };
-        let (bytes, batches) = (Some(bytes as u64), READ_BYTES_MAX >> 20);
+        let bytes = Some(bytes as u64);
+        let batches = READ_BYTES_MAX >> 20;
         let limits = ReadLimits { bytes, batches, whole_frames: true, ..ReadLimits::default() };
         let from_seq_num = self.buffer.next_seq_num;
         let request = match &mut self.buffer.committed {
@@ -263,7 +270,8 @@ impl PartitionReader {
             converted.iter_mut().for_each(|batches| batches.role = committed.classify(&batches.bytes));
         }
         let sizes = |is_shared| converted.iter().filter(move |it| it.is_shared == is_shared).map(|it| it.bytes.len());
-        let (shared_bytes, own_bytes): (usize, usize) = (sizes(true).sum(), sizes(false).sum());
+        let shared_bytes: usize = sizes(true).sum();
+        let own_bytes: usize = sizes(false).sum();
         let pinned_bytes = if shared_bytes > 0 { reply.pinned_bytes } else { 0 };
         buffer.charge.resize(buffer.charge.bytes() + pinned_bytes + own_bytes);
         buffer.bytes += shared_bytes + own_bytes;

@@ -212,7 +212,8 @@ mod tests {
                 .report(Some(Watermarks { log_start: 0, last_stable: 9, high: 9 }), with_records.contains(&number))
                 .then_some(number)
         });
-        let (listed, id) = (listed.collect(), session.id());
+        let listed = listed.collect();
+        let id = session.id();
         slot.finish(session);
         (id, fetched, listed)
     }

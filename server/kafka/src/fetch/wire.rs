@@ -36,11 +36,13 @@ pub(super) async fn session_request(version: i16, request: &FetchRequest) -> Ses
         true => TopicRef::Id(TopicId(id.as_u128())),
         false => TopicRef::Name(name.as_str().into()),
     };
-    let (mut changed, mut forgotten) = (Vec::new(), BTreeSet::new());
+    let mut changed = Vec::new();
+    let mut forgotten = BTreeSet::new();
     for topic in &request.topics {
         let topic_ref = topic_ref(&topic.topic, topic.topic_id);
         let demands = topic.partitions.iter().map(|wanted| {
-            let (offset, bytes_max) = (wanted.fetch_offset, wanted.partition_max_bytes);
+            let offset = wanted.fetch_offset;
+            let bytes_max = wanted.partition_max_bytes;
             let demand = PartitionDemand { offset, bytes_max, leader_epoch: wanted.current_leader_epoch };
             ((topic_ref.clone(), wanted.partition), demand)
         });
@@ -89,7 +91,8 @@ impl ResponseBuilder {
                 .with_producer_id(producer_id.cast_signed().into())
                 .with_first_offset(kafka_offset(first_offset))
         });
-        let (watermarks, is_committed) = (reader.watermarks(), reader.buffer.isolation() == Isolation::ReadCommitted);
+        let watermarks = reader.watermarks();
+        let is_committed = reader.buffer.isolation() == Isolation::ReadCommitted;
         let partition = PartitionData::default()
             .with_high_watermark(kafka_offset(watermarks.high))
             .with_last_stable_offset(kafka_offset(watermarks.last_stable))

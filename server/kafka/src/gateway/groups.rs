@@ -62,7 +62,8 @@ impl Gateway {
         let topics = plan.partitions.chunk_by(|one, other| one.topic == other.topic).map(committed_topic).collect();
         // The request names no member, so the coordinator accepts it only while the group is empty.
         let commit = OffsetCommitRequest::default().with_group_id(GroupId(text(id))).with_topics(topics);
-        let (access, basin) = (&self.cx.access, self.cx.basin.name.as_str());
+        let access = &self.cx.access;
+        let basin = self.cx.basin.name.as_str();
         let change = Change::offset_reset(basin, id, &plan.partitions);
         let change = change.by(access.principal().map(Principal::as_str), access.source());
         let change = change.admit(access.holder())?;

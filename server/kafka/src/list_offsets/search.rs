@@ -83,7 +83,8 @@ impl TimeSearch {
         }
         if was_seeking && self.seeks_maximum {
             // The record that set the maximum is gone, so any other may now have the highest timestamp.
-            (self.next, self.found) = (Some(ReadStart::SeqNum(self.trim_point)), None);
+            self.next = Some(ReadStart::SeqNum(self.trim_point));
+            self.found = None;
         } else if reply.next_seq_num < self.end && self.scanned_bytes < SCANNED_BYTES_MAX {
             self.next = Some(ReadStart::SeqNum(reply.next_seq_num));
         } else if reply.next_seq_num < self.end && !self.seeks_maximum {
@@ -98,7 +99,8 @@ impl TimeSearch {
             for record in StoredRecords::new(payload) {
                 let record = record.map_err(|_| CorruptBatch::Record)?;
                 if record.position.seq_num >= from && record.command().is_none() {
-                    let (offset, timestamp) = (record.position.seq_num, kafka_timestamp(&record));
+                    let offset = record.position.seq_num;
+                    let timestamp = kafka_timestamp(&record);
                     self.consider(FoundOffset { offset, timestamp, leader_epoch: -1 });
                 }
             }
@@ -153,22 +155,23 @@ mod tests {
 
     /// Searches a partition that has two batches. Returns the offset, the timestamp and the number of reads.
     fn run(trim_point: u64, start: impl Fn(u64, Position) -> TimeSearch) -> Option<(u64, i64, usize)> {
-        let (first, second) =
-            (kafka_frame(0, &[10, 90, 30], Compression::Lz4), kafka_frame(3, &[20, 50, 50], Compression::None));
+        let first = kafka_frame(0, &[10, 90, 30], Compression::Lz4);
+        let second = kafka_frame(3, &[20, 50, 50], Compression::None);
         let frames = [first, second].map(|(frame, batch)| (FrameHeader { last_timestamp: 90, ..frame }, batch));
         let tail = Position { seq_num: 6, timestamp: 90 };
-        let (mut search, mut reads_count) = (start(trim_point, tail), 0);
+        let mut search = start(trim_point, tail);
+        let mut reads_count = 0;
         while let Some((start, _)) = search.next_read() {
             let from_seq_num = if let ReadStart::SeqNum(seq_num) = start { seq_num } else { trim_point };
             let list: Vec<_> =
                 frames.iter().find(|(frame, _)| frame.end_seq_num() > from_seq_num).cloned().into_iter().collect();
             let next_seq_num = list[0].0.end_seq_num();
             let frames = WholeFrames { from_seq_num, list, key_header: None };
-            let (stream, batches) = (StreamId(1), Vec::new());
+            let stream = StreamId(1);
             let reply = ReadReply {
                 stream,
                 cipher: None,
-                batches,
+                batches: Vec::new(),
                 frames,
                 next_seq_num,
                 tail,

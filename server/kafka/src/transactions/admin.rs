@@ -29,7 +29,8 @@ pub(crate) async fn describe_transactions(
     cx: &RequestContext,
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
-    let (mut states, mut memory) = (Vec::new(), ResponseMemory::new(cx));
+    let mut states = Vec::new();
+    let mut memory = ResponseMemory::new(cx);
     for id in request.transactional_ids {
         pace().await;
         let result = describe(cx, &id, &mut memory).await;
@@ -94,7 +95,9 @@ fn topics_of(cx: &RequestContext, participants: &[Participant]) -> Vec<TopicData
 }
 
 async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<Vec<ListedTransaction>, ErrorCode> {
-    let (filter, mut listed, mut memory) = (filter_of(request).await?, Vec::new(), ResponseMemory::new(cx));
+    let filter = filter_of(request).await?;
+    let mut listed = Vec::new();
+    let mut memory = ResponseMemory::new(cx);
     for data_group in led_groups(cx.services()) {
         let keep = async |page: Vec<TransactionDescription>| {
             for item in page {
@@ -119,7 +122,8 @@ async fn list(cx: &RequestContext, request: &ListTransactionsRequest) -> Result<
 
 async fn filter_of(request: &ListTransactionsRequest) -> Result<ListFilter, ErrorCode> {
     let mut filter = ListFilter::matching(request.transactional_id_pattern.as_deref().unwrap_or_default())?;
-    let (names, ids) = (&request.state_filters, &request.producer_id_filters);
+    let names = &request.state_filters;
+    let ids = &request.producer_id_filters;
     let states = collect_paced(names.iter().map(|name| state_named(name))).await;
     let states = TransactionState::ALL.into_iter().filter(|state| states.contains(&Some(*state)));
     filter.states = (!names.is_empty()).then(|| states.collect());

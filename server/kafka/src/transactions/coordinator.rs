@@ -115,7 +115,8 @@ pub(super) async fn call_to_end(
     if may_end_all(cx) {
         return call_here(cx, id, op).await;
     }
-    let (key, data_group) = (TransactionKey::new(cx.basin.id, id)?, resolve_coordinator(cx, id)?);
+    let key = TransactionKey::new(cx.basin.id, id)?;
+    let data_group = resolve_coordinator(cx, id)?;
     let mut permitted = BTreeSet::new();
     for _ in 0..END_ATTEMPTS_MAX {
         let request = TransactionRequest::Restricted(key.clone(), op.clone(), permitted);

@@ -27,10 +27,12 @@ const NAMES_MAX: usize = 100;
 pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> Result<TransactionList, ApiError> {
     let Inspector { services, access, basin } = inspector;
     let limit = query.limit.min(PAGE_TRANSACTIONS_MAX);
-    let (lowest, has_more) = (&RefCell::new(BTreeMap::new()), &Cell::new(false));
+    let lowest = &RefCell::new(BTreeMap::new());
+    let has_more = &Cell::new(false);
     // The IDs are spread over all groups, so this keeps the lowest ones of a complete scan.
     let keep_lowest = &|items: Vec<TransactionDescription>| {
-        let (mut page, matching) = (lowest.borrow_mut(), items.iter().filter(|item| is_in_page(query, item.key.id())));
+        let mut page = lowest.borrow_mut();
+        let matching = items.iter().filter(|item| is_in_page(query, item.key.id()));
         for transaction in matching.filter_map(|item| summarize(inspector, item)) {
             page.insert(transaction.id.clone(), transaction);
             if page.len() > limit {
@@ -55,7 +57,9 @@ pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> R
 fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
     inspector.holds(DESCRIBE_TRANSACTION, transaction.key.id()).then_some(())?;
     let view = inspector.services.router.registry_view();
-    let (mut topics, mut groups, mut partitions_count) = (BTreeSet::new(), Vec::new(), 0);
+    let mut topics = BTreeSet::new();
+    let mut groups = Vec::new();
+    let mut partitions_count = 0;
     for participant in &transaction.participants {
         match participant {
             Participant::Partition { topic_id, index } => {

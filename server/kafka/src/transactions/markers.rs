@@ -127,7 +127,8 @@ impl MarkerSender {
         let result = tokio::time::timeout(Duration::from_millis(MARKER_TIMEOUT_MS), write(services, &delivery)).await;
         let result = result.unwrap_or(Err(Unavailable::LeaderUnreachable.into()));
         if let Err(error) = &result {
-            let (transactional_id, participant) = (delivery.key.id(), &delivery.participant);
+            let transactional_id = delivery.key.id();
+            let participant = &delivery.participant;
             tracing::debug!(transactional_id, ?participant, %error, "cannot write a transaction marker; will retry");
         }
         // If the report fails, the coordinator hands the marker out again.

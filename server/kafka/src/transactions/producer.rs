@@ -49,7 +49,8 @@ pub(crate) async fn add_partitions_to_txn(
     request: AddPartitionsToTxnRequest,
 ) -> AddPartitionsToTxnResponse {
     let topics = &request.v3_and_below_topics;
-    let (permitted, mut checked) = (USE_TRANSACTION.check(cx, &request.v3_and_below_transactional_id), Vec::new());
+    let permitted = USE_TRANSACTION.check(cx, &request.v3_and_below_transactional_id);
+    let mut checked = Vec::new();
     for topic in topics {
         extend_paced(&mut checked, check_partitions(cx, topic, permitted)).await;
     }

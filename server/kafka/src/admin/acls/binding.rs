@@ -114,7 +114,8 @@ impl Acl {
 
     /// Returns the grant that stores this ACL of a basin.
     pub(super) fn to_grant(&self, basin: &BasinName) -> StoredGrant {
-        let (kind, is_all) = (self.resource.kind, self.operation == AclOperation::All);
+        let kind = self.resource.kind;
+        let is_all = self.operation == AclOperation::All;
         let mut rules = kind.rules().iter().filter(|rule| is_all || rule.operation == self.operation).peekable();
         let name = rules.peek().filter(|_| !is_all).map_or("all", |rule| rule.name);
         let operations: Operations = rules.flat_map(|rule| rule.grants).copied().collect();
@@ -125,7 +126,10 @@ impl Acl {
             ResourceType::Topic => grant.streams = names,
             ResourceType::Group => grant.groups = names,
             ResourceType::TransactionalId => grant.transactional_ids = names,
-            ResourceType::Cluster => (grant.streams, grant.principals) = (names.clone(), names),
+            ResourceType::Cluster => {
+                grant.streams = names.clone();
+                grant.principals = names;
+            }
         }
         let label = format!("{LABEL_PREFIX}{}:{name}", kind.name());
         StoredGrant { principal: self.principal.clone(), grant, label: label.into() }
@@ -303,7 +307,8 @@ mod tests {
 
     #[test]
     fn every_accepted_acl_has_a_valid_grant_that_reads_back_as_exactly_that_acl() {
-        let (other_basin, mut count) = (BasinName::try_from("other-basin").unwrap(), 0);
+        let other_basin = BasinName::try_from("other-basin").unwrap();
+        let mut count = 0;
         for (resource_type, pattern) in (0..8).flat_map(|kind| (0..6).map(move |pattern| (kind, pattern))) {
             for name in ["orders", "orders/", "", WILDCARD, CLUSTER_NAME] {
                 for acl in (0..16).filter_map(|operation| parse(resource_type, name, pattern, operation).ok()) {
@@ -322,7 +327,8 @@ mod tests {
 
     #[test]
     fn a_literal_topic_covers_only_its_own_partitions() {
-        let (basin, grant) = (basin(), parse(2, "orders", 3, 3).unwrap().to_grant(&basin()).grant);
+        let basin = basin();
+        let grant = parse(2, "orders", 3, 3).unwrap().to_grant(&basin).grant;
         let may_read = |name: &str| {
             let stream = StreamName::try_from(name).unwrap();
             grant.operations_on(AccessTarget::stream(&basin, &stream)).has(Operation::Read)

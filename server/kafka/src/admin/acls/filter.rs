@@ -44,7 +44,8 @@ impl Filter {
 
     /// Returns true if the filter selects an ACL. An operation selects only itself, and not `ALL`.
     pub(super) fn matches(&self, acl: &Acl) -> bool {
-        let (Self(filter), is) = (self, |wanted: i8, actual: i8| wanted == ANY || wanted == actual);
+        let Self(filter) = self;
+        let is = |wanted: i8, actual: i8| wanted == ANY || wanted == actual;
         let is_principal = |wanted: &str| wanted.strip_prefix(USER_PREFIX) == Some(acl.principal.as_str());
         is(filter.resource_type_filter, acl.resource.kind as i8)
             && is(filter.operation, acl.operation as i8)
@@ -55,7 +56,8 @@ impl Filter {
     }
 
     fn matches_name(&self, resource: &Resource) -> bool {
-        let (pattern, wanted) = (self.0.pattern_type_filter, self.0.resource_name_filter.as_deref());
+        let pattern = self.0.pattern_type_filter;
+        let wanted = self.0.resource_name_filter.as_deref();
         if pattern != MATCH {
             let is_pattern = pattern == ANY || pattern == resource.pattern as i8;
             return is_pattern && wanted.is_none_or(|name| name == resource.name);
