@@ -93,8 +93,8 @@ impl Health {
                 measured_at = Some(Instant::now());
                 self.free_space.measure();
             }
-            let (now_secs, drives) =
-                (started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX), self.sample_drives());
+            let now_secs = started_at.elapsed().as_secs().try_into().unwrap_or(u32::MAX);
+            let drives = self.sample_drives();
             let monitored = monitors.iter_mut().zip(&drives);
             let writes = monitored.map(|(monitor, drive)| monitor.update(now_secs, drive, &self.events)).collect();
             *self.writes.lock().unwrap_or_else(PoisonError::into_inner) = writes;
@@ -147,8 +147,10 @@ impl Health {
     /// one that the map shows as lost with its drive, because waiting does not bring it back.
     pub fn non_voting_count(&self) -> u64 {
         let Some(node) = self.node.upgrade() else { return 0 };
-        let (leaders, map) = (node.group_leaders(), node.cluster_directory().map());
-        let (store, shards) = (leaders.local_store(), leaders.shard_replicas());
+        let leaders = node.group_leaders();
+        let map = node.cluster_directory().map();
+        let store = leaders.local_store();
+        let shards = leaders.shard_replicas();
         let has_vote = |configuration: &Configuration| configuration.voters().any(|voter| voter == store.node);
         let votes = |replica: &&ReplicaState| {
             replica.phase == ReplicaPhase::Complete && replica.epoch >= store.epoch && has_vote(&replica.configuration)

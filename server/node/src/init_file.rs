@@ -85,7 +85,8 @@ impl InitFile {
     /// A message for the operator that names the resource that failed, and the reason.
     pub async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
-        let (client, router) = (services.shard_client.authorized(&Access::INTERNAL), &services.router);
+        let client = services.shard_client.authorized(&Access::INTERNAL);
+        let router = &services.router;
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
             if let Err((resource, error)) = apply_basin(client, router, basin, &mut summary).await {

@@ -451,7 +451,8 @@ impl BudgetClient {
             (true, false) => Fit::OverShare { by_others: true },
             (false, _) => {
                 // Other connections are the cause if the charge would fit in an otherwise empty pool.
-                let (held, (_, bytes_max)) = (self.account.held.get(pool), self.budget.usage(pool));
+                let held = self.account.held.get(pool);
+                let (_, bytes_max) = self.budget.usage(pool);
                 Fit::OverShare { by_others: 2 * held + bytes <= bytes_max }
             }
         }

@@ -56,7 +56,8 @@ pub async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow:
     let Services { shard_client, authenticator, router, .. } = services;
     let client = shard_client.authorized(&Access::INTERNAL);
     // The shard replies only after it has published all basins and tokens in its log.
-    let (prefix, start_after) = (NamePrefix::empty(), NamePrefix::empty());
+    let prefix = NamePrefix::empty();
+    let start_after = NamePrefix::empty();
     let barrier = Op::ListStreams { basin_id: BasinId(0), prefix, start_after, limit: 1 };
     client
         .request_shard(router.shard(GroupId::METADATA), barrier)

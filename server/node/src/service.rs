@@ -154,9 +154,12 @@ impl Services {
     /// Waits until this node has applied everything that has been acknowledged in the metadata group, and renews the
     /// token lease. Returns the index that it has waited for.
     async fn metadata_barrier(&self) -> Result<u64, Failure> {
-        let (client, directory) = (self.shard_client.authorized(&Access::INTERNAL), self.router.cluster_directory());
-        let (requested_at, merges_count) = (Instant::now(), directory.merges_count());
-        let (group, index) = (GroupId::METADATA, client.applied_index(GroupId::METADATA).await?);
+        let client = self.shard_client.authorized(&Access::INTERNAL);
+        let directory = self.router.cluster_directory();
+        let requested_at = Instant::now();
+        let merges_count = directory.merges_count();
+        let group = GroupId::METADATA;
+        let index = client.applied_index(GroupId::METADATA).await?;
         let applied = client.request(Op::AwaitApplied { group, index });
         tokio::time::timeout(LAG_MAX, applied).await.unwrap_or(Err(Unavailable::NotLeader.into()))?;
         if may_renew(&directory.map(), self.router.leaders().local_id()) && directory.merges_count() == merges_count {
@@ -180,7 +183,8 @@ impl Services {
     pub async fn propagate_to_reachable_nodes(&self) {
         let propagate = async {
             let index = self.shard_client.authorized(&Access::INTERNAL).applied_index(GroupId::METADATA).await.ok()?;
-            let (map, me) = (self.router.map(), self.router.leaders().local_id());
+            let map = self.router.map();
+            let me = self.router.leaders().local_id();
             let others = map.nodes().filter(|node| !node.is_down() && node.facts.id != me).map(|node| node.facts.id);
             Some(self.have_applied_metadata(others, index).await)
         };

@@ -267,7 +267,8 @@ impl AuthorizedClient<'_> {
         if self.client.0.peer_connections.is_none() {
             return Op::result_of(self.submit(op)?.await);
         }
-        let (mut wait, is_follow) = (LeaderWait::new(ELECTION_TIME_MAX), op.is_follow());
+        let mut wait = LeaderWait::new(ELECTION_TIME_MAX);
+        let is_follow = op.is_follow();
         loop {
             match Op::result_of(self.submit(op.clone())?.await) {
                 Err(Failure::Unavailable(Unavailable::NotLeader))

@@ -60,7 +60,9 @@ impl RecordQueue {
     }
 
     fn take_batch(&self) -> Vec<String> {
-        let (mut waiting, mut batch, mut bytes) = (self.lock(), Vec::new(), 0);
+        let mut waiting = self.lock();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES && batch.len() < BATCH_RECORDS_MAX {
             let Some((holder, record)) = waiting.records.pop_front() else { break };
             waiting.bytes.release(holder, record.len());

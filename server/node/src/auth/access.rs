@@ -92,7 +92,8 @@ impl Access {
     pub const INTERNAL: Self = Self::Open;
 
     pub(crate) fn of_token(token: LiveToken, directory: &Arc<ClusterDirectory>) -> Self {
-        let (principal, grants) = (Principal::of_token(&token.id), token.grants());
+        let principal = Principal::of_token(&token.id);
+        let grants = token.grants();
         Self::of_credential(Credential::Token { token, principal, grants }, directory)
     }
 
@@ -402,7 +403,8 @@ impl Access {
     /// Like [`Self::deny`], with another message. Every denial passes through this function.
     #[must_use]
     pub fn deny_because(&self, operation: Operation, on: AccessTarget<'_>, reason: impl Into<String>) -> ApiError {
-        let (principal, resource) = (self.principal().map_or("", Principal::as_str), on.to_string());
+        let principal = self.principal().map_or("", Principal::as_str);
+        let resource = on.to_string();
         audit::denied(&Denial {
             principal,
             holder: self.holder(),

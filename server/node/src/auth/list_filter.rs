@@ -29,7 +29,8 @@ pub(crate) fn narrow(
 }
 
 fn narrow_to(set: &ResourceSet, page: &ListQuery, to_prefix: impl Fn(&str) -> NamePrefix) -> Option<VisibleListing> {
-    let (text, start_after) = (set.text(), page.start_after.as_str());
+    let text = set.text();
+    let start_after = page.start_after.as_str();
     let is_in_page = text.starts_with(page.prefix.as_str());
     match set {
         ResourceSet::Exact(_) => (is_in_page && text > start_after).then(|| VisibleListing::Exact(to_prefix(text))),

@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_policy_that_the_node_does_not_know_allows_nothing() {
-        let (id, source) = ("office.0000000000000001".parse::<PolicyId>().expect("valid"), ConnectionSource::default());
+        let id = "office.0000000000000001".parse::<PolicyId>().expect("valid");
+        let source = ConnectionSource::default();
         source.address.set(Some([127, 0, 0, 1].into()));
         assert_eq!(
             NetworkGuard::default().check(&id, &source, &HeaderMap::new()),

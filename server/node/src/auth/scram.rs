@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn only_the_proof_in_the_example_of_rfc_7677_is_accepted() {
-        let (salt, nonce) = ("W22ZaJ0SNY7soEsUEjb6gQ==", "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
+        let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
+        let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let verifier = derive_with_salt(&STANDARD.decode(salt).unwrap(), b"pencil");
         let message = format!("n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s={salt},i=4096,c=biws,r={nonce}");
         let verify = |proof: &[u8]| {

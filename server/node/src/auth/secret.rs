@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn secrets_are_unique_and_have_the_millrace_format() {
-        let (one, other) = (Secret::new().expect("random"), Secret::new().expect("random"));
+        let one = Secret::new().expect("random");
+        let other = Secret::new().expect("random");
         assert!(one.reveal() != other.reveal() && one.hash() != other.hash());
         assert!(has_millrace_format(one.reveal().as_bytes()), "{}", one.reveal().len());
         assert!(

@@ -80,7 +80,8 @@ fn errors_do_not_echo_the_credentials() {
 
 #[test]
 fn revoked_or_expired_token_is_rejected_in_every_clone() {
-    let (past, future) = (token(Scope::all(), Some(1)), token(Scope::all(), Some(u64::MAX)));
+    let past = token(Scope::all(), Some(1));
+    let future = token(Scope::all(), Some(u64::MAX));
     assert_eq!(code(reject_if_ended(past)), Some(Code::Authn));
     assert!(!future.is_revoked_or_expired() && !Access::Open.is_revoked_or_expired());
     let live = LiveToken::new(Arc::new(crate::root_token::from_settings(ROOT)));

@@ -80,7 +80,8 @@ impl FrameMeter {
 
     /// Processes `bytes` that the server has sent.
     pub fn on_sent(&mut self, bytes: &[u8]) {
-        let (mut earned, mut cost) = (0_u32, 0_u32);
+        let mut earned = 0_u32;
+        let mut cost = 0_u32;
         self.outbound.parse(bytes, |event| match event {
             FrameEvent::Header(H2FrameHeader { kind: DATA, len, .. }) => {
                 earned = earned.saturating_add(DATA_CREDIT + len / BYTES_PER_CREDIT)
@@ -188,7 +189,8 @@ impl FrameParser {
                 self.head_len = 0;
                 H2FrameHeader::read(&self.head)
             };
-            (self.kind, self.remaining) = (head.kind, head.len);
+            self.kind = head.kind;
+            self.remaining = head.len;
             on_event(FrameEvent::Header(head));
         }
     }

@@ -120,10 +120,12 @@ proptest! {
     ) {
         let bytes: Vec<_> =
             frames.iter().flat_map(|(kind, flags, len)| frame(*kind, *flags, &vec![*kind; *len])).collect();
-        let (mut whole, mut split) = (new_meter(), new_meter());
+        let mut whole = new_meter();
+        let mut split = new_meter();
         let expected = whole.on_received(&bytes, 0, 3).expect("no flood");
         let mut sum = ReceivedFrames::default();
-        let (mut rest, mut sizes) = (&bytes[..], cuts.iter().cycle());
+        let mut rest = &bytes[..];
+        let mut sizes = cuts.iter().cycle();
         while !rest.is_empty() {
             let (piece, remainder) = rest.split_at(rest.len().min(*sizes.next().expect("a cycle")));
             let received = split.on_received(piece, 0, 3).expect("no flood");

@@ -122,7 +122,8 @@ mod tests {
     fn large_writes_wait_for_a_turn_and_small_writes_do_not() {
         let cx = &mut Context::from_waker(Waker::noop());
         let scheduler = SendScheduler::new();
-        let (mut first, mut second) = (SendQuota::default(), SendQuota::default());
+        let mut first = SendQuota::default();
+        let mut second = SendQuota::default();
         assert_eq!(first.poll(&scheduler, LARGE, cx), Poll::Ready(TURN_BYTES_MAX));
         first.consume(TURN_BYTES_MAX - 100);
         assert_eq!(first.poll(&scheduler, LARGE, cx), Poll::Ready(100), "the same turn continues");
@@ -147,7 +148,8 @@ mod tests {
 
     #[test]
     fn limited_write_is_whole_buffers_or_a_prefix_of_the_first() {
-        let (small, large) = (vec![0; 100], vec![0; 1000]);
+        let small = vec![0; 100];
+        let large = vec![0; 1000];
         let sent =
             |bufs: &[&[u8]]| match limit_write(&bufs.iter().map(|buf| IoSlice::new(buf)).collect::<Vec<_>>(), 250) {
                 LimitedWrite::Buffers(bufs) => (bufs.len(), bufs.iter().map(|buf| buf.len()).sum()),

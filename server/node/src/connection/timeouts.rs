@@ -150,7 +150,8 @@ impl ConnectionMonitor {
 
     /// Registers a new connection until the returned guard is dropped.
     pub fn register(self: &Rc<Self>, peer: SocketAddr) -> ConnectionGuard {
-        let (id, now) = (self.next_id.get(), self.seconds.get());
+        let id = self.next_id.get();
+        let now = self.seconds.get();
         self.next_id.set(id + 1);
         let connection = ClientConnection::new(id, now, self.budget.connect());
         let connection = Rc::new(ClientConnection { peer: Some(peer), ..connection });
@@ -666,7 +667,8 @@ mod tests {
             let admitted = pin!(request.admit()).poll(&mut Context::from_waker(Waker::noop()));
             (request, admitted)
         };
-        let (greedy, other) = (connect(), connect());
+        let greedy = connect();
+        let other = connect();
         let mut open = Vec::new();
         loop {
             let (request, admitted) = open_request(&greedy);

@@ -123,7 +123,8 @@ async fn check_groups(
     if client.has_peers() && !is_replicated(client, GroupId::METADATA, false, [me]).await {
         return Err(NotCaughtUp::Lagging(1));
     }
-    let (map, is_cluster) = (router.map(), scope == CaughtUpScope::Cluster);
+    let map = router.map();
+    let is_cluster = scope == CaughtUpScope::Cluster;
     let under_replicated_count = if is_cluster { map.under_replicated().count() } else { 0 };
     if under_replicated_count > 0 {
         return Err(NotCaughtUp::Lagging(under_replicated_count));

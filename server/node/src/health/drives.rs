@@ -41,7 +41,8 @@ pub(super) struct WriteHealth {
 impl DriveSample {
     /// Samples all drives of `node`. `writes` has the latest result of the monitor of each drive.
     pub(super) fn take_all(node: &Node, writes: &[WriteHealth], free_space: &FreeSpaceMonitor) -> Vec<Self> {
-        let (drives, stats) = (node.drives(), node.stats());
+        let drives = node.drives();
+        let stats = node.stats();
         let sample = |(index, drive): (usize, &Drive)| {
             let (state, reason) = match drive.state() {
                 DriveStatus::Online => (DriveHealth::Online, None),
@@ -253,7 +254,8 @@ mod tests {
 
     #[test]
     fn a_full_drive_that_fails_is_reported_once_and_does_not_seem_to_recover() {
-        let (mut monitor, events) = (DriveMonitor::default(), EventLog::new(NodeId(1)));
+        let mut monitor = DriveMonitor::default();
+        let events = EventLog::new(NodeId(1));
         monitor.update(0, &online(&ShardStats { log_full: 1, ..ShardStats::default() }), &events);
         for now_secs in 1..60 {
             monitor.update(now_secs, &failed(), &events);

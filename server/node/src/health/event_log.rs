@@ -37,7 +37,8 @@ impl EventLog {
     }
 
     pub(super) fn record(&self, kind: &str, is_warning: bool, message: String) {
-        let (node, kind) = (self.node.to_string(), kind.to_owned());
+        let node = self.node.to_string();
+        let kind = kind.to_owned();
         let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
         events.truncate(EVENTS_MAX - 1);
         events.push_front(ClusterEvent { time_ms: now_ms(), node, kind, is_warning, message });

@@ -17,8 +17,10 @@ use super::event_log::EventLog;
 
 /// Logs events until the worker stops. One worker of each node runs this.
 pub async fn log_events(peers: &Peers, health: &Health) {
-    let (leaders, events) = (&*peers.leaders, &*health.events);
-    let (mut history, mut disconnected) = (LeaderHistory::default(), BTreeSet::new());
+    let leaders = &*peers.leaders;
+    let events = &*health.events;
+    let mut history = LeaderHistory::default();
+    let mut disconnected = BTreeSet::new();
     let mut was_ready = false;
     for sample_number in 0..u64::MAX {
         tokio::time::sleep(SAMPLE_INTERVAL).await;

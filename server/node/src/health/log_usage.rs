@@ -67,13 +67,15 @@ impl LogUsageMonitor {
         if level == self.level || is_recent {
             return None;
         }
-        (*reported_at, self.level) = (Some(now), level);
+        *reported_at = Some(now);
+        self.level = level;
         Some(describe_level(shards, level))
     }
 }
 
 fn describe_level(shards: &Shards, level: UsageLevel) -> String {
-    let (percent, mib) = (usage_percent(shards), capacity_bytes(shards) >> 20);
+    let percent = usage_percent(shards);
+    let mib = capacity_bytes(shards) >> 20;
     let has_tier = shards.values().any(|stats| stats.has_tier);
     let full = shards.iter().filter(|(_, stats)| stats.log_full > 0);
     let full = full.map(|(shard, _)| shard.to_string()).collect::<Vec<_>>().join(", ");

@@ -49,7 +49,8 @@ impl Charge {
 
     /// Tries to add `bytes`. Returns false if they do not fit, and requests eviction if that could help.
     pub fn try_grow(&mut self, bytes: usize) -> bool {
-        let (pool, fit) = (MemoryPool::of(self.category), self.budget_client.fit(MemoryPool::of(self.category), bytes));
+        let pool = MemoryPool::of(self.category);
+        let fit = self.budget_client.fit(MemoryPool::of(self.category), bytes);
         if fit.needs_eviction() {
             self.budget_client.budget.request_eviction(pool);
         }
@@ -95,7 +96,8 @@ impl Charge {
     /// Splits off a charge of `bytes`, or the whole charge if it is smaller.
     #[must_use]
     pub fn split(&mut self, bytes: usize) -> Self {
-        let (split_bytes, stamp) = (bytes.min(self.bytes), self.stamp);
+        let split_bytes = bytes.min(self.bytes);
+        let stamp = self.stamp;
         // The stall histogram rounds each charge separately, so remove the charge and add both parts again.
         self.set_stamp(ProgressStamp::NONE);
         self.bytes -= split_bytes;

@@ -193,7 +193,8 @@ fn waiters_are_woken_in_order_while_they_fit() {
 fn large_waiter_is_not_overtaken_by_small_ones() {
     let (budget, _) = new_budget();
     let mut full = budget.connect().force_charge(MemoryCategory::Sessions, 3 * MIB);
-    let (mut large, small) = (TestWaiter::new(&budget, MIB), TestWaiter::new(&budget, MIB / 4));
+    let mut large = TestWaiter::new(&budget, MIB);
+    let small = TestWaiter::new(&budget, MIB / 4);
     full.resize(3 * MIB - MIB / 2);
     assert!(!large.is_woken() && !small.is_woken());
     assert!(
@@ -227,7 +228,8 @@ fn waiter_over_its_share_does_not_block_others() {
 fn dropping_a_woken_waiter_wakes_the_next() {
     let (budget, _) = new_budget();
     let mut full = budget.connect().force_charge(MemoryCategory::Sessions, 3 * MIB);
-    let (first, mut second) = (TestWaiter::new(&budget, MIB), TestWaiter::new(&budget, MIB));
+    let first = TestWaiter::new(&budget, MIB);
+    let mut second = TestWaiter::new(&budget, MIB);
     full.resize(2 * MIB);
     assert!(first.is_woken() && !second.is_woken());
     drop(first);
@@ -238,7 +240,8 @@ fn dropping_a_woken_waiter_wakes_the_next() {
 fn woken_waiter_that_does_not_poll_is_skipped() {
     let (budget, _) = new_budget();
     let mut full = budget.connect().force_charge(MemoryCategory::Sessions, 3 * MIB);
-    let (mut first, mut second) = (TestWaiter::new(&budget, MIB), TestWaiter::new(&budget, MIB));
+    let mut first = TestWaiter::new(&budget, MIB);
+    let mut second = TestWaiter::new(&budget, MIB);
     full.resize(2 * MIB);
     assert!(first.is_woken() && !second.is_woken());
     budget.tick(1);
@@ -280,7 +283,8 @@ fn blocked_waiter_requests_eviction_every_second() {
     let (budget, _) = new_budget();
     let poll = || pin!(budget.wait_for_pressure()).poll(&mut Context::from_waker(Waker::noop()));
     let _most = budget.connect().force_charge(MemoryCategory::Sessions, 2 * MIB + MIB / 2);
-    let (_large, _small) = (TestWaiter::new(&budget, MIB), TestWaiter::new(&budget, MIB / 4));
+    let _large = TestWaiter::new(&budget, MIB);
+    let _small = TestWaiter::new(&budget, MIB / 4);
     assert_eq!(poll(), Poll::Ready(vec![MemoryPool::Sessions]));
     assert!(poll().is_pending());
     budget.tick(1);
@@ -353,7 +357,8 @@ enum ChargeOp {
 
 fn charge_op() -> impl Strategy<Value = ChargeOp> {
     let category = prop::sample::select(&MemoryCategory::ALL[..]);
-    let (which, size) = (0..16usize, 0..MIB);
+    let which = 0..16usize;
+    let size = 0..MIB;
     prop_oneof![
         (0..6usize, category.clone(), size.clone()).prop_map(|(p, u, n)| ChargeOp::Try(p, u, n)),
         (0..6usize, category, size.clone()).prop_map(|(p, u, n)| ChargeOp::Force(p, u, n)),

@@ -110,7 +110,8 @@ impl WaitQueue {
     fn push(&mut self, budget_client: &Rc<BudgetClient>, bytes: usize, waker: Waker, evict_from: u32) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
-        let (budget_client, state) = (Rc::clone(budget_client), WaiterState::Waiting);
+        let budget_client = Rc::clone(budget_client);
+        let state = WaiterState::Waiting;
         self.waiting.insert(number, QueueEntry { waker, budget_client, bytes, state, evict_from });
         number
     }

@@ -88,7 +88,8 @@ mod tests {
         for (per_second, burst_ms, burst) in [(1, 1000, 1), (3, 1000, 3), (200, 1000, 200), (10, 50, 1), (7, 2000, 14)]
         {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, now) = (TokenBucket::default(), 5 * SECOND);
+            let mut bucket = TokenBucket::default();
+            let now = 5 * SECOND;
             for _ in 0..burst {
                 assert_eq!(bucket.wait_ns(rate, now), 0, "{rate:?}");
                 bucket.take(rate, now, 1);
@@ -127,7 +128,8 @@ mod tests {
             tries in prop::collection::vec((0u64..300_000_000, 1u64..3_000), 1..120),
         ) {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, mut now) = (TokenBucket::default(), 0);
+            let mut bucket = TokenBucket::default();
+            let mut now = 0;
             let mut admitted: Vec<(u64, u64)> = Vec::new();
             for (delay_ns, units) in tries {
                 now += delay_ns;
@@ -154,7 +156,8 @@ mod tests {
             batches in prop::collection::vec(1u64..(1 << 21), 1..60),
         ) {
             let rate = Rate::new(per_second, burst_ms);
-            let (mut bucket, mut now) = (TokenBucket::default(), 0u64);
+            let mut bucket = TokenBucket::default();
+            let mut now = 0u64;
             for units in batches {
                 let wait = bucket.wait_ns(rate, now);
                 if wait > 0 {

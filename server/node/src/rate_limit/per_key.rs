@@ -138,7 +138,8 @@ impl KeyUsage {
     /// Returns the limit that delays a batch and the delay in nanoseconds, or `None` if the batch is admitted now.
     pub(crate) fn wait(&self, rates: Rates, now_ns: u64) -> Option<(LimitKind, u64)> {
         let wait = |rate: Option<Rate>, bucket: TokenBucket| rate.map_or(0, |rate| bucket.wait_ns(rate, now_ns));
-        let (appends, bytes) = (wait(rates.appends, self.appends), wait(rates.bytes, self.bytes));
+        let appends = wait(rates.appends, self.appends);
+        let bytes = wait(rates.bytes, self.bytes);
         match (appends, bytes) {
             (0, 0) => None,
             (appends, bytes) if appends >= bytes => Some((LimitKind::Appends, appends)),

@@ -15,7 +15,8 @@ fn shared(limits: [&str; 3]) -> Arc<SharedLimits> {
 
 fn limit_keys(shared: &SharedLimits, token: Option<&str>, basin: &str, stream: &str) -> LimitKeys {
     let token = token.map(|id| Principal::try_from(id).expect("a name"));
-    let (basin, stream) = (BasinName::try_from(basin).expect("a name"), StreamName::try_from(stream).expect("a name"));
+    let basin = BasinName::try_from(basin).expect("a name");
+    let stream = StreamName::try_from(stream).expect("a name");
     shared.keys(token.as_ref(), &basin, Some(&stream))
 }
 
@@ -44,7 +45,8 @@ fn an_override_replaces_the_default_and_keeps_its_bucket_when_another_changes() 
 #[test]
 fn each_name_has_its_own_limit_and_all_of_them_count() {
     let shared = shared(["appends-per-second=3", "appends-per-second=2", "appends-per-second=1"]);
-    let (basin, other) = ("the-first-basin", "the-other-basin");
+    let basin = "the-first-basin";
+    let other = "the-other-basin";
     let rejected_by = |token, basin, stream| {
         shared
             .admit(&Overrides::default(), &limit_keys(&shared, token, basin, stream), 1, RetryMode::Independent, 0)
@@ -105,7 +107,8 @@ fn sessions_are_counted_for_all_names_or_none() {
 #[test]
 fn concurrent_threads_share_one_limit() {
     let shared = shared(["", "appends-per-second=500", "bytes-per-second=1000000000"]);
-    let (now_ns, admitted) = (AtomicU64::new(0), AtomicU64::new(0));
+    let now_ns = AtomicU64::new(0);
+    let admitted = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {

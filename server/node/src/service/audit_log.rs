@@ -98,14 +98,16 @@ impl Services {
         if !audit::is_enabled() {
             return;
         }
-        let (client, basin) = (self.shard_client.authorized(&Access::INTERNAL), audit::basin());
+        let client = self.shard_client.authorized(&Access::INTERNAL);
+        let basin = audit::basin();
         let name = StreamName::try_from(stream.name()).expect("a valid name");
         // The records of principals have no size limit, because a flood would then remove those of others.
         let retention_bytes = (stream == AuditStream::AuthenticationFailures).then_some(FAILURES_BYTES);
         let config = StreamConfig { retention: Some(retention), retention_bytes, ..StreamConfig::default() };
         retry(stream, async || ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop))
             .await;
-        let (target, mut reported_count) = (self.router.target(&basin, name), 0);
+        let target = self.router.target(&basin, name);
+        let mut reported_count = 0;
         loop {
             let append = Append::new(target.clone(), batch_of(&stream.queue().next_batch().await));
             let lost_count = stream.queue().lost_total();
@@ -132,7 +134,8 @@ async fn retry(stream: AuditStream, write: impl AsyncFn() -> Result<(), Failure>
 }
 
 fn batch_of(records: &[String]) -> Batch {
-    let (mut builder, mut start) = (BatchBuilder::new(Bytes::from(records.concat())), 0);
+    let mut builder = BatchBuilder::new(Bytes::from(records.concat()));
+    let mut start = 0;
     for record in records {
         let body = Span::new(start, record.len()).expect("a batch is small");
         builder.push(None, Span::default(), body).expect("the queue keeps to the limits of a batch");

@@ -21,7 +21,8 @@ impl Caller<'_> {
     pub fn list_basins(&self, page: ListQuery) -> (Vec<Arc<BasinInfo>>, bool) {
         let to_prefix = |name: &str| NamePrefix::of_basin(name).expect("a grant contains valid basin names");
         let grants = self.access.grants().into_iter().filter(|grant| grant.operations.has(Operation::ListBasins));
-        let (basins, mut listed) = (self.services.router.basins(), Vec::new());
+        let basins = self.services.router.basins();
+        let mut listed = Vec::new();
         for part in narrow(grants.filter_map(|grant| grant.basins), &page, to_prefix) {
             let (found, has_more) = match part {
                 VisibleListing::Page(part) => basins.list(&part.prefix, &part.start_after, part.limit),

@@ -75,7 +75,8 @@ impl Services {
         loop {
             tokio::time::sleep(SCAN_PAUSE + 10 * scan_duration).await;
             let started = Instant::now();
-            let (mut after, mut has_more) = (NamePrefix::empty(), true);
+            let mut after = NamePrefix::empty();
+            let mut has_more = true;
             while has_more {
                 let basins;
                 (basins, has_more) = self.router.basins().list(&NamePrefix::empty(), &after, PAGE_NAMES);

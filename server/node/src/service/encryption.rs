@@ -121,7 +121,8 @@ impl RecordCipher {
     /// Replaces the fingerprint of a batch with a keyed hash, so that it reveals nothing about the records.
     #[must_use]
     pub fn hide_fingerprint(&self, writer: AppendWriter) -> AppendWriter {
-        let (id, batch_num) = (writer.tag.id(), writer.tag.batch_num());
+        let id = writer.tag.id();
+        let batch_num = writer.tag.batch_num();
         let input = (u128::from(id) << 64) | (u128::from(batch_num) << 32) | u128::from(writer.tag.fingerprint());
         let [first, second, third, fourth, ..] = sha256(&self.fingerprint_key[..], &input.to_le_bytes());
         let fingerprint = u32::from_le_bytes([first, second, third, fourth]);

@@ -63,7 +63,8 @@ impl Services {
     ) -> Result<Rows, Failure> {
         match source {
             ListingSource::Local => {
-                let (prefix, start_after) = (range.prefix.clone(), range.start_after.clone());
+                let prefix = range.prefix.clone();
+                let start_after = range.start_after.clone();
                 let request = call::ListStreams { basin_id, prefix, start_after, limit: range.limit };
                 let mut page = Rows::default();
                 let shards = self.router.online_shards().into_iter();
@@ -94,7 +95,8 @@ async fn merge_groups<F: Future<Output = Result<Rows, Failure>>>(
     list: impl Fn(GroupId, NamePrefix, usize) -> F,
 ) -> Result<Rows, Failure> {
     let mut cursors: Vec<_> = groups.map(|group| (group, range.start_after.clone())).collect();
-    let (mut page, mut quota_min) = (Rows::default(), GROUP_ROWS_MIN);
+    let mut page = Rows::default();
+    let mut quota_min = GROUP_ROWS_MIN;
     while !cursors.is_empty() {
         let quota = (2 * range.limit / cursors.len() + quota_min).min(range.limit);
         let mut unfinished = Vec::new();
@@ -143,7 +145,8 @@ mod tests {
             let name = format!("{number:06}").as_str().try_into().expect("a name");
             StreamInfo { name, created_at_ms: 0, deleted_at_ms: None, cipher: None, claimed_by: None }
         };
-        let (empty, sent_count) = (NamePrefix::empty(), Cell::new(0));
+        let empty = NamePrefix::empty();
+        let sent_count = Cell::new(0);
         let list_group = |group: GroupId, after: NamePrefix, limit: usize| {
             let all = (0..names_count).filter(|number| group_of(*number) == group.0).map(row);
             let mut rest = all.filter(|row| row.name.as_str() > after.as_str());

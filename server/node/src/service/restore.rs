@@ -72,7 +72,8 @@ impl Restore<'_> {
                 (new, RestoreAction::Append { stream: StreamId(stream_id), is_encrypted, frames })
             }
             RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config } => {
-                let (stream, config) = (StreamId(stream_id), Arc::new(parse_config(&config)?));
+                let stream = StreamId(stream_id);
+                let config = Arc::new(parse_config(&config)?);
                 (self.resolve(&destination)?, RestoreAction::Finish { stream, first_seq_num, end_seq_num, config })
             }
         };
@@ -92,10 +93,12 @@ impl Restore<'_> {
         }
         self.check_basin(cipher)?;
         config.partition = partition;
-        let (name, spec) = (target.stream.to_string(), StreamSpec { config: Arc::new(config), cipher });
+        let name = target.stream.to_string();
+        let spec = StreamSpec { config: Arc::new(config), cipher };
         let begin = call::BeginRestore { target, id: self.id(), spec };
         let RestoreProgress { stream, tail, is_complete } = self.caller.shard_client().request(begin).await?;
-        let (seq_num, timestamp) = (tail.seq_num, tail.timestamp);
+        let seq_num = tail.seq_num;
+        let timestamp = tail.timestamp;
         Ok(StreamProgress { name, basin_id: self.basin.id.0, stream_id: stream.0, seq_num, timestamp, is_complete })
     }
 

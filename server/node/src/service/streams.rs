@@ -26,7 +26,9 @@ impl Caller<'_> {
         basin: &BasinInfo,
         page: ListQuery,
     ) -> Result<(Vec<json::StreamInfo>, bool), ApiError> {
-        let (limit, mut streams, mut has_more) = (page.limit, Vec::new(), false);
+        let limit = page.limit;
+        let mut streams = Vec::new();
+        let mut has_more = false;
         for part in self.visible_parts(basin, &page)? {
             has_more = self.list_part(basin, part, &mut streams).await? || streams.len() > limit;
             if has_more {
@@ -138,7 +140,8 @@ impl Caller<'_> {
             }
         };
         let source = self.services.linearizable_listing_source();
-        let (mut found, mut next) = (Vec::new(), Some(start_after));
+        let mut found = Vec::new();
+        let mut next = Some(start_after);
         // Claims without a stream can leave a page short, so continue until it is full.
         while let Some(after) = next.take_if(|_| found.len() < limit) {
             let range = PageRange { prefix: &prefix, start_after: &after, limit };

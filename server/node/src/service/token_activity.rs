@@ -36,7 +36,8 @@ impl Services {
     /// Notes that a client is using its token, if it has one. A repeated use takes no lock, and reads no clock.
     pub fn note_token_use(&self, access: &Access) {
         let Some(token) = access.token() else { return };
-        let (activity, key) = (&self.token_activity, token.secret.0.first_chunk::<8>().copied().unwrap_or_default());
+        let activity = &self.token_activity;
+        let key = token.secret.0.first_chunk::<8>().copied().unwrap_or_default();
         if activity.minute.replace(self.meters.minute()) != self.meters.minute() {
             activity.seen.borrow_mut().clear();
             activity.last.set(None);
@@ -55,7 +56,8 @@ impl Services {
 
     /// Stores the uses that this worker notes. Never returns.
     pub async fn run_token_activity(&self) {
-        let (activity, mut checked_id) = (&self.token_activity, String::new());
+        let activity = &self.token_activity;
+        let mut checked_id = String::new();
         loop {
             let used = self.take_unstored_uses();
             if used.is_empty() {
@@ -78,7 +80,8 @@ impl Services {
 
     /// Removes pending uses, and returns those from a later minute than the registry has.
     fn take_unstored_uses(&self) -> Vec<(String, TokenUse)> {
-        let (mut pending, view) = (self.token_activity.pending.borrow_mut(), self.router.registry_view());
+        let mut pending = self.token_activity.pending.borrow_mut();
+        let view = self.router.registry_view();
         let is_stored = |id: &str, next: &TokenUse| {
             view.token_use(id).is_some_and(|last| {
                 last.created_at_ms == next.created_at_ms && last.used_at_ms / 60_000 >= next.used_at_ms / 60_000

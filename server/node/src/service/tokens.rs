@@ -92,7 +92,8 @@ impl Caller<'_> {
     /// that none of the scope's operations uses.
     fn check_names_within(&self, scope: &Scope) -> Result<(), ApiError> {
         type SetOf = fn(&Grant) -> &Option<ResourceSet>;
-        let (requested, held) = (scope.stated_grant(), self.access.grants());
+        let requested = scope.stated_grant();
+        let held = self.access.grants();
         let sets: [(&str, SetOf); 3] =
             [("basins", |it| &it.basins), ("streams", |it| &it.streams), ("access tokens", |it| &it.principals)];
         for (noun, set_of) in sets {
@@ -109,7 +110,8 @@ impl Caller<'_> {
     /// Takes the default consumer groups or transactional IDs from a scope if the client does not hold them. An S2
     /// client has not asked for them, so they must not make its request fail.
     fn without_unheld_defaults(&self, mut scope: Scope) -> Scope {
-        let (grants, stated) = (scope.grants(), scope.operations());
+        let grants = scope.grants();
+        let stated = scope.operations();
         for (kind, names) in
             [(ResourceKind::Group, &mut scope.groups), (ResourceKind::TransactionalId, &mut scope.transactional_ids)]
         {
@@ -165,7 +167,8 @@ impl Services {
         if !self.has_kafka_listener {
             return None;
         }
-        let (id, secret) = (id.to_owned(), Zeroizing::new(secret.reveal().to_owned()));
+        let id = id.to_owned();
+        let secret = Zeroizing::new(secret.reveal().to_owned());
         tokio::task::spawn_blocking(move || Box::new(scram::derive(&id, secret.as_bytes()))).await.ok()
     }
 }

@@ -193,7 +193,8 @@ impl Settings {
     }
 
     fn check_tls(&self) -> anyhow::Result<()> {
-        let (has_cert, has_key) = (!self.tls_cert.as_os_str().is_empty(), !self.tls_key.as_os_str().is_empty());
+        let has_cert = !self.tls_cert.as_os_str().is_empty();
+        let has_key = !self.tls_key.as_os_str().is_empty();
         if has_cert != has_key {
             bail!("tls-cert and tls-key must be set together");
         }

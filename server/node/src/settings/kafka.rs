@@ -74,8 +74,8 @@ impl Settings {
         if !(1..=SESSION_TIMEOUT_MS_MAX).contains(&timeout_ms) {
             bail!("kafka-session-timeout-ms-min is {timeout_ms}, but must be from 1 to {SESSION_TIMEOUT_MS_MAX}");
         }
-        let (interval_ms, timeout_ms) =
-            (self.kafka_consumer_heartbeat_interval_ms, self.kafka_consumer_session_timeout_ms);
+        let interval_ms = self.kafka_consumer_heartbeat_interval_ms;
+        let timeout_ms = self.kafka_consumer_session_timeout_ms;
         if timeout_ms > SESSION_TIMEOUT_MS_MAX {
             bail!("kafka-consumer-session-timeout-ms is {timeout_ms}, but must be at most {SESSION_TIMEOUT_MS_MAX}");
         }

@@ -105,9 +105,11 @@ impl Settings {
     }
 
     pub(super) fn check_kafka_listeners(&self) -> anyhow::Result<()> {
-        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut addresses = BTreeSet::new();
         for listener in self.all_kafka_listeners() {
-            let (name, advertised) = (&listener.name, listener.advertise.resolve(*listener.listen));
+            let name = &listener.name;
+            let advertised = listener.advertise.resolve(*listener.listen);
             ensure!(
                 names.insert(name.clone()),
                 "two Kafka listeners have the name `{name}`. Rename one; that of --kafka-listen is `{DEFAULT_LISTENER}`"

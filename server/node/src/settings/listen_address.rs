@@ -63,7 +63,8 @@ impl ListenAddress {
     /// The name does not resolve. The message begins with `setting`.
     pub(crate) fn resolve(&mut self, setting: &str, wait: bool) -> anyhow::Result<()> {
         let Some(name) = &self.name else { return Ok(()) };
-        let (started, mut warned) = (Instant::now(), None::<Instant>);
+        let started = Instant::now();
+        let mut warned = None::<Instant>;
         let address = loop {
             let error = match look_up(name, self.address.port(), wait) {
                 Ok(address) => break address,

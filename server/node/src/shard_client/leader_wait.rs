@@ -56,13 +56,15 @@ mod tests {
 
     /// Returns the first of these rejections, in milliseconds, that is not retried.
     fn first_unretried_ms(is_follow: bool, rejections_ms: impl IntoIterator<Item = u64>) -> Option<u64> {
-        let (start, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
+        let start = Instant::now();
+        let mut wait = LeaderWait::new(Duration::from_secs(3));
         rejections_ms.into_iter().find(|ms| !wait.should_retry(start + Duration::from_millis(*ms), is_follow))
     }
 
     #[test]
     fn retries_come_early_enough_for_a_transfer_and_slow_down_for_an_election() {
-        let (mut now, mut wait) = (Instant::now(), LeaderWait::new(Duration::from_secs(3)));
+        let mut now = Instant::now();
+        let mut wait = LeaderWait::new(Duration::from_secs(3));
         let delays_ms = [(); 8].map(|()| {
             assert!(wait.should_retry(now, false));
             now += wait.retry_delay();

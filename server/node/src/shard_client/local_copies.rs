@@ -43,7 +43,8 @@ impl<T: Entry> LocalCopies<T> {
         let slots = &mut *guard;
         if slots.generation != generation || slots.collisions_count >= COLLISIONS_MAX {
             slots.copies.fill(None);
-            (slots.generation, slots.collisions_count) = (generation, 0);
+            slots.generation = generation;
+            slots.collisions_count = 0;
         }
         let index = usize::try_from(hash % slots.copies.len() as u64).expect("less than the number of slots");
         let slot = &mut slots.copies[index];
@@ -99,7 +100,8 @@ mod tests {
 
     #[test]
     fn a_copy_is_used_until_the_directory_changes() {
-        let (copies, mut directory) = (LocalCopies::new(4), Directory::default());
+        let copies = LocalCopies::new(4);
+        let mut directory = Directory::default();
         for value in [None, Some(1), Some(2), None] {
             directory = Directory { generation: directory.generation + 1, value, ..Directory::default() };
             for _ in 0..3 {
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn an_entry_in_use_eventually_takes_the_slot_of_another() {
-        let (copies, directory) = (LocalCopies::new(4), Directory { value: Some(0), ..Directory::default() });
+        let copies = LocalCopies::new(4);
+        let directory = Directory { value: Some(0), ..Directory::default() };
         assert_eq!(directory.get(&copies, 1), Some((1, 0)));
         for _ in 0..2 * COLLISIONS_MAX {
             assert_eq!(directory.get(&copies, 5), Some((5, 0)));

@@ -45,7 +45,8 @@ impl ResolvedStreams {
     }
 
     fn insert(&self, stream: ResolvedStream) {
-        let (mut entries, index) = (self.0.borrow_mut(), cache_index(stream.public_id()));
+        let mut entries = self.0.borrow_mut();
+        let index = cache_index(stream.public_id());
         entries.resize(CACHED_STREAMS_MAX, None);
         entries[index] = Some(stream);
     }
@@ -111,7 +112,8 @@ impl ShardClient {
     #[must_use]
     pub fn replica_addresses(&self, stream: &ResolvedStream) -> (Option<String>, Vec<String>) {
         let router = &self.0.router;
-        let (map, group) = (router.cached_map(), router.host_of(stream.target.group));
+        let map = router.cached_map();
+        let group = router.host_of(stream.target.group);
         let leader = router.leaders().leader_of(group);
         let voters = map.group(group).into_iter().flat_map(|group| &group.target().voters).map(|store| store.node);
         let others = voters.filter(|node| Some(*node) != leader).filter_map(|node| self.client_address(node));

@@ -52,7 +52,8 @@ impl AuthorizedClient<'_> {
         let holder = self.access.holder().principal_or_basin(basin);
         let queue = if is_heartbeat(&op) { Queue::Heartbeats(group) } else { Queue::Requests(group) };
         let permit = state.permits.acquire(holder, queue, permits_count).await;
-        let (client, access) = (self.client.clone(), self.access.clone());
+        let client = self.client.clone();
+        let access = self.access.clone();
         run_with_permit(permit, async move { client.authorized(&access).request_op(op).await }).await.map(C::output_of)
     }
 }
@@ -154,7 +155,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_flood_of_subscriptions_starts_slowly_and_does_not_delay_another_holder() {
-        let (shares, started) = (HolderPermits::default(), Instant::now());
+        let shares = HolderPermits::default();
+        let started = Instant::now();
         let flood = join_all((0..200).map(|_| shares.admit_subscription(Holder(1))));
         let other = shares.admit_subscription(Holder(2)).map(|result| (result.is_ok(), started.elapsed()));
         let (flood, other) = LocalSet::new().run_until(async { tokio::join!(flood, other) }).await;

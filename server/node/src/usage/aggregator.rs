@@ -80,7 +80,8 @@ impl UsageAggregator {
     pub fn start(data: &Path) -> io::Result<Self> {
         let totals = Arc::<UsageTotals>::default();
         let (jobs, inbox) = sync_channel(JOBS_MAX);
-        let (files, thread_totals) = (UsageFiles::new(data), Arc::clone(&totals));
+        let files = UsageFiles::new(data);
+        let thread_totals = Arc::clone(&totals);
         let client = LocalUsageClient { jobs, files: files.clone() };
         let thread = std::thread::Builder::new()
             .name("meters".to_owned())

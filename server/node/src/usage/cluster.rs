@@ -99,12 +99,15 @@ impl RemoteNodes {
     fn scatter(&self, query: &MeterQuery) -> (JoinSet<(NodeId, io::Result<Bytes>)>, MissingNodes) {
         let now = Instant::now();
         self.backoff_until.borrow_mut().retain(|_, until| *until > now);
-        let (mut tasks, mut missing) = (JoinSet::new(), MissingNodes::new());
+        let mut tasks = JoinSet::new();
+        let mut missing = MissingNodes::new();
         for node in self.peers.map().nodes() {
             let id = node.facts.id;
             if id != self.peers.me && !node.is_down() && !self.backoff_until.borrow().contains_key(&id) {
                 missing.insert(id, None);
-                let (peers, node, query) = (self.peers.clone(), node.facts.clone(), query.clone());
+                let peers = self.peers.clone();
+                let node = node.facts.clone();
+                let query = query.clone();
                 task::spawn_in(&mut tasks, "usage query", async move { (id, query_node(&peers, &node, &query).await) });
             }
         }

@@ -208,8 +208,12 @@ fn matches_filter(line: &[u8], minutes: &Range<u32>, scope: Option<&str>) -> boo
 /// Parses a line. Returns `None` if the line is torn or comes from a newer version.
 pub(super) fn parse_line(line: &[u8]) -> Option<(UsageKey, u64)> {
     let mut fields = std::str::from_utf8(line).ok()?.strip_suffix('\n')?.split('\t');
-    let (minute, scope, meter) = (fields.next()?, fields.next()?, fields.next()?);
-    let (value, end, rest) = (fields.next()?, fields.next()?, fields.next());
+    let minute = fields.next()?;
+    let scope = fields.next()?;
+    let meter = fields.next()?;
+    let value = fields.next()?;
+    let end = fields.next()?;
+    let rest = fields.next();
     if end != "." || rest.is_some() {
         return None;
     }

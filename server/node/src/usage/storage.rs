@@ -55,7 +55,8 @@ pub async fn record_hourly(client: ShardClient, router: Router, totals: Arc<Usag
         ticker.tick().await;
         let minute = minute_now();
         let hour = minute / 60;
-        let (map, me) = (router.map(), router.leaders().local_id());
+        let map = router.map();
+        let me = router.leaders().local_id();
         let is_recorder = map.group(GroupId::METADATA).is_none_or(|it| it.configuration().voters().any(|id| id == me));
         if recorded_hour == Some(hour) || !is_recorder {
             continue;

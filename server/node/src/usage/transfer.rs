@@ -46,7 +46,8 @@ impl UsageTransfer {
 
     /// Transfers the counts whenever this node is about to be removed. Never returns.
     pub async fn run(&self, local: &LocalUsageClient, peers: &Peers) {
-        let (mut recipient, mut failures_count) = (None, 0);
+        let mut recipient = None;
+        let mut failures_count = 0;
         loop {
             sleep(ROUND_INTERVAL).await;
             let map = peers.map();
@@ -121,12 +122,15 @@ async fn receive_done(stream: &mut Channel) -> io::Result<()> {
 /// Fails if the file's name is invalid, the file cannot be written, or the connection fails.
 pub async fn receive_file(local: &LocalUsageClient, stream: &mut Channel) -> io::Result<()> {
     let FileHeader { name, bytes } = receive_handshake(stream).await?;
-    let (files, name) = (local.files().clone(), Arc::new(name));
-    let (creating, created_name) = (files.clone(), Arc::clone(&name));
+    let files = local.files().clone();
+    let name = Arc::new(name);
+    let creating = files.clone();
+    let created_name = Arc::clone(&name);
     let file = Arc::new(spawn_blocking(move || creating.create_partial(&created_name)).await??);
     for _ in 0..bytes.div_ceil(PIECE_BYTES as u64) {
         let piece = timeout(FILE_TIME_MAX, frame::read(stream, PIECE_BYTES)).await??;
-        let (file, piece) = (Arc::clone(&file), piece.ok_or(io::ErrorKind::UnexpectedEof)?);
+        let file = Arc::clone(&file);
+        let piece = piece.ok_or(io::ErrorKind::UnexpectedEof)?;
         spawn_blocking(move || (&*file).write_all(&piece)).await??;
     }
     spawn_blocking(move || files.complete_partial(&name, &file)).await??;

@@ -178,7 +178,8 @@ mod tests {
     #[test]
     fn a_minute_of_appends_counts_once_for_a_connection_and_stream() {
         let counted = MeteredMinutes::default();
-        let (a, b) = (MeteredStream(1), MeteredStream(2));
+        let a = MeteredStream(1);
+        let b = MeteredStream(2);
         let seen = [(a, 5), (a, 5), (b, 5), (a, 6), (b, 5), (b, 6)]
             .map(|(stream, minute)| counted.mark_if_new(stream, minute));
         assert_eq!(seen, [true, false, true, true, false, true]);

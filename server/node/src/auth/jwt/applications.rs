@@ -134,7 +134,8 @@ impl Application {
             (Value::Bool(true), Some(ResourceSet::Prefix(prefix))) => Arc::clone(prefix),
             _ => return Err(JwtError::Claim(AUTO_PREFIX_CLAIM.to_owned())),
         };
-        let (grants, maximum) = (scope.grants(), GrantIndex::new(&self.grants));
+        let grants = scope.grants();
+        let maximum = GrantIndex::new(&self.grants);
         if grants.iter().all(|grant| maximum.holds(grant)) {
             Ok(Permissions::Own { grants, stream_prefix })
         } else {

@@ -123,7 +123,8 @@ impl JwtCache {
             return Ok(access);
         }
         let _permit = self.verifier.permits.acquire().await.expect("the semaphore is never closed");
-        let (verifier, authenticator) = (Arc::clone(&self.verifier), self.authenticator.clone());
+        let verifier = Arc::clone(&self.verifier);
+        let authenticator = self.authenticator.clone();
         let token = Box::<[u8]>::from(token);
         let entry = offload(JobQueue::Jwts, move || {
             let credential = credential(verifier.verify(&token)?);

@@ -177,7 +177,8 @@ impl Provider {
                 }
                 discovery
             });
-            let (has_failed, blocked_until) = (fetched.is_err(), Instant::now() + FETCH_INTERVAL_MIN);
+            let has_failed = fetched.is_err();
+            let blocked_until = Instant::now() + FETCH_INTERVAL_MIN;
             self.publish(fetched, is_on_demand.then_some(blocked_until));
             if is_on_demand || has_failed {
                 sleep_until(blocked_until).await;
@@ -226,7 +227,8 @@ impl Provider {
 
     /// Records the result of a fetch, and logs it if it differs from the previous one.
     fn publish(&self, fetched: anyhow::Result<Discovery>, blocked_until: Option<Instant>) {
-        let (issuer, error) = (self.issuer(), fetched.as_ref().err().map(|error| format!("{error:#}")));
+        let issuer = self.issuer();
+        let error = fetched.as_ref().err().map(|error| format!("{error:#}"));
         let has_no_keys = self.keys.select(|_| true).is_empty();
         self.state.send_modify(|state| {
             match &error {

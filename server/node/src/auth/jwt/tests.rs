@@ -32,7 +32,8 @@ fn trusting(key: &KeyPair, bytes_max: usize) -> (JwtCache, Arc<JwtVerifier>) {
 }
 
 fn sign(key: &KeyPair, user: usize) -> Vec<u8> {
-    let (now, scope) = (now_ms() / 1000, json!({ "ops": ["list-basins"] }));
+    let now = now_ms() / 1000;
+    let scope = json!({ "ops": ["list-basins"] });
     let claims = json!({
         "iss": "chat", "aud": "a", "sub": user.to_string(), "iat": now, "exp": now + 3600, "millrace_scope": scope,
     });
@@ -42,7 +43,8 @@ fn sign(key: &KeyPair, user: usize) -> Vec<u8> {
 
 /// Returns how many of the tokens are accepted while no signature can be verified.
 async fn cached_count(cache: &JwtCache, verifier: &JwtVerifier, tokens: &[Vec<u8>]) -> usize {
-    let (_permit, connection) = (verifier.permits.acquire().await.unwrap(), TokenCache::default());
+    let _permit = verifier.permits.acquire().await.unwrap();
+    let connection = TokenCache::default();
     let results =
         tokens.iter().map(|token| cache.authenticate(token, &connection, None, Duration::ZERO).now_or_never());
     results.filter(|result| matches!(result, Some(Ok(_)))).count()
@@ -50,7 +52,8 @@ async fn cached_count(cache: &JwtCache, verifier: &JwtVerifier, tokens: &[Vec<u8
 
 #[tokio::test(flavor = "local")]
 async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
-    let (key, connection) = (new_key(), TokenCache::default());
+    let key = new_key();
+    let connection = TokenCache::default();
     let tokens: Vec<_> = (0..100).map(|user| sign(&key, user)).collect();
     for (bytes_max, expected) in [(1 << 20, 100..=100), (16 << 10, 1..=16)] {
         let (cache, verifier) = trusting(&key, bytes_max);
@@ -64,8 +67,12 @@ async fn tokens_are_verified_once_as_far_as_the_cache_has_room() {
 
 #[tokio::test(flavor = "local")]
 async fn forged_tokens_on_one_connection_delay_another_connection_by_one_verification() {
-    let (key, flooding, other) = (new_key(), TokenCache::default(), TokenCache::default());
-    let ((cache, _), forged, valid) = (trusting(&key, 1 << 20), sign(&new_key(), 0), sign(&key, 1));
+    let key = new_key();
+    let flooding = TokenCache::default();
+    let other = TokenCache::default();
+    let (cache, _) = trusting(&key, 1 << 20);
+    let forged = sign(&new_key(), 0);
+    let valid = sign(&key, 1);
     let results = std::cell::RefCell::new(Vec::new());
     let authenticate = async |token: &[u8], connection: &TokenCache| {
         let result = cache.authenticate(token, connection, None, Duration::ZERO).await;

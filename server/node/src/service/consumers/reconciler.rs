@@ -33,12 +33,15 @@ impl Services {
 
     /// Runs the reconciler until `term` ends.
     async fn reconcile_consumers(&self, term: u64, metrics: &LatestConsumers) {
-        let (mut reconciler, mut changes) = (ConsumerReconciler::new(term), self.router.cluster_changes());
-        let (mut in_flight, mut samples) = (FuturesUnordered::new(), SampleSchedule::default());
+        let mut reconciler = ConsumerReconciler::new(term);
+        let mut changes = self.router.cluster_changes();
+        let mut in_flight = FuturesUnordered::new();
+        let mut samples = SampleSchedule::default();
         let clock_ms = || self.shard_client.now_us() / 1000;
         while self.metadata_term() == Some(term) {
             changes.mark_unchanged();
-            let (now_ms, groups) = (clock_ms(), self.subscription_groups());
+            let now_ms = clock_ms();
+            let groups = self.subscription_groups();
             let requests = reconciler.poll(now_ms, &self.router.registry_view(), &groups);
             in_flight.extend(requests.into_iter().map(|(lane, op)| self.send_for_lane(lane, op)));
             if samples.take_due(now_ms, reconciler.is_idle()) {
@@ -95,7 +98,8 @@ impl SampleSchedule {
         let delay_ms = if is_idle { SAMPLE_DELAY_MS } else { 5 * SAMPLE_DELAY_MS };
         let is_due = self.is_outdated && now_ms >= self.current_at_ms + delay_ms;
         if is_due || !self.is_outdated {
-            (self.is_outdated, self.current_at_ms) = (false, now_ms);
+            self.is_outdated = false;
+            self.current_at_ms = now_ms;
         }
         is_due
     }
