@@ -88,7 +88,8 @@ impl PeerClocks {
 
     /// Sets the cluster's time to that of a majority of group 0's voters, if their samples agree.
     pub(crate) fn agree(&self, map: &ClusterMap) {
-        let (samples, voters) = (self.lock(), metadata_voters(map));
+        let samples = self.lock();
+        let voters = metadata_voters(map);
         let sampled = |voter: &NodeId| samples.get(voter).map(|sample| sample.origin_ms);
         let origins = voters.iter().filter_map(|id| if *id == self.me { Some(own_origin_ms()) } else { sampled(id) });
         majority_origin(origins.collect(), voters.len()).into_iter().for_each(cluster_clock::set_cluster_origin);

@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn the_fields_of_version_0_5_are_ignored_unless_they_show_unfinished_work() {
-        let (dir, file) = (tempfile::tempdir().unwrap(), ClusterFile::new(initial_cluster(3), None));
+        let dir = tempfile::tempdir().unwrap();
+        let file = ClusterFile::new(initial_cluster(3), None);
         let load = |last_line: &str| {
             let covered = format!("changes = 2\n{}{last_line}\n", toml::to_string(&file).unwrap());
             let checksum = crc32c::crc32c(covered.as_bytes());

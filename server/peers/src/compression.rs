@@ -61,7 +61,8 @@ impl FrameWriter {
         if encoding == FrameEncoding::Plain
             && let Some(head) = self.delta.as_mut().and_then(|delta| delta.encode(&message.head, &message.payload))
         {
-            (encoding, message) = (FrameEncoding::Delta, EncodedFrame { head, payload: Vec::new() });
+            encoding = FrameEncoding::Delta;
+            message = EncodedFrame { head, payload: Vec::new() };
         }
         let started = is_large.then(Instant::now);
         frame::write_as(to, encoding, &message).await?;
@@ -160,7 +161,8 @@ impl CompressionPolicy {
             self.slow_until = Some(now + SLOW_PERIOD);
         }
         if is_slow || self.window_bytes >= WINDOW_BYTES {
-            (self.window_bytes, self.window_time) = (0, Duration::ZERO);
+            self.window_bytes = 0;
+            self.window_time = Duration::ZERO;
         }
     }
 }

@@ -71,7 +71,9 @@ impl Forwarder {
         first_number: u64,
     ) -> Self {
         let state = RefCell::new(forwarding::Forwarder::new(leaders.local_id(), first_number));
-        let (view, client, request_started) = (ClusterView { leaders, directory }, OnceCell::new(), Notify::new());
+        let view = ClusterView { leaders, directory };
+        let client = OnceCell::new();
+        let request_started = Notify::new();
         Self { state, view, outboxes, client, request_started }
     }
 

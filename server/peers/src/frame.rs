@@ -98,7 +98,8 @@ async fn read_frame(
         marked @ DELTA..COMPRESSED => (FrameEncoding::Delta, marked - DELTA),
         marked @ COMPRESSED.. => (FrameEncoding::Compressed, marked - COMPRESSED),
     };
-    let (len, crc) = (len as usize, number(4));
+    let len = len as usize;
+    let crc = number(4);
     if len > bytes_max {
         return Err(io::Error::other(format!("received a frame of {len} bytes, but the limit is {bytes_max} bytes")));
     }

@@ -259,8 +259,8 @@ mod tests {
 
     #[test]
     fn identity_persists_and_join_code_matches_only_its_node() {
-        let (first_dir, second_dir) =
-            (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+        let first_dir = tempfile::tempdir().expect("a directory");
+        let second_dir = tempfile::tempdir().expect("a directory");
         let node = Identity::load_or_create(first_dir.path()).expect("made").fingerprint();
         assert_eq!(Identity::load_or_create(first_dir.path()).expect("read").fingerprint(), node);
         let other = Identity::load_or_create(second_dir.path()).expect("made").fingerprint();
@@ -277,7 +277,8 @@ mod tests {
     #[test]
     fn a_proof_holds_for_one_secret_and_one_key() {
         let [secret, other] = [b"one", b"two"].map(|text| JoinSecret::new(text));
-        let (key, other_key) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
+        let key = Fingerprint([1; 32]);
+        let other_key = Fingerprint([2; 32]);
         let proof = secret.proof(key);
         assert!(secret.verifies(key, Some(&proof)) && !secret.verifies(key, None) && !secret.verifies(key, Some("")));
         assert!(!other.verifies(key, Some(&proof)) && !secret.verifies(other_key, Some(&proof)));

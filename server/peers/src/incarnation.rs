@@ -233,12 +233,14 @@ mod tests {
     #[test]
     fn stale_copy_is_rejected_until_it_restarts_in_a_new_epoch() {
         let [node, copy_dir, other_dir] = dirs();
-        let (incarnations, other) = (start(&node), start(&other_dir));
+        let incarnations = start(&node);
+        let other = start(&other_dir);
         std::fs::copy(node.path().join(FILE), copy_dir.path().join(FILE)).expect("copied");
         incarnations.advance().expect("recorded");
         other.check_peer(NODE, &incarnations.own_history());
         other.advance().expect("recorded");
-        let (copy, other) = (start(&copy_dir), start(&other_dir));
+        let copy = start(&copy_dir);
+        let other = start(&other_dir);
         let IncarnationCheck::Stale(forgotten) = other.check_peer(NODE, &copy.own_history()) else {
             panic!("the copy is stale")
         };

@@ -274,7 +274,8 @@ impl Peers {
         if self.incarnations.contains(forgotten) {
             return Ok(());
         }
-        let (incarnations, file) = (Arc::clone(&self.incarnations), Arc::clone(&self.file));
+        let incarnations = Arc::clone(&self.incarnations);
+        let file = Arc::clone(&self.file);
         if tokio::task::spawn_blocking(move || incarnations.mark_stale(forgotten, || file.advance_epoch(0))).await?? {
             tracing::error!(
                 reported_by = %node,

@@ -117,7 +117,8 @@ impl CaVerifiers {
     ///
     /// Connections stay open for months, so a bad certificate would otherwise be noticed only after one has failed.
     fn new_checked(chain: &[CertificateDer<'_>], roots: Arc<RootCertStore>) -> Result<Self, Box<dyn Error>> {
-        let (provider, now) = (Arc::new(ring::default_provider()), UnixTime::now());
+        let provider = Arc::new(ring::default_provider());
+        let now = UnixTime::now();
         let (leaf, intermediates) = chain.split_first().expect("a chain is not empty");
         let algorithms = provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(

@@ -30,7 +30,8 @@ pub fn neighbors(map: &ClusterMap, node: NodeId) -> BTreeSet<NodeId> {
 
 /// Repeats the handshakes, and forgets removed nodes. One worker of each node runs this. Never returns.
 pub async fn refresh_handshakes(peers: Peers) {
-    let (mut due_at, mut was_skewed) = (Instant::now(), false);
+    let mut due_at = Instant::now();
+    let mut was_skewed = false;
     loop {
         tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
         let map = peers.map();
@@ -51,7 +52,8 @@ pub async fn refresh_handshakes(peers: Peers) {
         peers.clocks.agree(&map);
         let skew = clock::skew_condition();
         skew.iter().filter(|_| !was_skewed).for_each(|skew| tracing::warn!(detail = %skew, "clock skew detected"));
-        (due_at, was_skewed) = (Instant::now() + HANDSHAKE_INTERVAL, skew.is_some());
+        due_at = Instant::now() + HANDSHAKE_INTERVAL;
+        was_skewed = skew.is_some();
     }
 }
 

@@ -83,8 +83,12 @@ enum State {
 impl Outboxes {
     /// Creates an empty set, in which `new_outbox` creates each outbox.
     pub(crate) fn new(new_outbox: impl Fn(NodeId) -> Outbox + 'static) -> Self {
-        let (by_lane, unopened) = (RefCell::default(), RefCell::default());
-        Self { new_outbox: Box::new(new_outbox), by_lane, unopened, created: Notify::new() }
+        Self {
+            new_outbox: Box::new(new_outbox),
+            by_lane: RefCell::default(),
+            unopened: RefCell::default(),
+            created: Notify::new(),
+        }
     }
 
     /// Returns the outbox of a connection, which is opened if necessary. Do not keep it: an idle connection is closed.
@@ -283,7 +287,8 @@ mod tests {
 
     /// Queues messages of 1 MiB for a peer that reads nothing, and returns how many fit.
     fn fill(outboxes: &Outboxes, node: u64) -> usize {
-        let (outbox, payload) = (outboxes.get(NodeId(node), Lane::Replication), Bytes::from(vec![0; MIB]));
+        let outbox = outboxes.get(NodeId(node), Lane::Replication);
+        let payload = Bytes::from(vec![0; MIB]);
         let enqueue = |_: &usize| {
             let has_capacity = outbox.has_capacity();
             if has_capacity {
@@ -304,7 +309,8 @@ mod tests {
     #[test]
     fn responses_beyond_a_slow_peers_share_take_nothing_from_the_others() {
         let outboxes = outboxes();
-        let (slow, payload) = (outboxes.get(NodeId(1), Lane::Reads), Bytes::from(vec![0; MIB]));
+        let slow = outboxes.get(NodeId(1), Lane::Reads);
+        let payload = Bytes::from(vec![0; MIB]);
         (0..100).for_each(|_| slow.enqueue(EncodedFrame { head: Vec::new(), payload: vec![payload.clone()] }));
         assert_eq!(fill(&outboxes, 2), 16);
         slow.set_failed();
@@ -325,7 +331,8 @@ mod tests {
     #[test]
     fn urgent_messages_overtake_a_full_queue_in_order_and_within_a_bound() {
         let outboxes = outboxes();
-        let (bulk_count, outbox) = (fill(&outboxes, 1), outboxes.get(NodeId(1), Lane::Replication));
+        let bulk_count = fill(&outboxes, 1);
+        let outbox = outboxes.get(NodeId(1), Lane::Replication);
         let send = |bytes| outbox.enqueue_urgent(EncodedFrame { head: vec![0; bytes], payload: Vec::new() });
         send(1);
         assert_eq!(outbox.pop().unwrap().head.len(), 1);
@@ -336,7 +343,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_is_opened_once_and_only_on_demand() {
-        let (outboxes, node) = (outboxes(), NodeId(1));
+        let outboxes = outboxes();
+        let node = NodeId(1);
         assert!(outboxes.existing(node, Lane::Reads).is_none());
         let first = outboxes.get(node, Lane::Reads);
         assert!(Rc::ptr_eq(&first, &outboxes.get(node, Lane::Reads)));

@@ -99,13 +99,15 @@ impl PeerConnectionPool {
 
 impl Connection {
     async fn run(self) {
-        let (peers, node) = (&self.pool.peers, self.to);
+        let peers = &self.pool.peers;
+        let node = self.to;
         let mut backoff = BACKOFF_MIN;
         // Whether the last logged failure was a rejection. A rejection is logged even after a connection failure was.
         let mut last_logged = None;
         loop {
             let error = self.open_and_serve().await;
-            let (was_failing, was_open) = (self.outbox.is_failed(), self.outbox.is_connected());
+            let was_failing = self.outbox.is_failed();
+            let was_open = self.outbox.is_connected();
             // The next steps do not yield, so no message can enter an outbox that is about to be removed.
             let is_needed = self.is_needed();
             self.outbox.set_failed();
@@ -122,7 +124,8 @@ impl Connection {
                 peers.connectivity.failed(node);
             }
             if was_open {
-                (backoff, last_logged) = (BACKOFF_MIN, None);
+                backoff = BACKOFF_MIN;
+                last_logged = None;
             }
             let is_rejected = error.kind() == io::ErrorKind::PermissionDenied;
             if last_logged.replace(is_rejected) != Some(is_rejected) {
