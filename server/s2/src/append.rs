@@ -206,7 +206,8 @@ async fn append_by_id(
         }
     };
     let append = if stream.is_slow_to_prepare(&batch) {
-        let (stream, writer) = (stream.clone(), options.writer);
+        let stream = stream.clone();
+        let writer = options.writer;
         Box::pin(offload(options.job_queue(&stream.target), move || stream.prepare(batch, conditions, writer))).await?
     } else {
         stream.prepare(batch, conditions, options.writer)?
@@ -279,7 +280,8 @@ async fn append_with_cipher(
         let stream_id = cipher.map(|_| stream);
         let target = Target { stream_id, ..target.clone() };
         let target = if stream_id.is_some() { location.redirect(target) } else { target };
-        let (fencing_token, create) = (fencing_token.clone(), create.clone());
+        let fencing_token = fencing_token.clone();
+        let create = create.clone();
         let append = Append { match_seq_num, fencing_token, create, ..Append::new(target, batch) };
         match client.request_and_locate(append).await {
             Ok((AppendOutcome::Appended(appended), _)) => return Ok(appended),
@@ -306,7 +308,8 @@ pub(crate) async fn resolve_session_stream(
 ) -> Result<SessionStream, ApiError> {
     check_not_deleting(basin)?;
     let create = should_create_stream(basin, &stream, options.access).then(|| stream_spec(basin, &options.config));
-    let (client, target) = (options.shard_client(worker), worker.services.router.target(basin, stream));
+    let client = options.shard_client(worker);
+    let target = worker.services.router.target(basin, stream);
     let resolved = match options.stream_id {
         0 => client.resolve_name(target, create).await?,
         stream_id => client.resolve_id(target, stream_id).await?,

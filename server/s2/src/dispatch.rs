@@ -472,7 +472,8 @@ fn resolve_stream(
     names: Result<ResourceNames, ApiError>,
 ) -> Result<(Arc<BasinInfo>, StreamName), ApiError> {
     let ResourceNames { basin, stream } = names?;
-    let (basin, stream) = (basin.expect("the route has a basin"), stream.expect("the route has a stream"));
+    let basin = basin.expect("the route has a basin");
+    let stream = stream.expect("the route has a stream");
     let operations = operation::required_operations(&route, &parts.method);
     let basin = worker.services.router.basin_for(operations, &basin)?;
     worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
@@ -502,7 +503,8 @@ async fn serve_system_route(
             }
         }
         Route::CaughtUp => {
-            let (scope, services) = (CaughtUpScope::from_query(parts.uri.query())?, &worker.services);
+            let scope = CaughtUpScope::from_query(parts.uri.query())?;
+            let services = &worker.services;
             match dispatcher.caught_up.check(scope, &services.shard_client, &services.router, &worker.health).await {
                 Ok(()) => text("OK".to_owned()),
                 Err(reason) => unavailable(format!("{reason}\nrun `millrace cluster status` for details\n")),

@@ -226,7 +226,8 @@ impl GrpcCall<'_> {
         let budget_client = self.connection.budget_client_for(&self.access, None);
         let body = read_body(self.worker, self.connection, &budget_client, body, Compression::None, limit).await?;
         let BufferedBody { bytes, mut charge } = body;
-        let (payload, limit) = (single_payload(bytes, encoding)?, BodyLimit { bytes_max, ..limit });
+        let payload = single_payload(bytes, encoding)?;
+        let limit = BodyLimit { bytes_max, ..limit };
         let bytes =
             decompress_body(payload, limit, &mut charge, |reason| ApiError::new(Code::BadFrame, reason)).await?;
         Ok(RequestMessage { bytes, charge })
@@ -235,7 +236,8 @@ impl GrpcCall<'_> {
     async fn respond(&self, respond: CallOutput) -> Result<HttpResponse, ApiError> {
         let kind = match respond {
             CallOutput::Message(message, charge) => {
-                let (compression, bytes) = (self.compression, message.message_bytes());
+                let compression = self.compression;
+                let bytes = message.message_bytes();
                 let mut charge = charge.map_or_else(|| charge_response(self.connection, bytes), Ok)?;
                 let frame = move || with_compressor(compression, |compressor| message.into_frame(compressor));
                 let is_slow = is_slow_to_compress(compression, bytes);

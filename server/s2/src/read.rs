@@ -93,7 +93,8 @@ pub(crate) async fn open_read(
     let config = stream_config_header(headers)?;
     check_not_deleting(basin)?;
     let may_create = basin.config.create_stream_on_read && target.stream_id.is_none();
-    let (create, is_routed) = (may_create.then(|| stream_spec(basin, &config)), is_routed(headers));
+    let create = may_create.then(|| stream_spec(basin, &config));
+    let is_routed = is_routed(headers);
     // A session begins with one batch if memory is short.
     let is_session = category == MemoryCategory::Sessions;
     let prefetch_charge = if is_session { budget_client.try_charge_optional(category, READ_BYTES_MAX) } else { None };
@@ -169,12 +170,14 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
     let OpenedRead { query, record_cipher, first } = opened;
     let FirstReply { target, limits, unpacked: (first, rest), mut charge, is_routed } = first;
     drop(rest);
-    let (client, first_tail) = (caller.shard_client().routed(is_routed), first.tail);
+    let client = caller.shard_client().routed(is_routed);
+    let first_tail = first.tail;
     let wait = Duration::from_secs(query.wait_secs.unwrap_or(0).into());
     // Release the unused reservation, which a waiting read does not need.
     charge.resize(reply_bytes(&first));
     let wait_for_batch = async {
-        let (mut reply, mut has_waited) = (first, false);
+        let mut reply = first;
+        let mut has_waited = false;
         // Each iteration advances. A reply may be empty if its whole range was trimmed in the meantime.
         while reply.batches.is_empty() && !reply.done && !query.has_zero_limit() {
             let seq_num = reply.next_seq_num;
@@ -219,7 +222,8 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
     if let Some(batch) = &batch {
         services.meters.record_basin(target.basin_id, &target.basin, Meter::READ_BYTES, batch.metered_bytes);
     }
-    let (latest_tail, tail) = (tail.unwrap_or(first_tail), tail.filter(|_| has_waited));
+    let latest_tail = tail.unwrap_or(first_tail);
+    let tail = tail.filter(|_| has_waited);
     let batch = match (batch, record_cipher) {
         (Some(batch), Some(cipher)) => {
             let is_slow = cipher.is_slow_to_decrypt(std::slice::from_ref(&batch));
@@ -253,7 +257,8 @@ async fn fill_batch(
     mut reply: ReadReply,
     charge: &mut Charge,
 ) -> Option<(ReadBatch, Position)> {
-    let (until, mut held_bytes) = (Instant::now() + FILL_TIME_MAX, reply_bytes(&reply));
+    let until = Instant::now() + FILL_TIME_MAX;
+    let mut held_bytes = reply_bytes(&reply);
     let mut batch = reply.batches.pop()?;
     limits.consume(&batch);
     // Only whole frames distinguish a gap from a trim.
@@ -281,7 +286,8 @@ async fn fill_batch(
         batch.runs.extend(next.runs);
         batch.records_count += next.records_count;
         batch.metered_bytes += next.metered_bytes;
-        (batch.last, batch.arrived_s) = (next.last, batch.arrived_s.max(next.arrived_s));
+        batch.last = next.last;
+        batch.arrived_s = batch.arrived_s.max(next.arrived_s);
     }
     charge.resize(held_bytes);
     Some((batch, reply.tail))

@@ -81,7 +81,8 @@ impl ResponseBody {
 
     /// Compresses a complete body that is charged, and adjusts the charge. Returns false if the body stays as it is.
     pub(crate) async fn compress(&mut self, compression: Compression) -> bool {
-        let (ResponseContent::Full(bytes), Some(charge)) = (&mut self.content, &mut self.charge) else { return false };
+        let ResponseContent::Full(bytes) = &mut self.content else { return false };
+        let Some(charge) = &mut self.charge else { return false };
         charge.mark_waiting_for_server();
         let plain = bytes.clone();
         let compress = move || with_compressor(compression, |compressor| compressor.compress(&[&plain]));

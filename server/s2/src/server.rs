@@ -67,7 +67,8 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(server: Rc<HttpServer>
     let connection = Rc::clone(&watched.connection);
     let io = TokioIo::new(MonitoredSocket::new(stream, &watched));
     let service = {
-        let (dispatcher, connection) = (Rc::clone(&server.dispatcher), Rc::clone(&connection));
+        let dispatcher = Rc::clone(&server.dispatcher);
+        let connection = Rc::clone(&connection);
         // Box the handler's future, so that its memory is freed once the response head is ready. Otherwise every
         // long-lived response and session would retain the space for the largest possible request.
         service_fn(move |request| {

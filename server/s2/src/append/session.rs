@@ -326,7 +326,8 @@ impl AppendSession {
     fn append(&mut self, input: Input<Append>, cx: &mut Context<'_>) {
         let Input { value: mut append, bytes } = input;
         append.session = Some(self.id);
-        let (metered_bytes, held_bytes) = (append.batch.metered_bytes().into(), bytes + INPUT_OVERHEAD_BYTES);
+        let metered_bytes = append.batch.metered_bytes().into();
+        let held_bytes = bytes + INPUT_OVERHEAD_BYTES;
         let cost = InputCost { metered_bytes, held_bytes, retry_op: None };
         self.appends_bytes += cost.held_bytes;
         self.admit(Op::Append(append), cost, AppendThrottle::default(), cx);
@@ -390,7 +391,8 @@ impl AppendSession {
         let reconnect_advised = self.worker.services.shutdown.phase() > ShutdownPhase::Serving;
         while let Some((pending, cost)) = self.in_flight.front_mut() {
             let Poll::Ready(reply) = Pin::new(pending).poll(cx) else { break };
-            let (metered_bytes, held_bytes) = (cost.metered_bytes, cost.held_bytes);
+            let metered_bytes = cost.metered_bytes;
+            let held_bytes = cost.held_bytes;
             self.may_have_stored |= self.wire.is_idempotent() && self.in_flight.len() > 1 && is_interruption(&reply);
             if self.is_leader_change(&reply) && self.prepare_resend(cx) {
                 break;

@@ -10,7 +10,8 @@ use peers::steering::{ConnectionLoad, WorkerId};
 
 /// Returns the worker on which an append to `group` would have been faster, if there is one.
 pub(crate) fn worker_hint(worker: &Worker, group: GroupId, metered_bytes: u64) -> Option<WorkerHint> {
-    let (router, shard_client) = (&worker.services.router, &worker.services.shard_client);
+    let router = &worker.services.router;
+    let shard_client = &worker.services.shard_client;
     if !worker.runs_shards || group.class_shard().is_some() || metered_bytes > METERED_BYTES_MAX {
         return None;
     }

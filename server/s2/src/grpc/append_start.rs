@@ -89,9 +89,8 @@ impl AppendStart {
         }
         let Some((resolving, _)) = &mut self.resolving else { unreachable!("the lookup was started above") };
         let (permit, stream) = ready!(resolving.as_mut().poll(cx))?;
-        let (Some((_, first)), Some(parts)) = (self.resolving.take(), self.parts.take()) else {
-            unreachable!("a session is opened once")
-        };
+        let Some((_, first)) = self.resolving.take() else { unreachable!("a session is opened once") };
+        let Some(parts) = self.parts.take() else { unreachable!("a session is opened once") };
         let SessionParts { slot, body, decoder, job: _, buffer_charge: _ } = parts;
         let slot = slot.with_permit(permit).with_access(&self.access);
         let wire = AppendWire::grpc(decoder, first);
@@ -136,13 +135,17 @@ impl AppendStart {
     }
 
     fn start_resolve(&mut self, first: &AppendInput) -> Result<ResolveFuture, ApiError> {
-        let (basin, name) = (basin_name(&first.destination.basin)?, stream_name(&first.destination.stream)?);
+        let basin = basin_name(&first.destination.basin)?;
+        let name = stream_name(&first.destination.stream)?;
         let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
         self.access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
         self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
         let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.principal(), &basin, &name)?;
-        let (worker, headers, access) = (Rc::clone(&self.worker), self.headers.clone(), self.access.clone());
-        let (stream_id, writer) = (first.destination.stream_id, first.writer);
+        let worker = Rc::clone(&self.worker);
+        let headers = self.headers.clone();
+        let access = self.access.clone();
+        let stream_id = first.destination.stream_id;
+        let writer = first.writer;
         Ok(Box::pin(async move {
             let options = AppendRequestOptions::from_headers(&headers, &access)?.for_grpc(stream_id, writer)?;
             worker.services.refresh_metadata(Some(&basin)).await?;

@@ -44,7 +44,8 @@ impl GrpcCall<'_> {
         let queue = JobQueue::Requests(self.access.holder());
         let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
         let AppendInput { destination, batch, conditions, writer } = input;
-        let (services, name) = (&self.worker.services, self.full_stream_name(&destination.stream)?);
+        let services = &self.worker.services;
+        let name = self.full_stream_name(&destination.stream)?;
         if services.shard_client.has_peers() {
             services.refresh_metadata(Some(&basin_name(&destination.basin)?)).await?;
         }
@@ -86,7 +87,8 @@ impl GrpcCall<'_> {
 
     pub(super) async fn read_session(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let (read, query) = self.authorize_read(message)?;
-        let (worker, AuthorizedRead { access, basin, name, .. }) = (self.worker, &read);
+        let worker = self.worker;
+        let AuthorizedRead { access, basin, name, .. } = &read;
         let slot = worker.sessions.register(&worker.connections, self.connection, access)?;
         let permit = worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, name);
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
@@ -109,7 +111,8 @@ impl GrpcCall<'_> {
         let request: v1::LocateRequest = decode(message)?;
         let intent = Intent::try_from(request.intent)
             .map_err(|_| ApiError::new(Code::Invalid, format!("unknown intent {}", request.intent)))?;
-        let (services, name) = (&self.worker.services, self.full_stream_name(&request.stream)?);
+        let services = &self.worker.services;
+        let name = self.full_stream_name(&request.stream)?;
         let (access, basin) =
             self.permit_call(locate_operations(&request.basin, intent), &request.basin, Some(&name))?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
@@ -170,7 +173,8 @@ impl GrpcCall<'_> {
 
     fn authorize_read(&self, message: Bytes) -> Result<(AuthorizedRead, ReadQuery), ApiError> {
         let request: v1::ReadRequest = decode(message)?;
-        let (name, query) = (self.full_stream_name(&request.stream)?, read_query(&request)?);
+        let name = self.full_stream_name(&request.stream)?;
+        let query = read_query(&request)?;
         let (access, basin) = self.authorize_call(&[Operation::Read], &request.basin, Some(&name))?;
         Ok((AuthorizedRead { access, basin, name, stream_id: request.stream_id }, query))
     }

@@ -43,7 +43,8 @@ pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str
 /// deleted.
 pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
-    let (services, scope) = (caller.services, MeterScope::Basin(name.clone()));
+    let services = caller.services;
+    let scope = MeterScope::Basin(name.clone());
     let rows: &[(&str, Unit, Meter)] = match query.set {
         BasinSet::Storage => return basin_storage(caller, name, &query).await,
         BasinSet::BasinOps => return operation_series(services, &query, scope).await,
@@ -102,7 +103,8 @@ async fn basin_storage(
     query: &UsageQuery<BasinSet>,
 ) -> Result<Vec<Metric>, ApiError> {
     let services = caller.services;
-    let (minute, basin) = (minute_now(), services.router.basins().get(&name));
+    let minute = minute_now();
+    let basin = services.router.basins().get(&name);
     let scope = MeterScope::Basin(name);
     let request = meter_query(query, Some(scope.clone()), MeterSelection::Meters(vec![Meter::STORED]));
     let mut series = services.usage_client.run_query(request.clone()).await?;

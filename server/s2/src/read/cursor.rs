@@ -346,11 +346,13 @@ impl ReadCursor {
         let unreserved_bytes = if charge.is_some() { 0 } else { reply.pinned_bytes };
         let mut frames_charge = Charge::new(&self.budget_client, MemoryCategory::Sessions);
         if unreserved_bytes > 0 && !frames_charge.try_grow_optional(unreserved_bytes) {
-            (self.tail, self.state) = (reply.tail, ReadCursorState::AwaitingMemory);
+            self.tail = reply.tail;
+            self.state = ReadCursorState::AwaitingMemory;
             return;
         }
         let batches = charge.as_ref().map_or(self.limits.batches, |charge| charge.bytes() / BATCH_BYTES_MAX);
-        let (start, limits) = (ReadStart::SeqNum(self.next_seq_num), ReadLimits { batches, ..self.limits });
+        let start = ReadStart::SeqNum(self.next_seq_num);
+        let limits = ReadLimits { batches, ..self.limits };
         let holder = self.budget_client.holder();
         let unpacking = async move {
             let _charge = frames_charge;
@@ -401,7 +403,8 @@ impl ReadCursor {
         reply.batches.iter().for_each(|batch| self.limits.consume(batch));
         let has_batches = !reply.batches.is_empty();
         // The batch that reaches the tail carries the tail, because a client that is catching up waits for it.
-        let (live_tail, last_tail) = (is_live.then_some(reply.tail), self.at_tail().then_some(reply.tail));
+        let live_tail = is_live.then_some(reply.tail);
+        let last_tail = self.at_tail().then_some(reply.tail);
         self.ready.extend(reply.batches.into_iter().map(|batch| (batch, live_tail)));
         if let Some((_, tail)) = self.ready.back_mut().filter(|_| has_batches) {
             *tail = live_tail.or(last_tail);

@@ -69,8 +69,10 @@ mod tests {
 
     /// Runs a session whose replies have these strides. Returns the numbers of predicted reads started and used.
     fn run(strides: &[u64], count: Option<u64>, tail: u64) -> (usize, usize) {
-        let (mut ahead, mut position) = (ReadAhead::new(), ReadPosition { seq_num: 0, count });
-        let (started, mut used) = (Cell::new(0), 0);
+        let mut ahead = ReadAhead::new();
+        let mut position = ReadPosition { seq_num: 0, count };
+        let started = Cell::new(0);
+        let mut used = 0;
         for stride in strides {
             if let Some(read) = ahead.take(position) {
                 assert_eq!(read, position);

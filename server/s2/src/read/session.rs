@@ -199,7 +199,8 @@ impl ReadSession {
     fn encode_batch(&mut self, batch: ReadBatch, tail: Option<Position>, charge: Charge) {
         let metered_bytes = batch.metered_bytes;
         if self.wire.is_slow(&batch, self.record_cipher.as_ref()) {
-            let (mut wire, cipher) = (self.wire.clone(), self.record_cipher.clone());
+            let mut wire = self.wire.clone();
+            let cipher = self.record_cipher.clone();
             let output = offload(JobQueue::Reads(charge.holder()), move || {
                 let mut buffer = WriteBuffer::default();
                 wire.put_batch(&mut buffer, &batch, tail, cipher.as_ref()).map(|()| (buffer, wire))

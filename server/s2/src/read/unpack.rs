@@ -58,7 +58,8 @@ pub(crate) async fn unpack(
 }
 
 async fn unpack_view(mut view: RecordView, limits: ReadLimits, holder: Holder) -> Result<Unpacked, Failure> {
-    let (seq_num, is_expensive) = (view.next_seq_num(), view.is_expensive());
+    let seq_num = view.next_seq_num();
+    let is_expensive = view.is_expensive();
     let work = move || view.next_reply(limits).map(|reply| (reply, (!view.is_finished()).then_some(view)));
     let unpacked = offload_if(is_expensive, JobQueue::Reads(holder), work).await;
     unpacked.map_err(|error| {

@@ -205,7 +205,8 @@ mod tests {
     /// Sends a response of 1 MiB through a socket that buffers `socket_bytes`. Returns the server's number of writes.
     async fn download(socket_bytes: usize, window_bytes: u32) -> usize {
         let text: String = (0..1 << 17).map(|number| format!("{number:08}")).collect();
-        let ((near, far), writes) = (tokio::io::duplex(socket_bytes), Rc::default());
+        let (near, far) = tokio::io::duplex(socket_bytes);
+        let writes = Rc::default();
         let mut socket = CoalescingStream::new(RecordedSocket(near, Rc::clone(&writes)));
         socket.enable();
         let sent = text.clone();
@@ -218,8 +219,8 @@ mod tests {
         let (mut sender, connection) = client.handshake(TokioIo::new(far)).await.expect("a handshake");
         spawn_local(connection);
         let request = http::Request::get("http://server/").body(String::new()).expect("a valid request");
-        let (mut body, mut received) =
-            (sender.send_request(request).await.expect("a response").into_body(), Vec::new());
+        let mut body = sender.send_request(request).await.expect("a response").into_body();
+        let mut received = Vec::new();
         while let Some(frame) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
             received.extend(frame.expect("a frame").into_data().unwrap_or_default());
         }

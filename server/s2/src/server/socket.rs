@@ -56,7 +56,8 @@ impl<S> MonitoredSocket<S> {
     /// Wraps `stream` and reports its activity to `guard`.
     #[must_use]
     pub(crate) fn new(stream: S, guard: &ConnectionGuard) -> Self {
-        let (monitor, connection) = (Rc::clone(&guard.monitor), Rc::clone(&guard.connection));
+        let monitor = Rc::clone(&guard.monitor);
+        let connection = Rc::clone(&guard.connection);
         Self {
             stream: CoalescingStream::new(stream),
             monitor,
@@ -105,7 +106,8 @@ impl<S> MonitoredSocket<S> {
     /// Records the written part of `bytes`.
     fn record_sent<'a>(&mut self, sent: &Poll<std::io::Result<usize>>, bytes: impl Iterator<Item = &'a [u8]>) {
         self.record_write_state(sent);
-        let (ClientProtocol::Http2(meter), Poll::Ready(Ok(len))) = (&mut self.protocol, sent) else { return };
+        let ClientProtocol::Http2(meter) = &mut self.protocol else { return };
+        let Poll::Ready(Ok(len)) = sent else { return };
         let mut remaining = *len;
         for part in bytes {
             let part = &part[..part.len().min(remaining)];

@@ -334,7 +334,8 @@ impl Driver {
         }
         self.idle_ticks = 0;
         self.source.meter(&self.worker.services, Meter::READ_BYTES, metered_bytes);
-        let (events, wire) = (self.source.turn_events(read, events), self.outbox.borrow().wire());
+        let events = self.source.turn_events(read, events);
+        let wire = self.outbox.borrow().wire();
         if !wire.is_slow(records_bytes) {
             return Ok(self.outbox.borrow_mut().put_events(pinned_bytes, |buffer| events.encode(wire, buffer))?);
         }

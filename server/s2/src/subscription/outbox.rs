@@ -110,7 +110,8 @@ impl Outbox {
 
     /// Polls for the next chunk. Returns `None` once the session has ended and all of its bytes are taken.
     pub(super) fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Option<ResponseChunk>> {
-        let (queued_bytes, was_full) = (self.buffer.len(), self.is_full());
+        let queued_bytes = self.buffer.len();
+        let was_full = self.is_full();
         let Some(chunk) = self.buffer.pop() else {
             self.body = Some(cx.waker().clone());
             return if self.error.is_some() { Poll::Ready(None) } else { Poll::Pending };

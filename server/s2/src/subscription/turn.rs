@@ -82,7 +82,8 @@ async fn decrypt(
     let Some(cipher) = encryption::record_cipher(key_header, reply.cipher, target, reply.stream)? else {
         return Ok(());
     };
-    let (is_slow, batches) = (cipher.is_slow_to_decrypt(&reply.batches), reply.batches.clone());
+    let is_slow = cipher.is_slow_to_decrypt(&reply.batches);
+    let batches = reply.batches.clone();
     let work = move || batches.iter().map(|batch| cipher.decrypt_batch(batch)).collect::<Result<_, _>>();
     reply.batches = offload_if(is_slow, JobQueue::Reads(holder), work).await?;
     Ok(())

@@ -39,7 +39,8 @@ fn new(id: &'static str, summary: &'static str, description: &'static str, schem
 }
 
 fn kafka_query(route: KafkaRoute<'_>) -> OperationSpec {
-    let (names, partitions) = (ListQuery::parameters(NameKind::Streams), PartitionQuery::parameters());
+    let names = ListQuery::parameters(NameKind::Streams);
+    let partitions = PartitionQuery::parameters();
     let with = |parameters: Vec<Parameter>, last| parameters.into_iter().chain([last]).collect();
     match route {
         KafkaRoute::Topics => new("list_topics", "List Kafka topics", TOPICS, "TopicList").query(names),
