@@ -157,7 +157,8 @@ impl CertificateWatcher {
     pub fn conditions(&self) -> impl Iterator<Item = String> {
         let now_s = (clock::now_ms() / 1000).cast_signed();
         let expiry_warnings = self.0.iter().filter_map(move |certificates| {
-            let (setting, warning) = (&certificates.files().setting, certificates.validity().expiry_warning(now_s)?);
+            let setting = &certificates.files().setting;
+            let warning = certificates.validity().expiry_warning(now_s)?;
             Some(format!("the certificate in {setting} {warning}; renew it"))
         });
         let reload_errors = self.0.iter().filter_map(|certificates| certificates.reload_error());
@@ -300,7 +301,8 @@ mod tests {
     #[test]
     fn parses_utc_time_and_generalized_time() {
         let mut params = rcgen::CertificateParams::default();
-        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(2050, 1, 1));
+        params.not_before = rcgen::date_time_ymd(2000, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2050, 1, 1);
         let certificate = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed");
         assert_eq!(Validity::from_der(certificate.der()), Ok(Validity { from_s: 946_684_800, until_s: 2_524_608_000 }));
         assert!(Validity::from_der(&[0x30, 0]).is_err());

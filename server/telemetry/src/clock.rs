@@ -8,9 +8,11 @@ pub use engine::driver::cluster_clock::now_ms;
 /// Returns a health condition if the system clock is skewed from the cluster clock.
 #[must_use]
 pub fn skew_condition() -> Option<String> {
-    let (cluster_ms, machine_ms) = (cluster_clock::cluster_ms()?, cluster_clock::system_ms());
+    let cluster_ms = cluster_clock::cluster_ms()?;
+    let machine_ms = cluster_clock::system_ms();
     let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > cluster_clock::SKEW_MS_MAX)?;
-    let (seconds, direction) = (skew_ms / 1000, if machine_ms > cluster_ms { "ahead of" } else { "behind" });
+    let seconds = skew_ms / 1000;
+    let direction = if machine_ms > cluster_ms { "ahead of" } else { "behind" };
     Some(format!(
         "the system clock is {seconds} s {direction} the other nodes, so this node uses the cluster clock instead. \
          Synchronize the system clock with NTP"

@@ -69,7 +69,8 @@ pub fn shards(page: &mut MetricsPage<'_>, shards: &[ShardStats], classes: &[(&st
     for (metric, get) in SHARD_METRICS.into_iter().flat_map(|(_, metrics)| metrics) {
         page.family(metric, all.iter().map(|(shard, stats)| ([shard], get(stats))))?;
     }
-    let (mut work, mut cpu_seconds) = (Vec::new(), Vec::new());
+    let mut work = Vec::new();
+    let mut cpu_seconds = Vec::new();
     for kind in StepKind::ALL {
         for (shard, stats) in numbered() {
             let labels = [shard, kind.name().to_owned()];
@@ -102,7 +103,8 @@ pub(super) const REPLICATION_STAGES: [ReplicationStage; 3] =
 
 /// Writes the request counts and latencies of the routes that have been used.
 fn requests(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fmt::Result {
-    let (mut counts, mut latencies) = (Vec::new(), Vec::new());
+    let mut counts = Vec::new();
+    let mut latencies = Vec::new();
     for (row, route) in ROUTE_NAMES.into_iter().enumerate() {
         let series_before = counts.len();
         for (column, status) in STATUSES.into_iter().enumerate() {

@@ -69,7 +69,8 @@ impl LatestSample {
 impl TopicLag {
     /// Adds the lag of one partition.
     pub fn add(&mut self, lag: u64) {
-        (self.sum, self.max) = (self.sum.saturating_add(lag), self.max.max(lag));
+        self.sum = self.sum.saturating_add(lag);
+        self.max = self.max.max(lag);
     }
 }
 

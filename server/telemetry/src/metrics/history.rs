@@ -67,15 +67,18 @@ impl MetricHistory {
 
     /// Adds a sample at the end of each interval. Never returns.
     pub async fn record_periodically(&self, shards: &dyn Fn() -> AllShardStats) {
-        let (mut previous, mut previous_at) = (self.read_counters(&shards()), Instant::now());
+        let mut previous = self.read_counters(&shards());
+        let mut previous_at = Instant::now();
         loop {
             // The margin skips a boundary that has just been sampled, even if the timer fired early by this clock.
             let time_ms = (now_ms() + INTERVAL_MS / 10).next_multiple_of(INTERVAL_MS);
             tokio::time::sleep(Duration::from_millis(time_ms.saturating_sub(now_ms()).min(2 * INTERVAL_MS))).await;
-            let (current, at) = (self.read_counters(&shards()), Instant::now());
+            let current = self.read_counters(&shards());
+            let at = Instant::now();
             let elapsed_ms = u64::try_from((at - previous_at).as_millis()).unwrap_or(u64::MAX);
             self.push(Sample { time_ms, elapsed_ms, counts: current.since(&previous) });
-            (previous, previous_at) = (current, at);
+            previous = current;
+            previous_at = at;
         }
     }
 
@@ -180,7 +183,8 @@ fn quantile_us(buckets: &Buckets, per_mille: u128) -> Option<u64> {
         if count > 0 && rank <= count {
             return u64::try_from(lower_us + (upper_us - lower_us) * rank / count).ok();
         }
-        (rank, lower_us) = (rank - count, upper_us);
+        rank -= count;
+        lower_us = upper_us;
     }
     None
 }

@@ -94,7 +94,8 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, workers: &[&KafkaMetrics]) -> 
     page.single(&catalog::KAFKA_TRANSACTION_TIMEOUTS_TOTAL, sum(|worker| &worker.transaction_timeouts_total))?;
     let longest_poll_us = workers.iter().map(|worker| worker.longest_poll_us.get()).max().unwrap_or(0);
     page.single(&catalog::KAFKA_LONGEST_POLL_CPU_SECONDS, seconds(longest_poll_us))?;
-    let (mut counts, mut latencies) = (Vec::new(), Vec::new());
+    let mut counts = Vec::new();
+    let mut latencies = Vec::new();
     for api in ApiKey::iter() {
         let histograms = || workers.iter().map(|worker| worker.request_times[api as usize].get());
         let count: u64 = histograms().flat_map(|histogram| histogram.buckets).sum();

@@ -27,7 +27,8 @@ fn buckets_double_from_ten_microseconds() {
 
 #[test]
 fn every_metric_has_a_unique_family_name_and_help_text() {
-    let (mut families, mut helps) = (BTreeSet::new(), BTreeSet::new());
+    let mut families = BTreeSet::new();
+    let mut helps = BTreeSet::new();
     for reference::MetricRow { name, kind, help, .. } in reference::all_metrics() {
         let is_counter = matches!(kind, MetricType::Counter);
         let family = if is_counter { name.strip_suffix("_total").expect(name) } else { name };
