@@ -132,7 +132,8 @@ impl JournalCommitter {
     fn enqueue(&mut self, changes: Vec<FileChange>, done: CommitCallback) {
         for change in changes {
             if let Some(path) = apply(&mut self.journal, change) {
-                let (name, upload) = (file_name_of(&path), self.journal.upload(path));
+                let name = file_name_of(&path);
+                let upload = self.journal.upload(path);
                 self.uploads.spawn(async move { (name, upload.await, done) });
                 return;
             }

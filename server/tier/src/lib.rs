@@ -199,7 +199,8 @@ impl Tier {
         if is_standalone {
             health.confirm_bucket();
         }
-        let (bucket, express) = (tier.gated(), zones.iter().map(|zone| zone.gated()).collect::<Vec<_>>());
+        let bucket = tier.gated();
+        let express = zones.iter().map(|zone| zone.gated()).collect::<Vec<_>>();
         let context = Arc::new(TierContext {
             journals: journal::journal_locations(&bucket, &express, settings.class_shards),
             standard: Zones::new(vec![bucket.clone()]),
@@ -224,7 +225,8 @@ impl Tier {
         }
         let threads = Arc::new(threads);
         let journals = JournalHandle::new(context.journals.keys().copied().collect(), {
-            let (context, threads) = (Arc::clone(&context), Arc::clone(&threads));
+            let context = Arc::clone(&context);
+            let threads = Arc::clone(&threads);
             move |group, begin, dir| context.open_journal(threads.runtime(), group, begin, dir)
         });
         let handle = TierHandle::new(move |request| {
@@ -302,7 +304,9 @@ impl TierContext {
     }
 
     async fn merge_chunks(&self, merge: ChunkMergeJob, request: &TierRequest) -> Result<Chunk, TierError> {
-        let (group, id, bucket) = (merge.group, merge.id, self.read_cache.bucket());
+        let group = merge.group;
+        let id = merge.id;
+        let bucket = self.read_cache.bucket();
         let mut objects = Vec::new();
         for chunk in &merge.chunks {
             objects.push(bucket.get_object(&chunk_name(group, chunk.id)).await?);
@@ -459,7 +463,8 @@ impl TierContext {
     }
 
     async fn write_through(self: Arc<Self>, job: WriteThrough, request: TierRequest) {
-        let (group, id) = (job.group, job.id);
+        let group = job.group;
+        let id = job.id;
         let written = self.checked_upload(self.upload_write_through(job)).await;
         if written.is_ok() {
             self.claim.mark_used();
@@ -507,7 +512,8 @@ impl TierContext {
 
 /// Returns the disk cache for tier reads, if configured. It is backed by an unlinked file.
 fn disk_cache(settings: &Settings) -> Option<DiskCache> {
-    let (path, bytes) = (settings.data.join("tier-cache.tmp"), settings.tier_disk_cache_bytes_max.0);
+    let path = settings.data.join("tier-cache.tmp");
+    let bytes = settings.tier_disk_cache_bytes_max.0;
     let open = move || {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
         fs::remove_file(&path)?;

@@ -170,7 +170,9 @@ pub async fn for_each_concurrently<T, R: Send + 'static, F: Future<Output = Resu
     concurrency: usize,
     operation: impl Fn(T) -> F,
 ) -> Result<(Vec<R>, usize), TierError> {
-    let (mut in_flight, mut done, mut lost) = (JoinSet::new(), Vec::new(), 0);
+    let mut in_flight = JoinSet::new();
+    let mut done = Vec::new();
+    let mut lost = 0;
     loop {
         while in_flight.len() < concurrency
             && let Some(next) = items.pop()

@@ -31,7 +31,8 @@ impl ChunkUploader {
             pace: Arc::new(move |bytes, write| io_limit.in_parts(bytes, write)),
         };
         // Dropping the set cancels the upload if the caller stops waiting.
-        let (mut sending, bucket) = (JoinSet::new(), self.bucket.with_write_pacer(parts));
+        let mut sending = JoinSet::new();
+        let bucket = self.bucket.with_write_pacer(parts);
         sending.spawn_on(async move { create(&bucket, &name, object).await }, self.threads.runtime().handle());
         let sent = sending.join_next().await.expect("one task was spawned");
         sent.unwrap_or_else(|error| Err(TierError::Unavailable(error.to_string())))

@@ -48,7 +48,8 @@ impl ChunkMemory {
 
     /// Returns the worst case for this number of regular and of storage-class shards, in bytes.
     pub(crate) fn bytes_max(&self, shards_count: u64, classes_count: u64) -> u64 {
-        let (shard_mib, drive_mib) = (self.shards.size_mib as u64, self.drives.size_mib as u64);
+        let shard_mib = self.shards.size_mib as u64;
+        let drive_mib = self.drives.size_mib as u64;
         let chunks_mib = (shards_count * shard_mib).min(self.drives_count * drive_mib) + classes_count * shard_mib;
         (chunks_mib + (shards_count + classes_count).min(MERGES_MAX as u64) * MERGE_MIB) << 20
     }
@@ -126,7 +127,8 @@ mod tests {
     #[test]
     fn a_frozen_drive_takes_no_memory_from_the_others() {
         let memory = memory(2);
-        let (frozen, other) = (fill(&memory, 0..32, "a"), fill(&memory, 32..64, "b"));
+        let frozen = fill(&memory, 0..32, "a");
+        let other = fill(&memory, 32..64, "b");
         assert_eq!((frozen.len(), other.len()), (12, 12));
     }
 

@@ -185,7 +185,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let open_bucket =
             |name: &str| Bucket::open(&format!("file:{}", dir.path().join(name).display())).expect("made");
-        let (right, wrong) = (open_bucket("right"), open_bucket("wrong"));
+        let right = open_bucket("right");
+        let wrong = open_bucket("wrong");
         let used = claim("a", &[], dir.path());
         used.check(&wrong).await.expect("nothing is stored yet");
         used.check(&right).await.expect("nor here");

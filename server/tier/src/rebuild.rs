@@ -53,7 +53,8 @@ pub async fn rebuild(
 async fn store(journal: &mut Journal, changes: Vec<FileChange>) -> Result<(), TierError> {
     for change in changes {
         if let Some(path) = apply(journal, change) {
-            let (name, uploaded) = (file_name_of(&path), journal.upload(path).await?);
+            let name = file_name_of(&path);
+            let uploaded = journal.upload(path).await?;
             journal.put_file(name, uploaded);
         }
     }

@@ -27,11 +27,15 @@ struct PipelineSlot {
 
 impl TierContext {
     pub(crate) async fn upload_segment(self: Arc<Self>, first: UploadJob, request: TierRequest) {
-        let (group, request) = (first.group, Arc::new(request));
-        let (mut next, mut chunks, mut previous_is_complete) = (Some(first), Vec::new(), None);
+        let group = first.group;
+        let request = Arc::new(request);
+        let mut next = Some(first);
+        let mut chunks = Vec::new();
+        let mut previous_is_complete = None;
         while let Some(job) = next.take() {
             let memory = self.chunk_memory.acquire(request.shard, request.logs_dir()).await;
-            let ((next_job, planned), (is_complete, completion)) = (oneshot::channel(), oneshot::channel());
+            let (next_job, planned) = oneshot::channel();
+            let (is_complete, completion) = oneshot::channel();
             let slot = PipelineSlot {
                 memory,
                 next_job,
@@ -60,7 +64,8 @@ impl TierContext {
         job: UploadJob,
         slot: PipelineSlot,
     ) -> Result<UploadedChunk, TierError> {
-        let (PipelineSlot { mut memory, next_job, previous_is_complete, is_complete }, packing) = (slot, self.packing);
+        let PipelineSlot { mut memory, next_job, previous_is_complete, is_complete } = slot;
+        let packing = self.packing;
         let io_limit = request.io_limit.clone();
         let building = run_at_low_priority(move || {
             // Ignore a read error here, because building the chunk reports the same error.
