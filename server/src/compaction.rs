@@ -83,7 +83,9 @@ async fn run_round(
     mut compactor: Compactor,
     map_memory: &Semaphore,
 ) -> Option<()> {
-    let (client, mut thread, mut map_permit) = (&services.shard_client, None, None);
+    let client = &services.shard_client;
+    let mut thread = None;
+    let mut map_permit = None;
     compactor.allow_parts(PART_BYTES_MIN);
     loop {
         let request = compactor.request();
@@ -130,7 +132,8 @@ fn log_report(PassReport { basin, stream, result }: &PassReport) {
     let basin_id = basin.0;
     match result {
         Ok(summary) => {
-            let (end_seq_num, removed_records) = (summary.end_seq_num, summary.removed_count);
+            let end_seq_num = summary.end_seq_num;
+            let removed_records = summary.removed_count;
             tracing::debug!(basin_id, %stream, end_seq_num, removed_records, "compaction pass finished");
         }
         Err(PassError::Shard(Failure::Unavailable(Unavailable::NotLeader | Unavailable::Draining))) => {

@@ -80,7 +80,8 @@ impl Ports {
             let title = if name == DEFAULT_LISTENER { "kafka".to_owned() } else { format!("kafka listener {name}") };
             let sasl = if settings.requires_tokens() && listener.has_sasl() { "SASL_" } else { "" };
             let transport = if port.tls.is_some() { "SSL" } else { "PLAINTEXT" };
-            let (address, basin) = (port.address, &settings.kafka_basin.0);
+            let address = port.address;
+            let basin = &settings.kafka_basin.0;
             format!("{title}: {address} ({sasl}{transport}), advertised as {advertised}, default basin {basin}")
         });
         let monitoring = self.monitoring.iter().map(|port| format!("monitoring: {}://{}", port.scheme(), port.address));

@@ -119,7 +119,8 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     if let Some(tier) = tier {
         let claim = cluster::tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
         let (handle, journals) = tier.start_service(settings, claim, mode.is_alone()).map_err(bad_settings)?;
-        (config.tier, config.journals) = (Some(handle), Some(journals));
+        config.tier = Some(handle);
+        config.journals = Some(journals);
     }
     startup.set_stage("recovering the log");
     let started_at = Instant::now();
@@ -316,7 +317,8 @@ fn stop_workers(
 /// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let started = Node::start(config.clone());
-    let (Err(StartError::Recovery { error, .. }), Some(cluster)) = (&started, cluster) else { return started };
+    let Err(StartError::Recovery { error, .. }) = &started else { return started };
+    let Some(cluster) = cluster else { return started };
     if !error.is_skippable {
         return started;
     }
@@ -324,7 +326,8 @@ fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node,
         Ok(true) => Node::start(config),
         Ok(false) => started,
         Err(source) => {
-            let (operation, path) = ("record the new epoch in".to_owned(), config.dir);
+            let operation = "record the new epoch in".to_owned();
+            let path = config.dir;
             Err(StartError::Io { operation, path, source })
         }
     }
@@ -343,7 +346,9 @@ fn unrelated_file(data: &Path) -> Option<String> {
 
 /// Logs the version and any warnings about the settings.
 fn log_start(loaded: &LoadedSettings) {
-    let (version, commit, pid) = (version::VERSION, version::commit(), std::process::id());
+    let version = version::VERSION;
+    let commit = version::commit();
+    let pid = std::process::id();
     let settings = loaded.file.as_ref().map_or("none".into(), |file| file.path().to_string_lossy());
     let data = loaded.settings.data.display();
     tracing::info!(version, commit, pid, %settings, %data, "millrace starting");
@@ -374,7 +379,8 @@ fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
     let streams: u64 = recovered.iter().map(|shard| shard.streams_count).sum();
     let replayed_bytes: u64 = recovered.iter().map(|shard| shard.replayed_bytes).sum();
     let extents: u64 = recovered.iter().map(|shard| shard.extents_count).sum();
-    let (shards, milliseconds) = (recovered.len(), u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX));
+    let shards = recovered.len();
+    let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
     for (shard, lost) in recovered
         .iter()
@@ -598,7 +604,8 @@ fn print_banner(
     for line in ports.banner_lines(settings) {
         outln!("{line}");
     }
-    let (scheme, address) = (ports.client.scheme(), ports.client.address);
+    let scheme = ports.client.scheme();
+    let address = ports.client.address;
     outln!("listening on {scheme}://{address}");
     if let Some(cluster) = shared.cluster {
         outln!("{}", cluster.describe());

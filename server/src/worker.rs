@@ -158,7 +158,8 @@ async fn serve(
     let listener = SteeredListener::new(TcpListener::from_std(sockets.client.listener)?, steering);
     let peer_connections = cluster.as_ref().map(|context| PeerConnectionPool::new(context.peers.clone()));
     let peer_connections = peer_connections.transpose()?.map(Rc::new);
-    let (is_first, storage_totals) = (ready.is_first(), Arc::clone(&totals));
+    let is_first = ready.is_first();
+    let storage_totals = Arc::clone(&totals);
     let memory_budget = WorkerMemoryBudget::new(settings.worker_bytes_max.as_usize(), Arc::clone(&metrics));
     let tonic_services = Rc::new(TonicServices::new().await.map_err(std::io::Error::other)?);
     let worker = Rc::new(Worker {
@@ -244,7 +245,8 @@ async fn serve(
         if let Some(notice) = clock::pre_epoch_warning(SystemTime::now()) {
             tracing::warn!("{notice}");
         }
-        let (shard_client, router) = (worker.services.shard_client.clone(), worker.services.router.clone());
+        let shard_client = worker.services.shard_client.clone();
+        let router = worker.services.router.clone();
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
         kafka::tasks::start_for_node(&worker);
         let own = Rc::clone(&worker);
@@ -312,7 +314,8 @@ fn start_recording(worker: &Rc<Worker>, settings: &Settings, is_first: bool) {
     let own = Rc::clone(worker);
     spawn_essential("token activity", async move { own.services.run_token_activity().await });
     if is_first {
-        let (worker, retention_days) = (Rc::clone(worker), settings.audit_retention_days);
+        let worker = Rc::clone(worker);
+        let retention_days = settings.audit_retention_days;
         let trim_before_ms = settings.audit_trim_before_ms().ok().flatten();
         spawn_essential(
             "audit log",
@@ -354,7 +357,8 @@ fn start_accepting(worker: &Rc<Worker>, api: PortApi, socket: Socket, settings: 
 ///
 /// The disk monitor runs until the result is dropped. The runtime waits for it, so it cannot outlive the worker.
 fn start_sampling(worker: &Worker, history: Arc<MetricHistory>) -> mpsc::Sender<()> {
-    let (health, (keep_running, stop)) = (worker.health.clone(), mpsc::channel());
+    let health = worker.health.clone();
+    let (keep_running, stop) = mpsc::channel();
     tokio::task::spawn_blocking(move || health.watch_disks(&stop));
     let health = worker.health.clone();
     let shards = move || (health.shards(), health.classes().into_iter().map(|(_, stats)| stats).collect());
@@ -383,14 +387,16 @@ async fn report_grpc_health(worker: Rc<Worker>, tonic_services: Rc<TonicServices
 /// Wakes all sessions when a token is removed or a grant changes, so that those without permission end.
 fn watch_tokens(worker: &Rc<Worker>) {
     let token_removed = Arc::new(tokio::sync::Notify::new());
-    let (sessions, connections) = (Rc::clone(&worker.sessions), Rc::clone(&worker.connections));
+    let sessions = Rc::clone(&worker.sessions);
+    let connections = Rc::clone(&worker.connections);
     worker.services.authenticator.tokens().subscribe({
         let token_removed = Arc::clone(&token_removed);
         move || token_removed.notify_one()
     });
     let directory = worker.services.router.cluster_directory();
     directory.subscribe({
-        let (directory, token_removed) = (Arc::downgrade(directory), Arc::clone(&token_removed));
+        let directory = Arc::downgrade(directory);
+        let token_removed = Arc::clone(&token_removed);
         let seen = std::sync::atomic::AtomicU64::new(0);
         move || {
             let version = directory.upgrade().map_or(0, |directory| directory.grants_version());

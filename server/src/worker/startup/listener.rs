@@ -58,7 +58,8 @@ impl StartupListener {
     pub(crate) fn start(ports: &Ports, loaded: &TlsSet, settings: &Settings) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (stage, current_stage) = watch::channel("checking the configuration");
-        let (entered, mut servers) = (runtime.enter(), Vec::new());
+        let entered = runtime.enter();
+        let mut servers = Vec::new();
         let monitoring = ports.monitoring.as_ref().map(|port| (port, true));
         for (port, is_monitoring_port) in [(&ports.client, false)].into_iter().chain(monitoring) {
             let duplicates = port.sockets.iter().map(|socket| TcpListener::from_std(socket.try_clone()?));
