@@ -11,7 +11,8 @@ pub fn h2_frames(input: &[u8]) {
     let chunk_sizes = [(); 4].map(|()| usize::from(input.u8()) + 1);
     let bytes = input.rest();
 
-    let (mut whole, mut split) = (FrameMeter::new(7), FrameMeter::new(7));
+    let mut whole = FrameMeter::new(7);
+    let mut split = FrameMeter::new(7);
     let expected = whole.on_received(bytes, 7, open);
     let mut sum = Ok(ReceivedFrames::default());
     for chunk in chunks(bytes, chunk_sizes) {

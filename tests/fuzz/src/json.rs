@@ -85,7 +85,9 @@ pub fn json(input: &[u8]) {
 fn check_long_body(parts: &[u8]) {
     let mut parts = parts.splitn(3, |byte| *byte == b'~');
     let mut next = || parts.next().unwrap_or_default();
-    let (head, unit, tail) = (next(), next(), next());
+    let head = next();
+    let unit = next();
+    let tail = next();
     if unit.is_empty() {
         return;
     }

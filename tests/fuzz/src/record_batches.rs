@@ -24,7 +24,8 @@ pub fn record_batches(input: &[u8]) {
 fn with_valid_checksum(input: &[u8]) -> Bytes {
     let mut batch = input.to_vec();
     if batch.len() >= BatchHeader::BYTES {
-        let (length, crc) = (batch.len() as u32 - 12, crc32c::crc32c(&batch[BatchHeader::CRC_START..]));
+        let length = batch.len() as u32 - 12;
+        let crc = crc32c::crc32c(&batch[BatchHeader::CRC_START..]);
         batch[8..12].copy_from_slice(&length.to_be_bytes());
         batch[17..21].copy_from_slice(&crc.to_be_bytes());
     }
@@ -46,7 +47,9 @@ fn to_s2(batch: Bytes, first_timestamp: u64) -> Vec<u8> {
 fn check_round_trip(run: &[u8]) {
     let mut writer = KafkaWriter::new(DEFAULT_KEY_HEADER, 0);
     writer.push_run(run).expect("converted records are intact");
-    let (mut batches, mut again, mut timestamp) = (Bytes::from(writer.finish()), Vec::new(), 0);
+    let mut batches = Bytes::from(writer.finish());
+    let mut again = Vec::new();
+    let mut timestamp = 0;
     while !batches.is_empty() {
         let header = BatchHeader::parse(&batches).expect("a written header parses");
         again.extend(to_s2(batches.split_to(header.batch_bytes as usize), timestamp));

@@ -79,7 +79,8 @@ fn manifest(input: &mut FuzzInput<'_>) {
 
 /// Builds the table that the input describes and checks that it reads back. After a byte is changed, reading must fail.
 fn check_built_table(input: &mut FuzzInput<'_>) {
-    let (change_at, bits) = (input.u32() as usize, input.u8());
+    let change_at = input.u32() as usize;
+    let bits = input.u8();
     let mut rows = BTreeMap::new();
     while !input.is_empty() {
         let row = row(input);
@@ -137,7 +138,8 @@ fn row(input: &mut FuzzInput<'_>) -> Row {
     let missing = if shape & 1 == 0 { 0 } else { u64::from(input.u16()) };
     let numbers = (u64::from(records_count) + missing).max(1);
     let first_seq_num = number(input, shape & 2 != 0).min(u64::MAX - numbers);
-    let (one, other) = (number(input, shape & 4 != 0), number(input, shape & 8 != 0));
+    let one = number(input, shape & 4 != 0);
+    let other = number(input, shape & 8 != 0);
     let span_bytes = if shape & 16 == 0 { u32::from(input.u16()) + 1 } else { input.u32().max(1) };
     let offset = number(input, shape & 32 != 0).min(u64::MAX - u64::from(span_bytes));
     Row {
