@@ -247,7 +247,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot serve requests"
           description: >-
-            The node is still starting, or cannot reach a leader of group 0 that can commit. /readyz gives the
+            The node is still starting, or cannot reach a leader of Raft group 0 that can commit. /readyz gives the
             reason. Run `millrace cluster status` to find stopped nodes and broken links.
 
       - alert: MillracePeerDisconnected
@@ -267,7 +267,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "Groups led by {{ $labels.instance }} have an unreachable replica"
+          summary: "Raft groups led by {{ $labels.instance }} have an unreachable replica"
           description: >-
             The groups tolerate one failure less than they should, and no controller can repair them. Start the missing
             node. If an upgrade is in progress, finish it.
@@ -281,7 +281,7 @@ groups:
         annotations:
           summary: "A follower of {{ $labels.instance }} is far behind"
           description: >-
-            Do not stop another node until it has caught up. Run `millrace cluster status --groups`, and check the
+            Do not stop another node until it has caught up. Run `millrace cluster status --raft-groups`, and check the
             disk, the free log space and the network of the follower.
 
       - alert: MillraceNodeNotVoting
@@ -289,7 +289,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot vote in {{ $value }} groups"
+          summary: "{{ $labels.instance }} cannot vote in {{ $value }} Raft groups"
           description: >-
             The node has lost data, and these replicas have not been replaced yet. They do not count towards a quorum.
             Check `millrace cluster status` for moves, and the node's log for snapshots that fail.
@@ -333,7 +333,7 @@ groups:
         annotations:
           summary: "The cluster has no controller"
           description: >-
-            Nothing is repaired or moved, and the other placement alerts cannot fire. Group 0 probably has no quorum.
+            Nothing is repaired or moved, and the other placement alerts cannot fire. Raft group 0 probably has no quorum.
             See "Respond to a placement alert" in docs/guides/monitor.md.
 
       - alert: MillraceQuorumLost
@@ -341,7 +341,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} groups have no quorum"
+          summary: "{{ $value }} Raft groups have no quorum"
           description: >-
             The streams of these groups are unavailable. Start the nodes that are down. If they are lost for good, see
             "Respond to a placement alert" in docs/guides/monitor.md.
@@ -352,7 +352,7 @@ groups:
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} groups have too few in-sync replicas"
+          summary: "{{ $value }} Raft groups have too few in-sync replicas"
           description: >-
             These groups tolerate fewer failures than they should. `millrace cluster status` shows the repairs, or the
             reason why they wait. See "Respond to a placement alert" in docs/guides/monitor.md.
@@ -382,7 +382,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "No node can take a replica of {{ $value }} groups"
+          summary: "No node can take a replica of {{ $value }} Raft groups"
           description: >-
             A repair or a removal cannot continue, because the other nodes are full, down, or have a replica already.
             Add a node, or free disk space. See "Respond to a placement alert" in docs/guides/monitor.md.
@@ -394,7 +394,7 @@ groups:
         annotations:
           summary: "A move has been running for {{ $value | humanizeDuration }}"
           description: >-
-            Check its progress with `millrace cluster status`. The group may be written faster than the rate limit of
+            Check its progress with `millrace cluster status`. The Raft group may be written faster than the rate limit of
             moves allows it to be copied. See "Respond to a placement alert" in docs/guides/monitor.md.
 
       - alert: MillraceZonesUneven
@@ -402,7 +402,7 @@ groups:
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} groups have too many replicas in one zone"
+          summary: "{{ $value }} Raft groups have too many replicas in one zone"
           description: >-
             The loss of that zone could cost these groups their quorum. Give each zone the same capacity. See "Respond
             to a placement alert" in docs/guides/monitor.md.

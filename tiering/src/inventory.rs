@@ -114,7 +114,7 @@ impl TieredGroup {
 /// Returns the message for a group without a catalog.
 #[must_use]
 pub fn missing_catalog(group: GroupId) -> String {
-    format!("the catalog of group {} is missing: {CATALOGS}/{:08x}/ contains no intact catalog", group.0, group.0)
+    format!("the catalog of Raft group {} is missing: {CATALOGS}/{:08x}/ contains no intact catalog", group.0, group.0)
 }
 
 /// Loads the metadata group and all data groups. Storage classes are recovered from their journals instead.

@@ -266,7 +266,7 @@ pub async fn locate<S: ChunkSource + Sync>(
 }
 
 fn record_not_found(TierQuery { group, stream, from_seq_num, .. }: TierQuery) -> TierError {
-    TierError::Lost(format!("no chunk of group {} has record {from_seq_num} of stream {}", group.0, stream.0))
+    TierError::Lost(format!("no chunk of Raft group {} has record {from_seq_num} of stream {}", group.0, stream.0))
 }
 
 /// Reads all rows of a chunk's table, in key order.

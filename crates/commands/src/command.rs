@@ -46,7 +46,8 @@ pub enum ClientCommand {
     /// Manage Kafka topics, and produce and consume their records
     Topic(topic::TopicArgs),
     /// List, describe and delete Kafka consumer groups, and reset their offsets
-    Group(group::GroupArgs),
+    #[command(alias = "group")]
+    ConsumerGroup(group::GroupArgs),
     /// Issue, list and revoke access tokens
     Token(token::TokenArgs),
     /// Add, list and remove the permissions of principals
@@ -77,7 +78,7 @@ impl ClientCommand {
                 Self::Stream(args) => stream::run(args).await,
                 Self::Consumer(args) => consumer::run(args).await,
                 Self::Topic(args) => topic::run(args).await,
-                Self::Group(args) => group::run(args).await,
+                Self::ConsumerGroup(args) => group::run(args).await,
                 Self::Token(args) => token::run(args).await,
                 Self::Grant(args) => grant::run(args).await,
                 Self::Lease(args) => lease::run(args).await,

@@ -73,7 +73,7 @@ impl ResourceKind {
     pub const fn noun(self) -> &'static str {
         match self {
             Self::Stream => "stream",
-            Self::Group => "group",
+            Self::Group => "consumer group",
             Self::TransactionalId => "transactional ID",
             Self::Principal => "principal",
             Self::Consumer => "consumer",

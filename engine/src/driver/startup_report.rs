@@ -93,7 +93,7 @@ impl fmt::Display for NodeReport {
             "data directory: {} ({}, {}, up to {} of {} MiB)",
             self.dir.display(),
             pluralize(self.placement.shards_count.into(), "shard"),
-            pluralize(self.placement.groups_count.into(), "group"),
+            pluralize(self.placement.groups_count.into(), "Raft group"),
             pluralize(self.segments_max, "segment"),
             mib(self.segment_bytes),
         )?;

@@ -235,8 +235,9 @@ pub const EXTENT_BYTES_MIN: usize = 5 << 19;
 pub const GROUPS_MAX: u16 = 512;
 const _: () = assert!(seal_bytes_max(GROUPS_MAX as usize + 1) + (9 << 18) <= EXTENT_BYTES_MIN);
 /// The advice for a node that cannot start while other nodes still have its data.
-const CLUSTER_RECOVERY_ADVICE: &str = "If `millrace cluster status` shows a quorum for every group, start a new node \
-     with an empty data directory, and run `millrace cluster remove` for this one. Do not reuse a backup or any part \
-     of this directory. Otherwise keep the directory, which may have the only copy of some records, and see \
-     `millrace cluster recover`. A server that has never had another node can start once without --peer-listen, and \
-     then shows the options of a single server";
+const CLUSTER_RECOVERY_ADVICE: &str = "If `millrace cluster status` shows a quorum for every Raft group, start a new \
+                                       node with an empty data directory, and run `millrace cluster remove` for this \
+                                       one. Do not reuse a backup or any part of this directory. Otherwise keep the \
+                                       directory, which may have the only copy of some records, and see `millrace \
+                                       cluster recover`. A server that has never had another node can start once \
+                                       without --peer-listen, and then shows the options of a single server";

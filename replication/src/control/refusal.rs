@@ -33,8 +33,8 @@ pub enum Refusal {
     #[error("the cluster already has {} nodes. Remove a node first", NODES_MAX)]
     TooManyNodes,
     #[error(
-        "each group has {replicas_count} replicas, but the number of remaining nodes would be {nodes_count}. Add a \
-         node first"
+        "each Raft group has {replicas_count} replicas, but the number of remaining nodes would be {nodes_count}. Add \
+         a node first"
     )]
     TooFewNodes { nodes_count: usize, replicas_count: usize },
     #[error(
@@ -51,13 +51,15 @@ pub enum Refusal {
     InvalidReplicationFactor(u8),
     #[error("the rate of moves must be above zero. To stop balancing, pause it")]
     ZeroMoveRate,
-    #[error("only the replicas of groups 1 to {groups_count} can be moved, not those of group {group}")]
+    #[error("only the replicas of Raft groups 1 to {groups_count} can be moved, not those of group {group}")]
     NotADataGroup { group: u32, groups_count: u32 },
-    #[error("group {group} is already changing its members. Wait until `millrace cluster status` shows no move for it")]
+    #[error(
+        "Raft group {group} is already changing its members. Wait until `millrace cluster status` shows no move for it"
+    )]
     AlreadyMoving { group: u32 },
-    #[error("node {node} has no replica of group {group}")]
+    #[error("node {node} has no replica of Raft group {group}")]
     NoReplica { node: NodeId, group: u32 },
-    #[error("node {node} already has a replica of group {group}. Choose another node")]
+    #[error("node {node} already has a replica of Raft group {group}. Choose another node")]
     HasReplica { node: NodeId, group: u32 },
     #[error("node {0} is down or leaving. Choose another node")]
     Unavailable(NodeId),
@@ -66,19 +68,21 @@ pub enum Refusal {
          85 % of its disk. Choose another node"
     )]
     NoRoom { node: NodeId, needed: ByteSize, free: ByteSize, replicas_count: usize },
-    #[error("the move would put more replicas of group {group} in zone `{zone}`. Choose a node in another zone")]
+    #[error("the move would put more replicas of Raft group {group} in zone `{zone}`. Choose a node in another zone")]
     FewerZones { group: u32, zone: String },
     #[error("node {0} is running, so it is not lost. Stop it for good, or use `millrace cluster remove`")]
     NotLost(NodeId),
-    #[error("node {node} is down, and may have the newest data of group {group}. Start it, or declare it lost too")]
+    #[error(
+        "node {node} is down, and may have the newest data of Raft group {group}. Start it, or declare it lost too"
+    )]
     SurvivorDown { node: NodeId, group: u32 },
     #[error(
-        "node {node} has an offline drive, which may have the newest data of group {group}. Restart the node with the \
-         drive, or give the drive up with `millrace drive remove --force`"
+        "node {node} has an offline drive, which may have the newest data of Raft group {group}. Restart the node \
+         with the drive, or give the drive up with `millrace drive remove --force`"
     )]
     DriveOffline { node: NodeId, group: u32 },
     #[error(
-        "no complete replica survives of {groups_count} groups. Start one of the lost nodes, restore a backup, or \
+        "no complete replica survives of {groups_count} Raft groups. Start one of the lost nodes, restore a backup, or \
          confirm that these groups restart empty"
     )]
     NoSurvivor { groups_count: usize },

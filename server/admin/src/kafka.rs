@@ -74,7 +74,8 @@ fn authorize(access: &Access, basin: &BasinName, route: KafkaRoute<'_>, method: 
     let operations = operation::required_operations(&Route::Admin(AdminRoute::Kafka(route)), method);
     access.permit_any(operations, AccessTarget::basin(basin))?;
     if !access.stream_prefix().is_empty() {
-        let reason = "Kafka topics and groups cannot be used with an access token that has `auto_prefix_streams`";
+        let reason =
+            "Kafka topics and consumer groups cannot be used with an access token that has `auto_prefix_streams`";
         return Err(access.deny_because(operations[0], AccessTarget::basin(basin), reason));
     }
     Ok(())

@@ -59,8 +59,8 @@ pub struct RestoreArgs {
     /// Comma-separated empty directories for the logs, one on each drive. The command labels them
     #[arg(long, value_name = "DIRECTORIES")]
     drives: Option<DrivePaths>,
-    /// Restore only the I-th of N equal shares of a backup's groups, for a cluster that does not fit on one machine.
-    /// Start part 1 with --peer-listen, and the others also with --join
+    /// Restore only the I-th of N equal shares of a backup's Raft groups, for a cluster that does not fit on one
+    /// machine. Start part 1 with --peer-listen, and the others also with --join
     #[arg(long, value_name = "I/N")]
     part: Option<Part>,
     /// Comma-separated URLs of the Express buckets, as given to `millrace serve --tier-express`
@@ -69,7 +69,8 @@ pub struct RestoreArgs {
     /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
     #[arg(long, conflicts_with = "from_express")]
     without_express: bool,
-    /// Number of shards in the new data directory. 0 means the number that `millrace serve` would choose on this machine
+    /// Number of shards in the new data directory. 0 means the number that `millrace serve` would choose on this
+    /// machine
     #[arg(long, default_value_t = 0)]
     shards: u16,
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]

@@ -42,7 +42,7 @@ pub struct TierArgs {
 
 #[derive(Debug, clap::Subcommand)]
 enum TierCommand {
-    /// List the objects, size and age of each group's data
+    /// List the objects, size and age of each Raft group's data
     Ls(TierUrl),
     /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
     Verify(TierUrl),
@@ -192,7 +192,7 @@ async fn confirm_restore(bucket: &Bucket, args: &ConfirmArgs) -> anyhow::Result<
         bail!("no restored server has written to this tier: start the restored server and check its data first");
     }
     let text = format!(
-        "confirmed the restore of {restored_count} groups: servers now delete the objects that it did not adopt"
+        "confirmed the restore of {restored_count} Raft groups: servers now delete the objects that it did not adopt"
     );
     Ok(Report::new(json!({ "groups_count": restored_count }), text))
 }
@@ -209,8 +209,9 @@ fn check_adopted_chunks(
     let present: BTreeSet<_> = objects.iter().map(|(id, _)| *id).collect();
     if listed.iter().any(|id| restores_between(id.term, term) > 0 && !present.contains(id)) {
         bail!(
-            "nothing was confirmed: group {} lists missing chunks, and the retained objects may hold the only copy of \
-             their records. `millrace tier verify` names them. To delete the objects anyway, pass --accept-data-loss",
+            "nothing was confirmed: Raft group {} lists missing chunks, and the retained objects may hold the only \
+             copy of their records. `millrace tier verify` names them. To delete the objects anyway, pass \
+             --accept-data-loss",
             group.0
         );
     }

@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "stream",
             "consumer",
             "topic",
-            "group",
+            "consumer-group",
             "lease",
             "token",
             "grant",

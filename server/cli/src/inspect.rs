@@ -22,7 +22,7 @@ pub struct InspectArgs {
     /// Comma-separated directories of the node's drives [default: where the server last found them]
     #[arg(long, value_name = "DIRECTORIES", value_delimiter = ',')]
     drives: Vec<PathBuf>,
-    /// List every extent (one group commit in the log)
+    /// List every extent (one write to the log)
     #[arg(long)]
     extents: bool,
     /// List every replica of a Raft group, with the index of its last entry and the voters of its group
@@ -86,7 +86,7 @@ fn print_summary(inspection: &Inspection) {
         "data directory {:032x}: {}, {}, segments of {} MiB",
         recorded.directory_id,
         pluralize(recorded.placement.shards_count.into(), "shard"),
-        pluralize(recorded.placement.groups_count.into(), "group"),
+        pluralize(recorded.placement.groups_count.into(), "Raft group"),
         recorded.segment_bytes >> 20
     );
 }
@@ -152,7 +152,7 @@ fn print_segment(report: &SegmentReport, list_extents: bool) {
 fn print_replica(MemberReport { group, state, is_partial, last_index, .. }: &MemberReport) {
     let voters: Vec<_> = state.configuration.voters().map(|node| node.to_string()).collect();
     let partial = if *is_partial { ", needs a snapshot" } else { "" };
-    println!("  group {}: last index {last_index}{partial}, voters {}", group.0, voters.join(" "));
+    println!("  Raft group {}: last index {last_index}{partial}, voters {}", group.0, voters.join(" "));
 }
 
 fn print_streams(report: &ShardReport, basins: &BTreeMap<u64, &str>) {

@@ -418,7 +418,7 @@ mod tests {
         assert_eq!(counts(&[], Machine { log_bytes: GIB / 2, ..LARGE }), (16, 1));
         let huge = Machine { cores: 96, memory_bytes: 768 * GIB, ..LARGE };
         assert_eq!(counts(&[], huge), (96, 64));
-        assert_eq!(counts(&["--groups", "30"], huge), (96, 30));
+        assert_eq!(counts(&["--raft-groups", "30"], huge), (96, 30));
     }
 
     #[test]
@@ -458,7 +458,7 @@ mod tests {
         std::fs::write(&path, "location = \"rack 7\"\n").expect("the file is written");
         for (args, expected) in [
             (["--workers", "257"], ["workers is 257", "at most 256", "flag --workers"]),
-            (["--groups", "4097"], ["groups is 4097", "at most 4096", "flag --groups"]),
+            (["--raft-groups", "4097"], ["raft-groups is 4097", "at most 4096", "flag --raft-groups"]),
             (["--segment-bytes", "17000000"], ["segment-bytes is", "multiple of 4KiB", "flag --segment-bytes"]),
             (["--log-bytes-max", "64MiB"], ["log-bytes-max is 64MiB", "at least", "flag --log-bytes-max"]),
             (["--config", &path], ["location is `rack 7`", "letters", "file"]),

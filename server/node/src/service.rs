@@ -144,7 +144,8 @@ impl Services {
             if (self.authenticator.tokens().should_renew_lease() || has_grants)
                 && let Err(reason) = self.refresh_metadata(None).await
             {
-                tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata group");
+                tracing::debug!(error = %reason, "cannot refresh basins and access tokens from the metadata Raft \
+                                                  group");
             }
             self.authenticator.tokens().update_leaseholders(&self.router.map());
             tokio::time::sleep(METADATA_REFRESH_INTERVAL).await;

@@ -114,10 +114,11 @@ settings! {
     /// File with a shared secret of at least 32 characters, with which a new node and its cluster authenticate each
     /// other. Required with --join, except on loopback without access tokens or client certificates
     join_secret_file: PathBuf = PathBuf::new(), "join-secret-file", "MILLRACE_JOIN_SECRET_FILE";
-    /// Number of replicas of each group, 3 or 5, in a cluster that the nodes in --join create. To change it later, use
-    /// `millrace cluster set`
+    /// Number of replicas of each Raft group, 3 or 5, in a cluster that the nodes in --join create. To change it later,
+    /// use `millrace cluster set`
     replication_factor: u8 = 3, "replication-factor", "MILLRACE_REPLICATION_FACTOR";
-    /// Availability zone of this cluster node. The replicas of each group are spread over as many zones as possible
+    /// Availability zone of this cluster node. The replicas of each Raft group are spread over as many zones as
+    /// possible
     zone: String = String::new(), "zone", "MILLRACE_ZONE";
     /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Messages
     /// below 4KiB are never compressed
@@ -188,7 +189,7 @@ settings! {
         "MILLRACE_KAFKA_INITIAL_REBALANCE_DELAY_MS";
     /// Shortest session timeout that a member of a consumer group may request, in milliseconds
     kafka_session_timeout_ms_min: u32 = 6_000, "kafka-session-timeout-ms-min", "MILLRACE_KAFKA_SESSION_TIMEOUT_MS_MIN";
-    /// Milliseconds without a heartbeat after which a member is removed from its group, if it uses
+    /// Milliseconds without a heartbeat after which a member is removed from its consumer group, if it uses
     /// `group.protocol=consumer`
     kafka_consumer_session_timeout_ms: u32 = 45_000, "kafka-consumer-session-timeout-ms",
         "MILLRACE_KAFKA_CONSUMER_SESSION_TIMEOUT_MS";
@@ -225,13 +226,13 @@ settings! {
     require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
     /// Number of shards, each a single-threaded engine with its own log, at most 256. With --drives, each drive gets at
     /// least one, and the data directory has one more. Only a cluster node can raise the number later. 0 means the
-    /// existing number, or for a new directory one per worker, as far as memory, log space and the groups allow. A
+    /// existing number, or for a new directory one per worker, as far as memory, log space and the Raft groups allow. A
     /// drive that is added to a cluster node then gets as many as it would have on a new node
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
     /// Number of Raft groups over which the streams are spread, at most 4096 and 512 per shard. Fixed when the server
     /// or cluster is created. 0 means the existing number, or else 120 for a cluster and eight per shard for a single
     /// server
-    groups: u32 = 0, "groups", "MILLRACE_GROUPS";
+    groups: u32 = 0, "raft-groups", "MILLRACE_RAFT_GROUPS";
     /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
     /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
@@ -264,8 +265,8 @@ settings! {
     /// lost, records newer than this are lost (the RPO)
     tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";
     /// Target size of the records in one tier object, in bytes or with a unit, from 8MiB to 64MiB. Objects are smaller
-    /// if a log segment holds less of a group. A stream with at least a quarter of this size in one segment gets its
-    /// own objects
+    /// if a log segment holds less of a Raft group. A stream with at least a quarter of this size in one segment gets
+    /// its own objects
     tier_chunk_bytes: ByteSize = ByteSize(32 << 20), "tier-chunk-bytes", "MILLRACE_TIER_CHUNK_BYTES";
     /// Compression for records uploaded to the tier, used only where it saves space. Existing objects stay readable
     /// whatever the setting
@@ -357,7 +358,7 @@ settings! {
     oidc_audience: String = String::new(), "oidc-audience", "MILLRACE_OIDC_AUDIENCE";
     /// JWT claim whose value becomes the principal `oidc:VALUE`: a name, or a JSON pointer such as /user/id
     oidc_principal_claim: String = "sub".to_owned(), "oidc-principal-claim", "MILLRACE_OIDC_PRINCIPAL_CLAIM";
-    /// JWT claim that lists the client's groups: a name or a JSON pointer. The client also has the grants of the
+    /// JWT claim that lists the client's OIDC groups: a name or a JSON pointer. The client also has the grants of the
     /// principal `oidc-group:VALUE` for each
     oidc_groups_claim: String = String::new(), "oidc-groups-claim", "MILLRACE_OIDC_GROUPS_CLAIM";
     /// PEM certificates of the authorities to trust for --oidc-issuer, instead of those of the system
@@ -705,7 +706,7 @@ pub fn recorded_shards_count(data: &Path) -> Option<u16> {
 }
 
 fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {
-    let known: Vec<&str> = SETTINGS.iter().map(|info| info.variable).chain(OTHER_VARIABLES).collect();
+    let known: Vec<&str> = SETTINGS.iter().flat_map(SettingInfo::variables).chain(OTHER_VARIABLES).collect();
     let mut warnings = warnings::unknown_variables(environment.variables(), &known);
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),

@@ -229,7 +229,7 @@ pub struct NodeStatus {
     pub version: String,
     /// The number of data groups.
     pub groups_count: u32,
-    /// The value of `--groups` on a waiting node. Without one, the node adopts the number of its cluster.
+    /// The value of `--raft-groups` on a waiting node. Without one, the node adopts the number of its cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups_setting: Option<u32>,
     /// The node's availability zone, or empty if none is configured.

@@ -96,7 +96,7 @@ impl TierContext {
     ) -> Result<UploadedChunk, TierError> {
         if let Some((key, _)) = job.repair.filter(|_| stored.has_lost_records) {
             tracing::error!(
-                group = key.group.0,
+                raft_group = key.group.0,
                 stream = key.stream.0,
                 first_seq_num = key.first_seq_num,
                 segment = %format_args!("{:016x}.seg", job.segment.0),

@@ -259,7 +259,7 @@ impl TopicFilter {
     /// Describes the parameter for OpenAPI.
     #[must_use]
     pub fn parameter() -> Parameter {
-        let description = "Consider only this topic. A listing omits the groups that do not consume it.";
+        let description = "Consider only this topic. A listing omits the consumer groups that do not consume it.";
         Parameter::optional("topic", description, schema::text("The name of a Kafka topic."))
     }
 }

@@ -231,7 +231,7 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 3] {
         set
     };
     let group = object(
-        "Permissions for one group of operations.",
+        "Permissions for one category of operations.",
         [
             ("read", boolean("True if read operations are permitted.")),
             ("write", boolean("True if write operations are permitted.")),

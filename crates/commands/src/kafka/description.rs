@@ -40,7 +40,7 @@ pub(super) fn settings(settings: &TopicSettings) -> String {
 pub(super) fn group(description: &ConsumerGroupDescription) -> String {
     let ConsumerGroupDescription { group, members, partitions, .. } = description;
     let mut parts = vec![fields(&[
-        ("Group", group.id.clone()),
+        ("Consumer group", group.id.clone()),
         ("State", group.state.clone()),
         ("Protocol", group.group_protocol.clone()),
         ("Members", group.members_count.to_string()),
@@ -91,7 +91,7 @@ fn partition_table(topic: &TopicDescription) -> String {
 }
 
 fn consumer_table(groups: &[ConsumerGroup]) -> String {
-    let mut table = Table::new(&["GROUP", "STATE", "MEMBERS", "LAG"]);
+    let mut table = Table::new(&["CONSUMER GROUP", "STATE", "MEMBERS", "LAG"]);
     for it in groups {
         table.row(vec![it.id.clone(), it.state.clone(), it.members_count.to_string(), or_hyphen(it.lag)]);
     }

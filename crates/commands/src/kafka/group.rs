@@ -1,4 +1,4 @@
-//! `millrace group`: manages Kafka consumer groups.
+//! `millrace consumer-group`: manages Kafka consumer groups.
 
 use super::description;
 use super::reset::{self, ResetArgs, TopicSelection};
@@ -7,7 +7,7 @@ use crate::http::Request;
 use crate::resources::listing::{Listing, PageArgs};
 use crate::resources::manager::{ConfirmArgs, cell};
 
-/// The arguments of `group`.
+/// The arguments of `consumer-group`.
 #[derive(Debug, clap::Args)]
 pub struct GroupArgs {
     #[command(subcommand)]
@@ -28,20 +28,20 @@ enum GroupCommand {
         #[command(flatten)]
         page: PageArgs,
     },
-    /// Show the members of a group, and its offset and lag in each partition
+    /// Show the members of a consumer group, and its offset and lag in each partition
     Describe {
-        /// The group to describe
+        /// The consumer group to describe
         group: String,
     },
-    /// Move the committed offsets of a group that has no members
+    /// Move the committed offsets of a consumer group that has no members
     ///
     /// The command prints the old and the new offsets, and asks for confirmation. It then commits exactly those
     /// offsets. A position outside a partition becomes the partition's start or end.
     #[command(visible_alias = "seek")]
     ResetOffsets(ResetArgs),
-    /// Delete the committed offsets of a group in a topic to which no member subscribes
+    /// Delete the committed offsets of a consumer group in a topic to which no member subscribes
     DeleteOffsets {
-        /// The group whose offsets to delete
+        /// The consumer group whose offsets to delete
         group: String,
         /// The topic, and optionally some of its partitions, as in `orders:0,2`
         #[arg(short, long, value_name = "TOPIC[:PARTITIONS]")]
@@ -49,9 +49,9 @@ enum GroupCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
-    /// Delete a group that has no members, with all its offsets
+    /// Delete a consumer group that has no members, with all its offsets
     Delete {
-        /// The group to delete
+        /// The consumer group to delete
         group: String,
         #[command(flatten)]
         confirm: ConfirmArgs,

@@ -1,4 +1,4 @@
-//! `millrace group reset-offsets`: previews new offsets, and commits exactly those.
+//! `millrace consumer-group reset-offsets`: previews new offsets, and commits exactly those.
 
 use std::str::FromStr;
 
@@ -11,18 +11,18 @@ use crate::output::{self, format_count};
 use crate::resources::manager::ConfirmArgs;
 use crate::time::parse_time;
 
-/// The arguments of `group reset-offsets`.
+/// The arguments of `consumer-group reset-offsets`.
 #[derive(Debug, clap::Args)]
 pub(super) struct ResetArgs {
-    /// The group whose offsets to move. It is created if it does not exist
+    /// The consumer group whose offsets to move. It is created if it does not exist
     group: String,
     #[command(flatten)]
     target: TargetArgs,
     /// A topic, and optionally some of its partitions, as in `orders:0,2`. May be repeated. The default is every
-    /// partition in which the group has an offset
+    /// partition in which the consumer group has an offset
     #[arg(short, long, value_name = "TOPIC[:PARTITIONS]")]
     topic: Vec<TopicSelection>,
-    /// Only print the old and the new offsets. This also works while the group has members
+    /// Only print the old and the new offsets. This also works while the consumer group has members
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]

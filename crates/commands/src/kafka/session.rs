@@ -18,7 +18,7 @@ use crate::resources::manager::{Manager, ManagerArgs};
 /// The flags of every Kafka command.
 #[derive(Debug, clap::Args)]
 pub(super) struct SessionArgs {
-    /// The basin that holds the topics and groups. The default is the server's `kafka-basin`
+    /// The basin that holds the topics and consumer groups. The default is the server's `kafka-basin`
     #[arg(long, global = true, value_parser = parse_basin)]
     pub(super) basin: Option<BasinName>,
     #[command(flatten)]
@@ -129,7 +129,9 @@ pub(super) fn check_no_members(id: &str, preview: &ResetOffsetsResponse) -> anyh
         return Ok(());
     }
     let error = CommandError::new(format!("{} has members; nothing was changed", group_label(id)));
-    Err(error.hint("stop its consumers, and wait until `millrace group describe` shows the state Empty").into())
+    Err(error
+        .hint("stop its consumers, and wait until `millrace consumer-group describe` shows the state Empty")
+        .into())
 }
 
 async fn default_basin(manager: &mut Manager) -> anyhow::Result<String> {

@@ -139,7 +139,7 @@ const CODE_HINTS: &[(Code, &str)] = &[
     (Code::StreamNotFound, "list the streams with `millrace stream list`, or create one with `millrace stream create`"),
     (Code::ConsumerNotFound, "list the consumers with `millrace consumer list BASIN`; --consumer takes only the name"),
     (Code::TopicNotFound, "list the topics with `millrace topic list`, or create one with `millrace topic create`"),
-    (Code::ConsumerGroupNotFound, "list the consumer groups with `millrace group list`"),
+    (Code::ConsumerGroupNotFound, "list the consumer groups with `millrace consumer-group list`"),
     (Code::AccessTokenNotFound, "list the access tokens with `millrace token list`"),
     (
         Code::BadHeader,

@@ -30,7 +30,7 @@ pub(super) fn text(description: &Value) -> String {
     if !compacted.is_null() {
         lines.push(("Compacted", range_text(&compacted["start"], &compacted["end"])));
     }
-    lines.extend([("Group", field("group")), ("Leader", field("leader"))]);
+    lines.extend([("Raft group", field("group")), ("Leader", field("leader"))]);
     format!("{}\n{}", fields(&lines), replica_table(&description["replicas"]))
 }
 

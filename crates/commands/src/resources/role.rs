@@ -8,12 +8,12 @@ use model::{Operation, Operations};
 /// The operations for one kind of daily work. None changes anything outside the names that the user gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Role {
-    /// List and read the streams. Consume in the groups and as the consumers that you name
+    /// List and read the streams. Consume in the consumer groups and as the consumers that you name
     Reader,
     /// Append to the streams, and fence them. Use the transactional IDs that you name
     Writer,
-    /// Read, write and manage the streams, and the groups, consumers and transactional IDs with the same pattern.
-    /// Manage the tokens and grants of the principals that you name
+    /// Read, write and manage the streams, and the consumer groups, consumers and transactional IDs with the same
+    /// pattern. Manage the tokens and grants of the principals that you name
     TeamLead,
 }
 

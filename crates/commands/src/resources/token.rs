@@ -49,7 +49,7 @@ struct IssueArgs {
     /// Roles, separated by commas. They apply only to the names that the other flags give
     #[arg(long, value_name = "ROLE", value_delimiter = ',')]
     role: Vec<Role>,
-    /// Permissions, separated by commas: operations such as `read` and `append`, groups such as `stream-read` and
+    /// Permissions, separated by commas: operations such as `read` and `append`, categories such as `stream-read` and
     /// `basin-write`, or `all`. With `--basins` or `--streams`, `all` changes nothing outside those names
     #[arg(long, value_name = "PERMISSION", required_unless_present_any = ["role", "no_scope"], value_delimiter = ',')]
     #[arg(value_parser = parse_permission)]
@@ -69,7 +69,7 @@ struct IssueArgs {
     #[arg(long, value_name = "PATTERN")]
     consumers: Option<String>,
     /// The consumer groups that the token may use, in the same form and with the same default
-    #[arg(long, value_name = "PATTERN")]
+    #[arg(long = "consumer-groups", alias = "groups", value_name = "PATTERN")]
     groups: Option<String>,
     /// The transactional IDs that the token may use, in the same form and with the same default
     #[arg(long, value_name = "PATTERN")]

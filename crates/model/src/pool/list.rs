@@ -174,8 +174,9 @@ pools! {
     Offsets {
         name: "Consumer groups and their offsets",
         size: "The shard's part of the [Kafka state](#kafka-state)",
-        at_limit: "`INVALID_COMMIT_OFFSET_SIZE` for a new offset, and `COORDINATOR_NOT_AVAILABLE` for a new group",
-        remedy: "Delete groups or offsets",
+        at_limit: "`INVALID_COMMIT_OFFSET_SIZE` for a new offset, and `COORDINATOR_NOT_AVAILABLE` for a new consumer \
+                   group",
+        remedy: "Delete consumer groups or offsets",
     }
     ActiveGroups {
         name: "Consumer groups with members",
@@ -268,7 +269,7 @@ pub const EXCEPTIONS: &[Exception] = &[
     Exception {
         name: "The members of one consumer group, and the producers, transactions, writers, named consumers and lease \
                of one stream",
-        protection: "Their limits affect only the clients that may use that group or stream",
+        protection: "Their limits affect only the clients that may use that consumer group or stream",
     },
 ];
 

@@ -327,7 +327,7 @@ mod tests {
         let error = DataDirectory::open(&NodeConfig { shards: Some(1), ..config(dir.path()) }).unwrap_err();
         assert!(error.to_string().contains("created with 2 shards"), "{error}");
         let error = DataDirectory::open(&NodeConfig { groups: Some(2), ..config(dir.path()) }).unwrap_err();
-        assert!(error.to_string().contains("created with 16 groups, but --groups is 2"), "{error}");
+        assert!(error.to_string().contains("created with 16 Raft groups, but --raft-groups is 2"), "{error}");
         let other = NodeConfig { segment_bytes: 16 << 20, groups: Some(16), ..config(dir.path()) };
         assert_eq!(DataDirectory::open(&other).unwrap().warnings.len(), 1);
         let other_default = NodeConfig { groups_default: Some(120), ..config(dir.path()) };

@@ -19,8 +19,8 @@ pub(super) fn choose(config: &NodeConfig) -> Result<Placement, StartError> {
 pub(super) fn adopt(config: &NodeConfig, shards_count: u16, groups_count: u32) -> Result<Placement, StartError> {
     if let Some(requested) = config.groups.filter(|requested| *requested != groups_count) {
         return Err(StartError::Settings(format!(
-            "--groups is {requested}, but the cluster has {}. Start the node without --groups",
-            pluralize(groups_count.into(), "group")
+            "--raft-groups is {requested}, but the cluster has {}. Start the node without --raft-groups",
+            pluralize(groups_count.into(), "Raft group")
         )));
     }
     with_groups(config, shards_count, groups_count)
@@ -34,7 +34,7 @@ pub(super) fn check_recorded(
     layout: &Layout,
 ) -> Result<Option<String>, StartError> {
     if let Some(requested) = config.groups.filter(|requested| *requested != groups_count) {
-        return Err(mismatch(config, "group", requested, groups_count));
+        return Err(mismatch(config, "Raft group", requested, groups_count));
     }
     let count = layout.data_shards_count();
     match config.shards.filter(|requested| *requested < count) {
@@ -48,10 +48,11 @@ pub(super) fn check_recorded(
 
 /// Returns the error for a setting that requests `requested` shards or groups instead of `count`.
 pub(super) fn mismatch(config: &NodeConfig, noun: &str, requested: u32, count: u32) -> StartError {
+    let flag = format!("{noun}s").to_lowercase().replace(' ', "-");
     let exception = if noun == "shard" { ", except that a cluster node may add some" } else { "" };
     let reason = format!(
-        "it was created with {}, but --{noun}s is {requested}. The number of {noun}s cannot be changed{exception}: set \
-         --{noun}s to {count} or omit it",
+        "it was created with {}, but --{flag} is {requested}. The number of {noun}s cannot be changed{exception}: set \
+         --{flag} to {count} or omit it",
         pluralize(count.into(), noun)
     );
     StartError::Directory { dir: config.dir.clone(), reason }
@@ -76,13 +77,13 @@ fn with_groups(config: &NodeConfig, shards_default: u16, groups_count: u32) -> R
     let is_initial_member = config.membership.is_initial_member();
     let shards_max = u16::try_from(groups_count).ok().filter(|_| is_initial_member).unwrap_or(u16::MAX);
     let shards_count = config.shards.unwrap_or(shards_default.min(shards_max)).max(drives_count(config));
-    let groups = pluralize(groups_count.into(), "group");
+    let groups = pluralize(groups_count.into(), "Raft group");
     let shards = pluralize(shards_count.into(), "shard");
     let shards_min = groups_count.div_ceil(GROUPS_MAX.into());
     let problem = if !(1..=GROUPS_COUNT_MAX).contains(&groups_count) {
-        format!("the number of groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")
+        format!("the number of Raft groups is {groups_count}, but must be from 1 to {GROUPS_COUNT_MAX}")
     } else if is_initial_member && groups_count < drives_count(config).into() {
-        format!("{groups} cannot fill {} drives. Raise --groups, or use fewer drives", config.drives.len())
+        format!("{groups} cannot fill {} drives. Raise --raft-groups, or use fewer drives", config.drives.len())
     } else if is_initial_member && groups_count < shards_count.into() {
         format!(
             "{groups} cannot fill {shards}, because every shard needs one. Create the data directory with --shards \
@@ -142,7 +143,7 @@ mod tests {
             (choose(&config(Some(4), Some(3))), "with --shards 3 or fewer"),
             (choose(&config(None, Some(2049))), "with --shards 5 or more"),
             (adopt(&config(None, None), 1, 513), "with --shards 2 or more"),
-            (adopt(&config(None, Some(60)), 4, 30), "--groups is 60, but the cluster has 30 groups"),
+            (adopt(&config(None, Some(60)), 4, 30), "--raft-groups is 60, but the cluster has 30 Raft groups"),
         ] {
             let error = placement.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");

@@ -38,7 +38,7 @@ pub fn restore_directory(
     for group in groups {
         let shard = routes
             .initial_shard(group.id)
-            .ok_or_else(|| reject(format!("it has no group {}, which the tier contains", group.id.0)))?;
+            .ok_or_else(|| reject(format!("it has no Raft group {}, which the tier contains", group.id.0)))?;
         by_shard[usize::from(shard.0)].push(group);
     }
     let mut streams = Vec::new();
@@ -95,8 +95,8 @@ pub(super) fn open_for_restore(
     let local_groups = directory.superblock().placement.groups_count as usize;
     if local_groups != groups_count {
         let reason = format!(
-            "it was created with {local_groups} groups, but the data to restore has {groups_count}. Restore into a \
-             path that does not exist yet"
+            "it was created with {local_groups} Raft groups, but the data to restore has {groups_count}. Restore into \
+             a path that does not exist yet"
         );
         return Err(StartError::Directory { dir: directory.dir.clone(), reason });
     }

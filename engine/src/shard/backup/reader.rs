@@ -83,7 +83,7 @@ impl GroupContents {
         let is_complete = !contents.pieces.is_empty()
             && contents.streams.len() as u64 == group.streams_count
             && contents.streams.is_sorted_by(|earlier, later| slot_of(earlier.id) < slot_of(later.id));
-        let mismatch = || format!("the catalogs of group {} do not match the manifest", group.id.0);
+        let mismatch = || format!("the catalogs of Raft group {} do not match the manifest", group.id.0);
         if is_complete { Ok(contents) } else { Err(RestoreError::Corrupt(mismatch())) }
     }
 

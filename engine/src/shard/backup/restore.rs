@@ -172,7 +172,7 @@ fn copy_records(
     while let Some(frames) = group.next_frames(&mut |name| io.read(name))? {
         for (frame, payload) in frames {
             if !writer.can_hold(&frame, &payload) {
-                return Err(RestoreError::Corrupt(format!("group {} has an invalid frame", group.row.id.0)));
+                return Err(RestoreError::Corrupt(format!("Raft group {} has an invalid frame", group.row.id.0)));
             }
             writer.put(io, frame, &payload)?;
         }

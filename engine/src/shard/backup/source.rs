@@ -48,8 +48,9 @@ pub enum BackupError {
     InvalidResponse,
     /// The leader cannot read records that it should have.
     #[error(
-        "the leader of group {} cannot read stream `{stream}` from sequence number {seq_num}, because the records are \
-         corrupt or missing from the tier. Replace that node, repair the tier, or trim the stream past these records",
+        "the leader of Raft group {} cannot read stream `{stream}` from sequence number {seq_num}, because the \
+         records are corrupt or missing from the tier. Replace that node, repair the tier, or trim the stream past \
+         these records",
         .group.0
     )]
     Unreadable {
@@ -68,16 +69,16 @@ pub enum BackupError {
     Overtaken(String),
     /// A coordinator in this group did not finish delivering the markers of its committed transactions.
     #[error(
-        "a committed Kafka transaction in group {} cannot complete, because one of its partitions or consumer groups \
-         is unavailable. Check `millrace cluster status`",
+        "a committed Kafka transaction in Raft group {} cannot complete, because one of its partitions or consumer \
+         groups is unavailable. Check `millrace cluster status`",
         .0.0
     )]
     TransactionCompleting(GroupId),
     /// During every attempt to read a cut, a group changed its leader, committed a transaction or published a topic.
     #[error(
-        "cannot read a consistent state: in every attempt, a leader changed, the pause of Kafka commits ran out or the \
-         restore of a topic finished, last in group {}. Check `millrace cluster status`, and run the command closer to \
-         the cluster",
+        "cannot read a consistent state: in every attempt, a leader changed, the pause of Kafka commits ran out or \
+         the restore of a topic finished, last in Raft group {}. Check `millrace cluster status`, and run the command \
+         closer to the cluster",
         .0.0
     )]
     NoCut(GroupId),

@@ -229,8 +229,8 @@ impl Dispatcher {
         let index = step.groups[slot].next_index();
         let (pending, applied) = step.groups[slot].pending_and_applied();
         let Some(id) = pending.streams.allocate(&applied.streams) else {
-            let reason = "the group that this name maps to has used all of its four billion stream IDs; choose another \
-                 stream name";
+            let reason = "the Raft group that this name maps to has used all of its four billion stream IDs; choose \
+                          another stream name";
             return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate));
         };
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);

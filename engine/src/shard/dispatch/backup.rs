@@ -16,7 +16,7 @@ use crate::shard::read::reply::busy_reply;
 impl Dispatcher {
     pub(super) fn serve_backup(&mut self, step: &mut Step<'_>, to: ReplyTo, request: BackupMessage) {
         let Some(slot) = step.groups.slot(request.group) else {
-            return step.effects.reply(to, invalid_reply("the backup request names a group that does not exist"));
+            return step.effects.reply(to, invalid_reply("the backup request names a Raft group that does not exist"));
         };
         let reply = match request.message {
             _ if step.cx.is_draining => Reply::Failed(Unavailable::Draining.into()),

@@ -225,7 +225,7 @@ fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> 
         || matches!(action, ConsumerAction::Commit { positions, .. } | ConsumerAction::Seek(_, positions)
             if positions.len() > StreamPosition::PER_COMMIT_MAX);
     if group == GroupId::METADATA {
-        Some(invalid_reply("the metadata group has no streams to consume"))
+        Some(invalid_reply("the metadata Raft group has no streams to consume"))
     } else if is_oversized {
         Some(invalid_reply("the request has too many positions; split it"))
     } else {

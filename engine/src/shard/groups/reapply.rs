@@ -62,7 +62,7 @@ impl Group {
             None if creates => Ok(true),
             Some(_) | None if index <= self.rows_as_of && !Mutation::DeletedStreamFailsReplay.is_on() => Ok(false),
             Some(_) | None => {
-                Err(format!("group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
+                Err(format!("Raft group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
             }
         }
     }

@@ -89,15 +89,15 @@ impl Replayer {
 
     fn load_group(&mut self, config: &ShardConfig, row: GroupRow) {
         if self.state.slot(row.id).is_some() {
-            return self.record_inconsistency(format!("the checkpoint contains group {} twice", row.id.0));
+            return self.record_inconsistency(format!("the checkpoint contains Raft group {} twice", row.id.0));
         } else if row.member.is_some() && !self.membership.has_peers {
             self.record_inconsistency(HAS_MEMBERS.to_owned());
         } else if row.member.is_none() && !self.membership.is_initial_member() {
             self.record_inconsistency("the log has data from before this node joined its cluster".to_owned());
         } else if row.member.is_none() && config.routes.initial_shard(row.id) != Some(config.shard) {
             self.record_inconsistency(format!(
-                "the checkpoint contains group {}, which is not on this shard: it was written with a different number \
-                 of shards",
+                "the checkpoint contains Raft group {}, which is not on this shard: it was written with a different \
+                 number of shards",
                 row.id.0
             ));
         }
@@ -176,7 +176,7 @@ impl Replayer {
         let missing = config.routes.initial_groups_of(config.shard).find(is_missing);
         if let Some(GroupId(id)) = missing.filter(|_| !Mutation::ForeignGroupsAccepted.is_on()) {
             self.record_inconsistency(format!(
-                "the log contains nothing for group {id}: it was written with a different number of shards"
+                "the log contains nothing for Raft group {id}: it was written with a different number of shards"
             ));
         }
     }
@@ -193,8 +193,9 @@ impl Replayer {
             let slot = self.state.slot(frame.group);
             if slot.is_none() && !self.state.tombstones.contains_key(&frame.group) {
                 let id = frame.group.0;
-                return self
-                    .record_inconsistency(format!("the log has a frame of group {id}, which is not on this shard"));
+                return self.record_inconsistency(format!(
+                    "the log has a frame of Raft group {id}, which is not on this shard"
+                ));
             }
             // The other frames belong to removed replicas.
             let Some(slot) = slot.filter(|slot| extent.header.lsn >= self.state[*slot].created_at) else { continue };
@@ -370,7 +371,7 @@ impl Replayer {
         } else if entry.index != last_index + 1 || entry.term < last_term {
             let LogEntry { index, term, .. } = entry;
             return self.record_inconsistency(format!(
-                "group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
+                "Raft group {id} has entry {index} of term {term} after entry {last_index} of term {last_term}"
             ));
         }
         let hard_state = &mut self.groups[slot].hard_state;

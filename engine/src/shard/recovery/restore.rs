@@ -174,7 +174,7 @@ pub fn restore(
         let row = match page.group {
             Some(row) => row,
             None if catalog.is_none() => GroupRow::new(id),
-            None => return Err(format!("the catalog of group {} belongs to a different group", id.0)),
+            None => return Err(format!("the catalog of Raft group {} belongs to a different group", id.0)),
         };
         let mut rows = page.rows;
         let consumers = Installations::from_rows(&page.keyed_rows);
@@ -308,7 +308,8 @@ fn base_report(report: RestoredStream, owner: Option<&StreamName>) -> Option<Res
 }
 
 pub(super) fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
-    let corrupt = |_| format!("the catalog of group {} is corrupt or was written by a newer version of Millrace", id.0);
+    let corrupt =
+        |_| format!("the catalog of Raft group {} is corrupt or was written by a newer version of Millrace", id.0);
     let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;
     SnapshotPage::decode(pieces, id).map_err(corrupt)
 }

@@ -90,7 +90,7 @@ impl Manifest {
         ensure!(!is_newer, "it has a newer format; use Millrace {}", value["version"].as_str().unwrap_or("(unknown)"));
         ensure!(value["format"] != 1, OutdatedBackup);
         let manifest: Self = serde_json::from_value(value).context("it is corrupt")?;
-        ensure!(manifest.groups.len() >= 2, "it is corrupt: it lists no data group");
+        ensure!(manifest.groups.len() >= 2, "it is corrupt: it lists no Raft group with streams");
         let is_valid = manifest.earlier_backups().iter().all(|name| is_backup_name(name));
         ensure!(is_valid, "it is corrupt: its list of chunks is invalid");
         Ok(manifest)

@@ -51,7 +51,7 @@ pub(super) async fn reserve(
     groups.retain(|group| {
         let mut chunks = group.chunks.iter().map(|chunk| (object_name(&name, &chunk.name(group.id)), chunk.bytes));
         let Some((lost, _)) = chunks.find(|(object, bytes)| sizes.get(object) != Some(bytes)) else { return true };
-        warn(&format!("backup {name} lacks {}; copying group {} in full", location.describe(&lost), group.id.0));
+        warn(&format!("backup {name} lacks {}; copying Raft group {} in full", location.describe(&lost), group.id.0));
         false
     });
     Ok(Some(ParentBackup { name, groups }))

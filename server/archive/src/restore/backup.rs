@@ -102,7 +102,7 @@ fn lack_of_space(config: &NodeConfig, manifest: &Manifest, groups: &[BackupGroup
 fn mark_as_part(dir: &Path, manifest: &Manifest, part: Part, skipped_seq_nums: u32) -> Result<(), ExitCode> {
     let groups_count = manifest.data_groups_count();
     if part.count > groups_count {
-        let reason = format!("the backup has {groups_count} groups, so it cannot have {} parts", part.count);
+        let reason = format!("the backup has {groups_count} Raft groups, so it cannot have {} parts", part.count);
         return Err(exit_with_error(EXIT_SETTINGS, &reason));
     }
     let restore = Restore { backup: manifest.interval(), parts_count: part.count, skipped_seq_nums };

@@ -29,7 +29,7 @@ pub(super) async fn list(bucket: &Bucket) -> anyhow::Result<Report> {
     let journal_bytes: u64 = journals.iter().map(|(_, bytes)| bytes).sum();
 
     let mut text = owner.as_ref().map(|owner| format!("owner: {owner}\n")).unwrap_or_default();
-    text += &row(["group", "objects", "bytes", "record age", "catalog age"]);
+    text += &row(["Raft group", "objects", "bytes", "record age", "catalog age"]);
     text.extend(groups.iter().map(GroupSummary::row));
     writeln!(text, "{}, {}", pluralize(count as u64, "object"), format_bytes(bytes))?;
     if !journals.is_empty() {
@@ -79,7 +79,7 @@ impl GroupSummary {
 }
 
 fn row([group, objects, bytes, record_age, catalog_age]: [&str; 5]) -> String {
-    format!("{group:>8} {objects:>8} {bytes:>12} {record_age:>22} {catalog_age:>11}\n")
+    format!("{group:>10} {objects:>8} {bytes:>12} {record_age:>22} {catalog_age:>11}\n")
 }
 
 /// Lists the chunks that no catalog refers to.

@@ -107,14 +107,17 @@ fn groups(subject: &Subject) -> Outcome {
     let shards_count = u64::from(settings.data_shards_count(subject.loaded.shards_count));
     let seeds_count = settings.join.split(',').count() as u64;
     let nodes_count = seeds_count.max(settings.replication_factor.into());
-    let found =
-        format!("{} for {} on this node", format_count(groups_count, "group"), format_count(shards_count, "shard"));
+    let found = format!(
+        "{} for {} on this node",
+        format_count(groups_count, "Raft group"),
+        format_count(shards_count, "shard")
+    );
     if replicas_count >= nodes_count * shards_count {
         return Outcome::pass(format!("{found}, enough for {} such nodes", replicas_count / shards_count));
     }
     Outcome::warn(
         format!("{found}, so some shards of {nodes_count} such nodes would be idle"),
-        "raise --groups on all nodes before you create the cluster, or lower --shards",
+        "raise --raft-groups on all nodes before you create the cluster, or lower --shards",
     )
 }
 

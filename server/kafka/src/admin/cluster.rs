@@ -74,7 +74,9 @@ fn coordinator(cx: &RequestContext, key_type: i8, key: StrBytes) -> Coordinator 
     let permitted = match key_type {
         GROUP_KEY => DESCRIBE_GROUP.require(cx, &key),
         TRANSACTION_KEY => DESCRIBE_TRANSACTION.require(cx, &key),
-        _ => Err(KafkaError::new(ErrorCode::InvalidRequest, "the key must be a group ID or a transactional ID")),
+        _ => {
+            Err(KafkaError::new(ErrorCode::InvalidRequest, "the key must be a consumer group ID or a transactional ID"))
+        }
     };
     let message = permitted.as_ref().err().map(|refusal| text(&refusal.message));
     let find = |()| group_leader(cx, coordinator_group(cx, &key)).ok_or(ErrorCode::CoordinatorNotAvailable);

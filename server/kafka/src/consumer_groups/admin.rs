@@ -155,7 +155,7 @@ fn not_found(version: i16, id: &str) -> DescribedGroup {
     if version < MESSAGE_VERSION {
         return dead;
     }
-    let message = text(format!("group `{id}` does not exist, or is not a classic group"));
+    let message = text(format!("consumer group `{id}` does not exist, or is not a classic group"));
     dead.with_error_code(ErrorCode::GroupIdNotFound.code()).with_error_message(Some(message))
 }
 

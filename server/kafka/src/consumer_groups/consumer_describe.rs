@@ -34,7 +34,8 @@ pub(crate) async fn consumer_group_describe(
             }
             Ok(group) => group,
             Err(error) => {
-                let message = || text(format!("group `{}` does not exist, or is a classic group", id.as_str()));
+                let message =
+                    || text(format!("consumer group `{}` does not exist, or is a classic group", id.as_str()));
                 let message = (error == ErrorCode::GroupIdNotFound).then(message);
                 DescribedGroup::default().with_error_code(error.code()).with_error_message(message)
             }

@@ -171,11 +171,11 @@ fn explanation(error: ErrorCode) -> Option<&'static str> {
         ),
         (ErrorCode::UnsupportedAssignor, "the assignor is unknown; use `uniform` or `range`"),
         (ErrorCode::InvalidRegularExpression, "the regular expression is malformed, unsupported or too large"),
-        (ErrorCode::UnreleasedInstanceId, "another member with this instance ID has not left the group"),
-        (ErrorCode::GroupMaxSizeReached, "the group has too many members, subscriptions or partitions"),
+        (ErrorCode::UnreleasedInstanceId, "another member with this instance ID has not left the consumer group"),
+        (ErrorCode::GroupMaxSizeReached, "the consumer group has too many members, subscriptions or partitions"),
         (
             ErrorCode::GroupIdNotFound,
-            "the group does not exist, or its classic members must stop before this one joins",
+            "the consumer group does not exist, or its classic members must stop before this one joins",
         ),
     ];
     TEXTS.into_iter().find_map(|(code, text)| (code == error).then_some(text))

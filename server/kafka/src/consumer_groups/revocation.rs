@@ -32,7 +32,7 @@ pub(crate) async fn remove_revoked_members(worker: Rc<Worker>, shard: ShardId) {
         let versions = current_versions();
         for data_group in led_groups(services).into_iter().filter(|group| services.router.shard(*group) == shard) {
             if let Err(error) = check_members(services, Coordinator { client, data_group }).await {
-                tracing::debug!(%error, "cannot check the access tokens of group members; will retry");
+                tracing::debug!(%error, "cannot check the access tokens of consumer group members; will retry");
             }
         }
         for _ in 0..UNCHANGED_SECS_MAX {
@@ -76,7 +76,7 @@ async fn remove_members(
     let count = members.len();
     if count > 0 {
         coordinator.call(GroupRequest::Group(group.key.clone(), GroupOp::Leave(members))).await?;
-        tracing::info!(group = ?group.key.id(), count, "removed group members whose access has ended");
+        tracing::info!(consumer_group = ?group.key.id(), count, "removed consumer group members whose access has ended");
     }
     Ok(())
 }

@@ -70,8 +70,8 @@ impl fmt::Display for NotCaughtUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotReady(reason) => reason.fmt(f),
-            Self::NonVoting(count) => write!(f, "this node cannot vote in {count} groups until it has caught up"),
-            Self::Lagging(count) => write!(f, "{count} groups have a replica that is unreachable or behind"),
+            Self::NonVoting(count) => write!(f, "this node cannot vote in {count} Raft groups until it has caught up"),
+            Self::Lagging(count) => write!(f, "{count} Raft groups have a replica that is unreachable or behind"),
         }
     }
 }

@@ -68,7 +68,7 @@ fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, events: &Even
         SnapshotEvent::Started => tracing::info!(groups, %group_ids, "snapshot install started"),
         SnapshotEvent::Installed => {
             tracing::info!(groups, %group_ids, "snapshot installed");
-            events.info("snapshot", format!("installed a snapshot of {}", format_count(groups as u64, "group")));
+            events.info("snapshot", format!("installed a snapshot of {}", format_count(groups as u64, "Raft group")));
         }
         SnapshotEvent::LogFull => {
             tracing::warn!(groups, %group_ids, reason = "the log is full", "snapshot install failed; retrying");
@@ -109,7 +109,7 @@ impl LeaderChange {
 
     /// Records the change as an event. Every node observes a new leader, so only that leader records it.
     fn record(self, groups_count: usize, events: &EventLog) {
-        let groups = format_count(groups_count as u64, "group");
+        let groups = format_count(groups_count as u64, "Raft group");
         match self {
             Self::Lost { previous } => {
                 events.warn("leader_lost", format!("has no leader for {groups} that node {previous} led"));

@@ -30,7 +30,7 @@ pub struct Readiness {
 
 /// The error of a node that is not ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the metadata group is unavailable through this node")]
+#[error("the metadata Raft group is unavailable through this node")]
 pub struct NotReady;
 
 impl Readiness {

@@ -35,7 +35,10 @@ impl Caller<'_> {
     ) -> Result<RateLimitInfo, ApiError> {
         let subject = self.authorize_subject(kind, name)?;
         if matches!(&subject, LimitSubject::Principal(name) if name.starts_with(OIDC_GROUP)) {
-            return Err(ApiError::new(Code::Invalid, "a group cannot have rate limits; limit its members or a basin"));
+            return Err(ApiError::new(
+                Code::Invalid,
+                "an OIDC group cannot have rate limits; limit its members or a basin",
+            ));
         }
         let limits = requested_limits(request).map_err(|error| ApiError::new(Code::Invalid, error.to_string()))?;
         self.change_limits(subject.clone(), Some(limits)).await?;

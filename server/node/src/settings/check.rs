@@ -159,7 +159,7 @@ impl Settings {
             }
         }
         if self.groups > GROUPS_COUNT_MAX {
-            bail!("groups is {}, but must be at most {GROUPS_COUNT_MAX}", self.groups);
+            bail!("raft-groups is {}, but must be at most {GROUPS_COUNT_MAX}", self.groups);
         }
         let segment_bytes = self.segment_bytes;
         if segment_bytes < SEGMENT_BYTES_MIN || !segment_bytes.0.is_multiple_of(4096) {

@@ -33,9 +33,13 @@ fn parse(text: &str) -> Result<File, String> {
     let table = DeTable::parse(text).map_err(|error| describe_error(text, error.span(), error.message()))?;
     let mut file = File::default();
     for (key, value) in table.into_inner() {
-        let Some(info) = SETTINGS.iter().find(|info| info.flag == key.get_ref()) else {
+        let Some(info) = SETTINGS.iter().find(|info| info.has_key(key.get_ref())) else {
             return Err(describe_error(text, Some(key.span()), &describe_unknown_key(key.get_ref())));
         };
+        if file.texts.contains_key(info.flag) {
+            let reason = format!("`{}` is also set under its former name: delete one of the two lines", info.flag);
+            return Err(describe_error(text, Some(key.span()), &reason));
+        }
         let field = (info.field)(&mut file.settings);
         field
             .set_from_toml(value.into())

@@ -41,8 +41,23 @@ impl SettingInfo {
             help += &format!(" [default: {default}]");
         }
         let arg = Arg::new(self.id).long(self.flag).env(self.variable).value_parser(value_parser!(OsString));
+        let arg = arg.aliases(self.alias().map(|alias| alias.flag));
         let value_name = self.variable.trim_start_matches("MILLRACE_");
         (self.customize)(arg.value_name(value_name).help(help).help_heading(self.heading))
+    }
+
+    /// Returns whether `key` names this setting in the settings file.
+    pub(super) fn has_key(&self, key: &str) -> bool {
+        self.flag == key || self.alias().is_some_and(|alias| alias.flag == key)
+    }
+
+    /// Returns the environment variables, in order of precedence.
+    pub(super) fn variables(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.variable).chain(self.alias().map(|alias| alias.variable))
+    }
+
+    fn alias(&self) -> Option<&'static Alias> {
+        ALIASES.iter().find(|alias| alias.setting == self.flag)
     }
 
     /// Returns the help text, without the default and the possible values.
@@ -76,7 +91,8 @@ impl SettingInfo {
         // clap also reads the variable, but it does not treat an empty one as unset.
         let is_flag = matches.value_source(self.id) == Some(ValueSource::CommandLine);
         let flag = matches.get_one::<OsString>(self.id).filter(|_| is_flag);
-        let given = flag.map(|raw| (raw.clone(), Source::Flag(self.flag))).or_else(|| environment.find(self.variable));
+        let given = flag.map(|raw| (raw.clone(), Source::Flag(self.flag)));
+        let given = given.or_else(|| self.variables().find_map(|variable| environment.find(variable)));
         let value = (self.field)(settings);
         let source = match given {
             Some((raw, source)) => {
@@ -88,6 +104,16 @@ impl SettingInfo {
         Ok(ResolvedSetting { name: self.flag, value: value.to_toml(), source, effective: None })
     }
 }
+
+/// The former names of a renamed setting. They still work, but the help omits them.
+struct Alias {
+    /// The current flag.
+    setting: &'static str,
+    flag: &'static str,
+    variable: &'static str,
+}
+
+const ALIASES: &[Alias] = &[Alias { setting: "raft-groups", flag: "groups", variable: "MILLRACE_GROUPS" }];
 
 /// A field of [`Settings`], of any type.
 pub(super) trait SettingValue: ToToml {

@@ -49,6 +49,22 @@ fn flag_overrides_file_and_file_overrides_default() {
 }
 
 #[test]
+fn a_renamed_setting_works_under_both_names() {
+    for (name, variable) in [("raft-groups", "MILLRACE_RAFT_GROUPS"), ("groups", "MILLRACE_GROUPS")] {
+        let (_dir, path) = file(&format!("{name} = 7"));
+        for loaded in [load(&[&format!("--{name}=7")]), load_with(&[], &[(variable, "7")]), load(&["--config", &path])]
+        {
+            let loaded = loaded.expect("valid settings");
+            assert_eq!(loaded.settings.groups, 7);
+            assert_ne!(source_of(&loaded, "raft-groups"), Source::Default);
+            assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
+        }
+    }
+    let (_dir, path) = file("groups = 7\nraft-groups = 8");
+    assert!(error_text(load(&["--config", &path])).contains("former name"));
+}
+
+#[test]
 fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
     let (_dir, path) = file("workers = 1\n");
     let workers = |args: &[&str], value| {

@@ -127,7 +127,8 @@ catalog! {
     KAFKA_TRANSACTION_TIMEOUTS_TOTAL: Counter "millrace_kafka_transaction_timeouts_total" []
         "Kafka transactions that the coordinators on this node aborted because they exceeded their timeout.";
 
-    ["Named consumers", "Only the leader of the metadata group has these series. It samples them every 10 seconds."]
+    ["Named consumers", "Only the leader of the metadata Raft group has these series. It samples them every 10 \
+                         seconds."]
     CONSUMER_STREAMS_BEHIND: Gauge "millrace_consumer_streams_behind" ["basin", "consumer"]
         "Streams that have records which a named consumer has not committed.";
     CONSUMER_RECORDS_BEHIND: Gauge "millrace_consumer_records_behind" ["basin", "consumer"]
@@ -141,7 +142,8 @@ catalog! {
     CONSUMER_LAG_PARTIAL: Gauge "millrace_consumer_lag_partial" ["basin", "consumer"]
         "1 if some streams of a named consumer are unavailable, so that its other metrics omit them. Otherwise 0.";
 
-    ["Kafka consumer groups", "A node samples the groups that it coordinates, every `--kafka-lag-interval-secs`."]
+    ["Kafka consumer groups", "A node samples the consumer groups that it coordinates, every \
+                               `--kafka-lag-interval-secs`."]
     KAFKA_CONSUMER_GROUPS: Gauge "millrace_kafka_consumer_groups" ["state"]
         "Consumer groups that this node coordinates, by state.";
     KAFKA_CONSUMER_GROUPS_OMITTED: Gauge "millrace_kafka_consumer_groups_omitted" []
@@ -201,43 +203,43 @@ catalog! {
          leader's disk), quorum (until it is durable on a quorum), read_index (until a quorum has confirmed \
          leadership for a read).";
     GROUP_TERM: Gauge "millrace_group_term" ["group"]
-        "Current Raft term of each group that this node leads.";
+        "Current Raft term of each Raft group that this node leads.";
     GROUP_LAG_ENTRIES: Gauge "millrace_group_lag_entries" ["group"]
-        "Lag of the slowest reachable replica in each group that this node leads, in entries.";
+        "Lag of the slowest reachable replica in each Raft group that this node leads, in entries.";
     GROUP_LAG_SECONDS: Gauge "millrace_group_lag_seconds" ["group"]
-        "Lower bound on the age of the oldest entry that a reachable replica is missing, in seconds, for each group \
-         that this node leads.";
+        "Lower bound on the age of the oldest entry that a reachable replica is missing, in seconds, for each Raft \
+         group that this node leads.";
     GROUP_IN_SYNC_REPLICAS: Gauge "millrace_group_in_sync_replicas" ["group"]
-        "Replicas that are reachable and at most 2 s behind, for each group that this node leads.";
+        "Replicas that are reachable and at most 2 s behind, for each Raft group that this node leads.";
     GROUPS_NON_VOTING: Gauge "millrace_groups_non_voting" []
-        "Groups in which this node cannot vote until it has caught up.";
+        "Raft groups in which this node cannot vote until it has caught up.";
     SNAPSHOTS_INSTALLING: Gauge "millrace_snapshots_installing" []
-        "Groups for which this node is currently installing a snapshot.";
+        "Raft groups for which this node is currently installing a snapshot.";
 
     ["Placement", "Only cluster members have these metrics. Those that begin with `millrace_cluster` describe the \
         whole cluster, and exist only on the node where `millrace_controller_active` is 1."]
     REPLICAS: Gauge "millrace_replicas" ["phase"]
-        "Replicas on this node, including that of group 0, by phase.";
+        "Replicas on this node, including that of Raft group 0, by phase.";
     CONTROLLER_ACTIVE: Gauge "millrace_controller_active" []
-        "1 while this node leads group 0 and runs the controller, else 0.";
+        "1 while this node leads Raft group 0 and runs the controller, else 0.";
     CLUSTER_NODES: Gauge "millrace_cluster_nodes" ["zone", "state"]
         "Nodes of the cluster, by zone and state. A node is down after 10 s without a heartbeat.";
     CLUSTER_REPLICATION_FACTOR: Gauge "millrace_cluster_replication_factor" []
-        "Replicas that each data group should have, given enough nodes.";
+        "Replicas that each Raft group with streams should have, given enough nodes.";
     CLUSTER_GROUPS: Gauge "millrace_cluster_groups" []
         "Raft groups of the cluster, including group 0.";
     CLUSTER_GROUPS_UNDER_REPLICATED: Gauge "millrace_cluster_groups_under_replicated" []
-        "Groups that have fewer in-sync replicas than they should have.";
+        "Raft groups that have fewer in-sync replicas than they should have.";
     CLUSTER_GROUPS_WITHOUT_QUORUM: Gauge "millrace_cluster_groups_without_quorum" []
-        "Groups that have too few working voters to elect a leader. Their streams are unavailable.";
+        "Raft groups that have too few working voters to elect a leader. Their streams are unavailable.";
     CLUSTER_GROUPS_ZONE_VIOLATIONS: Gauge "millrace_cluster_groups_zone_violations" []
-        "Groups whose replicas could be spread over more zones.";
+        "Raft groups whose replicas could be spread over more zones.";
     CLUSTER_MOVES: Gauge "millrace_cluster_moves" ["reason"]
-        "Groups whose replicas are moving, by reason.";
+        "Raft groups whose replicas are moving, by reason.";
     CLUSTER_MOVES_QUEUED: Gauge "millrace_cluster_moves_queued" []
-        "Groups that need a move which has not started. Moves for balance are never queued.";
+        "Raft groups that need a move which has not started. Moves for balance are never queued.";
     CLUSTER_MOVES_BLOCKED: Gauge "millrace_cluster_moves_blocked" []
-        "Groups that need a move, but for which no node can take a replica.";
+        "Raft groups that need a move, but for which no node can take a replica.";
     CLUSTER_MOVE_REMAINING_BYTES: Gauge "millrace_cluster_move_remaining_bytes" []
         "Estimate of the data that the moves in progress have yet to copy, in bytes.";
     CLUSTER_MOVE_OLDEST_SECONDS: Gauge "millrace_cluster_move_oldest_seconds" []

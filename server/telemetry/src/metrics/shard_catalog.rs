@@ -67,8 +67,8 @@ const TRAFFIC: &[ShardMetric] = &[
     metric(
         "millrace_shard_writers_evicted_early_total",
         Counter,
-        "Idempotent writers that were evicted before they became idle, because their stream or group had too many. A \
-         retry of such a writer fails with `outcome_unknown`.",
+        "Idempotent writers that were evicted before they became idle, because their stream or Raft group had too \
+         many. A retry of such a writer fails with `outcome_unknown`.",
         |s| s.writers_evicted_early_total,
     ),
     metric(
@@ -137,9 +137,12 @@ const TRAFFIC: &[ShardMetric] = &[
 ];
 
 const LOG: &[ShardMetric] = &[
-    metric("millrace_shard_extents_total", Counter, "Extents (group commits) durably written to the log.", |s| {
-        s.extents_total
-    }),
+    metric(
+        "millrace_shard_extents_total",
+        Counter,
+        "Extents (batches of writes that share one sync) durably written to the log.",
+        |s| s.extents_total,
+    ),
     metric(
         "millrace_shard_extent_bytes_total",
         Counter,
@@ -373,20 +376,23 @@ const REPLICATION: &[ShardMetric] = &[
     metric(
         "millrace_shard_replicas_unreachable",
         Gauge,
-        "Unreachable replicas of groups that this node leads. Each means one copy fewer of newly acknowledged \
+        "Unreachable replicas of Raft groups that this node leads. Each means one copy fewer of newly acknowledged \
          records.",
         |s| s.groups.unreachable_count,
     ),
     metric(
         "millrace_shard_replica_lag_entries",
         Gauge,
-        "Largest lag of a reachable replica in the groups that this node leads, in entries not yet confirmed as \
+        "Largest lag of a reachable replica in the Raft groups that this node leads, in entries not yet confirmed as \
          durable.",
         |s| s.groups.lag_entries_max,
     ),
-    metric("millrace_shard_leaders_changed_total", Counter, "Times that a group's leader changed or was lost.", |s| {
-        s.leaders_changed_total
-    }),
+    metric(
+        "millrace_shard_leaders_changed_total",
+        Counter,
+        "Times that a Raft group's leader changed or was lost.",
+        |s| s.leaders_changed_total,
+    ),
     metric(
         "millrace_shard_snapshots_installed_total",
         Counter,
@@ -411,7 +417,7 @@ const REPLICATION: &[ShardMetric] = &[
     metric(
         "millrace_shard_election_backoff_groups",
         Gauge,
-        "Groups whose election timeout is raised, because a slow network, disk or CPU has delayed their messages.",
+        "Raft groups whose election timeout is raised, because a slow network, disk or CPU has delayed their messages.",
         |s| s.election_backoff_groups_count,
     ),
     metric(

@@ -21,7 +21,8 @@ pub(super) fn copy_chunk(
     plan: &Plan,
     is_kept: bool,
 ) -> Result<Option<(Chunk, Vec<u8>)>, TierError> {
-    let corrupt = || TierError::Lost(format!("a chunk of group {} is corrupt; run `millrace tier verify`", group.0));
+    let corrupt =
+        || TierError::Lost(format!("a chunk of Raft group {} is corrupt; run `millrace tier verify`", group.0));
     let (frames, _) = verify_frames_from(frames, 0).map_err(|_| corrupt())?;
     let mut copies = Vec::new();
     for (header, payload, _) in frames {

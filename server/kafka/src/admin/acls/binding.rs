@@ -139,7 +139,8 @@ impl Acl {
 impl Resource {
     fn parse(request: &AclCreation) -> Result<Self, KafkaError> {
         let kind = ResourceType::ALL.into_iter().find(|kind| *kind as i8 == request.resource_type);
-        let kind = kind.ok_or_else(|| invalid("the resource must be a topic, group, transactional ID or cluster"))?;
+        let kind =
+            kind.ok_or_else(|| invalid("the resource must be a topic, consumer group, transactional ID or cluster"))?;
         let patterns = [PatternType::Literal, PatternType::Prefixed];
         let pattern = patterns.into_iter().find(|pattern| *pattern as i8 == request.resource_pattern_type);
         let pattern = pattern.ok_or_else(|| invalid("the pattern type must be LITERAL or PREFIXED"))?;
@@ -228,7 +229,7 @@ impl ResourceType {
 
 fn parse_principal(principal: &str) -> Result<Principal, KafkaError> {
     match principal.strip_prefix(USER_PREFIX) {
-        None => Err(invalid("the principal must have the form `User:NAME`; a group is `User:oidc-group:NAME`")),
+        None => Err(invalid("the principal must have the form `User:NAME`; an OIDC group is `User:oidc-group:NAME`")),
         Some(WILDCARD) => Err(invalid("`User:*` is not supported; create the ACL for each principal")),
         Some(name) => Principal::try_from(name).map_err(|reason| invalid(reason.0)),
     }

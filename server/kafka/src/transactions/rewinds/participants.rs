@@ -110,7 +110,7 @@ impl<'a> Participants<'a> {
             Participant::Partition { topic_id, index } => {
                 format!("{}-{index}", self.topics.get(topic_id).map_or("", |topic| topic.name.as_str()))
             }
-            Participant::Group(id) => format!("group {id}"),
+            Participant::Group(id) => format!("consumer group {id}"),
         }
     }
 

@@ -90,13 +90,13 @@ fn kafka_change(route: KafkaRoute<'_>, method: &Method) -> OperationSpec {
             change("delete_consumer_group", "Delete a consumer group", DELETE_GROUP, &[ConsumerGroupNotFound])
         }
         KafkaRoute::Offsets(_) if method == Method::POST => {
-            new("reset_offsets", "Reset a group's offsets", RESET_OFFSETS, "ResetOffsetsResponse")
+            new("reset_offsets", "Reset a consumer group's offsets", RESET_OFFSETS, "ResetOffsetsResponse")
                 .json("ResetOffsetsRequest")
                 .errors(&[BadPath, TopicNotFound])
         }
         KafkaRoute::Offsets(_) => {
             let missing = [ConsumerGroupNotFound, TopicNotFound];
-            change("delete_offsets", "Delete a group's offsets", DELETE_OFFSETS, &missing)
+            change("delete_offsets", "Delete a consumer group's offsets", DELETE_OFFSETS, &missing)
                 .query(DeleteOffsetsQuery::parameters())
         }
         KafkaRoute::Groups | KafkaRoute::Transactions | KafkaRoute::Aborted(_) => {
@@ -108,8 +108,9 @@ fn kafka_change(route: KafkaRoute<'_>, method: &Method) -> OperationSpec {
 
 const IDENTITY: &str = "Returns the caller's token and permissions, and whether the server requires a token. A request \
     without a token always succeeds.";
-const CLUSTER: &str = "Returns the health of the cluster or single server, with its nodes, groups and recent events. \
-    The status is 200 even if the cluster is unavailable, and the request needs no quorum. A report is reused for 1 s.";
+const CLUSTER: &str = "Returns the health of the cluster or single server, with its nodes, Raft groups and recent \
+                       events. The status is 200 even if the cluster is unavailable, and the request needs no quorum. \
+                       A report is reused for 1 s.";
 const HISTORY: &str = "Returns the throughput and latency of the whole cluster in the last hour. The nodes keep the \
     history in memory.";
 const SETTINGS: &str = "Returns the settings with which the responding node was started, without secrets. The token's \
@@ -133,8 +134,9 @@ const CONFIGURE: &str = "Changes settings of a topic atomically, as Kafka's Incr
     retention deletes records.";
 const ADD_PARTITIONS: &str = "Increases the number of partitions, as Kafka's CreatePartitions does. Keys then map to \
     other partitions.";
-const DELETE_GROUP: &str = "Deletes a group that has no members with its offsets, as Kafka's DeleteGroups does.";
-const RESET_OFFSETS: &str = "Sets the committed offsets of a group that has no members, or previews them. It creates \
-    the group if necessary, and needs the permissions of Kafka's OffsetCommit.";
+const DELETE_GROUP: &str =
+    "Deletes a consumer group that has no members with its offsets, as Kafka's DeleteGroups does.";
+const RESET_OFFSETS: &str = "Sets the committed offsets of a consumer group that has no members, or previews them. It \
+                             creates the group if necessary, and needs the permissions of Kafka's OffsetCommit.";
 const DELETE_OFFSETS: &str =
     "Deletes the offsets in a topic to which no member subscribes, as Kafka's OffsetDelete does.";

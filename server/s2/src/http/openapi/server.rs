@@ -55,8 +55,9 @@ pub(super) fn ready() -> OperationSpec {
 }
 
 pub(super) fn caught_up() -> OperationSpec {
-    let description = "Check for rolling restarts. Succeeds if this node is ready and votes in every group, and every node \
-        has applied all committed entries. It fails on all nodes while one is down, so load balancers must not use it.";
+    let description = "Check for rolling restarts. Succeeds if this node is ready and votes in every Raft group, and \
+                       every node has applied all committed entries. It fails on all nodes while one is down, so load \
+                       balancers must not use it.";
     let scopes = json!({ "type": "string", "enum": ["cluster", "node"], "default": "cluster" });
     OperationSpec::without_default_errors(SERVER, "caughtupz", "Check that the next node may be stopped", description)
         .query(vec![Parameter::optional("scope", "With `node`, only this node must have caught up.", scopes)])
@@ -64,8 +65,8 @@ pub(super) fn caught_up() -> OperationSpec {
         .raw_response(503, text_response("Do not stop another node yet. The body gives the reason."))
 }
 
-const NOT_SERVING: &str = "The node is starting or stopping, or some group has had no reachable leader that can commit \
-    for 3 seconds. The body gives the reason.";
+const NOT_SERVING: &str = "The node is starting or stopping, or some Raft group has had no reachable leader that can \
+                           commit for 3 seconds. The body gives the reason.";
 const SERVING: &str =
     "The node is serving: `OK`, followed by one line for each condition that needs attention, such as a full log.";
 
