@@ -31,6 +31,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run the server
+    #[command(after_help = "These are the common settings. `millrace serve --help` lists all.", after_long_help = "")]
     Serve(Box<ServeArgs>),
     #[command(flatten)]
     Client(Box<commands::ClientCommand>),

@@ -41,6 +41,7 @@ def required_arguments(path):
 def test_help_groups_all_commands():
     text = commands()[()]
     assert {("serve",), ("doctor",), ("cluster", "dev", "kill"), ("tier", "verify")} <= set(commands())
+    assert ("cluster", "dev", "cut") not in commands(), "it needs a build with fault injection"
     assert text.index("Run a server:") < text.index("  serve ") < text.index("Check and measure:")
     assert re.findall(r"^  (\S+)", text.partition("Other commands:")[2].partition("\n\n")[0], re.M) == [
         "completions",

@@ -474,7 +474,7 @@ struct ActionFlags {
     check_config: bool,
     /// Start despite a corrupt log by truncating it before the corruption. All later records are lost. Applies to one
     /// start only, so it has no environment variable or file key
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     accept_data_loss: bool,
 }
 

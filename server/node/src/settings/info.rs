@@ -42,6 +42,7 @@ impl SettingInfo {
         }
         let arg = Arg::new(self.id).long(self.flag).env(self.variable).value_parser(value_parser!(OsString));
         let arg = arg.aliases(self.alias().map(|alias| alias.flag));
+        let arg = arg.hide_short_help(!COMMON_SETTINGS.contains(&self.flag));
         let value_name = self.variable.trim_start_matches("MILLRACE_");
         (self.customize)(arg.value_name(value_name).help(help).help_heading(self.heading))
     }
@@ -104,6 +105,28 @@ impl SettingInfo {
         Ok(ResolvedSetting { name: self.flag, value: value.to_toml(), source, effective: None })
     }
 }
+
+/// The settings that `millrace serve -h` lists. `--help` lists all.
+pub(super) const COMMON_SETTINGS: &[&str] = &[
+    "listen",
+    "peer-listen",
+    "join",
+    "join-secret-file",
+    "zone",
+    "insecure",
+    "kafka-listen",
+    "kafka-advertise",
+    "data",
+    "drives",
+    "log-bytes-max",
+    "tier",
+    "default-retention",
+    "memory-bytes-max",
+    "tls-cert",
+    "tls-key",
+    "root-token-file",
+    "log-filter",
+];
 
 /// The former names of a renamed setting. They still work, but the help omits them.
 struct Alias {

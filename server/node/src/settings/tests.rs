@@ -49,6 +49,18 @@ fn flag_overrides_file_and_file_overrides_default() {
 }
 
 #[test]
+fn the_short_help_lists_the_common_settings_and_the_long_help_lists_all() {
+    let listed = |help: String| -> Vec<&str> {
+        let is_listed =
+            |info: &&SettingInfo| ['=', ']'].iter().any(|end| help.contains(&format!("{}{end}", info.variable)));
+        SETTINGS.iter().filter(is_listed).map(|info| info.flag).collect()
+    };
+    let mut command = ServeArgs::augment_args(Command::new("serve"));
+    assert_eq!(listed(command.render_help().to_string()), info::COMMON_SETTINGS);
+    assert_eq!(listed(command.render_long_help().to_string()).len(), SETTINGS.len());
+}
+
+#[test]
 fn a_renamed_setting_works_under_both_names() {
     for (name, variable) in [("raft-groups", "MILLRACE_RAFT_GROUPS"), ("groups", "MILLRACE_GROUPS")] {
         let (_dir, path) = file(&format!("{name} = 7"));

@@ -35,12 +35,16 @@ pub(super) enum Request {
     /// Start a node again after `kill`, `stop` or `pause`
     Start(Target),
     /// Drop all traffic between a node and its peers. Requires a build with fault injection
+    #[command(hide = true)]
     Cut(Target),
     /// Add 8 ms to each sync of a node's log. Requires a build with fault injection
+    #[command(hide = true)]
     SlowDisk(Target),
     /// Block each sync of a node's log for 20 s. Requires a build with fault injection
+    #[command(hide = true)]
     StallDisk(Target),
     /// Undo `cut`, `slow-disk` and `stall-disk` on all nodes
+    #[command(hide = true)]
     Heal,
     /// Stop the cluster, and keep its data
     Down,
