@@ -333,7 +333,8 @@ groups:
         annotations:
           summary: "The cluster has no controller"
           description: >-
-            Nothing is repaired or moved, and the other placement alerts cannot fire. Raft group 0 probably has no quorum.
+            Nothing is repaired or moved, and the other placement alerts cannot fire. Raft group 0 probably has no
+            quorum.
             See "Respond to a placement alert" in docs/guides/monitor.md.
 
       - alert: MillraceQuorumLost
@@ -394,8 +395,8 @@ groups:
         annotations:
           summary: "A move has been running for {{ $value | humanizeDuration }}"
           description: >-
-            Check its progress with `millrace cluster status`. The Raft group may be written faster than the rate limit of
-            moves allows it to be copied. See "Respond to a placement alert" in docs/guides/monitor.md.
+            Check its progress with `millrace cluster status`. The Raft group may be written faster than the rate limit
+            of moves allows it to be copied. See "Respond to a placement alert" in docs/guides/monitor.md.
 
       - alert: MillraceZonesUneven
         expr: max by (job) (millrace_cluster_groups_zone_violations{job="millrace"}) > 0

@@ -59,7 +59,7 @@ def test_a_grant_that_is_unknown_or_has_no_effect_is_refused(root):
     assert_error(grant(root, "alice", "read fly", streams=""), 400, "bad_json", "unknown operation `fly`")
     assert_error(grant(root, "alice", "read", topics=""), 400, "bad_json", "topics")
     assert_error(grant(root, "", "read", streams=""), 400, "bad_json", "principal")
-    assert_error(grant(root, "alice", "consume-group", streams=""), 422, "invalid", "includes no group")
+    assert_error(grant(root, "alice", "consume-group", streams=""), 422, "invalid", "includes no consumer group")
     assert_error(grant(root, "alice", "read", streams="x" * 513), 422, "invalid")
     assert_error(grant(root, "app:key/1", "read", streams=""), 422, "invalid", "only its own scope")
     assert_error(root.send("DELETE", "/grants/1"), 400, "bad_path")

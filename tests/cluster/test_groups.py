@@ -32,13 +32,13 @@ def cluster(tmp_path, driver):
 
 def test_a_server_keeps_the_groups_with_which_it_was_created(tmp_path, driver):
     data = tmp_path / "data"
-    status, message = refusal(data, "--groups", "513")
-    assert status == 2 and "513 groups do not fit on 1 shard" in message, message
-    with Millrace(data, driver, [*ARGUMENTS, "--groups", "5"]) as server:
+    status, message = refusal(data, "--raft-groups", "513")
+    assert status == 2 and "513 Raft groups do not fit on 1 shard" in message, message
+    with Millrace(data, driver, [*ARGUMENTS, "--raft-groups", "5"]) as server:
         stream = raw_http.Account(server.target).create_basin().create_stream()
         assert stream.append("x").status == 200
-    status, message = refusal(data, "--groups", "6")
-    assert status == 73 and "created with 5 groups, but --groups is 6" in message, message
+    status, message = refusal(data, "--raft-groups", "6")
+    assert status == 73 and "created with 5 Raft groups, but --raft-groups is 6" in message, message
     with Millrace(data, driver, ARGUMENTS) as server:
         assert raw_http.Basin(server.target, stream.basin.name).stream(stream.name).tail()["seq_num"] == 1
         assert recorded_groups(server) == 5
@@ -50,7 +50,7 @@ def test_a_new_cluster_has_120_groups(cluster):
 
 
 def test_init_refuses_nodes_with_different_groups(cluster):
-    cluster.nodes[2].arguments += ["--groups", "6"]
+    cluster.nodes[2].arguments += ["--raft-groups", "6"]
     for node in cluster.nodes:
         cluster.spawn_new(node)
     result = cluster.command("init", *(node.peer for node in cluster.nodes))
@@ -60,15 +60,15 @@ def test_init_refuses_nodes_with_different_groups(cluster):
 def test_a_new_node_adopts_the_groups_of_its_cluster_unless_its_setting_differs(cluster):
     cluster.groups_count = 6
     new = cluster.start().node(4)
-    new.environment["MILLRACE_GROUPS"] = "7"
+    new.environment["MILLRACE_RAFT_GROUPS"] = "7"
     cluster.spawn_new(new)
-    assert "--groups is 7, but the cluster has 6 groups" in cluster.refusal("add", new.peer)
+    assert "--raft-groups is 7, but the cluster has 6 Raft groups" in cluster.refusal("add", new.peer)
     result = cluster.command("init", *(node.peer for node in [*cluster.nodes, new]))
-    assert result.returncode == 2 and "--groups is 7, but the cluster has 6 groups" in result.stderr, result
+    assert result.returncode == 2 and "--raft-groups is 7, but the cluster has 6 Raft groups" in result.stderr, result
     assert len(cluster.status()["nodes"]) == 3
     new.kill()
 
-    del new.environment["MILLRACE_GROUPS"]
+    del new.environment["MILLRACE_RAFT_GROUPS"]
     cluster.spawn_new(new)
     for _ in range(2):
         assert len(cluster.manage("add", new.peer)["nodes"]) == 4

@@ -107,7 +107,9 @@ def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
         def logged_leaders():
             """Replays the log: the leader of each group."""
             lines = sorted(events("leader elected") + events("leader changed"), key=lambda line: line["timestamp"])
-            return {pair.split(":")[0]: line["leader"] for line in lines for pair in line["group_terms"].split(",")}
+            return {
+                pair.split(":")[0]: line["leader"] for line in lines for pair in line["raft_group_terms"].split(",")
+            }
 
         wait_until(lambda: list(logged_leaders().values()) == [victim_id] * 31, "the transfers are logged")
         wait_until(lambda: get(survivor, "/caughtupz")[0] == 200, "all replicas are caught up")
@@ -118,7 +120,7 @@ def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
         assert get(survivor, "/caughtupz")[0] == 503
         wait_until(lambda: victim_id not in logged_leaders().values(), "the failover is logged")
         failover = events("leader changed")[earlier_count:]
-        assert sum(line["groups"] for line in failover if line["previous_leader"] == victim_id) >= 31
+        assert sum(line["raft_groups"] for line in failover if line["previous_leader"] == victim_id) >= 31
         assert len(failover) < 31, "groups share log lines"
 
         cluster.wait([survivor])

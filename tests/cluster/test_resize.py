@@ -58,9 +58,9 @@ def test_a_new_node_gets_replicas_and_an_old_one_leaves_without_any_restart(new_
         cluster.remove(leaving)
     assert cluster.data_groups() == dict.fromkeys([*staying, new], GROUPS)
     assert [node.banners_count() for node in cluster.nodes] == [1] * 3
-    assert "snapshot installed groups=" in new.log()
+    assert "snapshot installed raft_groups=" in new.log()
     assert len(cluster.manage("remove", old_id)["nodes"]) == 3, "the command can be repeated"
-    assert "each group has 3 replicas, but the number of remaining nodes would be 2" in cluster.refusal(
+    assert "each Raft group has 3 replicas, but the number of remaining nodes would be 2" in cluster.refusal(
         "remove", new.peer
     )
     assert "stays a member" in cluster.manage("leave")["message"]
@@ -188,7 +188,7 @@ def test_a_cluster_with_five_replicas_shrinks_only_after_the_factor_is_lowered(n
     acknowledged = filled(cluster.start().nodes[0])
     assert cluster.data_groups() == dict.fromkeys(cluster.nodes, GROUPS)
     lost, leaving = cluster.nodes[3:]
-    assert "each group has 5 replicas" in cluster.refusal("remove", leaving.peer)
+    assert "each Raft group has 5 replicas" in cluster.refusal("remove", leaving.peer)
     lost.kill()
     cluster.manage("set", "replication-factor", 3)
     with acknowledged.appending(cluster.nodes[:3]):

@@ -176,7 +176,7 @@ def test_authorized_operations_and_denials_describe_the_grants(root):
 
     foreign = GroupClient(root, "foreign", connection=route_of(client))
     for denied in (foreign.describe(6), client.call("FindCoordinator", 3, key="foreign", key_type=0)):
-        assert "lacks a grant of `describe-group` on group `foreign`" in denied.error_message
+        assert "lacks a grant of `describe-group` on consumer group `foreign`" in denied.error_message
 
 
 def test_a_transaction_is_described_without_the_topics_that_the_client_cannot_see(root):

@@ -203,7 +203,7 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     group = chunk.split("/")[1]
     catalog = lab.newest_catalogs()[group]
     corruptions = {
-        f"the catalog of group {int(group, 16)} is missing": dict.fromkeys(lab.bucket.keys(f"catalog/{group}/")),
+        f"the catalog of Raft group {int(group, 16)} is missing": dict.fromkeys(lab.bucket.keys(f"catalog/{group}/")),
         chunk.removeprefix("tier/") + " is missing": {chunk: None},
         chunk.removeprefix("tier/"): {chunk: (b"", time.time())},
         catalog.removeprefix("tier/"): {catalog: (b"garbage", time.time())},

@@ -83,7 +83,7 @@ impl Findings<'_> {
         let nodes_count = self.survey.map.nodes().len();
         let is_cluster = nodes_count > 1 || self.survey.map.has_removed_nodes();
         (is_cluster && nodes_count < 3).then(|| {
-            "with fewer than three nodes, a group may have only one replica, whose disk must not fail. \
+            "with fewer than three nodes, a Raft group may have only one replica, whose disk must not fail. \
              Add nodes until there are three"
                 .to_owned()
         })
@@ -109,7 +109,7 @@ impl Findings<'_> {
         let without = name_nodes(nodes.filter(|node| has_zones && self.survey.zone(*node) == Some("")))?;
         Some(format!(
             "the setting `zone` is missing on {without}, although other nodes have it. Nodes without it count as a \
-             further zone, so the loss of one real zone can stop groups. Set --zone, and restart each such node"
+             further zone, so the loss of one real zone can stop Raft groups. Set --zone, and restart each such node"
         ))
     }
 
@@ -128,8 +128,8 @@ impl Findings<'_> {
         let replicas_count = groups_count * nodes_count.min(self.placement.replication_factor.into());
         (replicas_count < shards_count).then(|| {
             format!(
-                "{groups_count} groups give only {replicas_count} replicas for {shards_count} shards, so some shards \
-                 are idle. Only a new cluster can have a larger --groups"
+                "{groups_count} Raft groups give only {replicas_count} replicas for {shards_count} shards, so some \
+                 shards are idle. Only a new cluster can have a larger --raft-groups"
             )
         })
     }
@@ -137,8 +137,8 @@ impl Findings<'_> {
     /// Returns a warning if moves in place are on, or if a node's drives stay uneven because they are off.
     fn describe_uneven_drives(&self) -> Option<String> {
         if self.placement.allows_in_place_moves {
-            let message = "moves in place are on, so one failure can stop a group that is moving. Once the drives are \
-                           filled, run `millrace cluster set in-place-moves off`";
+            let message = "moves in place are on, so one failure can stop a Raft group that is moving. Once the \
+                           drives are filled, run `millrace cluster set in-place-moves off`";
             return Some(message.to_owned());
         }
         let waiting = self.survey.heartbeats.values().filter(|usage| usage.needs_in_place_move);
@@ -146,8 +146,8 @@ impl Findings<'_> {
         Some(format!(
             "a drive or shard is too empty or too full on {nodes}, and no other node can take its replicas. Stop one \
              node at a time, and run `millrace drive rebalance`. If this warning stays, only moves in place can \
-             correct it, and one failure can stop a group during such a move. To allow them, run `millrace cluster set \
-             in-place-moves on`"
+             correct it, and one failure can stop a Raft group during such a move. To allow them, run `millrace \
+             cluster set in-place-moves on`"
         ))
     }
 
@@ -166,8 +166,8 @@ impl Findings<'_> {
         match self.survey.contacts.get(&id) {
             Some(Contact::Responded(status)) => {
                 let count = status.non_voting_count;
-                let silent =
-                    (count > 0).then(|| format!("node {id} is non-voting in {count} groups until it has caught up"));
+                let silent = (count > 0)
+                    .then(|| format!("node {id} is non-voting in {count} Raft groups until it has caught up"));
                 silent.into_iter().chain(status.conditions.iter().map(|line| format!("node {id}: {line}"))).collect()
             }
             Some(Contact::CertificateRejected(reason)) => vec![format!("node {id}: {reason}")],
@@ -190,18 +190,18 @@ impl Findings<'_> {
         }
         if self.leaderless_count == 0 {
             let is_none_ready = self.survey.statuses().all(|node| node.not_ready.is_some());
-            return is_none_ready.then(|| "every group has a leader, but no node is ready".to_owned());
+            return is_none_ready.then(|| "every Raft group has a leader, but no node is ready".to_owned());
         }
         let advice = match self.placement.without_quorum.first() {
             None => "an election normally completes within a second",
             Some(_) if self.down_count() > 0 => {
-                "an election needs most of a group's replicas. Start the nodes that are down, or if they are lost, \
-                 see `millrace cluster recover --help`"
+                "an election needs most of a Raft group's replicas. Start the nodes that are down, or if they are \
+                 lost, see `millrace cluster recover --help`"
             }
             Some(_) => "too many replicas have lost data for a quorum. See `millrace cluster recover --help`",
         };
         Some(format!(
-            "{} of {} groups have no leader; {advice}",
+            "{} of {} Raft groups have no leader; {advice}",
             self.leaderless_count,
             self.survey.map.groups_count() + 1
         ))
@@ -238,8 +238,10 @@ impl Findings<'_> {
         if moving_count > 0 {
             text += &format!("; moving {}", format_count(moving_count, "replica"));
         } else if let Some((zone, groups_count)) = self.quorum_critical_zone().filter(|_| nodes_count > 2) {
-            text +=
-                &format!(", but losing zone {zone} would lose the quorum of {}", format_count(groups_count, "group"));
+            text += &format!(
+                ", but losing zone {zone} would lose the quorum of {}",
+                format_count(groups_count, "Raft group")
+            );
         }
         text
     }
@@ -294,7 +296,7 @@ fn list_groups(problem: &str, groups: &[u32]) -> Option<String> {
     let mut listed: Vec<_> = groups.iter().take(LISTED_GROUPS_MAX).map(u32::to_string).collect();
     listed.extend((groups.len() > LISTED_GROUPS_MAX).then(|| "...".to_owned()));
     (!groups.is_empty())
-        .then(|| format!("{} {problem}: {}", format_count(groups.len() as u64, "group"), listed.join(", ")))
+        .then(|| format!("{} {problem}: {}", format_count(groups.len() as u64, "Raft group"), listed.join(", ")))
 }
 
 /// Returns the seconds since the last of the `observers` lost its connection to `peer`, if any of them knows.

@@ -54,7 +54,7 @@ pub(crate) fn blocked_groups(controller: Option<&ControllerStatus>) -> BTreeSet<
 pub fn describe_blocked(controller: Option<&ControllerStatus>) -> Option<String> {
     let count = blocked_groups(controller).len() as u64;
     let advice = "add a node, bring one back, or free disk space";
-    (count > 0).then(|| format!("no node can take a replica of {}; {advice}", format_count(count, "group")))
+    (count > 0).then(|| format!("no node can take a replica of {}; {advice}", format_count(count, "Raft group")))
 }
 
 /// Returns the most important reason for which the controller holds moves back. `now_ms` is in Unix milliseconds.

@@ -34,11 +34,13 @@ pub(crate) async fn execute_order(peers: &Peers, shard_client: &ShardClient, sto
             force(peers, shard_client, recovery).await;
             tracing::warn!(
                 term = recovery.term,
-                "recovered group 0 with this node as its only voter; now run `millrace cluster recover` \
+                "recovered Raft group 0 with this node as its only voter; now run `millrace cluster recover` \
                  with the lost nodes"
             );
         }
-        Err(error) => tracing::error!(reason = %format_args!("{error:#}"), "the recovery of group 0 was cancelled"),
+        Err(error) => {
+            tracing::error!(reason = %format_args!("{error:#}"), "the recovery of Raft group 0 was cancelled")
+        }
     }
     loop {
         let file = Arc::clone(&peers.file);
@@ -65,7 +67,7 @@ async fn decide(peers: &Peers, store: Store) -> anyhow::Result<Recovery> {
     let ReplicaStatus { state, has_leader, .. } =
         metadata_replica(&peers.leaders).context("this node has no complete replica")?;
     if has_leader {
-        bail!("group 0 has a leader");
+        bail!("Raft group 0 has a leader");
     }
     check_survivor((state.last_term, state.last_index), &statuses)?;
     let group = map.group(GroupId::METADATA).context("this node has no cluster map")?;
@@ -113,12 +115,12 @@ pub async fn survey(
 pub fn check_survivor(position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
     if let Some(leader) = others.iter().find(|node| node.led_groups.iter().any(|led| led.group == GroupId::METADATA.0))
     {
-        bail!("group 0 has a leader, node {}, so it needs no recovery", leader.id);
+        bail!("Raft group 0 has a leader, node {}, so it needs no recovery", leader.id);
     }
     if let Some(best) =
         others.iter().filter(|node| node.metadata_position > Some(position)).max_by_key(|node| node.metadata_position)
     {
-        bail!("node {} has a newer log of group 0. Start this node again, and recover on that one", best.id);
+        bail!("node {} has a newer log of Raft group 0. Start this node again, and recover on that one", best.id);
     }
     Ok(())
 }

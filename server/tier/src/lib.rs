@@ -332,7 +332,7 @@ impl TierContext {
         // The check of the owner keeps an unmounted directory from passing for a tier without a newer catalog.
         let result = self.claim.guard_upload(&bucket, job.perform(&store, self.packing.compression, upload)).await;
         if let Err(error) = &result {
-            tracing::warn!(raft_group = job.group.0, %error, "the recovery of a Raft group is waiting for the tier; retrying");
+            tracing::warn!(raft_group = job.group.0, %error, "a quorum recovery is waiting for the tier; retrying");
         }
         request.complete(TierDone::Adopted(job.group, result));
     }

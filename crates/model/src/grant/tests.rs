@@ -36,7 +36,7 @@ fn a_grant_needs_resources_for_each_of_its_operations() {
     let with = |operation| Grant { operations: Operations::of(&[operation]), ..on_streams(Read, "basin-one", "") };
     assert_eq!((with(Read).validate(), Grant::all().validate()), (Ok(()), Ok(())));
     for (grant, expected) in [
-        (with(ConsumeGroup), "`consume-group` has no effect, because the grant includes no group"),
+        (with(ConsumeGroup), "`consume-group` has no effect, because the grant includes no consumer group"),
         (Grant { basins: None, ..with(Read) }, "includes no basin"),
         (Grant { streams: Some(ResourceSet::Exact("".into())), ..with(Read) }, "includes no stream"),
         (Grant { groups: Some(ResourceSet::Exact("g".repeat(256).into())), ..with(Read) }, "255 bytes"),

@@ -126,6 +126,8 @@ mod tests {
         let controller = ControllerStatus { is_informed: true, nodes: Vec::new(), loads, installs: Vec::new(), queue };
         assert_eq!(describe_remaining(&map, None, &[NodeId(2), NodeId(3)]), "4 replicas left");
         let line = describe_remaining(&map, Some(&controller), &[NodeId(3)]);
-        assert!(line.starts_with("2 replicas left, about 2.0 KiB; 0 moving; no node can take a replica of 1 group"));
+        assert!(
+            line.starts_with("2 replicas left, about 2.0 KiB; 0 moving; no node can take a replica of 1 Raft group")
+        );
     }
 }

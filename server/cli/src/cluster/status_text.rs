@@ -58,7 +58,7 @@ fn render_settings(status: &ClusterStatus, placement: &ReplicaPlacement) -> Stri
     format!(
         "{}, replication factor {replication_factor}{note}, balancing {balancing}, move rate {}/s, repair delay \
          {repair_delay_secs} s\n",
-        format_count(status.groups_count.into(), "group"),
+        format_count(status.groups_count.into(), "Raft group"),
         format_bytes(placement.move_bytes_per_sec)
     )
 }
@@ -88,7 +88,7 @@ fn render_zones(nodes: &[ClusterNode]) -> String {
 
 /// Renders the moves and the reason why others wait, after an empty line. `now_ms` is in Unix milliseconds.
 fn render_moves(placement: &ReplicaPlacement, now_ms: u64, lines_max: usize) -> String {
-    let mut table = Table::new(&["moving group", "reason", "from", "to", "age", "progress"]);
+    let mut table = Table::new(&["moving Raft group", "reason", "from", "to", "age", "progress"]);
     let list = |nodes: &[String]| or_dash((!nodes.is_empty()).then(|| nodes.join(",")));
     for it in placement.moves.iter().take(lines_max) {
         let age = format!("{} s", now_ms.saturating_sub(it.started_at_ms) / 1000);
@@ -197,7 +197,7 @@ fn describe_leadership(node: &ClusterNode) -> String {
         ClusterNode { is_up: false, .. } => "unreachable".to_owned(),
         ClusterNode { recovering_groups: Some(1..), .. } => "catching up".to_owned(),
         ClusterNode { leads, is_drained, .. } => {
-            format_count(leads.len() as u64, "group") + if *is_drained == Some(true) { " (drained)" } else { "" }
+            format_count(leads.len() as u64, "Raft group") + if *is_drained == Some(true) { " (drained)" } else { "" }
         }
     }
 }

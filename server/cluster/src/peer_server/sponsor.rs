@@ -63,7 +63,7 @@ pub(super) async fn ask_controller(services: &Services, request: ClusterRequest)
         Ok(response) => HandshakeResponse::Control { response },
         Err(Failure::Rejected(reason)) => HandshakeResponse::Rejected { reason: reason.to_string() },
         Err(failure) => HandshakeResponse::Unavailable {
-            reason: format!("the controller is unavailable ({failure}). Check that group 0 has a quorum"),
+            reason: format!("the controller is unavailable ({failure}). Check that Raft group 0 has a quorum"),
         },
     }
 }
@@ -93,8 +93,8 @@ async fn check_new_node(
     // The node would refuse the cluster itself, but only after it has received a row in the map.
     if let Some(requested) = status.groups_setting.filter(|requested| *requested != own.groups_count) {
         bail!(
-            "--groups is {requested}, but the cluster has {}. Start the node without --groups",
-            pluralize(own.groups_count.into(), "group")
+            "--raft-groups is {requested}, but the cluster has {}. Start the node without --raft-groups",
+            pluralize(own.groups_count.into(), "Raft group")
         );
     }
     require_feature_support([own, &status])?;

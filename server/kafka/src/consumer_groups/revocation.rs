@@ -76,7 +76,7 @@ async fn remove_members(
     let count = members.len();
     if count > 0 {
         coordinator.call(GroupRequest::Group(group.key.clone(), GroupOp::Leave(members))).await?;
-        tracing::info!(consumer_group = ?group.key.id(), count, "removed consumer group members whose access has ended");
+        tracing::info!(consumer_group = ?group.key.id(), count, "removed group members whose access has ended");
     }
     Ok(())
 }

@@ -62,21 +62,24 @@ fn record_connections(peers: &Peers, before: &BTreeSet<NodeId>, events: &EventLo
 }
 
 fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, events: &EventLog) {
-    let group_ids = groups.iter().map(|group| group.0.to_string()).collect::<Vec<_>>().join(",");
-    let groups = groups.len();
+    let raft_group_ids = groups.iter().map(|group| group.0.to_string()).collect::<Vec<_>>().join(",");
+    let raft_groups = groups.len();
     match event {
-        SnapshotEvent::Started => tracing::info!(groups, %group_ids, "snapshot install started"),
+        SnapshotEvent::Started => tracing::info!(raft_groups, %raft_group_ids, "snapshot install started"),
         SnapshotEvent::Installed => {
-            tracing::info!(groups, %group_ids, "snapshot installed");
-            events.info("snapshot", format!("installed a snapshot of {}", format_count(groups as u64, "Raft group")));
+            tracing::info!(raft_groups, %raft_group_ids, "snapshot installed");
+            events.info(
+                "snapshot",
+                format!("installed a snapshot of {}", format_count(raft_groups as u64, "Raft group")),
+            );
         }
         SnapshotEvent::LogFull => {
-            tracing::warn!(groups, %group_ids, reason = "the log is full", "snapshot install failed; retrying");
+            tracing::warn!(raft_groups, %raft_group_ids, reason = "the log is full", "snapshot install failed; retrying");
         }
         SnapshotEvent::Cancelled => {
-            tracing::info!(groups, %group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
+            tracing::info!(raft_groups, %raft_group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
         }
-        SnapshotEvent::Sent(peer) => tracing::info!(%peer, groups, %group_ids, "snapshot sent"),
+        SnapshotEvent::Sent(peer) => tracing::info!(%peer, raft_groups, %raft_group_ids, "snapshot sent"),
     }
 }
 
@@ -93,16 +96,16 @@ enum LeaderChange {
 
 impl LeaderChange {
     fn log(self, group_terms: &[(GroupId, u64)]) {
-        let groups = group_terms.len();
+        let raft_groups = group_terms.len();
         let terms: Vec<_> = group_terms.iter().map(|(group, term)| format!("{}:{term}", group.0)).collect();
-        let group_terms = terms.join(",");
+        let raft_group_terms = terms.join(",");
         match self {
             Self::Lost { previous } => {
-                tracing::warn!(previous_leader = %previous, groups, %group_terms, "leader lost; election in progress");
+                tracing::warn!(previous_leader = %previous, raft_groups, %raft_group_terms, "leader lost; election in progress");
             }
-            Self::Elected { leader } => tracing::info!(%leader, groups, %group_terms, "leader elected"),
+            Self::Elected { leader } => tracing::info!(%leader, raft_groups, %raft_group_terms, "leader elected"),
             Self::Changed { previous, leader } => {
-                tracing::info!(%leader, previous_leader = %previous, groups, %group_terms, "leader changed");
+                tracing::info!(%leader, previous_leader = %previous, raft_groups, %raft_group_terms, "leader changed");
             }
         }
     }
