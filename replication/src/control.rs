@@ -20,6 +20,7 @@ mod group;
 mod map;
 mod message;
 mod node;
+mod node_names;
 mod part;
 mod refusal;
 mod rows;

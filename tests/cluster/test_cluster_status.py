@@ -37,7 +37,9 @@ def test_status_follows_a_cluster_until_it_has_lost_its_quorum(tmp_path, driver)
         assert (undrained["cluster"], [node["id"] for node in undrained["nodes"]]) == (report["cluster"], ids)
 
         third.kill()
-        is_noticed = lambda it: f"lost its connection to node {ids[2]}" in [event["message"] for event in it["events"]]
+        is_noticed = lambda it: (
+            f"lost its connection to node {third.peer}" in [event["message"] for event in it["events"]]
+        )
         is_degraded = lambda it: it["summary"].startswith("DEGRADED: serving with 2 of 3 nodes") and is_noticed(it)
         report = wait_for_report(survivor, is_degraded, "the loss of a node", ROOT)
         assert ids[2] in [condition["node"] for condition in report["conditions"]]
@@ -94,7 +96,7 @@ def test_status_names_a_follower_whose_disk_is_stalled(tmp_path, driver):
         wait_until(cluster.is_healthy, "a healthy cluster", 60, 0.3)
         cluster.move_all_leaders_to(leader)
         stream = raw_http.Account(leader.target).create_basin().create_stream()
-        expected = f"DEGRADED: the disk of node {cluster.status()['nodes'][2]['id']} is stalled"
+        expected = f"DEGRADED: the disk of node {stalled.peer} is stalled"
         switch.touch()
         is_reported = lambda: stream.append("x") and cluster.status()["summary"] == expected
         wait_until(is_reported, "the stall is reported", 60, 0.2)

@@ -37,11 +37,6 @@ def is_serving_grpc(node):
     return response.body == raw_grpc.framed(b"\x08\x01")
 
 
-def node_ids(cluster):
-    ids = {node["address"]: node["id"] for node in cluster.status()["nodes"]}
-    return [ids[node.peer] for node in cluster.nodes]
-
-
 @contextlib.contextmanager
 def waiting_node(tmp_path, driver, *arguments):
     """Starts a node with an empty directory, which waits for a cluster."""
@@ -76,7 +71,7 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, [*SMALL_LOG, "--workers", "2"])
     isolated, second, third = cluster.nodes
     with PeerProxy(cluster, second) as to_second, PeerProxy(cluster, third) as to_third, cluster:
-        ids = node_ids(cluster)
+        names = [node.peer for node in cluster.nodes]
         # Connections from the other nodes still reach it.
         to_second.rejects = to_third.rejects = lambda source: source is isolated
         wait_until(lambda: get(isolated, "/readyz")[0] == 503, "the isolated node is not ready")
@@ -85,19 +80,18 @@ def test_node_that_cannot_connect_to_its_peers_is_not_ready(tmp_path, driver):
         assert get(isolated, "/livez")[0] == 200 and get(second, "/caughtupz")[0] == 503
         assert isolated.metric("millrace_ready ") == 0 and isolated.metric("millrace_peer_connected{") == 0
         status = cluster.command("status", second.peer)
-        links = re.findall(r"broken link: node (\w+) cannot connect to node (\w+)", status.stdout)
-        assert status.returncode == 1 and set(links) == {(ids[0], ids[1]), (ids[0], ids[2])}, status.stdout
+        links = re.findall(r"broken link: node ([\w.]+:\d+) cannot connect to node ([\w.]+:\d+)", status.stdout)
+        assert status.returncode == 1 and set(links) == {(names[0], names[1]), (names[0], names[2])}, status.stdout
 
         to_second.rejects = to_third.rejects = lambda source: False
         wait_until(lambda: get(isolated, "/caughtupz")[0] == 200, "the node catches up", interval=0.2)
-        for peer in ids[1:]:
+        for peer in names[1:]:
             wait_until(lambda: f"peer connection restored peer={peer} down_ms=" in isolated.log(), "a log line")
 
 
 def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
     with Cluster(tmp_path, driver, [*ARGUMENTS, "--log-format", "json"]) as cluster:
         victim, survivor, _ = cluster.nodes
-        victim_id = node_ids(cluster)[0]
         cluster.move_all_leaders_to(victim)
 
         def events(message, **fields):
@@ -111,16 +105,16 @@ def test_failover_is_logged_and_blocks_the_next_restart(tmp_path, driver):
                 pair.split(":")[0]: line["leader"] for line in lines for pair in line["raft_group_terms"].split(",")
             }
 
-        wait_until(lambda: list(logged_leaders().values()) == [victim_id] * 31, "the transfers are logged")
+        wait_until(lambda: list(logged_leaders().values()) == [victim.peer] * 31, "the transfers are logged")
         wait_until(lambda: get(survivor, "/caughtupz")[0] == 200, "all replicas are caught up")
         assert not events("node is not ready"), "leadership transfers do not affect readiness"
 
         earlier_count = len(events("leader changed"))
         victim.kill()
         assert get(survivor, "/caughtupz")[0] == 503
-        wait_until(lambda: victim_id not in logged_leaders().values(), "the failover is logged")
+        wait_until(lambda: victim.peer not in logged_leaders().values(), "the failover is logged")
         failover = events("leader changed")[earlier_count:]
-        assert sum(line["raft_groups"] for line in failover if line["previous_leader"] == victim_id) >= 31
+        assert sum(line["raft_groups"] for line in failover if line["previous_leader"] == victim.peer) >= 31
         assert len(failover) < 31, "groups share log lines"
 
         cluster.wait([survivor])

@@ -62,7 +62,7 @@ def check_failure_is_reported(cluster, node, broken, reason):
     assert (data["state"], healthy["state"], failed["state"]) == ("online", "online", "failed")
     assert reason in failed["reason"] and healthy["disk"]["capacity_bytes"] == CAPACITY_BYTES
     wait_until(lambda: cluster.member(node)["drives"][1]["sync_latency_us"] is not None, "a sync latency")
-    summary = f"DEGRADED: drive {broken} of node {member['id']} has failed"
+    summary = f"DEGRADED: drive {broken} of node {node.peer} has failed"
     wait_until(lambda: cluster.status()["summary"] == summary, summary)
     rows = [line.split()[1:3] for line in cluster.command("status", node.peer).stdout.splitlines()]
     assert [str(broken), "failed"] in rows

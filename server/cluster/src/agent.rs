@@ -193,7 +193,7 @@ impl AgentTask {
     async fn stop(&self, removal: Removal) {
         // With the tombstone in the cache, the next start stops before it opens the log.
         write_cache(&self.peers, &self.peers.map()).await;
-        let node = self.peers.me;
+        let node = &self.peers.address;
         let detail = removal_message(removal);
         tracing::warn!(%node, detail, "node was removed from the cluster; stopping");
         if let Err(error) = process::request_stop() {

@@ -292,7 +292,7 @@ impl Cluster {
     pub fn describe(&self) -> String {
         let nodes = pluralize(self.nodes_count(), "node");
         let cluster = self.file.contents().initial_cluster.cluster;
-        format!("node {} at {} in cluster {cluster} of {nodes}", self.me, self.address)
+        format!("node {} (ID {}) in cluster {cluster} of {nodes}", self.address, self.me)
     }
 
     fn first_worker_peers(&self, initial_cluster: InitialCluster, node: &Node, workers_count: u16) -> Peers {

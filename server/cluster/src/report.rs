@@ -75,7 +75,7 @@ fn build(survey: &Survey) -> ClusterStatus {
     let mut events: Vec<_> = survey.statuses().flat_map(|node| &node.events).cloned().collect();
     events.sort_by_key(|event| Reverse(event.time_ms));
     events.truncate(EVENTS_MAX);
-    ClusterStatus {
+    let mut status = ClusterStatus {
         health,
         summary,
         cluster: survey.cluster.map(|cluster| cluster.to_string()),
@@ -90,6 +90,17 @@ fn build(survey: &Survey) -> ClusterStatus {
         leaders_count: u32::try_from(leaders_count).expect("group IDs have 32 bits"),
         groups,
         events,
+    };
+    name_nodes(&mut status, &survey.map);
+    status
+}
+
+/// Replaces the node IDs in all messages of the report with names.
+fn name_nodes(status: &mut ClusterStatus, map: &ClusterMap) {
+    let conditions = status.conditions.iter_mut().map(|condition| &mut condition.message);
+    let waiting = status.placement.iter_mut().flat_map(|placement| &mut placement.waiting);
+    for message in conditions.chain(waiting).chain(&mut status.warnings).chain([&mut status.summary]) {
+        *message = map.with_node_names(message);
     }
 }
 

@@ -37,7 +37,7 @@ enum Reachability {
 impl Connectivity {
     /// Records an opened connection, and logs one line when that makes `peer` reachable. `was_failing` is true if the
     /// connection was reported to [`Self::failed`].
-    pub(crate) fn opened(&self, peer: NodeId, was_failing: bool) {
+    pub(crate) fn opened(&self, peer: NodeId, name: &str, was_failing: bool) {
         let mut peers = self.lock();
         let connections = peers.entry(peer).or_default();
         connections.failing_count = connections.failing_count.saturating_sub(was_failing.into());
@@ -45,10 +45,10 @@ impl Connectivity {
             return;
         }
         match std::mem::replace(&mut connections.reachability, Reachability::Reachable) {
-            Reachability::NeverReached => tracing::info!(%peer, "peer connection established"),
+            Reachability::NeverReached => tracing::info!(peer = %name, "peer connection established"),
             Reachability::Reachable => {}
             Reachability::LostAt(lost_at) => {
-                tracing::info!(%peer, down_ms = lost_at.elapsed().as_millis(), "peer connection restored");
+                tracing::info!(peer = %name, down_ms = lost_at.elapsed().as_millis(), "peer connection restored");
             }
         }
     }
@@ -121,11 +121,11 @@ mod tests {
     fn a_peer_is_unreachable_until_its_last_failed_connection_has_reopened() {
         let connectivity = Connectivity::default();
         assert!(!connectivity.is_unreachable(PEER), "it was never needed");
-        connectivity.opened(PEER, false);
+        connectivity.opened(PEER, "peer:7070", false);
         (0..2).for_each(|_| connectivity.failed(PEER));
-        connectivity.opened(PEER, true);
+        connectivity.opened(PEER, "peer:7070", true);
         assert_eq!((connectivity.unreachable(), connectivity.unreachable_secs().len()), (vec![PEER], 1));
-        connectivity.opened(PEER, true);
+        connectivity.opened(PEER, "peer:7070", true);
         assert!(!connectivity.is_unreachable(PEER));
     }
 
@@ -135,7 +135,7 @@ mod tests {
         connectivity.failed(PEER);
         connectivity.abandoned(PEER);
         assert!(connectivity.is_unreachable(PEER) && connectivity.unreachable_secs().is_empty());
-        connectivity.opened(PEER, false);
+        connectivity.opened(PEER, "peer:7070", false);
         assert!(!connectivity.is_unreachable(PEER));
     }
 }

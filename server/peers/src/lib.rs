@@ -218,7 +218,7 @@ impl Peers {
         let NodeFacts { id: to, ref address, .. } = *node;
         let request = self.connect_request(to, kind);
         let sent_at = Instant::now();
-        let rejected = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, reason);
+        let rejected = |reason: String| io::Error::new(io::ErrorKind::PermissionDenied, map.with_node_names(&reason));
         match exchange(&mut stream, &request).await? {
             HandshakeResponse::Connected { time, feature_level_max, class_shards } => {
                 let clock_check = self.clocks.record_and_check(map, to, time, sent_at.elapsed());
@@ -278,7 +278,7 @@ impl Peers {
         let file = Arc::clone(&self.file);
         if tokio::task::spawn_blocking(move || incarnations.mark_stale(forgotten, || file.advance_epoch(0))).await?? {
             tracing::error!(
-                reported_by = %node,
+                reported_by = %self.map().node_name(node),
                 "stale data directory: a peer has seen a later state of this node; restarting to replace its \
                  replicas. Start all other nodes, and check `millrace cluster status`"
             );

@@ -61,10 +61,11 @@ pub async fn refresh_handshakes(peers: Peers) {
 async fn shake_hands(peers: Peers, node: NodeId) {
     match peers.open(node, ConnectionKind::Replication).await {
         Ok((mut connection, ..)) => {
-            peers.connectivity.opened(node, false);
+            peers.connectivity.opened(node, &peers.map().node_name(node), false);
             drop(connection.shutdown().await);
         }
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !peers.connectivity.is_unreachable(node) => {
+            let node = peers.map().node_name(node);
             tracing::warn!(%node, %error, "peer handshake rejected; open connections could not be \
                  re-established if they failed");
         }

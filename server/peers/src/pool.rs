@@ -129,6 +129,7 @@ impl Connection {
             }
             let is_rejected = error.kind() == io::ErrorKind::PermissionDenied;
             if last_logged.replace(is_rejected) != Some(is_rejected) {
+                let node = peers.map().node_name(node);
                 tracing::warn!(%node, connection = ?self.lane, %error, "peer connection failed; retrying");
             }
             if is_rejected && self.lane == Lane::Replication {
@@ -148,7 +149,8 @@ impl Connection {
             Ok(opened) => opened,
             Err(error) => return error,
         };
-        self.pool.peers.connectivity.opened(self.to, self.outbox.is_failed());
+        let name = self.pool.peers.map().node_name(self.to);
+        self.pool.peers.connectivity.opened(self.to, &name, self.outbox.is_failed());
         self.outbox.class_shards.set(Some(class_shards));
         self.outbox.set_open();
         let ended = self.serve(stream, is_replication.then(DeltaCodec::default)).await;

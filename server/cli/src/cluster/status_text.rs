@@ -13,6 +13,7 @@ use super::watch::describe_progress;
 /// Renders the report without its groups and events. With `is_complete`, no list is cut.
 pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
     let lines_max = if is_complete { usize::MAX } else { LINES_MAX };
+    let names = NodeNames::new(&status.nodes);
     let mut text = escape(&status.summary) + "\n";
     text.extend(
         status.conditions.iter().take(lines_max).map(|condition| format!("- {}\n", escape(&condition.message))),
@@ -31,22 +32,27 @@ pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
     text += "\n";
     text += &render_nodes(&nodes);
     text += &describe_omitted(status.nodes.len() - nodes.len(), "node");
-    text += &render_drives(&nodes, if is_complete { usize::MAX } else { DRIVE_LINES_MAX });
-    text.extend(status.placement.iter().map(|placement| render_moves(placement, status.time_ms, lines_max)));
+    text += &render_drives(&nodes, &names, if is_complete { usize::MAX } else { DRIVE_LINES_MAX });
+    text.extend(status.placement.iter().map(|placement| render_moves(placement, &names, status.time_ms, lines_max)));
     text
 }
 
 /// Renders the groups after an empty line.
 pub(super) fn render_groups(status: &ClusterStatus) -> String {
-    let header = "\ngroup  leader                term  lag entries  lag ms  in sync  replicas\n".to_owned();
-    header + &status.groups.iter().map(group_row).collect::<String>()
+    let names = NodeNames::new(&status.nodes);
+    let mut table = Table::new(&["Raft group", "leader", "term", "lag entries", "lag ms", "in sync", "replicas"]);
+    for group in &status.groups {
+        table.row(group_row(group, &names));
+    }
+    format!("\n{}", table.render())
 }
 
 /// Renders the events after an empty line, oldest first.
 pub(super) fn render_events(status: &ClusterStatus) -> String {
+    let names = NodeNames::new(&status.nodes);
     let mut table = Table::new(&["time", "node", "event"]);
     for event in status.events.iter().rev() {
-        table.row(vec![format_timestamp(event.time_ms), event.node.clone(), event.message.clone()]);
+        table.row(vec![format_timestamp(event.time_ms), names.of(&event.node), event.message.clone()]);
     }
     format!("\n{}", table.render())
 }
@@ -87,9 +93,12 @@ fn render_zones(nodes: &[ClusterNode]) -> String {
 }
 
 /// Renders the moves and the reason why others wait, after an empty line. `now_ms` is in Unix milliseconds.
-fn render_moves(placement: &ReplicaPlacement, now_ms: u64, lines_max: usize) -> String {
+fn render_moves(placement: &ReplicaPlacement, names: &NodeNames<'_>, now_ms: u64, lines_max: usize) -> String {
     let mut table = Table::new(&["moving Raft group", "reason", "from", "to", "age", "progress"]);
-    let list = |nodes: &[String]| or_dash((!nodes.is_empty()).then(|| nodes.join(",")));
+    let list = |nodes: &[String]| {
+        let named: Vec<_> = nodes.iter().map(|node| names.of(node)).collect();
+        or_dash((!named.is_empty()).then(|| named.join(",")))
+    };
     for it in placement.moves.iter().take(lines_max) {
         let age = format!("{} s", now_ms.saturating_sub(it.started_at_ms) / 1000);
         table.row(vec![
@@ -131,8 +140,7 @@ fn zone_of(node: &ClusterNode) -> Option<String> {
 type Column = (&'static str, fn(&ClusterNode) -> Option<String>);
 
 const NODE_COLUMNS: [Column; 9] = [
-    ("node", |node| Some(node.id.clone())),
-    ("address", |node| Some(node.address.clone())),
+    ("node", |node| Some(node.address.clone())),
     ("zone", zone_of),
     ("version", |node| node.version.clone()),
     ("log", |node| node.disk.map(describe_disk)),
@@ -140,6 +148,7 @@ const NODE_COLUMNS: [Column; 9] = [
     ("tier backlog", |node| node.tier.map(|tier| format!("{}, {} s", format_bytes(tier.pending_bytes), tier.lag_secs))),
     ("replicas", |node| Some(node.replicas.len().to_string() + if node.is_leaving { " (leaving)" } else { "" })),
     ("leads", |node| Some(describe_leadership(node))),
+    ("id", |node| Some(node.id.clone())),
 ];
 
 /// Renders the nodes. A column appears only if some node has a value for it.
@@ -156,7 +165,7 @@ fn render_nodes(nodes: &[&ClusterNode]) -> String {
 }
 
 /// Renders the drives of the nodes that have several, after an empty line. A list that is cut keeps the faulty ones.
-fn render_drives(nodes: &[&ClusterNode], lines_max: usize) -> String {
+fn render_drives(nodes: &[&ClusterNode], names: &NodeNames<'_>, lines_max: usize) -> String {
     let lists = nodes.iter().filter_map(|node| Some((&node.id, node.drives.as_ref().filter(|all| all.len() > 1)?)));
     let mut drives: Vec<_> = lists.flat_map(|(node, all)| all.iter().map(move |drive| (node, drive))).collect();
     if drives.is_empty() {
@@ -169,7 +178,7 @@ fn render_drives(nodes: &[&ClusterNode], lines_max: usize) -> String {
     for &(node, drive) in drives.iter().take(lines_max) {
         let disk = (drive.state == DriveHealth::Online).then_some(drive.disk);
         table.row(vec![
-            node.clone(),
+            names.of(node),
             drive.path.clone(),
             drive.state.name().to_owned(),
             drive.shards_count.to_string(),
@@ -202,21 +211,34 @@ fn describe_leadership(node: &ClusterNode) -> String {
     }
 }
 
-fn group_row(group: &RaftGroup) -> String {
-    let [term, entries, ms, in_sync] =
-        [group.term, group.lag_entries, group.lag_ms, group.in_sync_replicas].map(or_dash);
-    let leader = or_dash(group.leader.as_ref());
-    let mut line = format!("{:>5}  {leader:16}  {term:>8}  {entries:>11}  {ms:>6}  {in_sync:>7}", group.group);
-    line.extend(group.replicas.iter().map(|GroupReplica { node, is_voter, is_in_sync }| {
-        match (is_voter, is_in_sync) {
-            (false, _) => format!("  {node} (learner)"),
-            (true, false) => format!("  {node} (not in sync)"),
-            (true, true) => format!("  {node}"),
-        }
-    }));
-    line.extend(group.transferring_to.iter().map(|node| format!("  transferring to {node}")));
-    line.extend(group.snapshot_receivers.iter().map(|node| format!("  sending snapshot to {node}")));
-    escape(&line) + "\n"
+fn group_row(group: &RaftGroup, names: &NodeNames<'_>) -> Vec<String> {
+    let describe = |GroupReplica { node, is_voter, is_in_sync }: &GroupReplica| match (is_voter, is_in_sync) {
+        (false, _) => format!("{} (learner)", names.of(node)),
+        (true, false) => format!("{} (not in sync)", names.of(node)),
+        (true, true) => names.of(node),
+    };
+    let mut replicas: Vec<_> = group.replicas.iter().map(describe).collect();
+    replicas.extend(group.transferring_to.iter().map(|node| format!("transferring to {}", names.of(node))));
+    replicas.extend(group.snapshot_receivers.iter().map(|node| format!("sending snapshot to {}", names.of(node))));
+    let mut row = vec![group.group.to_string(), or_dash(group.leader.as_ref().map(|node| names.of(node)))];
+    row.extend([group.term, group.lag_entries, group.lag_ms, group.in_sync_replicas].map(or_dash));
+    row.push(replicas.join("  "));
+    row
+}
+
+/// The addresses that identify a node of the report, by its ID.
+struct NodeNames<'a>(BTreeMap<&'a str, &'a str>);
+
+impl<'a> NodeNames<'a> {
+    fn new(nodes: &'a [ClusterNode]) -> Self {
+        let is_unique = |node: &&ClusterNode| nodes.iter().filter(|other| other.address == node.address).count() == 1;
+        Self(nodes.iter().filter(is_unique).map(|node| (node.id.as_str(), node.address.as_str())).collect())
+    }
+
+    /// Returns the address of a node, or its ID if it has been removed or shares its address.
+    fn of(&self, id: &str) -> String {
+        self.0.get(id).copied().unwrap_or(id).to_owned()
+    }
 }
 
 fn or_dash(known: Option<impl ToString>) -> String {
@@ -263,13 +285,13 @@ mod tests {
             })
         };
         let node = json!({
-            "id": "a", "address": "", "is_up": true, "is_learner": false, "leads": [],
+            "id": "a", "address": "a:1", "is_up": true, "is_learner": false, "leads": [],
             "drives": (0..4).map(drive).collect::<Vec<_>>(),
         });
         let node: ClusterNode = serde_json::from_value(node).unwrap();
-        let text = render_drives(&[&node], 2);
+        let text = render_drives(&[&node], &NodeNames::new(std::slice::from_ref(&node)), 2);
         let rows: Vec<Vec<_>> = text.lines().skip(2).map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(rows[0], ["a", "/drive-3", "failed", "2", "-", "-", "-"]);
+        assert_eq!(rows[0], ["a:1", "/drive-3", "failed", "2", "-", "-", "-"]);
         assert!(rows[1].ends_with(&["0.25", "ms"]) && text.contains("2 drives not shown"), "{text}");
     }
 }

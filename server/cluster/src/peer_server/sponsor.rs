@@ -45,7 +45,7 @@ pub(super) async fn admit(
     };
     let response = ask_controller(services, request).await;
     if let HandshakeResponse::Control { response: ClusterResponse::Joined(map) } = &response {
-        tracing::info!(node = %id, %address, "admitted a new node");
+        tracing::info!(node = %address, %id, "admitted a new node");
         HandshakeResponse::Admitted { map: Some(cache_of(map)) }
     } else if let HandshakeResponse::Control { response: ClusterResponse::Refused(refusal) } = &response {
         HandshakeResponse::Rejected { reason: refusal.to_string() }

@@ -188,7 +188,7 @@ fn an_offline_drive_degrades_the_cluster() {
     };
     let mut survey = cluster.survey();
     survey.record(NodeId(2), Ok(NodeStatus { drives: Some(vec![drive]), ..cluster.status(2) }));
-    assert_eq!(build(&survey).summary, format!("DEGRADED: drive /a of node {} has failed", NodeId(2)));
+    assert_eq!(build(&survey).summary, "DEGRADED: drive /a of node node-2:7070 has failed");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn a_node_that_needs_a_move_in_place_causes_a_warning_with_the_command() {
 fn a_node_without_a_zone_causes_a_warning_only_if_others_have_one() {
     let mut cluster = Cluster::new(3);
     let mut survey = Survey::new(NodeStatus { zone: String::new(), ..cluster.status(1) }, cluster.survey().map);
-    assert!(build(&survey).warnings.concat().contains(&format!("`zone` is missing on node {},", NodeId(1))));
+    assert!(build(&survey).warnings.concat().contains("`zone` is missing on node node-1:7070,"));
     for node in [2, 3] {
         survey.record(NodeId(node), Ok(NodeStatus { zone: String::new(), ..cluster.status(node) }));
     }

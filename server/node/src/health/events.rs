@@ -11,6 +11,7 @@ use commands::output::format_count;
 use engine::driver::SnapshotEvent;
 use model::{GroupId, NodeId};
 use peers::Peers;
+use replication::control::ClusterMap;
 
 use super::Health;
 use super::event_log::EventLog;
@@ -25,12 +26,15 @@ pub async fn log_events(peers: &Peers, health: &Health) {
     for sample_number in 0..u64::MAX {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         if sample_number.is_multiple_of(SNAPSHOT_SAMPLES) {
-            leaders.snapshot_events.take().iter().for_each(|(event, groups)| log_snapshots(*event, groups, events));
+            for (event, groups) in &leaders.snapshot_events.take() {
+                log_snapshots(*event, groups, &peers.map(), events);
+            }
         }
         let sample = |group| (group, leaders.leader_of(group), leaders.term(group));
         for (change, terms) in history.update(leaders.groups().map(sample)) {
-            change.log(&terms);
-            change.record(terms.len(), events);
+            let map = peers.map();
+            change.log(&terms, &map);
+            change.record(terms.len(), &map, events);
         }
         disconnected = record_connections(peers, &disconnected, events);
         let readiness = health.readiness.check();
@@ -53,15 +57,15 @@ pub async fn log_events(peers: &Peers, health: &Health) {
 fn record_connections(peers: &Peers, before: &BTreeSet<NodeId>, events: &EventLog) -> BTreeSet<NodeId> {
     let now: BTreeSet<_> = peers.connectivity.unreachable_secs().into_iter().map(|(peer, _)| peer).collect();
     for peer in now.difference(before) {
-        events.warn("peer_disconnected", format!("lost its connection to node {peer}"));
+        events.warn("peer_disconnected", format!("lost its connection to node {}", peers.map().node_name(*peer)));
     }
     for peer in before.difference(&now) {
-        events.info("peer_connected", format!("reconnected to node {peer}"));
+        events.info("peer_connected", format!("reconnected to node {}", peers.map().node_name(*peer)));
     }
     now
 }
 
-fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, events: &EventLog) {
+fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, map: &ClusterMap, events: &EventLog) {
     let raft_group_ids = groups.iter().map(|group| group.0.to_string()).collect::<Vec<_>>().join(",");
     let raft_groups = groups.len();
     match event {
@@ -79,7 +83,10 @@ fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, events: &Even
         SnapshotEvent::Cancelled => {
             tracing::info!(raft_groups, %raft_group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
         }
-        SnapshotEvent::Sent(peer) => tracing::info!(%peer, raft_groups, %raft_group_ids, "snapshot sent"),
+        SnapshotEvent::Sent(peer) => {
+            let peer = map.node_name(peer);
+            tracing::info!(%peer, raft_groups, %raft_group_ids, "snapshot sent");
+        }
     }
 }
 
@@ -95,33 +102,42 @@ enum LeaderChange {
 }
 
 impl LeaderChange {
-    fn log(self, group_terms: &[(GroupId, u64)]) {
+    fn log(self, group_terms: &[(GroupId, u64)], map: &ClusterMap) {
         let raft_groups = group_terms.len();
         let terms: Vec<_> = group_terms.iter().map(|(group, term)| format!("{}:{term}", group.0)).collect();
         let raft_group_terms = terms.join(",");
         match self {
             Self::Lost { previous } => {
-                tracing::warn!(previous_leader = %previous, raft_groups, %raft_group_terms, "leader lost; election in progress");
+                let previous_leader = map.node_name(previous);
+                tracing::warn!(%previous_leader, raft_groups, %raft_group_terms, "leader lost; election in progress");
             }
-            Self::Elected { leader } => tracing::info!(%leader, raft_groups, %raft_group_terms, "leader elected"),
+            Self::Elected { leader } => {
+                let leader = map.node_name(leader);
+                tracing::info!(%leader, raft_groups, %raft_group_terms, "leader elected");
+            }
             Self::Changed { previous, leader } => {
-                tracing::info!(%leader, previous_leader = %previous, raft_groups, %raft_group_terms, "leader changed");
+                let leader = map.node_name(leader);
+                let previous_leader = map.node_name(previous);
+                tracing::info!(%leader, %previous_leader, raft_groups, %raft_group_terms, "leader changed");
             }
         }
     }
 
     /// Records the change as an event. Every node observes a new leader, so only that leader records it.
-    fn record(self, groups_count: usize, events: &EventLog) {
+    fn record(self, groups_count: usize, map: &ClusterMap, events: &EventLog) {
         let groups = format_count(groups_count as u64, "Raft group");
         match self {
             Self::Lost { previous } => {
-                events.warn("leader_lost", format!("has no leader for {groups} that node {previous} led"));
+                events.warn(
+                    "leader_lost",
+                    format!("has no leader for {groups} that node {} led", map.node_name(previous)),
+                );
             }
             Self::Elected { leader } if leader == events.node => {
                 events.info("leader_elected", format!("was elected leader of {groups}"));
             }
             Self::Changed { previous, leader } if leader == events.node => {
-                events.info("leader_changed", format!("took over {groups} from node {previous}"));
+                events.info("leader_changed", format!("took over {groups} from node {}", map.node_name(previous)));
             }
             Self::Elected { .. } | Self::Changed { .. } => {}
         }

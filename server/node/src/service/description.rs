@@ -66,7 +66,7 @@ fn cluster_replicas(peers: &Peers, layout: &StreamLayout) -> Vec<Replica> {
             (false, true) => Role::Follower,
             (false, false) => Role::Learner,
         };
-        let node = map.node(state.id).map_or_else(|| state.id.to_string(), |node| node.facts.address.clone());
+        let node = map.node_name(state.id);
         Replica { node, role, reachable: state.lag_entries.is_some(), lag_entries: state.lag_entries }
     };
     states.iter().map(describe).collect()

@@ -29,7 +29,10 @@ impl Services {
             return Ok(());
         }
         if let Some(peers) = self.shard_client.peers() {
-            peers.check_support(level).await.map_err(|peer| Rejected::Invalid(peer.to_string()))?;
+            peers
+                .check_support(level)
+                .await
+                .map_err(|peer| Rejected::Invalid(peers.map().with_node_names(&peer.to_string())))?;
         }
         self.registry_request(RegistryRequest::RaiseFeatureLevel { level }).await?;
         self.refresh_metadata(None).await

@@ -124,6 +124,7 @@ impl RemoteNodes {
             if self.last_logged.get().is_none_or(|last_logged| now > last_logged + LOG_INTERVAL) {
                 self.last_logged.set(Some(now));
                 let reason = error.map_or_else(|| "timed out".to_owned(), |error| error.to_string());
+                let node = self.peers.map().node_name(node);
                 tracing::warn!(%node, error = %reason, "usage query to another node failed; the result omits its counts");
             }
         }
