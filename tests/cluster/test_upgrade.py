@@ -126,10 +126,9 @@ def test_a_rolling_upgrade_raises_the_feature_level_only_when_every_node_support
             restart(node, NEXT_LEVEL)
             cluster.wait().wait_until_healthy()
             acknowledged.append_to_all(last)
-        last_id = cluster.member(last)["id"]
-        assert f"node {last_id} runs a version of Millrace without feature level 4" in use_feature().json()["message"]
+        assert f"node {last.peer} runs a version of Millrace without feature level 4" in use_feature().json()["message"]
         assert last.terminate() == 0
-        assert f"node {last_id} is unreachable" in use_feature().json()["message"]
+        assert f"node {last.peer} is unreachable" in use_feature().json()["message"]
 
         install(last, NEXT_LEVEL)
         last.spawn()
@@ -137,7 +136,7 @@ def test_a_rolling_upgrade_raises_the_feature_level_only_when_every_node_support
         assert use_feature().status == 201
 
         restart(last, THIS_VERSION)
-        refusal = f"node {last_id} supports only feature level 3"
+        refusal = f"node {last.peer} supports only feature level 3"
         wait_until(lambda: refusal in first.log() + second.log(), "the downgraded node is refused")
         acknowledged.append_to_all(first)
         restart(last, NEXT_LEVEL)

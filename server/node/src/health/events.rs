@@ -78,10 +78,12 @@ fn log_snapshots(event: SnapshotEvent, groups: &BTreeSet<GroupId>, map: &Cluster
             );
         }
         SnapshotEvent::LogFull => {
-            tracing::warn!(raft_groups, %raft_group_ids, reason = "the log is full", "snapshot install failed; retrying");
+            let reason = "the log is full";
+            tracing::warn!(raft_groups, %raft_group_ids, reason, "snapshot install failed; retrying");
         }
         SnapshotEvent::Cancelled => {
-            tracing::info!(raft_groups, %raft_group_ids, reason = "the leader is not ahead", "snapshot install cancelled");
+            let reason = "the leader is not ahead";
+            tracing::info!(raft_groups, %raft_group_ids, reason, "snapshot install cancelled");
         }
         SnapshotEvent::Sent(peer) => {
             let peer = map.node_name(peer);
