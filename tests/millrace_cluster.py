@@ -40,10 +40,15 @@ class RetryingBasin(raw_http.Basin):
         return response
 
 
-class Cluster:
-    """A set of nodes with data directories in `folder`. Peer connections are plaintext unless `encrypt` is set.
+def authenticates_clients(node):
+    settings = " ".join(map(str, [*node.arguments, *node.environment]))
+    return re.search(r"--root-token|--auth|--oidc|tls-client-ca|MILLRACE_ROOT_TOKEN", settings) is not None
 
-    With `zones`, the nodes take turns in that many zones.
+
+class Cluster:
+    """A set of nodes with data directories in `folder`. With `zones`, they take turns in that many zones.
+
+    The nodes have a join secret if `encrypt` is set or they authenticate clients. Otherwise peers use plaintext.
     """
 
     # The number of data groups with which `start` creates the cluster, or 0 for the server's default. Nodes that join
@@ -51,7 +56,7 @@ class Cluster:
     groups_count = 30
 
     def __init__(self, folder, driver="auto", arguments=(), nodes=3, encrypt=False, zones=0):
-        self.init_flags = ["--encrypt"] if encrypt else []
+        self.has_secret = encrypt
         # Flags with which `millrace cluster` commands present a client certificate.
         self.certificate_flags = []
         self.folder = pathlib.Path(folder)
@@ -83,17 +88,27 @@ class Cluster:
         if not any((node.data / "millrace.toml").exists() for node in self.nodes):
             for node in self.nodes:
                 node.environment = {"MILLRACE_GROUPS": str(self.groups_count), **node.environment}
-        for node in self.nodes:
-            self.spawn_new(node)
-        result = self.command("init", *self.init_flags, *map(self.with_code, self.nodes))
-        if result.returncode != 0:
-            raise RuntimeError(f"cluster init failed: {result.stderr}")
+        self.has_secret = self.has_secret or any(map(authenticates_clients, self.nodes))
+        self.spawn_seeds(*self.nodes)
         return self.wait()
 
-    def with_code(self, node):
-        """Returns the peer address of a waiting node, with its join code if it has printed one."""
-        codes = re.findall(r"cluster init (\S*?@?)[^\s@]+ ", node.log())
-        return "".join(codes[-1:]) + node.peer
+    def spawn_seeds(self, *nodes):
+        """Starts nodes with the addresses of all nodes in `--join`. Their later starts do not have that setting."""
+        # The first node creates the cluster, and does so sooner if it finds the others at its first attempt.
+        for node in reversed(nodes):
+            self.share_secret(node)
+            environment = node.environment
+            node.environment = {**environment, "MILLRACE_JOIN": ",".join(each.peer for each in self.nodes)}
+            self.spawn_new(node)
+            node.environment = environment
+
+    def share_secret(self, node):
+        """Gives a node the cluster's join secret, if there is one."""
+        if self.has_secret:
+            path = self.folder / "shared-secret"
+            if not path.exists():
+                path.write_text("the-join-secret-of-the-test-clusters")
+            node.environment = {**node.environment, "MILLRACE_JOIN_SECRET_FILE": str(path)}
 
     def spawn_new(self, node):
         """Starts a node. Returns once it waits to join a cluster, or serves because it has data."""
@@ -118,6 +133,7 @@ class Cluster:
         seeds = ",".join(node.peer for node in self.nodes if node.alive())
         for node in nodes:
             node.arguments += ["--join", seeds, "--peer-advertise", node.peer]
+            self.share_secret(node)
             node.spawn()
         self.nodes += nodes
         self.wait(nodes)

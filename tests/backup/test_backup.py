@@ -360,9 +360,8 @@ def test_a_backup_through_a_follower_survives_the_loss_of_the_leader(endpoint, t
         cluster = Cluster(tmp_path / "new", driver, SMALL)
         nodes.callback(cluster.__exit__)
         earlier.check(cluster.nodes[0].start())
-        for node in cluster.nodes[1:]:
-            cluster.spawn_new(node)
-        assert (result := cluster.command("init", *(node.peer for node in cluster.nodes))).returncode == 0, result
+        cluster.spawn_seeds(*cluster.nodes[1:])
+        cluster.wait()
         wait_until(cluster.is_healthy, "a healthy cluster", 120, 0.3)
         cluster.nodes[0].kill()
         earlier.check(cluster.nodes[1])

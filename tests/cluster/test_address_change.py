@@ -159,6 +159,7 @@ def test_a_node_without_a_vote_moves_and_the_directory_that_it_left_behind_is_re
     operator.stop(moved)
     left_behind = cluster.node(5)
     left_behind.arguments = list(moved.arguments)
+    cluster.share_secret(left_behind)
     shutil.copytree(moved.data, left_behind.data, dirs_exist_ok=True)
     operator.set_address(moved, unused_address(1))
     set_flag(moved, "join", None)

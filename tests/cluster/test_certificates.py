@@ -160,8 +160,12 @@ def test_node_cannot_join_at_an_address_that_its_certificate_does_not_cover(tmp_
     ca, cluster = CertificateAuthority(tmp_path, "ours"), Cluster(tmp_path, arguments=ARGUMENTS)
     for node in cluster.nodes:
         node.arguments += ca.issue(node.host, subject_address="10.0.0.1")
-    with pytest.raises(RuntimeError, match="--peer-cert is not valid for 127"), cluster:
-        pass
+    try:
+        cluster.spawn_seeds(*cluster.nodes)
+        wait_until(lambda: "--peer-cert is not valid for 127" in cluster.nodes[0].log(), "the refusal")
+        assert not any((node.data / "cluster.toml").exists() for node in cluster.nodes)
+    finally:
+        cluster.__exit__()
 
 
 @pytest.mark.parametrize("flaw", [{"days": -1}, {"uses": [SERVERS]}, {"uses": [CLIENTS]}])

@@ -493,20 +493,18 @@ def test_nodes_with_different_tiers_are_rejected_or_reported(tmp_path):
     arguments = third.arguments
     peers = [node.peer for node in cluster.nodes]
     try:
-        for node in cluster.nodes[:2]:
-            cluster.spawn_new(node)
+        cluster.spawn_seeds(*cluster.nodes[:2])
         for other, reported in (
             (arguments[: -len(right)], "has no tier"),
             (arguments[: -len(right)] + wrong, "use different tier buckets"),
         ):
             third.arguments = other
-            cluster.spawn_new(third)
-            rejected = cluster.command("init", *peers)
-            assert rejected.returncode == 2 and reported in rejected.stderr, rejected
+            cluster.spawn_seeds(third)
+            wait_until(lambda: reported in cluster.nodes[0].log(), "the refusal")
+            assert not (third.data / "cluster.toml").exists()
             third.kill()
         third.arguments = arguments
-        cluster.spawn_new(third)
-        assert cluster.command("init", *peers).returncode == 0
+        cluster.spawn_seeds(third)
         cluster.wait()
         wait_until_healthy(cluster)
         third.kill()

@@ -6,7 +6,7 @@ import pytest
 
 import raw_http
 from millrace_cluster import Cluster
-from millrace_process import Millrace, binary
+from millrace_process import Millrace, binary, wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
 
@@ -49,28 +49,23 @@ def test_a_new_cluster_has_120_groups(cluster):
     assert cluster.start().status()["groups_count"] == 1 + 120
 
 
-def test_init_refuses_nodes_with_different_groups(cluster):
+def test_nodes_with_different_groups_form_no_cluster(cluster):
     cluster.nodes[2].arguments += ["--raft-groups", "6"]
-    for node in cluster.nodes:
-        cluster.spawn_new(node)
-    result = cluster.command("init", *(node.peer for node in cluster.nodes))
-    assert result.returncode == 2 and "all nodes must have the same number" in result.stderr, result
+    cluster.spawn_seeds(*cluster.nodes)
+    wait_until(lambda: "all nodes must have the same number" in cluster.nodes[0].log(), "the refusal")
+    assert not any((node.data / "cluster.toml").exists() for node in cluster.nodes)
 
 
 def test_a_new_node_adopts_the_groups_of_its_cluster_unless_its_setting_differs(cluster):
     cluster.groups_count = 6
     new = cluster.start().node(4)
     new.environment["MILLRACE_RAFT_GROUPS"] = "7"
-    cluster.spawn_new(new)
-    assert "--raft-groups is 7, but the cluster has 6 Raft groups" in cluster.refusal("add", new.peer)
-    result = cluster.command("init", *(node.peer for node in [*cluster.nodes, new]))
-    assert result.returncode == 2 and "--raft-groups is 7, but the cluster has 6 Raft groups" in result.stderr, result
+    cluster.spawn_seeds(new)
+    wait_until(lambda: "--raft-groups is 7, but the cluster has 6 Raft groups" in new.log(), "the refusal")
     assert len(cluster.status()["nodes"]) == 3
     new.kill()
 
     del new.environment["MILLRACE_RAFT_GROUPS"]
-    cluster.spawn_new(new)
-    for _ in range(2):
-        assert len(cluster.manage("add", new.peer)["nodes"]) == 4
-    cluster.wait([new])
+    cluster.join(new)
+    wait_until(lambda: len(cluster.status()["nodes"]) == 4, "four members")
     assert recorded_groups(new) == 6

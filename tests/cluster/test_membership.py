@@ -3,7 +3,6 @@
 import base64
 import contextlib
 import hashlib
-import re
 import shutil
 import ssl
 import subprocess
@@ -17,7 +16,7 @@ import raw_peer
 from acknowledged import Acknowledged
 from certificate_authority import Authority
 from millrace_cluster import Cluster
-from millrace_process import free_port, wait_until
+from millrace_process import wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
 
@@ -28,16 +27,6 @@ def cluster(tmp_path, driver):
     cluster = Cluster(tmp_path, driver, ARGUMENTS)
     yield cluster
     cluster.__exit__()
-
-
-def succeed(cluster, *arguments):
-    result = cluster.command(*arguments)
-    assert result.returncode == 0, result
-
-
-def fail(cluster, message, *arguments):
-    result = cluster.command(*arguments)
-    assert result.returncode == 2 and message in result.stderr, result
 
 
 @contextlib.contextmanager
@@ -85,8 +74,26 @@ def test_a_cluster_with_access_tokens_admits_no_local_program(cluster):
     intruder = cluster.start().node(4)
     intruder.arguments += ["--join", cluster.nodes[0].peer]
     intruder.spawn()
-    wait_until(lambda: "join code is missing, wrong or expired" in intruder.log(), seconds=60)
+    wait_until(lambda: "has a join secret" in intruder.log(), seconds=60)
+
+    member = cluster.nodes[0]
+    member.kill()
+    del member.environment["MILLRACE_JOIN_SECRET_FILE"]
+    member.spawn()
+    wait_until(lambda: "requires a join secret, but has none" in intruder.log(), seconds=60)
     assert len(cluster.status()["nodes"]) == 3
+
+
+def test_a_waiting_node_accepts_no_cluster_from_a_program_that_copies_its_proof(cluster):
+    node = cluster.nodes[0]
+    use_secret(node, "a", cluster.nodes)
+    cluster.spawn_new(node)
+    status = raw_peer.exchange(node.peer, raw_peer.request("status"))
+    member = {"id": status["id"], "key": status["key"], "address": node.peer}
+    initial_cluster = {"cluster": "1" * 32, "is_encrypted": True, "nodes": [member]}
+    request = raw_peer.request("join", initial_cluster=initial_cluster, proof=status["proof"], groups_count=6)
+    assert "did not authenticate" in raw_peer.exchange(node.peer, request)["reason"]
+    assert not (node.data / "cluster.toml").exists()
 
 
 def pose_as_member(node):
@@ -158,7 +165,6 @@ def test_a_directory_with_other_data_cannot_join_and_is_not_changed(cluster):
         assert foreign.process.wait(60) != 0 and message in foreign.log_end()
         foreign.arguments = arguments
         acknowledged.check(foreign.start())
-    assert "belongs to another cluster" in cluster.refusal("add", foreign.peer)
     assert len(cluster.status()["nodes"]) == 3
 
 
@@ -220,29 +226,6 @@ def test_a_node_from_an_old_backup_does_not_commit_its_stale_entries(cluster, tm
     acknowledged.check(restored)
 
 
-def test_a_join_code_is_never_parsed_as_a_flag(cluster, tmp_path):
-    (tmp_path / "secret").write_text("s" * 32)
-    first = cluster.nodes[0]
-    # With a secret, a node on loopback prints a code too. It creates no cluster, because the first address is unused.
-    addresses = [f"127.0.0.1:{free_port()}", *(node.peer for node in cluster.nodes[:2])]
-    first.arguments += ["--join", ",".join(addresses), "--join-secret-file", tmp_path / "secret"]
-    cluster.spawn_new(first)
-    first.kill()
-    first.log_path.unlink()
-
-    # The code starts with the certificate's hash. Nodes pin that hash and do not verify the self-signature.
-    pem = (first.data / "node.pem").read_text()
-    certificate = re.match(r"-----BEGIN CERTIFICATE-----.*?-----END CERTIFICATE-----\s", pem, re.S).group()
-    variants = (ssl.PEM_cert_to_DER_cert(certificate)[:-2] + number.to_bytes(2, "big") for number in range(1 << 16))
-    dashed = next(der for der in variants if base64.urlsafe_b64encode(hashlib.sha256(der).digest()).startswith(b"-"))
-    (first.data / "node.pem").write_text(pem.replace(certificate, ssl.DER_cert_to_PEM_cert(dashed)))
-
-    for node in cluster.nodes:
-        cluster.spawn_new(node)
-    printed = re.search(rf"\S+@{first.peer}", first.log()).group()
-    succeed(cluster, "init", printed, *(node.peer for node in cluster.nodes[1:]))
-
-
 def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cluster, tmp_path):
     first, tier = cluster.nodes[0], f"file:{tmp_path / 'tier'}"
     peers = [node.peer for node in cluster.nodes]
@@ -272,18 +255,19 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
     acknowledged.check(cluster.nodes[2])
 
 
-def test_init_needs_a_reachable_and_unused_tier(cluster):
+def test_a_new_cluster_needs_a_reachable_and_unused_tier(cluster):
     bucket = fake_s3.Bucket()
-    init = ("init", *(node.peer for node in cluster.nodes))
+    first = cluster.nodes[0]
     with bucket.endpoint() as endpoint:
         for node in cluster.nodes:
             node.arguments += ["--tier", bucket.URL]
             node.environment = endpoint.environment
-            cluster.spawn_new(node)
-        endpoint.intercept = lambda request: request.fail(403, "AccessDenied")
-        fail(cluster, "only while its tier is reachable", *init)
-        endpoint.intercept = lambda request: False
+
         bucket.objects["tier/owner/00000001"] = (b"another cluster", time.time())
-        fail(cluster, "run `millrace restore`", *init)
+        endpoint.intercept = lambda request: "/owner" in request.key and request.fail(403, "AccessDenied")
+        cluster.spawn_seeds(*cluster.nodes)
+        wait_until(lambda: "only while its tier is reachable" in first.log(), "the first refusal")
+        endpoint.intercept = lambda request: False
+        wait_until(lambda: "run `millrace restore`" in first.log(), "the second refusal")
         del bucket.objects["tier/owner/00000001"]
-        succeed(cluster, *init)
+        wait_until(lambda: all((node.data / "cluster.toml").exists() for node in cluster.nodes), "a cluster")

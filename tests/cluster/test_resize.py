@@ -143,8 +143,7 @@ def test_a_node_with_an_empty_disk_replaces_its_former_self(new_cluster):
     acknowledged.check(emptied)
 
 
-@pytest.mark.parametrize("command", ["join", pytest.param("init", marks=pytest.mark.full)])
-def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster, command):
+def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster):
     cluster = new_cluster(nodes=1)
     (first,) = cluster.nodes
     acknowledged = filled(cluster.start_standalone(first))
@@ -152,14 +151,7 @@ def test_a_single_server_grows_into_a_cluster_with_its_data(new_cluster, command
     cluster.spawn_new(first)
     wait_until(lambda: first.banners_count() == 2, "the server serves as a cluster of one")
     with acknowledged.appending([first]):
-        if command == "join":
-            cluster.grow(2)
-        else:
-            cluster.nodes += [cluster.node(number) for number in (2, 3)]
-            for node in cluster.nodes[1:]:
-                cluster.spawn_new(node)
-            initialized = cluster.command("init", *(node.peer for node in cluster.nodes))
-            assert "The other nodes are replicating the data of node" in initialized.stdout, initialized
+        cluster.grow(2)
         cluster.wait_until_healthy()
     assert first.banners_count() == 2 and "snapshot sent peer=" in first.log()
     first.kill()
@@ -184,7 +176,8 @@ def test_five_replicas_survive_the_loss_of_two_nodes(new_cluster):
 @pytest.mark.full
 def test_a_cluster_with_five_replicas_shrinks_only_after_the_factor_is_lowered(new_cluster):
     cluster = new_cluster(nodes=5)
-    cluster.init_flags = ["--replication-factor", "5"]
+    for node in cluster.nodes:
+        node.arguments += ["--replication-factor", "5"]
     acknowledged = filled(cluster.start().nodes[0])
     assert cluster.data_groups() == dict.fromkeys(cluster.nodes, GROUPS)
     lost, leaving = cluster.nodes[3:]

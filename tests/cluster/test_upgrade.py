@@ -105,7 +105,6 @@ def test_a_node_of_another_version_cannot_join_and_its_directory_does_not_change
         cluster.spawn_new(other)
         before = fingerprint(other.data)
         wait_until(lambda: REFUSAL in other.log() and REFUSAL in member.log(), "both sides log the refusal")
-        assert REFUSAL in cluster.try_manage("add", other.peer).stderr
 
         # These are the first messages of version 0.5.0, and the form of a refusal that it can read.
         link = {"hello": "link", "protocol": {"min": 9, "max": 10}, "version": "0.5.0"}

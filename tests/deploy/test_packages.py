@@ -67,7 +67,7 @@ def test_both_packages_have_the_program_and_its_documentation(packages, prefix, 
     run("dpkg-deb", "--extract", *packages.glob("*.deb"), tmp_path)
     for root in (prefix, tmp_path / "usr"):
         assert ".symtab" not in run("readelf", "--sections", root / "bin/millrace")
-        assert (root / "share/man/man1/millrace-cluster-init.1.gz").exists()
+        assert (root / "share/man/man1/millrace-cluster-status.1.gz").exists()
         assert "serve" in (root / "share/bash-completion/completions/millrace").read_text()
         assert (root / "share/doc/millrace/LICENSE-MIT").exists()
         licences = (root / "share/doc/millrace/THIRD-PARTY-LICENSES").read_text()

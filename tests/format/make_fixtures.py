@@ -10,6 +10,7 @@ protect nothing else.
 import json
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -118,9 +119,14 @@ def finish_cluster(cluster, memory):
 
 
 def make_cluster_init(folder):
-    """Uses `cluster init` with join codes."""
+    """Uses `cluster init` with join codes, which later versions do not have."""
     with FixtureCluster(folder, "cluster-init", arguments=SMALL, has_join_secret=False) as cluster:
-        return finish_cluster(cluster, write_early_era(cluster.start()))
+        for node in cluster.nodes:
+            node.environment["MILLRACE_GROUPS"] = str(cluster.groups_count)
+            cluster.spawn_new(node)
+        arguments = [re.findall(r"cluster init (\S+) ", node.log())[-1] for node in cluster.nodes]
+        cluster.command("init", *arguments).check_returncode()
+        return finish_cluster(cluster, write_early_era(cluster.wait()))
 
 
 def make_cluster_join(folder):

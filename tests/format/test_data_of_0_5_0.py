@@ -16,6 +16,7 @@ from fixture_servers import (
     express_urls,
     tier_arguments,
 )
+from millrace_process import wait_until
 
 from fixture_content import append_and_read, continue_era, create_basin, wait_for_compaction
 from fixture_state import ENCRYPTION_KEY, KEY_HEADER, VARYING, assert_state, read_partition, read_state, read_stream
@@ -88,6 +89,26 @@ def test_a_cluster_keeps_everything_survives_a_failover_and_grows(tmp_path, driv
         (added,) = cluster.start_nodes().grow(1)
         assert_state(read_state(added), state)
         append_and_read(Client(added, f"failover{VARYING}").stream("new"), "through the new node")
+
+
+@pytest.mark.ci
+def test_a_cluster_from_cluster_init_adds_a_node_once_one_member_has_a_join_secret(tmp_path, driver):
+    state = unpack("cluster-init", tmp_path)["state"]
+    with FixtureCluster(tmp_path, "cluster-init", driver, has_join_secret=False) as cluster:
+        member = cluster.start_nodes().nodes[1]
+        added = cluster.node(4)
+        cluster.has_secret = True
+        cluster.spawn_seeds(added)
+        wait_until(lambda: "has no join secret. Restart it with" in added.log(), "the new node names the remedy")
+
+        assert member.terminate() == 0
+        cluster.share_secret(member)
+        cluster.nodes.append(added)
+        cluster.start_nodes()
+        wait_until(lambda: cluster.data_groups()[added], "the new node gets replicas", 120, 0.3)
+        cluster.manage("balance", "pause")
+        cluster.wait_until_healthy()
+        assert_state(read_state(added), state)
 
 
 @pytest.mark.parametrize("kind", ["full", "incremental"])

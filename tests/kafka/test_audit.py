@@ -178,7 +178,7 @@ def test_every_refused_credential_is_counted(start_node, tmp_path):
             server.connect(mutual, tls=authority.context(client)).call("ApiVersions", 0)
     for request in (
         raw_peer.request("drain", is_drained=True),
-        raw_peer.request("admit", address="127.0.0.1:1", key="A" * 43, proof="guess"),
+        raw_peer.request("admit", address="127.0.0.1:1", proof="guess"),
     ):
         assert raw_peer.exchange(peer, request)["welcome"] == "rejected"
     wait_until(lambda: failures_count(server) == 12, "all failures are recorded", 60, 0.5)

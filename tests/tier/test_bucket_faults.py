@@ -145,7 +145,7 @@ def test_late_buckets_are_compared_before_a_cluster_uses_them(tmp_path, driver):
         endpoints = [stack.enter_context(bucket.endpoint()) for bucket in (shared, shared, other)]
         for node, endpoint in zip(cluster.nodes, endpoints):
             node.environment = endpoint.environment
-            # `cluster init` needs to see that the bucket has no owner. The probes fail until later.
+            # A new cluster needs to see that the bucket has no owner. The probes fail until later.
             endpoint.intercept = lambda request: "/owner" not in request.key and no_such_bucket(request)
         stack.enter_context(cluster)
         endpoints[0].intercept = endpoints[1].intercept = no_fault

@@ -84,8 +84,6 @@ def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
     missing, peers = tmp_path / "missing", [f"127.0.0.1:{free_port()}" for _ in range(3)]
     for subject, command in [
         (peers[0], ["cluster", "status", peers[0]]),
-        (peers[0], ["cluster", "init", *peers]),
-        (missing, ["cluster", "add", "--data", missing, peers[0]]),
         (missing, ["cluster", "remove", "--data", missing, peers[0]]),
         (missing, ["cluster", "move-replica", "--data", missing, "1", *peers[:2]]),
         (missing, ["cluster", "balance", "--data", missing, "pause"]),

@@ -24,6 +24,7 @@ class Join(Activity):
     def start(self):
         seeds = ",".join(node.peer for node in self.cluster.nodes)
         self.new_node.arguments += ["--join", seeds, "--peer-advertise", self.new_node.peer]
+        self.cluster.share_secret(self.new_node)
         self.new_node.spawn()
         self.cluster.nodes.append(self.new_node)
 

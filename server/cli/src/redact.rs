@@ -5,7 +5,6 @@
 
 use commands::redact::{MASK, redact_urls};
 use node::auth::secret::has_millrace_format;
-use peers::identity::JoinCode;
 use serde_json::Value;
 
 /// The secrets whose values are known.
@@ -74,14 +73,14 @@ fn redact_private_keys(mut text: &str) -> String {
     output + text
 }
 
-/// Removes access tokens, join codes, and the values that follow the name of a secret.
+/// Removes access tokens, and the values that follow the name of a secret.
 fn redact_words(mut text: &str) -> String {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == '-';
     let mut output = String::new();
     while let Some(start) = text.find(is_word) {
         let (before, after) = text.split_at(start);
         let (word, rest) = after.split_at(after.find(|c| !is_word(c)).unwrap_or(after.len()));
-        let is_secret = has_millrace_format(word.as_bytes()) || is_join_code(before, word, rest);
+        let is_secret = has_millrace_format(word.as_bytes());
         output.extend([before, if is_secret { MASK } else { word }]);
         text = rest;
         if let Some((separator, rest)) = skip_secret_value(word, rest) {
@@ -90,15 +89,6 @@ fn redact_words(mut text: &str) -> String {
         }
     }
     output + text
-}
-
-/// Returns whether `word` is a join code, given the text around it.
-fn is_join_code(before: &str, word: &str, after: &str) -> bool {
-    // A leading `-` is printed as `+`, which is not part of the word.
-    let is_valid = |code: &str| code.parse::<JoinCode>().is_ok();
-    let has_form = is_valid(word) || (before.ends_with('+') && is_valid(&format!("+{word}")));
-    // The names of some metrics are valid codes, but a random code practically always has a capital letter.
-    has_form && (after.starts_with('@') || word.contains(|c: char| c.is_ascii_uppercase()))
 }
 
 /// If `name` introduces a secret at the start of `text`, returns the text before and after that secret.
@@ -149,7 +139,6 @@ mod tests {
     #[test]
     fn secrets_are_recognized_by_their_form_or_name() {
         let token = format!("mr_{}", "x".repeat(43));
-        let code = "A".repeat(43);
         for (text, expected) in [
             ("at s3://id:pass/word@bucket/a, ok", "at s3://***@bucket/a, ok"),
             ("\"https://host/a?sig=1&b=2\" ok", "\"https://host/a?***\" ok"),
@@ -162,9 +151,6 @@ mod tests {
             ("Authorization: Basic abc\nok", "Authorization: ***\nok"),
             ("sent Bearer abc", "sent Bearer ***"),
             (&format!("use {token}."), "use ***."),
-            (&format!("init {code}@10.0.0.1:7070"), "init ***@10.0.0.1:7070"),
-            (&format!("init +{}@10.0.0.1:7070", &code[1..]), "init +***@10.0.0.1:7070"),
-            (&format!("the code is `{code}`"), "the code is `***`"),
             ("a -----BEGIN EC PRIVATE KEY-----\nabc\n-----END EC PRIVATE KEY----- b", "a -----BEGIN EC *** b"),
             ("abc\n-----END PRIVATE KEY----- b", "*** b"),
         ] {

@@ -1,18 +1,16 @@
 //! Cluster bootstrap: a node with an empty data directory listens on its peer address until it has a cluster.
 //!
-//! Either `millrace cluster init` or `add` assigns the node to a cluster, or the node finds one through `--join`.
+//! The node finds a cluster through `--join`, or the first node in that list assigns it to a new one.
 
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use node::settings::listen_address::bind;
 use peers::channel::{self, Caller, Channel};
 use peers::cluster_file::ClusterFile;
-use peers::handshake::{
-    HandshakeRequest, HandshakeResponse, is_version_mismatch, receive_while_waiting, send_handshake,
-};
+use peers::handshake::{HandshakeRequest, HandshakeResponse, is_version_mismatch, receive_request, send_handshake};
 use peers::steering::{SteeredListener, Steering};
 use telemetry::{log, systemd};
 use tokio::net::{TcpListener, TcpStream};
@@ -44,8 +42,8 @@ pub(crate) async fn wait_for_membership(
     let failed = || format!("cannot listen for cluster bootstrap on {address}");
     let (address, mut listeners) = bind(address, 1).with_context(failed)?;
     let listener = TcpListener::from_std(listeners.pop().expect("one listener was requested")).with_context(failed)?;
-    print_instructions(node, address, &policy, auto_join.is_some());
-    // The operator must be able to start the other nodes and run `millrace cluster init`.
+    print_instructions(node, address, auto_join.is_some());
+    // The operator must be able to start the other nodes.
     systemd::report_started();
     let (joined, mut admissions) = mpsc::channel(1);
     let bootstrap = Rc::new(Bootstrap { node: Rc::clone(node), policy, joined });
@@ -66,29 +64,21 @@ pub(crate) async fn wait_for_membership(
     Ok(admission)
 }
 
-fn print_instructions(node: &WaitingNode, address: SocketAddr, policy: &JoinPolicy, has_seeds: bool) {
+fn print_instructions(node: &WaitingNode, address: SocketAddr, has_seeds: bool) {
     let id = node.status().id;
-    let argument = policy.argument(&address.to_string());
     tracing::info!(%address, node = %id, "waiting to join a cluster");
-    let text = if has_seeds {
-        format!(
-            "node {id} is waiting on {address} for the other nodes in --join\nto use `millrace cluster add` instead, \
-             pass {argument}\n"
-        )
+    let reason = if has_seeds {
+        "for the other nodes in --join"
     } else {
-        format!(
-            "node {id} is waiting on {address} to join a cluster. Start the other nodes, then run:\nmillrace cluster \
-             init {argument} …\nto join an existing cluster, use `millrace cluster add` or --join\n"
-        )
+        "but has no --join. Restart it with --join and the peer addresses of its cluster"
     };
-    let hint = format!("replace {} with a host name or address that the other nodes can reach\n", address.ip());
-    log::print(text + if address.ip().is_unspecified() { hint.as_str() } else { "" });
+    log::print(format!("node {id} is waiting on {address} {reason}\n"));
 }
 
 impl Bootstrap {
     async fn serve(self: Rc<Self>, stream: TcpStream) -> io::Result<()> {
         let (mut stream, caller) = channel::accept(stream, &self.node.identity).await?;
-        let request = receive_while_waiting(&mut stream).await;
+        let request = receive_request(&mut stream).await;
         // A member hangs up when it sees a key other than the one that it expects at this address. A caller of
         // another version may be a member too.
         if matches!((&request, caller), (Ok(HandshakeRequest::Connect(_)), _) | (Err(_), Caller::Authenticated(_)))
@@ -99,10 +89,13 @@ impl Bootstrap {
         let reason = "the node has not joined a cluster yet".to_owned();
         let response = match request {
             Ok(HandshakeRequest::Status { .. }) => HandshakeResponse::Node(Box::new(self.node.status())),
-            Ok(HandshakeRequest::Join { initial_cluster, map, code, groups_count }) => {
-                let file = ClusterFile::new(initial_cluster, map);
-                return self.join(&mut stream, file, code.as_deref(), groups_count).await;
-            }
+            Ok(HandshakeRequest::Join { initial_cluster, proof, groups_count }) => match self
+                .policy
+                .authorize(caller, proof.as_deref())
+            {
+                Ok(_) => return self.join(&mut stream, ClusterFile::new(initial_cluster, None), groups_count).await,
+                Err(error) => HandshakeResponse::Rejected { reason: error.to_string() },
+            },
             // The node may be an initial member that is about to start.
             Ok(HandshakeRequest::Admit { .. }) => HandshakeResponse::Unavailable { reason },
             Ok(
@@ -122,24 +115,8 @@ impl Bootstrap {
         send_handshake(&mut stream, &response).await
     }
 
-    async fn join(
-        &self,
-        stream: &mut Channel,
-        file: ClusterFile,
-        code: Option<&str>,
-        groups_count: u32,
-    ) -> io::Result<()> {
-        let joining = async {
-            if !self.policy.accepts_code(code) {
-                let id = self.node.status().id;
-                bail!(
-                    "the join code is missing or wrong. Pass CODE@ADDRESS with the code that node {id} \
-                     printed at start-up"
-                );
-            }
-            self.node.join(&file, groups_count).await
-        };
-        if let Err(error) = joining.await {
+    async fn join(&self, stream: &mut Channel, file: ClusterFile, groups_count: u32) -> io::Result<()> {
+        if let Err(error) = self.node.join(&file, groups_count).await {
             return send_handshake(stream, &HandshakeResponse::Rejected { reason: format!("{error:#}") }).await;
         }
         // This task may be aborted while it responds, so the admission comes first. A small write does not yield, so

@@ -127,14 +127,6 @@ impl ControlClient {
         Ok(is_current.then_some(report))
     }
 
-    pub(crate) const fn initial_cluster(&self) -> &InitialCluster {
-        &self.initial_cluster
-    }
-
-    pub(crate) fn merge_map(&mut self, map: &ClusterMap) {
-        self.map.merge(map);
-    }
-
     /// Fetches the status of a member.
     ///
     /// # Errors
@@ -154,7 +146,7 @@ impl ControlClient {
     }
 
     /// Sends an idempotent request to one member after another, until one accepts or rejects it.
-    pub(crate) async fn exchange_with_any(&self, request: &HandshakeRequest) -> io::Result<HandshakeResponse> {
+    async fn exchange_with_any(&self, request: &HandshakeRequest) -> io::Result<HandshakeResponse> {
         let mut members = self.contacts.iter().cycle();
         let mut unavailable = None::<String>;
         let attempt = async || {

@@ -1,68 +1,44 @@
-//! `millrace cluster init`: creates a cluster from nodes that are waiting to join one.
+//! The creation of a cluster from nodes that are waiting to join one.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
-use anyhow::{Context as _, anyhow, bail};
-use commands::progress;
-use engine::driver::pluralize;
-use peers::handshake::{HandshakeRequest, require_feature_support};
+use anyhow::{anyhow, bail};
+use peers::channel::{self, is_loopback};
+use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange, require_feature_support};
+use peers::identity::{Identity, JoinSecret};
 use peers::initial_cluster::{InitialCluster, InitialMember};
 
-use crate::node_address::{Candidate, NodeAddress, request_admission, retry_while_unavailable};
-use crate::outcome::Outcome;
+use crate::node_address::{check_secret, fetch_status_of};
 use crate::tier_check::require_same_tier;
 
-/// Creates the cluster, or completes an interrupted attempt.
-///
-/// `replication_factor` of the nodes become its initial members, and the others join. One or two nodes start as a
-/// cluster of one. If a node has data, it is such a cluster already.
+/// A node that may become an initial member.
+pub(crate) struct Candidate {
+    pub(crate) address: String,
+    pub(crate) status: NodeStatus,
+}
+
+/// Creates the cluster of `millrace cluster dev`, or completes an interrupted attempt. Unlike `--join`, it can create a
+/// cluster of one. It acts as the first node, whose data directory is `data`.
 ///
 /// # Errors
 ///
 /// A message for the operator, if a node is unreachable or cannot join.
-pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bool) -> anyhow::Result<Outcome> {
-    let progress = progress::spinner("checking the nodes");
+pub async fn create_dev_cluster(addresses: Vec<String>, data: &Path, secret_file: &Path) -> anyhow::Result<()> {
+    let secret = JoinSecret::read(secret_file)?;
     let mut nodes = Vec::new();
-    for target in addresses {
-        nodes.push(Candidate::verify(target).await?);
+    for address in addresses {
+        let status = fetch_status_of(&address, None, None, None).await?;
+        check_secret(&address, &status, secret.as_ref())?;
+        nodes.push(Candidate { address, status });
     }
-    let initial_cluster = found(&nodes, replication_factor, encrypt).await?;
-    let is_member = |node: &&Candidate| {
-        node.status.cluster.is_some() || initial_cluster.has_initial_member(node.status.id, node.status.key)
-    };
-    let sponsor = nodes.iter().find(is_member).context("none of the nodes is a member")?;
-    let mut map =
-        sponsor.status.map.clone().or_else(|| initial_cluster.map(sponsor.status.groups_count)).unwrap_or_default();
-    for node in nodes.iter().filter(|node| !is_member(node)) {
-        let address = &node.target.address;
-        let key = node.status.key;
-        progress.set_message(format!("admitting node {} at {address}", node.status.id));
-        let code = sponsor.target.code.map(|code| code.to_string());
-        let request = HandshakeRequest::Admit { address: address.clone(), key, proof: None, code };
-        let admit = async || request_admission(&sponsor.target.address, sponsor.status.key, None, &request).await;
-        map = retry_while_unavailable(admit)
-            .await
-            .map_err(|error| anyhow!("cannot add the node at {address}: {error}"))?;
-        node.join(&initial_cluster, Some(&map), map.groups_count()).await?;
-    }
-    let count = pluralize(map.nodes().len() as u64, "node");
-    let mut text = format!("cluster {} has {count}; clients can connect to any of them", initial_cluster.cluster);
-    if let Some(origin) = initial_cluster.origin {
-        text += &format!(
-            "\nThe other nodes are replicating the data of node {}. Until `millrace cluster status {}` reports \
-             HEALTHY, losing that node loses data",
-            origin.node, sponsor.target.address
-        );
-    }
-    if map.settings().replication_factor < replication_factor {
-        text +=
-            "\nThe cluster existed already. To give it five replicas, run `millrace cluster set replication-factor 5`";
-    }
-    Ok(Outcome::new(text, initial_cluster.cluster, &map))
+    // The first node has responded, so it has created its key.
+    let identity = Identity::load_or_create(data)?;
+    found(&nodes, 3, &identity, secret.as_ref()).await
 }
 
-/// Creates a cluster, unless some of `nodes` have one, and returns its ID and initial members. The initial members
-/// among `nodes` record the cluster in reverse order, so the first node is the last to stop waiting.
+/// Creates a cluster, unless some of `nodes` have one. The initial members among `nodes` record the cluster in reverse
+/// order, so the first node is the last to stop waiting. With a `secret`, the cluster is encrypted even on loopback.
 ///
 /// # Errors
 ///
@@ -70,21 +46,34 @@ pub async fn init(addresses: &[NodeAddress], replication_factor: u8, encrypt: bo
 pub(crate) async fn found(
     nodes: &[Candidate],
     replication_factor: u8,
-    encrypt: bool,
-) -> anyhow::Result<InitialCluster> {
+    me: &Identity,
+    secret: Option<&JoinSecret>,
+) -> anyhow::Result<()> {
     check_compatible(nodes)?;
     let member = nodes.iter().find(|node| node.status.cluster.is_some());
     let initial_cluster = match member.and_then(|node| node.status.cluster.clone()) {
         Some(existing) => existing,
-        None => new_initial_cluster(nodes, replication_factor, encrypt)?,
+        None => new_initial_cluster(nodes, replication_factor, secret.is_some())?,
     };
     let groups_count = member.or(nodes.first()).map_or(0, |node| node.status.groups_count);
+    let proof = secret.map(|secret| secret.proof(me.fingerprint()));
+    let request = HandshakeRequest::Join { initial_cluster: initial_cluster.clone(), proof, groups_count };
     for node in nodes.iter().rev() {
         if node.status.cluster.is_none() && initial_cluster.has_initial_member(node.status.id, node.status.key) {
-            node.join(&initial_cluster, None, groups_count).await?;
+            send_join(node, me, &request).await?;
         }
     }
-    Ok(initial_cluster)
+    Ok(())
+}
+
+async fn send_join(node: &Candidate, me: &Identity, request: &HandshakeRequest) -> anyhow::Result<()> {
+    let Candidate { address, status } = node;
+    let response = async { exchange(&mut channel::open_to(address, status.key, Some(me)).await?, request).await };
+    let response = response.await.map_err(|error| anyhow!("no response from {address}: {error}"))?;
+    if !matches!(response, HandshakeResponse::Joined) {
+        bail!("the node at {address} rejected the join request: {}", response.into_error());
+    }
+    Ok(())
 }
 
 fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
@@ -97,7 +86,7 @@ fn check_compatible(nodes: &[Candidate]) -> anyhow::Result<()> {
         let members: Vec<_> = members.iter().map(|(id, cluster)| format!("node {id} in cluster {cluster}")).collect();
         bail!(
             "the nodes belong to different clusters: {}. A cluster can start from the data of only one node. Restart \
-             the others with empty data directories, and run this command once",
+             the others with empty data directories",
             members.join(", ")
         );
     }
@@ -133,10 +122,10 @@ fn new_initial_cluster(nodes: &[Candidate], replication_factor: u8, encrypt: boo
     }
     let zones: Vec<_> = nodes.iter().map(|node| node.status.zone.as_str()).collect();
     let initial_member = |position: usize| {
-        let Candidate { target, status } = &nodes[position];
-        InitialMember { id: status.id, address: target.address.clone(), key: status.key }
+        let Candidate { address, status } = &nodes[position];
+        InitialMember { id: status.id, address: address.clone(), key: status.key }
     };
-    let is_encrypted = encrypt || !nodes.iter().all(|node| node.target.is_local());
+    let is_encrypted = encrypt || !nodes.iter().all(|node| is_loopback(&node.address));
     Ok(InitialCluster::new(
         spread_over_zones(&zones, initial_members_count).into_iter().map(initial_member).collect(),
         is_encrypted,

@@ -14,8 +14,8 @@ use peers::handshake::{HandshakeRequest, NodeStatus};
 use peers::initial_cluster::InitialCluster;
 use replication::control::ClusterMap;
 
-use crate::init::found;
-use crate::node_address::{Candidate, NodeAddress, request_admission};
+use crate::init::{Candidate, found};
+use crate::node_address::request_admission;
 use crate::own_address::OwnAddress;
 use crate::seeds::Seeds;
 use crate::waiting_node::WaitingNode;
@@ -88,7 +88,7 @@ impl<'a> AutoJoin<'a> {
                 None => self.own_address.towards(Some(member_address)).await,
             };
             node.prepare(&file, &address, member.groups_count).await?;
-            let request = HandshakeRequest::Admit { address, key: me.key, proof: me.proof, code: None };
+            let request = HandshakeRequest::Admit { address, proof: me.proof };
             let admitted = request_admission(member_address, member.key, Some(&node.identity), &request).await;
             file.map = Some(
                 admitted.map_err(|error| anyhow!("the member at {member_address} did not admit this node: {error}"))?,
@@ -108,11 +108,9 @@ impl<'a> AutoJoin<'a> {
             bail!("the first node in --join has not created the cluster. Its log has the reason");
         }
         if is_first && since.elapsed() >= BOOTSTRAP_DELAY {
-            let candidate = |(address, status): (&str, NodeStatus)| {
-                let code = self.seeds.secret.as_ref().map(|secret| secret.code(status.key));
-                Candidate { target: NodeAddress { code, address: address.to_owned() }, status }
-            };
-            found(&seeds.into_iter().map(candidate).collect::<Vec<_>>(), self.replication_factor, false).await?;
+            let candidate = |(address, status): (&str, NodeStatus)| Candidate { address: address.to_owned(), status };
+            let candidates: Vec<_> = seeds.into_iter().map(candidate).collect();
+            found(&candidates, self.replication_factor, &node.identity, self.seeds.secret.as_ref()).await?;
         }
         Ok(())
     }
@@ -146,7 +144,7 @@ fn check_foundable(responses: Vec<Response<'_>>, replication_factor: u8) -> anyh
     if seeds.len() < usize::from(replication_factor) {
         bail!(
             "no node in --join has a cluster, and creating one needs at least {replication_factor} addresses. List \
-             more nodes, or run `millrace cluster init`"
+             more nodes"
         );
     }
     if let Some((address, _)) = seeds.iter().find(|(_, status)| status.is_at_member_address) {

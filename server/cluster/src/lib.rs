@@ -3,7 +3,6 @@
 //!
 //! Outgoing peer connections are in the `peers` crate. See ADR 0070 and docs/guides/deploy-cluster.md.
 
-pub mod add;
 mod agent;
 mod agent_drives;
 mod bootstrap;

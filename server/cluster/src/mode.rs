@@ -143,9 +143,8 @@ impl ClusterMode {
         let me = directory.replica_id();
         let identity = Identity::load_or_create(&settings.data)?;
         let key = identity.fingerprint();
-        let is_new = file.is_none() && is_unused;
         let mut join_policy =
-            JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients(), key)?;
+            JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients());
         let part = load_part(&settings.data, is_unused)?;
         let file = match file {
             Some(file) => file,
@@ -181,11 +180,7 @@ impl ClusterMode {
         let is_alone = file.was_always_alone() && file.initial_cluster.origin.is_some();
         let address = own_address.of_member(&recorded.facts.address, is_alone).await;
         PeerCertificates::require_valid_for(&address)?;
-        join_policy.start_serving(
-            &address,
-            file.was_always_alone(),
-            is_new && file.initial_cluster.has_initial_member(me, key),
-        );
+        join_policy.start_serving(&address);
         let incarnations = Incarnations::start(&settings.data)
             .with_context(|| format!("cannot read this node's incarnation history in {}", settings.data.display()))?;
         let allows_plaintext = !file.initial_cluster.is_encrypted && !authenticates_anyone(settings, &seeds);

@@ -82,16 +82,13 @@ impl PeerServer {
             }
             HandshakeRequest::Status { map_digest } if is_member => self.status_response(map_digest),
             HandshakeRequest::Status { map_digest } => return self.send_paced_status(&mut stream, map_digest).await,
-            HandshakeRequest::Admit { address, key, proof, code } => {
-                let authorize = || self.join_policy.authorize(caller, key, proof.as_deref(), code.as_deref());
-                if !is_member && let Err(error) = authorize() {
-                    refuse_credential(&error.to_string(), source)
-                } else {
+            HandshakeRequest::Admit { address, proof } => match self.join_policy.authorize(caller, proof.as_deref()) {
+                Ok(key) => {
                     self.unauthenticated.unregister(connection_id);
-                    self.join_policy.record_admission();
                     sponsor::admit(&self.worker.services, &self.peers, &self.status(), address, key).await
                 }
-            }
+                Err(error) => refuse_credential(&error.to_string(), source),
+            },
             HandshakeRequest::Join { .. } => rejection("the node already belongs to a cluster"),
             _ if !is_member => refuse_credential("only a cluster member may send this request", source),
             HandshakeRequest::Control {

@@ -85,15 +85,13 @@ fn spawn(name: &'static str, worker: &Rc<Worker>, peers: &Peers, task: impl Asyn
 }
 
 /// Shows the operator of a cluster of one how to add nodes.
-fn print_invitation(WorkerClusterContext { peers, facts, join_policy, .. }: &WorkerClusterContext) {
+fn print_invitation(WorkerClusterContext { peers, facts, .. }: &WorkerClusterContext) {
     if peers.file.contents().was_always_alone() {
         let id = facts.id;
         let address = &facts.address;
-        let argument = join_policy.argument(&facts.address);
         log::print(format!(
             "node {id} is a cluster of one, and is waiting on {address} for more nodes. Start them with empty data \
-             directories and --join {address}, or start them without --join and run:\nmillrace cluster \
-             init {argument} …\n"
+             directories, --join {address} and the same --join-secret-file as this node\n"
         ));
     }
 }

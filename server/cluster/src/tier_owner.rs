@@ -38,5 +38,5 @@ pub(crate) async fn check_tier_owner(url: &str, cluster: ClusterId) -> anyhow::R
     }
 }
 
-/// Shorter than the time for which `millrace cluster init` waits for the response.
+/// Shorter than the time for which the first node in `--join` waits for the response.
 const TIMEOUT: Duration = Duration::from_secs(4);

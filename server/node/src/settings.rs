@@ -103,7 +103,7 @@ settings! {
     /// certificate, but requires neither a client certificate nor a PROXY protocol header
     monitoring_listen: OptionalListen = OptionalListen::none(), "monitoring-listen", "MILLRACE_MONITORING_LISTEN";
     /// Address for connections from other nodes, in the same forms as --listen. Enables cluster mode. A new node waits
-    /// to join a cluster through --join or `millrace cluster init`. A server with data becomes a cluster of one
+    /// until it has joined a cluster through --join. A server with data becomes a cluster of one
     peer_listen: OptionalListen = OptionalListen::none(), "peer-listen", "MILLRACE_PEER_LISTEN";
     /// HOST:PORT at which other nodes reach this node. A member keeps its address unless this is set. A new node
     /// defaults to its entry in --join, or else to --peer-listen, with this machine's IP address for a wildcard

@@ -38,28 +38,21 @@ pub enum HandshakeRequest {
         /// Requests [`NodeStatus::map`] too, unless it has this digest.
         map_digest: Option<u64>,
     },
-    /// Notifies a waiting node that it is a member of this cluster.
+    /// Notifies a waiting node that it is an initial member of this new cluster.
     Join {
         /// The cluster's ID and initial members.
         initial_cluster: InitialCluster,
-        /// The cache of a map that has the node, unless the node is an initial member.
-        #[serde(default, with = "super::map_text")]
-        map: Option<ClusterMap>,
-        /// The join code that the node printed, if it printed one.
-        code: Option<String>,
+        /// The caller's proof of the join secret.
+        proof: Option<String>,
         /// The number of data groups, unless the cluster has an origin.
         groups_count: u32,
     },
-    /// Requests that a member add a waiting node to its cluster.
+    /// Requests that a member add the caller, which is a waiting node, to its cluster.
     Admit {
         /// The address at which the other nodes must reach the waiting node.
         address: String,
-        /// The waiting node's key.
-        key: Fingerprint,
-        /// The caller's proof of the join secret, if the caller is the waiting node.
+        /// The caller's proof of the join secret.
         proof: Option<String>,
-        /// The join code that the member printed, if the caller is `millrace cluster init`.
-        code: Option<String>,
     },
     /// Passes an operator's request to the controller. Members only.
     Control {
@@ -434,23 +427,23 @@ pub async fn receive_handshake<T: DeserializeOwned>(from: &mut (impl AsyncRead +
     receive(from, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT).await
 }
 
-/// Receives the first message of a connection on a member.
+/// Receives the first message of a connection.
 ///
 /// # Errors
 ///
 /// If no message arrives in time, or the message is invalid. A caller of another version is refused, and the error
 /// then satisfies [`is_version_mismatch`].
 pub async fn receive_request(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<HandshakeRequest> {
-    receive_checked(stream, HANDSHAKE_BYTES_MAX).await
-}
-
-/// Receives a request on a node that waits to join a cluster. [`HandshakeRequest::Join`] grows with that cluster.
-///
-/// # Errors
-///
-/// See [`receive_request`].
-pub async fn receive_while_waiting(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<HandshakeRequest> {
-    receive_checked(stream, JOIN_BYTES_MAX).await
+    #[derive(Deserialize)]
+    struct Message {
+        request: HandshakeRequest,
+    }
+    let text = receive_text(stream, HANDSHAKE_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
+    if let Err(mismatch) = serde_json::from_slice::<Hello>(&text)?.check() {
+        send_handshake(stream, &HandshakeResponse::IncompatibleVersion { reason: mismatch.to_string() }).await?;
+        return Err(io::Error::other(mismatch));
+    }
+    Ok(serde_json::from_slice::<Message>(&text)?.request)
 }
 
 /// Returns true if `error` reports that this node has refused a caller of another version.
@@ -486,22 +479,6 @@ pub async fn request_status(
     if let HandshakeResponse::Node(status) = response { Ok(*status) } else { Err(response.into_error()) }
 }
 
-async fn receive_checked(
-    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    bytes_max: usize,
-) -> io::Result<HandshakeRequest> {
-    #[derive(Deserialize)]
-    struct Message {
-        request: HandshakeRequest,
-    }
-    let text = receive_text(stream, bytes_max, HANDSHAKE_TIMEOUT).await?;
-    if let Err(mismatch) = serde_json::from_slice::<Hello>(&text)?.check() {
-        send_handshake(stream, &HandshakeResponse::IncompatibleVersion { reason: mismatch.to_string() }).await?;
-        return Err(io::Error::other(mismatch));
-    }
-    Ok(serde_json::from_slice::<Message>(&text)?.request)
-}
-
 async fn receive<T: DeserializeOwned>(
     from: &mut (impl AsyncRead + Unpin),
     bytes_max: usize,
@@ -520,10 +497,8 @@ async fn receive_text(from: &mut (impl AsyncRead + Unpin), bytes_max: usize, tim
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a response that needs the controller, and perhaps a connection to a new node before that.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a request to a member, in bytes. The largest one lists 512 nodes to remove, in 10 KiB.
+/// Maximum size of a request, in bytes. The largest one lists 512 nodes to remove, in 10 KiB.
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
-/// The same for a waiting node. The cache of a map takes about 300 bytes for each node, and 50 for each removed one.
-const JOIN_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a response. A status with the map of 4,096 groups and 512 nodes takes about 3 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 

@@ -3,7 +3,6 @@
 //! There is no certificate authority, and nothing expires.
 
 use std::path::Path;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -31,14 +30,6 @@ pub struct Identity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Fingerprint(pub [u8; 32]);
-
-/// The code that a waiting node prints for its operator only: half of its fingerprint, which authenticates the node,
-/// and a secret, which authorizes the join request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct JoinCode {
-    half_fingerprint: [u8; 16],
-    secret: [u8; 16],
-}
 
 /// The shared secret with which nodes form a cluster or join one (`millrace serve --join`).
 #[derive(Clone)]
@@ -78,17 +69,12 @@ impl JoinSecret {
         Ok(Some(Self::new(secret.trim_ascii())))
     }
 
-    /// Derives the join code of the node with this fingerprint.
-    #[must_use]
-    pub fn code(&self, fingerprint: Fingerprint) -> JoinCode {
-        JoinCode { half_fingerprint: fingerprint_prefix(fingerprint), secret: self.sign(b"code", fingerprint) }
-    }
-
     /// Derives a public proof that the node with this fingerprint knows the secret. It is useless without the node's
     /// key.
     #[must_use]
     pub fn proof(&self, fingerprint: Fingerprint) -> String {
-        URL_SAFE_NO_PAD.encode(self.sign(b"proof", fingerprint))
+        let tag = hmac::sign(&self.0, &[b"proof".as_slice(), &fingerprint.0].concat());
+        URL_SAFE_NO_PAD.encode(&tag.as_ref()[..PROOF_BYTES])
     }
 
     /// Returns whether `proof` shows that the node with this fingerprint knows the secret. The comparison takes
@@ -96,10 +82,6 @@ impl JoinSecret {
     #[must_use]
     pub fn verifies(&self, fingerprint: Fingerprint, proof: Option<&str>) -> bool {
         proof.is_some_and(|proof| proof.as_bytes().ct_eq(self.proof(fingerprint).as_bytes()).into())
-    }
-
-    fn sign(&self, purpose: &[u8], node: Fingerprint) -> [u8; 16] {
-        *hmac::sign(&self.0, &[purpose, &node.0].concat()).as_ref().first_chunk().expect("half of 32 bytes")
     }
 }
 
@@ -173,39 +155,6 @@ impl TryFrom<String> for Fingerprint {
     }
 }
 
-impl JoinCode {
-    /// Generates a random code for the node with this fingerprint.
-    ///
-    /// # Errors
-    ///
-    /// If the system's random number generator fails.
-    pub fn new(fingerprint: Fingerprint) -> io::Result<Self> {
-        Ok(Self { half_fingerprint: fingerprint_prefix(fingerprint), secret: random()? })
-    }
-
-    /// Returns the code as the operator passes it on the command line.
-    ///
-    /// A leading `-` would be parsed as a flag, so it is written as `+`, the same digit in standard base64. The peer
-    /// protocol uses the [`fmt::Display`] form.
-    #[must_use]
-    pub fn to_argument(self) -> String {
-        let text = self.to_string();
-        text.strip_prefix('-').map_or_else(|| text.clone(), |rest| format!("+{rest}"))
-    }
-
-    /// Returns whether the code belongs to the node with this fingerprint.
-    #[must_use]
-    pub fn belongs_to(&self, node: Fingerprint) -> bool {
-        self.half_fingerprint == fingerprint_prefix(node)
-    }
-
-    /// Returns whether `presented` has this code's secret. The comparison takes constant time.
-    #[must_use]
-    pub fn matches(&self, presented: &str) -> bool {
-        presented.parse::<Self>().is_ok_and(|presented| presented.secret.ct_eq(&self.secret).into())
-    }
-}
-
 /// Returns cryptographically secure random bytes.
 ///
 /// # Errors
@@ -219,38 +168,11 @@ pub fn random<const N: usize>() -> io::Result<[u8; N]> {
     Ok(bytes)
 }
 
-fn fingerprint_prefix(fingerprint: Fingerprint) -> [u8; 16] {
-    fingerprint.0.first_chunk().copied().expect("half of 32 bytes")
-}
-
-impl fmt::Display for JoinCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&URL_SAFE_NO_PAD.encode([self.half_fingerprint, self.secret].concat()))
-    }
-}
-
-/// Text that does not encode a [`JoinCode`].
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a valid join code. Copy the code that the node printed at start-up")]
-pub struct InvalidJoinCode(String);
-
-impl FromStr for JoinCode {
-    type Err = InvalidJoinCode;
-
-    fn from_str(text: &str) -> Result<Self, InvalidJoinCode> {
-        let decoded = URL_SAFE_NO_PAD.decode(text.replace('+', "-"));
-        let bytes: Option<[u8; 32]> = decoded.ok().and_then(|bytes| bytes.try_into().ok());
-        let bytes = bytes.ok_or_else(|| InvalidJoinCode(text.to_owned()))?;
-        let (half_fingerprint, secret) = bytes.split_at(16);
-        let half = |half: &[u8]| half.try_into().expect("half of 32 bytes");
-        Ok(Self { half_fingerprint: half(half_fingerprint), secret: half(secret) })
-    }
-}
-
 /// The name in every self-signed node certificate. It is never verified.
 pub(crate) const SERVER_NAME: &str = "millrace";
 /// Minimum length of a join secret. Proofs are public, so a short secret could be guessed offline.
 const SECRET_BYTES_MIN: usize = 32;
+const PROOF_BYTES: usize = 16;
 const FILE: &str = "node.pem";
 
 #[cfg(test)]
@@ -258,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identity_persists_and_join_code_matches_only_its_node() {
+    fn each_directory_keeps_its_own_identity() {
         let first_dir = tempfile::tempdir().expect("a directory");
         let second_dir = tempfile::tempdir().expect("a directory");
         let node = Identity::load_or_create(first_dir.path()).expect("made").fingerprint();
@@ -266,12 +188,6 @@ mod tests {
         let other = Identity::load_or_create(second_dir.path()).expect("made").fingerprint();
         assert_ne!(other, node);
         assert_eq!(Fingerprint::try_from(String::from(node)), Ok(node));
-
-        let code = JoinCode::new(node).expect("randomness");
-        assert!(code.belongs_to(node) && !code.belongs_to(other));
-        assert!(code.matches(&code.to_string()));
-        assert!(!code.matches(&JoinCode::new(node).expect("randomness").to_string()));
-        assert!(!code.matches("") && "abc".parse::<JoinCode>().is_err());
     }
 
     #[test]
@@ -282,14 +198,5 @@ mod tests {
         let proof = secret.proof(key);
         assert!(secret.verifies(key, Some(&proof)) && !secret.verifies(key, None) && !secret.verifies(key, Some("")));
         assert!(!other.verifies(key, Some(&proof)) && !secret.verifies(other_key, Some(&proof)));
-    }
-
-    #[test]
-    fn no_join_code_looks_like_a_flag() {
-        for first_byte in 0..=u8::MAX {
-            let code = JoinCode::new(Fingerprint([first_byte; 32])).expect("randomness");
-            assert!(!code.to_argument().starts_with('-'));
-            assert_eq!((code.to_argument().parse(), code.to_string().parse()), (Ok(code), Ok(code)));
-        }
     }
 }

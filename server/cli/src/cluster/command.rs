@@ -4,13 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
-use cluster::add::add;
-use cluster::init::init;
 use cluster::leave::leave;
-use cluster::node_address::NodeAddress;
-use cluster::outcome::Outcome;
 use commands::output::{self, EXIT_PIPE, EXIT_USAGE, OutputArgs};
 use peers::mtls::PeerCertificates;
 use serde_json::json;
@@ -57,37 +52,6 @@ enum Command {
     /// 127.0.0.1, and node N on 127.0.0.1N. Run the command again to continue with the same data. The subcommands
     /// control the running cluster from another terminal.
     Dev(Box<DevArgs>),
-    /// Create a cluster from nodes that were started with `millrace serve --peer-listen`
-    ///
-    /// At most one node may already have data. That node keeps serving while the others replicate its data. Safe to
-    /// rerun if interrupted.
-    Init {
-        /// Peer addresses of three or more nodes, as the other nodes reach them. Prefix each address with the join code
-        /// that the node prints, if it prints one
-        #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
-        nodes: Vec<NodeAddress>,
-        /// Number of replicas of each group
-        #[arg(long, value_name = "N", default_value = "3")]
-        #[arg(value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|n| n.parse::<u8>()))]
-        replication_factor: u8,
-        /// Encrypt peer connections even if all nodes are on this machine
-        #[arg(long)]
-        encrypt: bool,
-    },
-    /// Add nodes that were started with --peer-listen but without --join
-    ///
-    /// A node with --join adds itself. The command returns once the nodes are members, and replicas then move to them
-    /// in the background. Safe to rerun if interrupted.
-    Add {
-        #[command(flatten)]
-        member: MemberArgs,
-        /// Peer addresses of the new nodes, each prefixed with the join code that the node prints
-        #[arg(required = true, num_args = 1.., value_name = "[CODE@]ADDRESS:PORT")]
-        nodes: Vec<NodeAddress>,
-        /// File with the join secret of the new nodes. Makes the join codes unnecessary
-        #[arg(long, env = "MILLRACE_JOIN_SECRET_FILE", value_name = "FILE")]
-        join_secret_file: Option<PathBuf>,
-    },
     /// Move all replicas off some nodes, and remove the nodes from the cluster
     ///
     /// The nodes may be up or down. One that is up serves until it is empty, and then exits. It clears its data
@@ -209,13 +173,6 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     PeerCertificates::load(files)?;
     let outcome = match &args.command {
         Command::Dev(_) => unreachable!("`dev` has its own runtime"),
-        Command::Init { nodes, replication_factor, encrypt } => {
-            anyhow::ensure!(nodes.len() >= 3, "a new cluster needs three or more nodes, but got {}", nodes.len());
-            init(nodes, *replication_factor, *encrypt).await?
-        }
-        Command::Add { member, nodes, join_secret_file } => {
-            add_nodes(&member.data, nodes, join_secret_file.as_deref()).await?
-        }
         Command::Remove { member, args } => remove::run(&member.data, args).await?,
         Command::MoveReplica { member, args } => placement::move_replica(&member.data, args).await?,
         Command::Balance { member, action } => placement::balance(&member.data, *action).await?,
@@ -236,15 +193,6 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     };
     args.output.print(&outcome, || outcome.to_string())?;
     Ok(ExitCode::SUCCESS)
-}
-
-async fn add_nodes(data: &Path, nodes: &[NodeAddress], secret_file: Option<&Path>) -> anyhow::Result<Outcome> {
-    let mut with_codes = Vec::new();
-    for node in nodes {
-        node.wait_for_dns().await;
-        with_codes.push(node.with_secret_file(secret_file).await?);
-    }
-    add(data, &with_codes).await
 }
 
 /// Kubernetes stops the pod as soon as its hook ends, even with an error. Several surplus pods that still have replicas

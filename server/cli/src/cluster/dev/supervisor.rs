@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use cluster::dev_balancer::Balancer;
-use cluster::init::init;
-use cluster::node_address::NodeAddress;
+use cluster::init::create_dev_cluster;
 use commands::output::{format_count, note};
 use commands::serve_flags;
 use commands::signals::StopSignals;
@@ -135,11 +134,11 @@ impl Supervisor {
         }
     }
 
-    /// Creates the cluster from its initial members, as `millrace cluster init` does.
+    /// Creates the cluster from its initial members.
     async fn form_cluster(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + START_TIME_MAX;
         // The nodes may not be listening yet.
-        while let Err(error) = init_cluster(&self.settings.layout, self.directory.path()).await {
+        while let Err(error) = init_cluster(&self.settings.layout, &self.nodes[0], self.directory.path()).await {
             self.nodes.iter_mut().try_for_each(Node::check_alive)?;
             if Instant::now() >= deadline {
                 return Err(error.context("cannot create the cluster"));
@@ -272,14 +271,10 @@ fn find(nodes: &mut [Node], target: Target) -> anyhow::Result<&mut Node> {
 }
 
 /// Makes one attempt to create the cluster in `dir`.
-async fn init_cluster(layout: &Layout, dir: &Path) -> anyhow::Result<()> {
-    let secret_file = dir.join(JOIN_SECRET_FILE);
-    let mut addresses = Vec::new();
-    for number in layout.initial_members() {
-        let address: NodeAddress = format!("{}:{}", host(number), layout.peer_port).parse()?;
-        addresses.push(address.with_secret_file(Some(secret_file.as_path())).await?);
-    }
-    init(&addresses, 3, false).await.map(drop)
+async fn init_cluster(layout: &Layout, first: &Node, dir: &Path) -> anyhow::Result<()> {
+    let address = |number| format!("{}:{}", host(number), layout.peer_port);
+    let addresses = layout.initial_members().into_iter().map(address).collect();
+    create_dev_cluster(addresses, &first.describe().data, &dir.join(JOIN_SECRET_FILE)).await
 }
 
 /// Returns the layout of the existing cluster if the options agree with it, or else that of a new cluster.
