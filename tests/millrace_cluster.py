@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import json
 import pathlib
 import re
@@ -38,6 +39,12 @@ class RetryingBasin(raw_http.Basin):
             assert time.monotonic() < deadline, response
             time.sleep(0.05)
         return response
+
+
+@functools.cache
+def takes_endpoint(binary):
+    """Returns False for versions up to 0.5.0, with which the benchmarks compare. Their commands take `--data`."""
+    return b"--endpoint" in subprocess.check_output([binary, "cluster", "drain", "--help"])
 
 
 def authenticates_clients(node):
@@ -180,10 +187,22 @@ class Cluster:
             check=False,
         )
 
+    def through(self, node):
+        """Returns the flags with which a command changes the cluster through `node`."""
+        if not takes_endpoint(self.nodes[0].binary or millrace_process.binary()):
+            return ["--data", node.data]
+        token = node.configured_root_token()
+        return ["--endpoint", node.target, *([f"--token={token}"] if token else [])]
+
     def try_manage(self, command, *arguments):
-        """Runs a command that needs the controller, with the data directory of a running node."""
+        """Runs a command that needs the controller, through a running node."""
         wait_until(lambda: self.placement()["has_controller"], "the cluster has a controller", 60, 0.2)
-        return self.command(command, "--data", next(filter(Millrace.alive, self.nodes)).data, *map(str, arguments))
+        running = list(filter(Millrace.alive, self.nodes))
+        if command in ("recover", "leave"):
+            flags = ["--data", running[0].data]
+        else:
+            flags = self.through(next(filter(self.ready, running), running[0]))
+        return self.command(command, *flags, *map(str, arguments))
 
     def manage(self, *arguments):
         """Like `try_manage`, for a command that must succeed. Returns its JSON output."""
@@ -199,14 +218,14 @@ class Cluster:
 
     def move_leader(self, stream, node, seconds=90):
         """Pins the group of `stream`, which is given as BASIN/STREAM, to `node`. Client locality does not move it."""
-        move = ("move-leader", "--data", node.data, str(self.group_of(stream)), node.peer)
+        move = ("move-leader", *self.through(node), str(self.group_of(stream)), node.peer)
         wait_until(lambda: self.command(*move).returncode == 0 and self.leads(node, stream), "a transfer", seconds, 0.3)
 
     def move_all_leaders_to(self, node):
         """Moves all leadership to `node` by draining the others, which stay drained until they restart."""
         for other in self.nodes:
             if other is not node:
-                drained = self.command("drain", "--data", node.data, other.peer)
+                drained = self.command("drain", *self.through(node), other.peer)
                 assert drained.returncode == 0, drained
 
     def status(self, *arguments):

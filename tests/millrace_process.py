@@ -215,10 +215,13 @@ class Millrace:
         fields = pathlib.Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
+    def configured_root_token(self):
+        flagged = dict(zip(self.arguments, self.arguments[1:])).get("--root-token")
+        return flagged or self.environment.get("MILLRACE_ROOT_TOKEN")
+
     def metric(self, name):
         """Returns the sum of all samples whose line starts with `name`, which may include a label prefix."""
-        flagged = dict(zip(self.arguments, self.arguments[1:])).get("--root-token")
-        token = flagged or self.environment.get("MILLRACE_ROOT_TOKEN")
+        token = self.configured_root_token()
         headers = {"authorization": f"Bearer {token}"} if token else {}
         page = raw_http.request(self.target, "GET", "/metrics", headers).body.decode()
         values = [line.rsplit(" ", 1)[1] for line in page.splitlines() if line.startswith(name)]

@@ -252,6 +252,8 @@ def call_admin(account):
     basin = account.create_basin()
     for path in ("identity", "cluster", "history", "settings", "kafka/topics", "kafka/groups", "kafka/transactions"):
         basin.send("GET", "/admin/" + path)
+    headers = {"content-type": "application/octet-stream"}
+    account.send("POST", "/admin/cluster/commands", headers=headers, body=b'{"map":0}')
     basin.send("GET", "/admin/kafka/aborted/" + raw_http.segment(basin.create_stream().name))
     for path in ("topics", "groups", "aborted"):
         assert basin.send("GET", f"/admin/kafka/{path}/none").status == 404

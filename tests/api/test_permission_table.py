@@ -83,6 +83,15 @@ PUBLISH_TOPIC = {"publish_topic": {"topic": "copy"}}
 # To pass an operation on, a principal must hold it.
 HARMLESS, HELD = {"ops": ["list-locations"]}, Need("list-locations")
 
+ADMINISTRATOR = [
+    *(Need(op) for op in ("account-metrics", "list-locations", "get-default-location", "set-default-location")),
+    *(Need(op, "*") for op in ("list-basins", "create-basin", "delete-basin", "reconfigure-basin")),
+    *(Need(op, "*") for op in ("get-basin-config", "basin-metrics", "list-streams")),
+    *(Need(op, "*", "streams", "*") for op in ("create-stream", "delete-stream", "reconfigure-stream")),
+    *(Need(op, "*", "streams", "*") for op in ("get-stream-config", "stream-metrics", "check-tail")),
+    *(Need(op, "*", "streams", "*") for op in ("append", "read", "trim", "fence")),
+    *(principal(op, "*") for op in ("issue-access-token", "revoke-access-token", "list-access-tokens")),
+]
 HTTP = [
     *(row(f"GET {path}") for path in "/ /health /ping /livez /readyz /caughtupz /openapi.json".split()),
     row("GET /metrics", Need("account-metrics")),
@@ -151,6 +160,7 @@ HTTP = [
     row("PUT /v1/locations/default", Need("set-default-location"), body="here"),
     row("GET /v1/admin/identity"),
     row("GET /v1/admin/cluster", Need("account-metrics")),
+    row("POST /v1/admin/cluster/commands", *ADMINISTRATOR, body={"map": 0}),
     row("GET /v1/admin/history", Need("account-metrics")),
     row("GET /v1/admin/settings", Need("account-metrics", "*")),
     row("GET /v1/admin/schemas/1", Need("read", BASIN)),

@@ -76,14 +76,14 @@ def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
 
         (tmp_path / "thief").mkdir()
         (tmp_path / "thief" / "cluster.toml").write_bytes((first.data / "cluster.toml").read_bytes())
-        result = cluster.command("drain", "--undo", "--data", tmp_path / "thief", first.peer)
+        result = cluster.command("recover", "--dry-run", "--data", tmp_path / "thief", first.peer)
         assert "only a cluster member" in result.stderr, "a certificate alone must not grant membership"
         for cluster.certificate_flags in (
             [],
             CertificateAuthority(tmp_path, "theirs").issue("127.0.0.2"),
             ca.issue("127.0.0.3", days=-1),
         ):
-            for command in (["status"], ["drain", "--undo", "--data", first.data]):
+            for command in (["status"], ["recover", "--dry-run", "--data", first.data]):
                 assert "requires a valid certificate" in cluster.command(*command, first.peer).stderr
         with socket.create_connection(first.peer.split(":")) as plaintext:
             plaintext.sendall(b"m")
@@ -150,7 +150,7 @@ def test_command_is_not_sent_to_a_different_node_at_the_same_address(tmp_path):
         wait_until(
             lambda: (
                 "it is a different node, or the connection is intercepted"
-                in cluster.command("drain", "--undo", "--data", first.data, intended.peer).stderr
+                in cluster.command("drain", "--undo", *cluster.through(first), intended.peer).stderr
             ),
             seconds=20,
         )

@@ -212,7 +212,7 @@ def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
     client = basins(cluster)[0]
     client.create_basin(name=client.name)
     ids = [node["id"] for node in cluster.status()["nodes"]]
-    assert "is drained" in cluster.command("drain", "--data", str(first.data), ids[0]).stdout
+    assert "is drained" in cluster.command("drain", *cluster.through(first), ids[0]).stdout
     pipelines = [AppendPipeline(client.create_stream(name=name)) for name in STREAMS]
     for pipeline in pipelines:
         pipeline.start()
@@ -250,9 +250,9 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
         200,
         503,
     ]
-    drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[0].peer)
+    drained = cluster.command("drain", *cluster.through(cluster.nodes[0]), cluster.nodes[0].peer)
     assert drained.returncode == 2 and "already has no quorum" in drained.stderr, drained
-    drained = cluster.command("drain", "--data", cluster.nodes[0].data, cluster.nodes[1].peer)
+    drained = cluster.command("drain", *cluster.through(cluster.nodes[0]), cluster.nodes[1].peer)
     assert drained.returncode == 2 and "is unreachable, so it leads no groups" in drained.stderr, drained
     assert "an election needs most of" in cluster.command("status", cluster.nodes[0].peer).stdout
     cluster.nodes[1].spawn()
@@ -428,9 +428,9 @@ class Writer:
             assert all(found[seq_num] == body for seq_num, body in written), name
 
 
-def move_leader_and_check(cluster, data, node):
+def move_leader_and_check(cluster, flags, node):
     """Moves group 3 to the third node, with ID `node`. Returns whether it stays despite client locality."""
-    assert cluster.command("move-leader", *data, "3", node).returncode == 0
+    assert cluster.command("move-leader", *flags, "3", node).returncode == 0
     time.sleep(3)
     return 3 in cluster.status()["nodes"][2]["leads"]
 
@@ -443,17 +443,17 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
     first, second, third = cluster.nodes
     client = raw_http.Basin(first.target, "some-basin")
     client.create_basin(name=client.name)
-    data, ids = ["--data", str(second.data)], [node["id"] for node in cluster.status()["nodes"]]
+    flags, ids = cluster.through(second), [node["id"] for node in cluster.status()["nodes"]]
     with Writer(client) as writer:
         wait_until(lambda: leads(cluster)[0] > 0, seconds=LEAD_SECONDS)
-        assert "is drained" in cluster.command("drain", *data, ids[0]).stdout
+        assert "is drained" in cluster.command("drain", *flags, ids[0]).stdout
         count_before = writer.count
         wait_until(lambda: writer.count > count_before + 200, seconds=60)
         time.sleep(1)
         wait_until(lambda: leads(cluster)[0] == 0, seconds=60)
         assert cluster.status()["nodes"][0]["is_drained"]
         assert first.terminate() == 0
-        needed = cluster.command("drain", *data, ids[2])
+        needed = cluster.command("drain", *flags, ids[2])
         assert needed.returncode != 0 and "only 1 of 3 voters are available" in needed.stderr
         time.sleep(1)
         first.spawn()
@@ -461,8 +461,8 @@ def test_operator_can_drain_a_node_and_move_a_leader(cluster):
         wait_until(lambda: leads(cluster)[0] > 0, seconds=LEAD_SECONDS)
         assert not cluster.status()["nodes"][0]["is_drained"]
         # Move a single group away from its clients.
-        wait_until(lambda: move_leader_and_check(cluster, data, ids[2]), seconds=40)
-        assert "group 3000 does not exist" in cluster.command("move-leader", *data, "3000", ids[2]).stderr
+        wait_until(lambda: move_leader_and_check(cluster, flags, ids[2]), seconds=40)
+        assert "group 3000 does not exist" in cluster.command("move-leader", *flags, "3000", ids[2]).stderr
     writer.verify(third)
 
 

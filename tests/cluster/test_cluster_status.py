@@ -33,7 +33,7 @@ def test_status_follows_a_cluster_until_it_has_lost_its_quorum(tmp_path, driver)
         assert all(node["disk"]["capacity_bytes"] > 0 for node in report["nodes"])
         assert {event["node"] for event in report["events"]} == set(ids)
 
-        undrained = json.loads(cluster.command("drain", "--undo", "--json", "--data", survivor.data, ids[1]).stdout)
+        undrained = json.loads(cluster.command("drain", "--undo", "--json", *cluster.through(survivor), ids[1]).stdout)
         assert (undrained["cluster"], [node["id"] for node in undrained["nodes"]]) == (report["cluster"], ids)
 
         third.kill()

@@ -95,7 +95,7 @@ def test_a_node_without_its_listener_leads_no_partition_until_the_listener_retur
     cluster.wait_until_healthy()
     cluster.move_all_leaders_to(node)
     for other in others:
-        assert cluster.command("drain", "--undo", "--data", node.data, other.peer).returncode == 0
+        assert cluster.command("drain", "--undo", *cluster.through(node), other.peer).returncode == 0
 
     wait_until(lambda: set(leaders(others[0], topic)) <= reachable, "the other nodes lead every partition", 60)
     assert {f"{broker.host}:{broker.port}" for broker in others[0].metadata().brokers} == reachable

@@ -126,7 +126,7 @@ def inject_faults(cluster, topic, history, retried, rounds):
         successor = cluster.replace(lost, 4)
         # The new node has its producer state and offsets only from snapshots.
         for node in cluster.nodes[:2]:
-            drain = ("drain", "--data", successor.data, node.peer)
+            drain = ("drain", *cluster.through(successor), node.peer)
             wait_until(lambda: cluster.command(*drain).returncode == 0, "a drained node", WAIT_SECONDS)
         history.wait_for_progress()
 

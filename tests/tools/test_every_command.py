@@ -18,6 +18,13 @@ PATIENT = {"verify"}
 VALUES = {"BASIN/STREAM": "some-basin/stream", "SEQ_NUM": "1", "CIDR": "10.0.0.0/8"}
 VALUES |= {"BASIN/CONSUMER": "some-basin/consumer", "TARGET": "now"}
 VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "POSITION": "earliest"}
+# The arguments of the commands whose placeholders have other meanings elsewhere.
+ARGUMENTS = {
+    ("cluster", "set"): ["repair-delay", "1m"],
+    ("cluster", "balance"): ["pause"],
+    ("cluster", "move-leader"): ["1", "a:1"],
+    ("cluster", "move-replica"): ["1", "a:1", "b:1"],
+}
 
 
 @functools.cache
@@ -71,7 +78,7 @@ def test_unreachable_server_is_named_in_the_error(tmp_path, is_patient):
     clients = [path for path in clients if path not in exempt and (path[0] in PATIENT) == is_patient]
     assert clients
     for path in clients:
-        arguments = required_arguments(path)
+        arguments = list(ARGUMENTS.get(path) or required_arguments(path))
         arguments += ["--role", "reader"] if path in (("token", "issue"), ("grant", "add")) else []
         # `backup` asks only before it deletes, which needs no server.
         asks = re.search(r"^ +(-y, )?--yes", commands()[path], re.M) and path != ("backup",)
@@ -81,17 +88,11 @@ def test_unreachable_server_is_named_in_the_error(tmp_path, is_patient):
 
 
 def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
-    missing, peers = tmp_path / "missing", [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    missing, peer = tmp_path / "missing", f"127.0.0.1:{free_port()}"
     for subject, command in [
-        (peers[0], ["cluster", "status", peers[0]]),
-        (missing, ["cluster", "remove", "--data", missing, peers[0]]),
-        (missing, ["cluster", "move-replica", "--data", missing, "1", *peers[:2]]),
-        (missing, ["cluster", "balance", "--data", missing, "pause"]),
-        (missing, ["cluster", "set", "--data", missing, "repair-delay", "1m"]),
-        (missing, ["cluster", "recover", "--data", missing, peers[0]]),
+        (peer, ["cluster", "status", peer]),
+        (missing, ["cluster", "recover", "--data", missing, peer]),
         (missing, ["cluster", "recover", "--data", missing, "--metadata"]),
-        (missing, ["cluster", "drain", "--data", missing, peers[0]]),
-        (missing, ["cluster", "move-leader", "--data", missing, "0", peers[0]]),
         (missing, ["cluster", "dev", "status", "--dir", missing]),
         (missing, ["cluster", "dev", "kill", "1", "--dir", missing]),
         (missing, ["drain", "--data", missing]),

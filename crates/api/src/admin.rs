@@ -32,6 +32,8 @@ use schemars::SchemaGenerator;
 pub const IDENTITY_PATH: &str = "/v1/admin/identity";
 /// The path of [`ClusterStatus`].
 pub const CLUSTER_PATH: &str = "/v1/admin/cluster";
+/// The path to which `millrace cluster` sends the steps of a change.
+pub const CLUSTER_COMMANDS_PATH: &str = "/v1/admin/cluster/commands";
 /// The path of [`History`].
 pub const HISTORY_PATH: &str = "/v1/admin/history";
 /// The path of [`NodeSettings`].

@@ -1,8 +1,9 @@
 //! The admin API: the endpoints under `/v1/admin` (docs/reference/admin-api.md, ADR 0045).
 //!
-//! The endpoints about the cluster and the node must work when they are needed most, so they use neither a Raft group
-//! nor a shard queue. Like `/metrics`, they accept the tokens that this node knows, even if it cannot confirm them.
+//! The reports on the cluster and the node must work when they are needed most, so they use neither a Raft group nor a
+//! shard queue. Like `/metrics`, they accept the tokens that this node knows, even if it cannot confirm them.
 
+mod cluster_commands;
 mod kafka;
 mod schemas;
 mod state;
@@ -67,6 +68,10 @@ async fn serve(
         AdminRoute::Cluster => {
             authorize().await?;
             admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
+        }
+        AdminRoute::ClusterCommands => {
+            let access = worker.authenticate(&parts.headers, connection).await?;
+            encode(&cluster_commands::serve(worker, &access, body).await?)
         }
         AdminRoute::History => {
             authorize().await?;

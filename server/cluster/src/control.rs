@@ -1,49 +1,70 @@
 //! The client with which the `millrace cluster` commands reach the controller.
 //!
-//! It authenticates with the key in a member's data directory. Any member passes a request on to the leader of group 0,
-//! so the member whose directory it is need not be running.
+//! Most commands use the admin API and an access token. `recover` and `leave` run beside a node, and use its key.
 
-use std::io;
+mod endpoint;
+mod member_key;
+
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
+use commands::ConnectionArgs;
 use model::NodeId;
-use peers::channel;
-use peers::clock_sync::metadata_voters;
 use peers::cluster_file::ClusterFile;
-use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange};
-use peers::identity::{Fingerprint, Identity};
-use peers::initial_cluster::{ClusterId, InitialCluster};
+use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus};
+use peers::identity::Identity;
+use peers::initial_cluster::ClusterId;
 pub use registry::RewindReport;
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts};
 
-use crate::node_address::{StatusError, fetch_member_status, fetch_status_of, retry_while_unavailable};
+use self::endpoint::EndpointClient;
+use self::member_key::MemberClient;
+use crate::operator::{LeadershipChange, OperatorRequest};
 
 /// A command's connection to a cluster.
 pub struct ControlClient {
-    identity: Arc<Identity>,
-    initial_cluster: InitialCluster,
+    transport: Transport,
+    cluster_id: ClusterId,
     local_id: Option<NodeId>,
     /// The newest known map. It is empty only until the first [`Self::refresh`].
     map: ClusterMap,
-    /// The members to contact, in order. The one that responded last comes first.
-    contacts: Vec<NodeFacts>,
+}
+
+enum Transport {
+    Endpoint(EndpointClient),
+    MemberKey(MemberClient),
 }
 
 impl ControlClient {
+    /// Fetches the cluster map from the node at `--endpoint`.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the node is unreachable, has no cluster, or rejects the access token.
+    pub async fn connect(connection: &ConnectionArgs) -> anyhow::Result<Self> {
+        let client = EndpointClient::new(connection);
+        let status = client.fetch_status(&OperatorRequest::Map(ClusterMap::default().digest())).await?;
+        Ok(Self {
+            transport: Transport::Endpoint(client),
+            cluster_id: status.cluster.context("the server sent no cluster ID")?.cluster,
+            local_id: Some(status.id),
+            map: status.map.context("the server sent no cluster map")?,
+        })
+    }
+
     /// Reads the key in the data directory of a member, and fetches the cluster map.
     ///
     /// # Errors
     ///
     /// A message for the operator, if `data` is not a member's directory, or no member responds.
-    pub async fn connect(data: &Path) -> anyhow::Result<Self> {
+    pub async fn connect_as_member(data: &Path) -> anyhow::Result<Self> {
         let (identity, ClusterFile { initial_cluster, map, .. }) = load_member(data)?;
         // Only the nodes of this map are used, so its number of groups does not matter.
         let known = map.or_else(|| initial_cluster.map(1)).unwrap_or_default();
         let local_id = known.nodes().find(|node| node.facts.key == identity.fingerprint().0).map(|node| node.facts.id);
-        let contacts = contacts(&known, local_id);
-        let mut client = Self { identity, initial_cluster, local_id, map: ClusterMap::default(), contacts };
+        let transport = Transport::MemberKey(MemberClient::new(identity, &known, local_id));
+        let mut client = Self { transport, cluster_id: initial_cluster.cluster, local_id, map: ClusterMap::default() };
         client.refresh().await?;
         Ok(client)
     }
@@ -57,37 +78,37 @@ impl ControlClient {
     /// Returns the cluster's ID.
     #[must_use]
     pub const fn cluster_id(&self) -> ClusterId {
-        self.initial_cluster.cluster
+        self.cluster_id
     }
 
-    /// Returns the node whose data directory this client uses, unless that directory has recorded the node's removal.
+    /// Returns the node at `--endpoint`, or the node whose data directory this client uses. Returns `None` if that
+    /// directory has recorded the removal of its node.
     #[must_use]
     pub const fn local_id(&self) -> Option<NodeId> {
         self.local_id
     }
 
-    /// Fetches the map from the first member that responds.
+    /// Prepares for the exit of `nodes`. If one of them is at `--endpoint`, the client then continues with the others.
+    pub fn expect_exit_of(&mut self, nodes: &[NodeId]) {
+        if let Transport::Endpoint(client) = &mut self.transport
+            && self.local_id.is_some_and(|id| nodes.contains(&id))
+        {
+            let staying = self.map.nodes().filter(|node| !node.is_down() && !nodes.contains(&node.facts.id));
+            let addresses = staying.map(|node| &node.facts.client_address).filter(|address| !address.is_empty());
+            addresses.for_each(|address| client.add_fallback(address));
+        }
+    }
+
+    /// Fetches the cluster map again.
     ///
     /// # Errors
     ///
-    /// A message for the operator, if none does.
+    /// A message for the operator, if no member responds.
     pub async fn refresh(&mut self) -> anyhow::Result<()> {
-        let me = Some(&*self.identity);
-        let digest = Some(self.map.digest());
-        let mut first_error = None;
-        for NodeFacts { id, address, key, .. } in &self.contacts {
-            match fetch_status_of(address, Some(Fingerprint(*key)), me, digest).await {
-                Ok(NodeStatus { cluster: Some(theirs), map, .. }) if theirs.cluster == self.initial_cluster.cluster => {
-                    map.iter().for_each(|map| self.map.merge(map));
-                    self.contacts = contacts(&self.map, Some(*id));
-                    return Ok(());
-                }
-                Ok(_) => {}
-                Err(error) => first_error = first_error.or(Some(error)),
-            }
+        match &mut self.transport {
+            Transport::Endpoint(client) => client.refresh(self.cluster_id, &mut self.map).await,
+            Transport::MemberKey(client) => client.refresh(self.cluster_id, &mut self.map).await,
         }
-        let reason = first_error.map_or_else(String::new, |error| format!(": {error}"));
-        Err(anyhow!("no member of cluster {} responds{reason}", self.initial_cluster.cluster))
     }
 
     /// Finds a node by its ID or its address.
@@ -105,7 +126,10 @@ impl ControlClient {
     ///
     /// The controller's [`Refusal`](replication::control::Refusal), or a message for the operator.
     pub async fn request(&self, request: ClusterRequest) -> anyhow::Result<ClusterResponse> {
-        let response = self.exchange_with_any(&HandshakeRequest::Control { request }).await;
+        let response = match &self.transport {
+            Transport::Endpoint(client) => client.send_until_available(&OperatorRequest::Control(request)).await,
+            Transport::MemberKey(client) => client.exchange_with_any(&HandshakeRequest::Control { request }).await,
+        };
         let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
         let HandshakeResponse::Control { response } = response else { return Err(response.into_error().into()) };
         if let ClusterResponse::Refused(refusal) = response { Err(refusal.into()) } else { Ok(response) }
@@ -118,7 +142,8 @@ impl ControlClient {
     ///
     /// A message for the operator, if no member responds.
     pub async fn rewind_report(&self) -> anyhow::Result<Option<RewindReport>> {
-        let response = self.exchange_with_any(&HandshakeRequest::RewindReport).await;
+        let Transport::MemberKey(client) = &self.transport else { bail!("a recovery requires --data") };
+        let response = client.exchange_with_any(&HandshakeRequest::RewindReport).await;
         let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
         let HandshakeResponse::RewindReport(report) = response else { return Err(response.into_error().into()) };
         let is_covered =
@@ -132,41 +157,22 @@ impl ControlClient {
     /// # Errors
     ///
     /// If the member does not respond.
-    pub async fn status_of(&self, node: &NodeFacts) -> Result<NodeStatus, StatusError> {
-        fetch_member_status(node, Some(&self.identity)).await
+    pub async fn status_of(&self, node: &NodeFacts) -> anyhow::Result<NodeStatus> {
+        match &self.transport {
+            Transport::Endpoint(client) => client.fetch_status(&OperatorRequest::Status(node.id)).await,
+            Transport::MemberKey(client) => Ok(client.status_of(node).await?),
+        }
     }
 
-    /// Sends a request that a particular member must carry out.
-    pub async fn command(&self, node: &NodeFacts, request: &HandshakeRequest) -> anyhow::Result<()> {
-        let address = &node.address;
-        let response = self.exchange_with(node, request).await;
-        let response =
-            response.map_err(|error| anyhow!("no response from {address}: {error}. Run this command again"))?;
-        response.into_done().map_err(|reason| anyhow!("the node at {address} rejected the request: {reason}"))
-    }
-
-    /// Sends an idempotent request to one member after another, until one accepts or rejects it.
-    async fn exchange_with_any(&self, request: &HandshakeRequest) -> io::Result<HandshakeResponse> {
-        let mut members = self.contacts.iter().cycle();
-        let mut unavailable = None::<String>;
-        let attempt = async || {
-            let member = members.next().ok_or_else(|| io::Error::other("the cluster has no members"))?;
-            match self.exchange_with(member, request).await {
-                Ok(HandshakeResponse::Unavailable { reason }) => {
-                    Err(io::Error::other(unavailable.insert(reason).clone()))
-                }
-                Ok(rejection @ HandshakeResponse::Rejected { .. }) => Err(rejection.into_error()),
-                // A member's explanation is more useful than the fact that another member is down.
-                Err(error) => Err(unavailable.clone().map_or(error, io::Error::other)),
-                Ok(response) => Ok(response),
-            }
-        };
-        retry_while_unavailable(attempt).await
-    }
-
-    async fn exchange_with(&self, node: &NodeFacts, request: &HandshakeRequest) -> io::Result<HandshakeResponse> {
-        exchange(&mut channel::open_to(&node.address, Fingerprint(node.key), Some(&self.identity)).await?, request)
-            .await
+    /// Makes a member carry out a change of its leadership.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if the member is unreachable or rejects the change.
+    pub async fn change_leadership(&self, node: &NodeFacts, change: LeadershipChange) -> anyhow::Result<()> {
+        let Transport::Endpoint(client) = &self.transport else { bail!("a change of leadership requires --endpoint") };
+        let response = client.send(&OperatorRequest::Leadership(node.id, change)).await?;
+        response.into_done().with_context(|| format!("the request to the node at {} failed", node.address))
     }
 }
 
@@ -182,14 +188,6 @@ pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> 
     Ok((Identity::load_or_create(data)?, file))
 }
 
-/// Returns the members to contact: `first`, and then those that are up, beginning with the voters of group 0.
-fn contacts(map: &ClusterMap, first: Option<NodeId>) -> Vec<NodeFacts> {
-    let mut nodes: Vec<_> = map.nodes().collect();
-    let voters = metadata_voters(map);
-    nodes.sort_by_key(|node| (Some(node.facts.id) != first, node.is_down(), !voters.contains(&node.facts.id)));
-    nodes.into_iter().take(CONTACTS_MAX).map(|node| node.facts.clone()).collect()
-}
-
 fn find_node<'a>(map: &'a ClusterMap, name: &str) -> anyhow::Result<&'a Node> {
     let matches = |node: &&Node| node.facts.id.to_string() == name || node.facts.address == name;
     match map.nodes().filter(matches).collect::<Vec<_>>()[..] {
@@ -202,9 +200,6 @@ fn find_node<'a>(map: &'a ClusterMap, name: &str) -> anyhow::Result<&'a Node> {
         ),
     }
 }
-
-/// The number of members that a command tries. Each one that is down can take seconds.
-const CONTACTS_MAX: usize = 12;
 
 #[cfg(test)]
 mod tests {

@@ -23,7 +23,7 @@ pub async fn leave(data: &Path, remaining_count: Option<usize>) -> anyhow::Resul
     if ClusterFile::load(data)?.is_none() {
         return Ok("the node has not joined a cluster".to_owned());
     }
-    let mut client = ControlClient::connect(data).await?;
+    let mut client = ControlClient::connect_as_member(data).await?;
     let Some(id) = client.local_id().filter(|id| client.map().removal(*id).is_none()) else {
         return Ok("the node was removed from the cluster".to_owned());
     };

@@ -21,6 +21,7 @@ mod mode;
 pub mod moves;
 pub mod node_address;
 mod node_status;
+pub mod operator;
 pub mod outcome;
 mod own_address;
 mod peer_server;

@@ -13,7 +13,8 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use engine::event::{LeadershipCommand, Op, Reply};
 use model::{GroupId, ShardId};
-use node::audit::{self, Change};
+use node::audit;
+use node::auth::Access;
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
 use peers::address_hints::{self, AddressHint};
@@ -27,7 +28,6 @@ use peers::identity::Fingerprint;
 use peers::steering::SteeredListener;
 use peers::{Peers, feature_level};
 use replication::control::ClusterRequest;
-use serde_json::json;
 use telemetry::metrics::history::MetricHistory;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
@@ -37,6 +37,7 @@ use self::connection::PeerConnection;
 use crate::history::send_samples;
 use crate::join_policy::JoinPolicy;
 use crate::node_status::member_status;
+use crate::operator::ask_controller;
 use crate::unauthenticated::UnauthenticatedConnections;
 
 /// One worker's server for incoming peer connections.
@@ -94,7 +95,9 @@ impl PeerServer {
             HandshakeRequest::Control {
                 request: ClusterRequest::Heartbeat(_) | ClusterRequest::Join(_) | ClusterRequest::JoinWithPart(..),
             } => rejection("only a running node may send this request"),
-            HandshakeRequest::Control { request } => sponsor::ask_controller(&self.worker.services, request).await,
+            HandshakeRequest::Control { request } => {
+                ask_controller(&self.worker.services, &Access::INTERNAL, request).await
+            }
             HandshakeRequest::Drain { is_drained } => self
                 .command_shards(self.worker.services.router.online_shards(), LeadershipCommand::Drain(is_drained))
                 .await
@@ -189,13 +192,6 @@ impl PeerServer {
         shards: impl IntoIterator<Item = ShardId>,
         command: LeadershipCommand,
     ) -> anyhow::Result<()> {
-        let (operation, details) = match command {
-            LeadershipCommand::Transfer(group, to) => ("transfer-leadership", json!({ "group": group.0, "to": to })),
-            LeadershipCommand::Drain(is_drained) => ("drain-node", json!({ "is_drained": is_drained })),
-            LeadershipCommand::LackKafkaListener(_) => unreachable!("not a command of operators"),
-        };
-        // If a shard refuses, the earlier ones may have accepted, so the outcome is recorded as unknown.
-        let change = Change::new(operation, vec![json!({ "details": details })]).by(None, None);
         for shard in shards {
             let result = self.worker.services.shard_client.send_local(None, shard, Op::Leadership(command));
             let reply = result.map_err(|_| anyhow!("the node is overloaded; run the command again"))?.await;
@@ -206,7 +202,6 @@ impl PeerServer {
                 );
             }
         }
-        change.finish(true);
         Ok(())
     }
 }

@@ -67,8 +67,8 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::Locations, _) => &[ListLocations],
         (Route::DefaultLocation, &Method::GET) => &[GetDefaultLocation],
         (Route::DefaultLocation, _) => &[SetDefaultLocation],
-        // Every caller may learn its own identity.
-        (Route::Admin(AdminRoute::Identity), _) => &[],
+        // Every caller may learn its own identity. The handler of cluster commands requires an administrator.
+        (Route::Admin(AdminRoute::Identity | AdminRoute::ClusterCommands), _) => &[],
         (Route::Admin(AdminRoute::Cluster | AdminRoute::History | AdminRoute::Settings), _) => &[AccountMetrics],
         (Route::Admin(AdminRoute::Schema(_)), _) => &[Read],
         (Route::Admin(AdminRoute::Kafka(route)), _) => kafka_operations(*route, method),

@@ -92,6 +92,8 @@ pub enum AdminRoute<'a> {
     Identity,
     /// `/v1/admin/cluster`
     Cluster,
+    /// `/v1/admin/cluster/commands`
+    ClusterCommands,
     /// `/v1/admin/history`
     History,
     /// `/v1/admin/settings`
@@ -190,6 +192,7 @@ impl<'a> Route<'a> {
                 "GET"
             }
             Self::Admin(AdminRoute::Kafka(route)) => route.allowed_methods(),
+            Self::Admin(AdminRoute::ClusterCommands) => "POST",
             Self::Tail(_) | Self::Usage(..) | Self::Locations | Self::Admin(_) => "GET",
             Self::Basins | Self::Streams | Self::Records(_) | Self::AccessTokens => "GET, POST",
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
@@ -308,6 +311,7 @@ impl<'a> AdminRoute<'a> {
         Some(match segments {
             [Some("identity"), None, ..] => Self::Identity,
             [Some("cluster"), None, ..] => Self::Cluster,
+            [Some("cluster"), Some("commands"), None, _] => Self::ClusterCommands,
             [Some("history"), None, ..] => Self::History,
             [Some("settings"), None, ..] => Self::Settings,
             [Some("schemas"), Some(id), None, _] => Self::Schema(id),
@@ -331,7 +335,8 @@ impl<'a> AdminRoute<'a> {
     const fn successor(self) -> Option<AdminRoute<'static>> {
         Some(match self {
             Self::Identity => AdminRoute::Cluster,
-            Self::Cluster => AdminRoute::History,
+            Self::Cluster => AdminRoute::ClusterCommands,
+            Self::ClusterCommands => AdminRoute::History,
             Self::History => AdminRoute::Settings,
             Self::Settings => AdminRoute::Schema("{schema}"),
             Self::Schema(_) => AdminRoute::Kafka(KafkaRoute::Topics),

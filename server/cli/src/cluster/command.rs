@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use cluster::leave::leave;
+use commands::ConnectionArgs;
 use commands::output::{self, EXIT_PIPE, EXIT_USAGE, OutputArgs};
 use peers::mtls::PeerCertificates;
 use serde_json::json;
@@ -25,7 +26,7 @@ pub struct ClusterArgs {
     command: Command,
     #[command(flatten)]
     output: OutputArgs,
-    /// PEM certificate chain to present to nodes that run with --peer-ca
+    /// PEM certificate chain for the peer port of nodes that run with --peer-ca. Not needed with --endpoint
     #[arg(long, global = true, env = "MILLRACE_PEER_CERT", value_name = "FILE", help_heading = "TLS")]
     peer_cert: Option<PathBuf>,
     /// PEM private key for --peer-cert
@@ -34,14 +35,6 @@ pub struct ClusterArgs {
     /// PEM certificates of the authorities that sign node certificates
     #[arg(long, global = true, env = "MILLRACE_PEER_CA", value_name = "FILE", help_heading = "TLS")]
     peer_ca: Option<PathBuf>,
-}
-
-/// The flag that gives a command the key of a member.
-#[derive(Debug, Args)]
-struct MemberArgs {
-    /// Data directory of any cluster member on this machine
-    #[arg(long, env = "MILLRACE_DATA", value_name = "DIRECTORY")]
-    data: PathBuf,
 }
 
 #[derive(Debug, Subcommand)]
@@ -59,7 +52,7 @@ enum Command {
     /// It continues if this command is interrupted; run the command again to watch it, or with --cancel to stop it.
     Remove {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         #[command(flatten)]
         args: RemoveArgs,
     },
@@ -84,7 +77,7 @@ enum Command {
     /// Balancing then leaves the group's replicas alone for an hour. The move continues if this command is interrupted.
     MoveReplica {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         #[command(flatten)]
         args: MoveReplicaArgs,
     },
@@ -93,7 +86,7 @@ enum Command {
     /// Moves that have started finish. Repairs and removals are never paused.
     Balance {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         /// Whether to pause or resume balancing
         action: Balancing,
     },
@@ -102,7 +95,7 @@ enum Command {
     /// `millrace cluster status` shows the current values.
     Set {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         /// Name of the setting
         name: SettingName,
         /// New value
@@ -118,8 +111,9 @@ enum Command {
     /// If group 0 has no quorum either, recover it first: stop one surviving node, run this command with --metadata on
     /// its data directory, and start it again.
     Recover {
-        #[command(flatten)]
-        member: MemberArgs,
+        /// Data directory of any cluster member on this machine
+        #[arg(long, env = "MILLRACE_DATA", value_name = "DIRECTORY")]
+        data: PathBuf,
         #[command(flatten)]
         args: RecoverArgs,
     },
@@ -129,7 +123,7 @@ enum Command {
     /// --undo.
     Drain {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         /// ID or address of the node to drain, as shown by `millrace cluster status`
         node: String,
         /// Undo the drain, so that the node can lead groups again
@@ -141,7 +135,7 @@ enum Command {
     /// After ten minutes, automatic placement resumes and leadership follows the group's clients.
     MoveLeader {
         #[command(flatten)]
-        member: MemberArgs,
+        connection: ConnectionArgs,
         /// Group number, as shown by `millrace cluster status` with --groups or --stream
         group: u32,
         /// ID or address of the new leader, which must have a replica of the group
@@ -173,19 +167,19 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     PeerCertificates::load(files)?;
     let outcome = match &args.command {
         Command::Dev(_) => unreachable!("`dev` has its own runtime"),
-        Command::Remove { member, args } => remove::run(&member.data, args).await?,
-        Command::MoveReplica { member, args } => placement::move_replica(&member.data, args).await?,
-        Command::Balance { member, action } => placement::balance(&member.data, *action).await?,
-        Command::Set { member, name, value } => placement::set(&member.data, *name, value).await?,
-        Command::Drain { member, node, undo } => drain(&member.data, node, *undo).await?,
-        Command::MoveLeader { member, group, node } => move_leader(&member.data, *group, node).await?,
+        Command::Remove { connection, args } => remove::run(connection, args).await?,
+        Command::MoveReplica { connection, args } => placement::move_replica(connection, args).await?,
+        Command::Balance { connection, action } => placement::balance(connection, *action).await?,
+        Command::Set { connection, name, value } => placement::set(connection, *name, value).await?,
+        Command::Drain { connection, node, undo } => drain(connection, node, *undo).await?,
+        Command::MoveLeader { connection, group, node } => move_leader(connection, *group, node).await?,
         Command::Leave { data, remaining, if_scaled_down } => {
             let message =
                 if *if_scaled_down { leave_if_scaled_down(data).await? } else { leave(data, *remaining).await? };
             return args.output.print(&json!({ "message": message }), || message.clone()).map(|()| ExitCode::SUCCESS);
         }
-        Command::Recover { member, args: recover_args } => {
-            return recover(&member.data, recover_args, args.output).await.map(|()| ExitCode::SUCCESS);
+        Command::Recover { data, args: recover_args } => {
+            return recover(data, recover_args, args.output).await.map(|()| ExitCode::SUCCESS);
         }
         Command::Status(status_args) => {
             return Ok(if status(status_args, args.output).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE });

@@ -164,7 +164,7 @@ async fn remove(dir: &Path, target: Target, output: OutputArgs) -> anyhow::Resul
     let leaving = nodes.iter().find(|node| node.number == target.node).ok_or_else(|| target.not_found())?;
     let others = nodes.iter().filter(|node| node.number != target.node && node.state == NodeState::Running);
     let other = others.min_by_key(|node| node.faults.len()).context("no other node is running")?;
-    let mut client = ControlClient::connect(&other.data).await?;
+    let mut client = ControlClient::connect_as_member(&other.data).await?;
     // The cluster has no node at the address if an interrupted command has removed it.
     let at_address = client.map().nodes().filter(|node| node.facts.address == leaving.peer.to_string());
     let ids: Vec<_> = at_address.map(|node| node.facts.id).collect();

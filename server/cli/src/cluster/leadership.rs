@@ -1,35 +1,36 @@
 //! Manual leadership transfer: `millrace cluster drain` and `millrace cluster move-leader`.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
 use cluster::control::ControlClient;
+use cluster::operator::LeadershipChange;
 use cluster::outcome::Outcome;
+use commands::ConnectionArgs;
 use commands::progress;
 use engine::event::LeadershipCommand;
 use futures_util::future::join_all;
 use model::{GroupId, NodeId};
-use peers::handshake::{HandshakeRequest, NodeStatus};
+use peers::handshake::NodeStatus;
 use peers::neighbors::neighbors;
 use replication::control::{ClusterMap, Group, NodeFacts};
 
 /// The statuses of the nodes that have responded.
 type Statuses = BTreeMap<NodeId, NodeStatus>;
 
-/// Transfers all leadership away from a node, or undoes that. `data` is the data directory of any member.
+/// Transfers all leadership away from a node, or undoes that.
 ///
 /// # Errors
 ///
 /// A message for the operator, if a group needs the node for a quorum or the transfer times out.
-pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::Result<Outcome> {
-    let mut client = ControlClient::connect(data).await?;
+pub(super) async fn drain(connection: &ConnectionArgs, node: &str, is_undone: bool) -> anyhow::Result<Outcome> {
+    let mut client = ControlClient::connect(connection).await?;
     let node = client.find_node(node)?.facts.clone();
     if !is_undone {
         check_quorums_without(client.map(), node.id, &survey_neighbors(&client, node.id).await)?;
     }
-    client.command(&node, &HandshakeRequest::Drain { is_drained: !is_undone }).await?;
+    client.change_leadership(&node, LeadershipChange::Drain(!is_undone)).await?;
     let message = if is_undone {
         format!("node {} is no longer drained and can lead groups again", node.id)
     } else {
@@ -38,14 +39,13 @@ pub(super) async fn drain(data: &Path, node: &str, is_undone: bool) -> anyhow::R
     Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
 
-/// Transfers the leadership of `group` to a node and pins it there for some minutes. `data` is the data directory of
-/// any member.
+/// Transfers the leadership of `group` to a node and pins it there for some minutes.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the node does not vote in the group or the transfer times out.
-pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::Result<Outcome> {
-    let client = ControlClient::connect(data).await?;
+pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &str) -> anyhow::Result<Outcome> {
+    let client = ControlClient::connect(connection).await?;
     let map = client.map();
     let to = &client.find_node(node)?.facts;
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
@@ -62,7 +62,7 @@ pub(super) async fn move_leader(data: &Path, group: u32, node: &str) -> anyhow::
         // Send the request even if the target already leads the group, because the request also pins the leadership.
         let result = match leader.and_then(|leader| map.node(leader)) {
             Some(leader) => {
-                client.command(&leader.facts, &HandshakeRequest::TransferLeadership { group, to: to.id }).await
+                client.change_leadership(&leader.facts, LeadershipChange::Transfer { group, to: to.id }).await
             }
             None => Err(anyhow!("group {group} currently has no leader. Run this command again after the election")),
         };

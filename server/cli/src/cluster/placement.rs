@@ -1,11 +1,10 @@
 //! The commands that steer the controller: `millrace cluster move-replica`, `balance` and `set`.
 
-use std::path::Path;
-
 use anyhow::{Context as _, bail};
 use cluster::control::ControlClient;
 use cluster::moves::describe_moves;
 use cluster::outcome::Outcome;
+use commands::ConnectionArgs;
 use commands::duration::parse_duration;
 use commands::output::format_bytes;
 use commands::size::ByteSize;
@@ -48,9 +47,9 @@ pub(super) enum SettingName {
     InPlaceMoves,
 }
 
-/// Moves one replica. `data` is the data directory of any member, as in the other functions.
-pub(super) async fn move_replica(data: &Path, args: &MoveReplicaArgs) -> anyhow::Result<Outcome> {
-    let mut client = ControlClient::connect(data).await?;
+/// Moves one replica.
+pub(super) async fn move_replica(connection: &ConnectionArgs, args: &MoveReplicaArgs) -> anyhow::Result<Outcome> {
+    let mut client = ControlClient::connect(connection).await?;
     let from = client.find_node(&args.from)?.facts.id;
     let to = client.find_node(&args.to)?.facts.id;
     let group = GroupId(args.group);
@@ -71,13 +70,13 @@ pub(super) async fn move_replica(data: &Path, args: &MoveReplicaArgs) -> anyhow:
 }
 
 /// Pauses or resumes balancing.
-pub(super) async fn balance(data: &Path, action: Balancing) -> anyhow::Result<Outcome> {
-    apply(data, Setting::BalancingPaused(action == Balancing::Pause)).await
+pub(super) async fn balance(connection: &ConnectionArgs, action: Balancing) -> anyhow::Result<Outcome> {
+    apply(connection, Setting::BalancingPaused(action == Balancing::Pause)).await
 }
 
 /// Changes a setting.
-pub(super) async fn set(data: &Path, name: SettingName, value: &str) -> anyhow::Result<Outcome> {
-    apply(data, parse_setting(name, value).with_context(|| format!("invalid value `{value}`"))?).await
+pub(super) async fn set(connection: &ConnectionArgs, name: SettingName, value: &str) -> anyhow::Result<Outcome> {
+    apply(connection, parse_setting(name, value).with_context(|| format!("invalid value `{value}`"))?).await
 }
 
 /// Waits until a group has settled with a voter on `to`. Its target had `revision` before the request.
@@ -111,8 +110,8 @@ fn parse_setting(name: SettingName, value: &str) -> anyhow::Result<Setting> {
     })
 }
 
-async fn apply(data: &Path, setting: Setting) -> anyhow::Result<Outcome> {
-    let client = ControlClient::connect(data).await?;
+async fn apply(connection: &ConnectionArgs, setting: Setting) -> anyhow::Result<Outcome> {
+    let client = ControlClient::connect(connection).await?;
     let nodes_count = client.map().active_count();
     if matches!(setting, Setting::ReplicationFactor(5)) && nodes_count < 5 {
         // A fourth voter enlarges the quorum, and tolerates no further failure.

@@ -70,7 +70,7 @@ async fn recover_metadata(data: &Path, args: &RecoverArgs, output: OutputArgs) -
 }
 
 async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> anyhow::Result<()> {
-    let mut client = ControlClient::connect(data).await?;
+    let mut client = ControlClient::connect_as_member(data).await?;
     let lost = find_nodes(&client, &args.lost)?;
     let groups = plan(&client, &lost).await?;
     let to_remove: Vec<_> = lost.iter().copied().filter(|node| client.map().removal(*node).is_none()).collect();

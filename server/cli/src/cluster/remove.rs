@@ -2,12 +2,11 @@
 //!
 //! The request is one write to group 0, so an interrupted command leaves nothing unfinished.
 
-use std::path::Path;
-
 use anyhow::bail;
 use cluster::control::ControlClient;
 use cluster::moves::{describe_blocked, describe_moves, group_sizes};
 use cluster::outcome::Outcome;
+use commands::ConnectionArgs;
 use commands::output::{self, format_bytes, format_count};
 use model::{GroupId, NodeId};
 use replication::control::{ClusterMap, ClusterRequest, ControllerStatus, Group, Node};
@@ -28,9 +27,9 @@ pub(super) struct RemoveArgs {
     cancel: bool,
 }
 
-/// Starts or cancels the removal. `data` is the data directory of any member.
-pub(super) async fn run(data: &Path, args: &RemoveArgs) -> anyhow::Result<Outcome> {
-    let mut client = ControlClient::connect(data).await?;
+/// Starts or cancels the removal.
+pub(super) async fn run(connection: &ConnectionArgs, args: &RemoveArgs) -> anyhow::Result<Outcome> {
+    let mut client = ControlClient::connect(connection).await?;
     let nodes = find_nodes(&client, &args.nodes)?;
     let message = if args.cancel {
         let were_staying = nodes.iter().all(|id| client.map().node(*id).is_some_and(Node::is_active));
@@ -49,6 +48,7 @@ pub(super) async fn run(data: &Path, args: &RemoveArgs) -> anyhow::Result<Outcom
 
 /// Removes nodes, and waits until they are gone.
 pub(super) async fn remove_and_wait(client: &mut ControlClient, nodes: &[NodeId]) -> anyhow::Result<()> {
+    client.expect_exit_of(nodes);
     client.request(ClusterRequest::Remove(nodes.to_vec())).await?;
     output::note(&format!("removing {}; the removal continues if you interrupt this command", name_nodes(nodes)));
     let mut watch = Watch::new();

@@ -34,8 +34,9 @@ impl Watch {
             let result = client.refresh().await;
             if result.is_ok() || started.elapsed() >= OUTAGE_MAX {
                 return result.context(
-                    CommandError::new("lost contact with the cluster")
-                        .hint("the cluster has recorded the request; run this command again to watch its progress"),
+                    CommandError::new("lost contact with the cluster").hint(
+                        "the cluster has recorded the request; to watch it, repeat this command on a running node",
+                    ),
                 );
             }
         }

@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, bail};
 use engine::driver::pluralize;
-use model::Failure;
+use node::auth::Access;
 use node::service::Services;
 use peers::Peers;
 use peers::channel::is_loopback;
@@ -12,6 +12,7 @@ use peers::identity::Fingerprint;
 use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
 
 use crate::node_address::fetch_status_of;
+use crate::operator::ask_controller;
 use crate::tier_check::require_same_tier;
 
 /// Adds the waiting node with this address and key. The caller must have authorized the request. `own` is the status of
@@ -43,7 +44,7 @@ pub(super) async fn admit(
         Some(restored) => ClusterRequest::JoinWithPart(facts, restored.part()),
         None => ClusterRequest::Join(facts),
     };
-    let response = ask_controller(services, request).await;
+    let response = ask_controller(services, &Access::INTERNAL, request).await;
     if let HandshakeResponse::Control { response: ClusterResponse::Joined(map) } = &response {
         tracing::info!(node = %address, %id, "admitted a new node");
         HandshakeResponse::Admitted { map: Some(cache_of(map)) }
@@ -51,20 +52,6 @@ pub(super) async fn admit(
         HandshakeResponse::Rejected { reason: refusal.to_string() }
     } else {
         response
-    }
-}
-
-/// Passes a request to the controller. Everything that a retry may resolve is [`HandshakeResponse::Unavailable`].
-pub(super) async fn ask_controller(services: &Services, request: ClusterRequest) -> HandshakeResponse {
-    match services.cluster_request(request).await {
-        Ok(ClusterResponse::Refused(refusal)) if refusal.is_transient() => {
-            HandshakeResponse::Unavailable { reason: refusal.to_string() }
-        }
-        Ok(response) => HandshakeResponse::Control { response },
-        Err(Failure::Rejected(reason)) => HandshakeResponse::Rejected { reason: reason.to_string() },
-        Err(failure) => HandshakeResponse::Unavailable {
-            reason: format!("the controller is unavailable ({failure}). Check that Raft group 0 has a quorum"),
-        },
     }
 }
 

@@ -15,10 +15,22 @@ impl Services {
     /// # Errors
     /// [`Rejected::Invalid`] on a single server. Also fails if the metadata group has no leader.
     pub async fn cluster_request(&self, request: ClusterRequest) -> Result<ClusterResponse, Failure> {
+        self.cluster_request_as(&Access::INTERNAL, request).await
+    }
+
+    /// Like [`Self::cluster_request`], for a client that the caller has authorized. The audit log names that client.
+    ///
+    /// # Errors
+    /// See [`Self::cluster_request`].
+    pub async fn cluster_request_as(
+        &self,
+        access: &Access,
+        request: ClusterRequest,
+    ) -> Result<ClusterResponse, Failure> {
         if !self.shard_client.has_peers() {
             return Err(Rejected::Invalid(NO_CONTROLLER.to_owned()).into());
         }
-        let reply = self.shard_client.authorized(&Access::INTERNAL).request(request);
+        let reply = self.shard_client.authorized(access).request(request);
         timeout(REQUEST_TIMEOUT, reply).await.map_err(|_| Unavailable::LeaderUnreachable)?
     }
 }

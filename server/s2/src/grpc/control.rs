@@ -153,7 +153,8 @@ mod tests {
                 | Route::Metrics
                 | Route::OpenApi
         );
-        let is_byte_transfer = matches!(route, Route::Backup | Route::Restore);
+        let has_internal_format =
+            matches!(route, Route::Backup | Route::Restore | Route::Admin(crate::route::AdminRoute::ClusterCommands));
         // RecordService, LeaseService and SubscriptionService cover these.
         let is_data_plane = matches!(
             route,
@@ -165,7 +166,7 @@ mod tests {
                 | Route::Subscription
                 | Route::ConsumerCommit(_)
         );
-        is_system || is_byte_transfer || is_data_plane
+        is_system || has_internal_format || is_data_plane
     }
 
     /// Returns the route and method as text, without the names of the route's segments.

@@ -110,6 +110,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::LegacyAppend(..) => &["/v1/{basin}/{stream}"],
         Route::Admin(AdminRoute::Identity) => &[api::admin::IDENTITY_PATH],
         Route::Admin(AdminRoute::Cluster) => &[api::admin::CLUSTER_PATH],
+        Route::Admin(AdminRoute::ClusterCommands) => &[api::admin::CLUSTER_COMMANDS_PATH],
         Route::Admin(AdminRoute::History) => &[api::admin::HISTORY_PATH],
         Route::Admin(AdminRoute::Settings) => &[api::admin::SETTINGS_PATH],
         Route::Admin(AdminRoute::Schema(_)) => &["/v1/admin/schemas/{schema}"],
@@ -192,6 +193,10 @@ fn security(route: &Route<'_>, method: &Method) -> Value {
     }
     if *route == Route::Admin(AdminRoute::Identity) {
         return json!([{}, { "accessToken": [] }]);
+    }
+    if *route == Route::Admin(AdminRoute::ClusterCommands) {
+        let required = model::Operation::ALL.into_iter().filter(|operation| operation.is_required_of_administrators());
+        return json!([{}, { "accessToken": required.map(model::Operation::as_str).collect::<Vec<_>>() }]);
     }
     let mut alternatives = vec![json!({})];
     for needed in operation::required_operations(route, method) {

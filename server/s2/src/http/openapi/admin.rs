@@ -9,6 +9,7 @@ use api::admin::{AbortedQuery, DeleteOffsetsQuery, HistoryQuery, PartitionQuery,
 use api::query::ListQuery;
 use api::schema::{NameKind, Parameter, reference};
 use http::Method;
+use serde_json::json;
 
 use super::parts::{ADMIN, OperationSpec};
 use crate::route::{AdminRoute, KafkaRoute};
@@ -19,6 +20,7 @@ pub(super) fn describe(route: AdminRoute<'_>, method: &Method) -> OperationSpec 
         AdminRoute::Cluster => {
             new("get_cluster_status", "Get the cluster status", CLUSTER, "ClusterStatus").errors(&[Unavailable])
         }
+        AdminRoute::ClusterCommands => cluster_command(),
         AdminRoute::History => {
             new("get_history", "Get the metric history", HISTORY, "History").query(HistoryQuery::parameters())
         }
@@ -36,6 +38,14 @@ pub(super) fn describe(route: AdminRoute<'_>, method: &Method) -> OperationSpec 
 
 fn new(id: &'static str, summary: &'static str, description: &'static str, schema: &str) -> OperationSpec {
     OperationSpec::new(ADMIN, id, summary, description).response(200, "The result.", reference(schema))
+}
+
+fn cluster_command() -> OperationSpec {
+    let content = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
+    OperationSpec::new(ADMIN, "run_cluster_command", "Change the cluster", CLUSTER_COMMAND)
+        .body(true, content)
+        .response(200, "The result, which may be a refusal.", json!({ "type": "object", "additionalProperties": true }))
+        .errors(&[Code::BadJson, Unavailable])
 }
 
 fn kafka_query(route: KafkaRoute<'_>) -> OperationSpec {
@@ -111,6 +121,8 @@ const IDENTITY: &str = "Returns the caller's token and permissions, and whether 
 const CLUSTER: &str = "Returns the health of the cluster or single server, with its nodes, Raft groups and recent \
                        events. The status is 200 even if the cluster is unavailable, and the request needs no quorum. \
                        A report is reused for 1 s.";
+const CLUSTER_COMMAND: &str = "Performs one step of a `millrace cluster` command. The bodies have an internal format \
+    that may change between versions. The client must be an administrator of all basins, streams and tokens.";
 const HISTORY: &str = "Returns the throughput and latency of the whole cluster in the last hour. The nodes keep the \
     history in memory.";
 const SETTINGS: &str = "Returns the settings with which the responding node was started, without secrets. The token's \

@@ -1,0 +1,28 @@
+//! The admin endpoint through which `millrace cluster` changes a cluster: authorization and decoding.
+
+use api::{ApiError, Code};
+use cluster::operator;
+use model::grant::Grant;
+use model::{Operation, Operations};
+use node::auth::Access;
+use node::worker::Worker;
+use peers::handshake::HandshakeResponse;
+
+/// Authorizes and serves a request.
+pub(super) async fn serve(worker: &Worker, access: &Access, body: &[u8]) -> Result<HandshakeResponse, ApiError> {
+    require_administrator(access)?;
+    let request = serde_json::from_slice(body).map_err(|error| {
+        ApiError::new(Code::BadJson, format!("{error}. Use the same version of `millrace` as the server"))
+    })?;
+    Ok(operator::execute(worker, access, request).await)
+}
+
+/// Checks that the client has the operations of an administrator on everything, from its token or its grants.
+fn require_administrator(access: &Access) -> Result<(), ApiError> {
+    let operations: Vec<_> = Operation::ALL.into_iter().filter(|it| it.is_required_of_administrators()).collect();
+    let required = Grant { operations: Operations::of(&operations), ..Grant::all() };
+    let Some((operation, on)) = access.first_missing(&required) else { return Ok(()) };
+    let missing = access.denial_message(operation, on);
+    let reason = format!("only an administrator of all basins can change the cluster: {missing}");
+    Err(access.deny_because(operation, on, reason))
+}

@@ -1,0 +1,81 @@
+//! A command's requests to the admin API of the node at `--endpoint`, with an access token.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::Duration;
+
+use anyhow::bail;
+use api::admin::CLUSTER_COMMANDS_PATH;
+use commands::ConnectionArgs;
+use commands::http::{HttpError, Request};
+use peers::handshake::{HandshakeResponse, NodeStatus};
+use peers::initial_cluster::ClusterId;
+use replication::control::ClusterMap;
+
+use crate::node_address::retry_while_unavailable;
+use crate::operator::OperatorRequest;
+
+/// A client of the admin API.
+pub(super) struct EndpointClient {
+    connection: ConnectionArgs,
+    /// The URLs that take turns with the current one while [`Self::refresh`] fails.
+    fallback_urls: VecDeque<String>,
+}
+
+impl EndpointClient {
+    pub(super) fn new(connection: &ConnectionArgs) -> Self {
+        Self { connection: connection.clone(), fallback_urls: VecDeque::new() }
+    }
+
+    /// Adds the client address (`HOST:PORT`) of another node. It gets the scheme and credentials of `--endpoint`.
+    pub(super) fn add_fallback(&mut self, address: &str) {
+        let scheme = if self.connection.url().starts_with("https://") { "https" } else { "http" };
+        self.fallback_urls.push_back(format!("{scheme}://{address}"));
+    }
+
+    /// Updates `map`, which belongs to `cluster`. After a failure, the next request goes to the next fallback.
+    pub(super) async fn refresh(&mut self, cluster: ClusterId, map: &mut ClusterMap) -> anyhow::Result<()> {
+        let result = self.merge_map(cluster, map).await;
+        if result.is_err() {
+            self.fallback_urls.push_back(self.connection.url());
+            self.connection.endpoint = self.fallback_urls.pop_front();
+        }
+        result
+    }
+
+    /// Sends a request whose response is the status of a node.
+    pub(super) async fn fetch_status(&self, request: &OperatorRequest) -> anyhow::Result<NodeStatus> {
+        let response = self.send(request).await?;
+        if let HandshakeResponse::Node(status) = response { Ok(*status) } else { Err(response.into_error().into()) }
+    }
+
+    /// Repeats a request for a while, until the cluster accepts or rejects it.
+    pub(super) async fn send_until_available(&self, request: &OperatorRequest) -> io::Result<HandshakeResponse> {
+        let attempt = async || match self.send(request).await {
+            Ok(HandshakeResponse::Unavailable { reason }) => Err(io::Error::other(reason)),
+            Ok(response) => Ok(response),
+            Err(error) if error.downcast_ref().is_some_and(HttpError::is_transient) => Err(io::Error::other(error)),
+            Err(error) => Err(io::Error::new(io::ErrorKind::PermissionDenied, error)),
+        };
+        retry_while_unavailable(attempt).await
+    }
+
+    /// Sends a request on a connection of its own, so that several can be in flight.
+    pub(super) async fn send(&self, request: &OperatorRequest) -> anyhow::Result<HandshakeResponse> {
+        let body = serde_json::to_vec(request)?;
+        let request = Request::post(CLUSTER_COMMANDS_PATH).body("application/octet-stream", body).timeout(TIMEOUT);
+        Ok(self.connection.client()?.json(&request).await?)
+    }
+
+    async fn merge_map(&self, cluster: ClusterId, map: &mut ClusterMap) -> anyhow::Result<()> {
+        let status = self.fetch_status(&OperatorRequest::Map(map.digest())).await?;
+        if status.cluster.is_none_or(|theirs| theirs.cluster != cluster) {
+            bail!("the server at {} does not belong to cluster {cluster}", self.connection.url());
+        }
+        status.map.iter().for_each(|newer| map.merge(newer));
+        Ok(())
+    }
+}
+
+/// Longer than the time for which a node waits for the controller or for another node.
+const TIMEOUT: Duration = Duration::from_secs(20);

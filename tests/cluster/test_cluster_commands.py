@@ -1,0 +1,86 @@
+"""The commands that change a cluster need an administrator's token, and the audit log names that administrator."""
+
+import json
+
+import pytest
+
+import raw_http
+from client_command import Cli
+from millrace_cluster import Cluster, RetryingBasin
+from millrace_process import Millrace, wait_until
+
+pytestmark = pytest.mark.ci
+
+ROOT = "the-root-token-of-these-tests"
+AS_ROOT = {"authorization": f"Bearer {ROOT}"}
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+
+
+@pytest.fixture
+def cluster(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--root-token", ROOT, "--audit-log"])
+    cluster.groups_count = 4
+    with cluster:
+        yield cluster
+
+
+def post(node, path, body):
+    return RetryingBasin(node.target, "no-such-basin").send("POST", path, body, AS_ROOT).json()
+
+
+def issue(node, name, basin_prefix):
+    """Issues a token with all operations on the basins that have this prefix."""
+    operations = {level: {"read": True, "write": True} for level in ("account", "basin", "stream")}
+    names = {"basins": {"prefix": basin_prefix}, "streams": {"prefix": ""}, "access_tokens": {"prefix": ""}}
+    return post(node, "/access-tokens", {"id": name, "scope": {**names, "op_groups": operations}})["access_token"]
+
+
+def audited_operations(node, stream, principal):
+    basin = raw_http.Basin(node.target, "millrace-audit")
+    records = basin.send("GET", f"/streams/{stream}/records?seq_num=0", headers=AS_ROOT).json().get("records", [])
+    events = [json.loads(record["body"]) for record in records if not record.get("headers")]
+    return {event["operation"] for event in events if event.get("principal") == principal and event["source"]}
+
+
+def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(cluster):
+    first, second, third = cluster.nodes
+    administrator = issue(first, "alice", "")
+    restricted = issue(first, "team-lead", "team-")
+    commands = {
+        "configure-cluster": ["balance", "pause"],
+        "transfer-leadership": ["move-leader", "1", second.peer],
+        "drain-node": ["drain", third.peer],
+        "cancel-removal": ["remove", "--cancel", third.peer],
+    }
+
+    def run(command, token):
+        return cluster.command(*command, "--endpoint", first.target, f"--token={token}")
+
+    for command in commands.values():
+        for token, reason in [("", "401"), (restricted, "only an administrator of all basins")]:
+            result = run(command, token)
+            assert result.returncode == 2 and reason in result.stderr, result
+    assert not cluster.member(third)["is_drained"]
+    for command in commands.values():
+        wait_until(lambda: run(command, administrator).returncode == 0, f"`{command[0]}` succeeds", 60, 0.3)
+    assert cluster.member(third)["is_drained"]
+    wait_until(lambda: audited_operations(second, "changes", "alice") == set(commands), "the changes are recorded")
+    wait_until(lambda: audited_operations(second, "denials", "team-lead"), "the denials are recorded", 60, 0.3)
+
+
+def test_no_token_permits_a_recovery(cluster):
+    request = {"control": {"Recover": {"lost": [], "mode": "DryRun"}}}
+    assert "only a cluster member" in post(cluster.nodes[0], "/admin/cluster/commands", request)["reason"]
+
+
+def test_a_node_is_removed_through_its_own_endpoint(cluster):
+    leaving = cluster.nodes[0]
+    cluster.add_node_without_replicas()
+    result = cluster.command("remove", "--json", *cluster.through(leaving), leaving.peer)
+    assert result.returncode == 0 and len(json.loads(result.stdout)["nodes"]) == 3, result
+    cluster.forget(leaving)
+
+
+def test_a_single_server_has_no_cluster_to_change(tmp_path, driver):
+    with Millrace(tmp_path / "data", driver, ARGUMENTS) as server:
+        assert "does not belong to a cluster" in Cli(server.target).error("cluster", "balance", "pause", status=2)
