@@ -1,4 +1,4 @@
-"""Assigns each system test to a test tier (docs/testing.md): `quick`, `ci`, or one of the deep slices.
+"""Assigns each system test to a test tier (docs/contributors/testing.md): `quick`, `ci`, or one of the deep slices.
 
 `scripts/test` selects a tier with pytest's option `--select`. Collection fails if a test belongs to none.
 """

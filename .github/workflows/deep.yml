@@ -1,5 +1,5 @@
-# Runs each deep slice on a machine of its own. See "Deep slices" in docs/testing.md. kubernetes.yml runs the Kubernetes
-# tests of the slice `containers`.
+# Runs each deep slice on a machine of its own. See "Deep slices" in docs/contributors/testing.md. kubernetes.yml runs
+# the Kubernetes tests of the slice `containers`.
 name: Deep slices
 
 on:

@@ -1,4 +1,5 @@
-# Runs the Kubernetes guide on kind, with three machines in three zones. See "Deployment tests" in docs/testing.md.
+# Runs the Kubernetes guide on kind, with three machines in three zones. See "Deployment tests" in
+# docs/contributors/testing.md.
 name: Kubernetes
 
 on:

@@ -1,4 +1,4 @@
-//! The on-disk and peer formats. Each layout is drawn next to its codec, and in docs/reference/formats.md.
+//! The on-disk and peer formats. Each layout is drawn next to its codec, and in docs/contributors/formats.md.
 //!
 //! This module contains only codecs, and higher layers interpret the data. The codec of a higher-level type, such as a
 //! control operation, stream row, lease or access token, is next to that type and uses the primitives defined here.
@@ -22,7 +22,7 @@ pub(crate) mod map_rows;
 pub mod peer;
 pub mod segment;
 
-/// The format version that this build reads and writes (docs/reference/formats.md).
+/// The format version that this build reads and writes (docs/contributors/formats.md).
 pub const FORMAT: u32 = 2;
 
 #[cfg(test)]

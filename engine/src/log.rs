@@ -1,5 +1,5 @@
 //! The log of a shard: one sequence of extents in recycled segment files, shared by all of the shard's groups
-//! (docs/reference/formats.md).
+//! (docs/contributors/formats.md).
 
 pub mod buffer;
 pub mod extent;

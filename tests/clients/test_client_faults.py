@@ -1,6 +1,6 @@
 """The Rust and Go clients store each record once and in order, and read all records, whatever fails.
 
-The marker `rule` names the row of docs/reference/client-rules.md that a test checks.
+The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
 
 import contextlib

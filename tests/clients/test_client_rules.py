@@ -1,6 +1,6 @@
 """The Rust and Go clients decide alike whether to retry, and what to report.
 
-The marker `rule` names the row of docs/reference/client-rules.md that a test checks.
+The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
 
 import contextlib
@@ -49,7 +49,7 @@ def scripted(target):
 
 
 def test_each_rule_has_a_test():
-    documented = re.findall(r"^\| \*\*(.+?)\*\* \|", (ROOT / "docs/reference/client-rules.md").read_text(), re.M)
+    documented = re.findall(r"^\| \*\*(.+?)\*\* \|", (ROOT / "docs/contributors/client-rules.md").read_text(), re.M)
     sources = "".join(path.read_text() for path in ROOT.glob("tests/clients/test_*.py"))
     assert set(documented) == set(re.findall(r'^@pytest.mark.rule\("(.+)"\)$', sources, re.M))
 

@@ -1,6 +1,6 @@
 """The Rust and Go clients move their appends to the worker that runs the stream's shard.
 
-The marker `rule` names the row of docs/reference/client-rules.md that a test checks.
+The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
 
 import contextlib

@@ -1,4 +1,6 @@
-"""Runs the commands of docs/guides/kubernetes.md on a real cluster. See "Deployment tests" in docs/testing.md.
+"""Runs the commands of docs/guides/kubernetes.md on a real cluster.
+
+See "Deployment tests" in docs/contributors/testing.md.
 
 The tests need both `--kubernetes-image` and `KUBECONFIG`, so that they never use a developer's cluster by accident.
 They work in a namespace of their own, and continue one release in the order of this file.

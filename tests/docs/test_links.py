@@ -72,10 +72,12 @@ def test_cited_documentation_paths_exist():
     assert [f"{source.relative_to(ROOT)}: {path} {anchor}" for source, path, anchor in missing] == []
 
 
-def test_every_page_is_in_the_table_of_contents():
-    summary = ROOT / "docs" / "SUMMARY.md"
-    listed = {summary.parent / link for link in relative_links(summary)}
-    assert set(summary.parent.rglob("*.md")) - listed == {summary}
+def test_every_page_is_in_the_table_of_contents_of_its_book():
+    manual, contributors = ROOT / "docs", ROOT / "docs/contributors"
+    internal = set(contributors.rglob("*.md"))
+    for book, pages in [(manual, set(manual.rglob("*.md")) - internal), (contributors, internal)]:
+        summary = book / "SUMMARY.md"
+        assert {book / link for link in relative_links(summary)} == pages - {summary}
 
 
 def test_broken_link_is_detected(tmp_path):

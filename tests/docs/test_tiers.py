@@ -32,7 +32,7 @@ def test_every_slice_of_system_tests_has_a_command(slices):
     assert set(selection.SLICES) <= slices
 
 
-@pytest.mark.parametrize("page", ["docs/testing.md", "docs/verification.md"])
+@pytest.mark.parametrize("page", ["docs/contributors/testing.md", "docs/contributors/verification.md"])
 def test_every_slice_is_documented(slices, page):
     assert first_column(page, "Deep slices") == slices
 

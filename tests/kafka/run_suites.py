@@ -1,4 +1,4 @@
-"""Runs the test suites of Kafka clients, and prints one result per test. See docs/testing.md.
+"""Runs the test suites of Kafka clients, and prints one result per test. See docs/contributors/testing.md.
 
 By default, it starts Millrace (`MILLRACE_BIN`) and exits with 1 if a test that passes on Apache Kafka fails without a
 reason in suite_results/differences.toml.

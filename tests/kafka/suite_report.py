@@ -12,7 +12,7 @@ from foreign_suites import FAIL, PASS, SUITES
 from millrace_process import ROOT
 
 RESULTS = pathlib.Path(__file__).resolve().parent / "suite_results"
-PAGE = ROOT / "docs/reference/kafka-test-suites.md"
+PAGE = ROOT / "docs/contributors/kafka-test-suites.md"
 NOT_RUN = "not run"
 
 INTRODUCTION = f"""\
@@ -26,7 +26,7 @@ nodes for the tests that need three replicas. It creates topics with four partit
 has its ACL authorizer enabled.
 
 Some tests depend on timing, so a failed test is repeated once and passes if either run passes. A test can also skip
-itself, for example if the broker does not advertise a feature. [Testing](../testing.md#kafka-tests) has the commands.
+itself, for example if the broker does not advertise a feature. [Testing](testing.md#kafka-tests) has the commands.
 """
 
 

@@ -1,7 +1,7 @@
 """Nine guarantees of transactions and consumer groups, which Kafka-compatible servers have often broken.
 
 The quick tier checks them on one node without faults. A deep slice repeats them on three nodes, and kills a node
-or cuts its links at the critical step. The simulator has a rule for each: see docs/verification.md.
+or cuts its links at the critical step. The simulator has a rule for each: see docs/contributors/verification.md.
 """
 
 import collections

@@ -1,4 +1,6 @@
-"""Runs the deterministic simulator (docs/verification.md). `SIMULATOR_BIN` names a build with planted bugs.
+"""Runs the deterministic simulator (docs/contributors/verification.md).
+
+`SIMULATOR_BIN` names a build with planted bugs.
 
 `.ci/run` runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The slice
 `simulation` adds more fixed seeds, and `sweeps` runs each mode on all cores for a fixed time. `new-seeds` does that
@@ -140,4 +142,4 @@ class TestExhaustively:
     def test_planted_bugs_are_caught(self):
         """There is not enough time for all planted bugs, so the starting point rotates daily."""
         first, seconds = int(time.time()) // 86_400 * 37, os.environ.get("MUTANTS_SECONDS", 120)
-        simulate(f"--mutants-quick docs/verification.md {ALL_CORES} --within {seconds} --first {first}")
+        simulate(f"--mutants-quick docs/contributors/verification.md {ALL_CORES} --within {seconds} --first {first}")

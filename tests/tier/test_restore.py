@@ -51,7 +51,7 @@ class TierFixture:
         return {match[1]: match[0] for match in sorted(filter(None, matches), key=lambda match: match.group(3, 2))}
 
     def listed_chunks(self):
-        """Returns the keys of the chunks that the newest catalogs list (docs/reference/formats.md)."""
+        """Returns the keys of the chunks that the newest catalogs list (docs/contributors/formats.md)."""
         keys = set()
         for group, key in self.newest_catalogs().items():
             catalog, offset = self.bucket.objects[key][0], 12

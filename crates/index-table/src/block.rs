@@ -1,4 +1,4 @@
-//! Table blocks: sorted rows in 4 KiB, protected by a checksum (docs/reference/formats.md).
+//! Table blocks: sorted rows in 4 KiB, protected by a checksum (docs/contributors/formats.md).
 //!
 //! ```text
 //! 0 crc u32 (over table id, block number, bytes 4..4096) | 4 rows u16 | 6 end of the rows u16

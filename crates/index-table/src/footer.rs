@@ -1,4 +1,4 @@
-//! The tail of a table: fences, per-file statistics and footer (docs/reference/formats.md).
+//! The tail of a table: fences, per-file statistics and footer (docs/contributors/formats.md).
 //!
 //! ```text
 //! blocks | fence* | stats* | zeros up to 128 bytes before a multiple of 4096 | footer

@@ -1,4 +1,4 @@
-//! The manifest: the list of a log's tables, its encoding (docs/reference/formats.md), and the compaction policy.
+//! The manifest: the list of a log's tables, its encoding (docs/contributors/formats.md), and the compaction policy.
 //!
 //! Tables are ordered by the files that they reference, and no two tables share a file. Compaction is tiered: the table
 //! of one segment has level 0, and eight adjacent tables of one level merge into one table of the next level. Each

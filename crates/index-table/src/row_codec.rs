@@ -1,4 +1,4 @@
-//! Delta encoding of rows (docs/reference/formats.md).
+//! Delta encoding of rows (docs/contributors/formats.md).
 //!
 //! A row is one byte of flags, which mark the fields that can be derived from the previous row, followed by varints for
 //! the other fields. A row takes about 16 bytes for a single record of a quiet stream, and about 20 bytes for a busy

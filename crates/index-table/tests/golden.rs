@@ -1,4 +1,4 @@
-//! Golden files of format version 1. A failure here means that the format has changed (docs/reference/formats.md).
+//! Golden files of format version 1. A failure here means that the format has changed (docs/contributors/formats.md).
 
 mod common;
 

@@ -1,7 +1,7 @@
 //! Planted bugs for mutation testing of the simulator.
 //!
 //! Each bug is a single condition in the code that it breaks, and the simulator must detect every one. See
-//! docs/verification.md.
+//! docs/contributors/verification.md.
 //!
 //! Only the `mutations` feature can enable a bug, and no server binary is built with that feature. Without it,
 //! [`Mutation::is_on`] is a constant and the compiler removes the bugs.

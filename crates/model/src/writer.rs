@@ -75,7 +75,7 @@ impl WriterTag {
         self.packed >> UNACKNOWLEDGED_BITS
     }
 
-    /// Encodes the tag for the log and for peers (docs/reference/formats.md).
+    /// Encodes the tag for the log and for peers (docs/contributors/formats.md).
     #[must_use]
     pub fn encode(self) -> [u8; WRITER_TAG_BYTES] {
         let mut out = [0; WRITER_TAG_BYTES];

@@ -1,4 +1,4 @@
-//! The definitions of named consumers, one row for each (docs/reference/formats.md).
+//! The definitions of named consumers, one row for each (docs/contributors/formats.md).
 //!
 //! A consumer's positions are in the data groups and class shards. A reconciler installs the consumer in all of them
 //! and then activates the row. A deletion marks the row, and the reconciler removes it once no group has the consumer.

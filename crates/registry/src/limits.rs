@@ -1,4 +1,4 @@
-//! The rows of the rate limits that are set at run time, one for each principal or basin (docs/reference/formats.md).
+//! The rows of rate limits that are set at run time, one for each principal or basin (docs/contributors/formats.md).
 //!
 //! A basin's row has its name instead of its ID, so that a tenant cannot escape a limit by recreating the basin.
 

@@ -1,4 +1,4 @@
-//! The rows of network policies, one for each slug (docs/reference/formats.md).
+//! The rows of network policies, one for each slug (docs/contributors/formats.md).
 //!
 //! Access tokens are not rows, so the shard that hosts the coordinator enforces the rules that involve both.
 

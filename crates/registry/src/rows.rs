@@ -1,4 +1,4 @@
-//! The keys of the metadata group's rows, and the rows that belong to no topic (docs/reference/formats.md).
+//! The keys of the metadata group's rows, and the rows that belong to no topic (docs/contributors/formats.md).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The rows with the latest use of each access token, one for each token ID (docs/reference/formats.md).
+//! The rows with the latest use of each access token, one for each token ID (docs/contributors/formats.md).
 //!
 //! An ID can be issued again, so a row names its token by the creation time too.
 

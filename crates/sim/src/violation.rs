@@ -9,7 +9,7 @@ use tiering::TierError;
 /// A violated invariant. The first violation ends the run, because later ones would only be noise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant, as listed in docs/verification.md.
+    /// The invariant, as listed in docs/contributors/verification.md.
     pub rule: Rule,
     /// Description of the observed behaviour.
     pub message: String,

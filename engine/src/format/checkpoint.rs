@@ -1,4 +1,4 @@
-//! The checkpoint file format: a sequence of pieces, each with a kind and a CRC (docs/reference/formats.md).
+//! The checkpoint file format: a sequence of pieces, each with a kind and a CRC (docs/contributors/formats.md).
 //!
 //! This module encodes the pieces that describe the log and its groups. The codecs for streams, basins and access
 //! tokens are next to their types.

@@ -1,4 +1,4 @@
-//! The payloads of Raft frames: log entries and hard state (docs/reference/formats.md).
+//! The payloads of Raft frames: log entries and hard state (docs/contributors/formats.md).
 //!
 //! ```text
 //! entry           0 term u64 | 8 index u64 | 16 frames_count u32 | 20 frames_bytes u32

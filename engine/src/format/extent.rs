@@ -1,5 +1,5 @@
 //! The extent format. An extent is one group commit and one write: a header, frames, and zero padding to a multiple of
-//! 4 KiB (docs/reference/formats.md).
+//! 4 KiB (docs/contributors/formats.md).
 //!
 //! ```text
 //!  0 magic "MXT1" | 4 header_crc u32 (over bytes 8..64) | 8 epoch u32 | 12 flags u32

@@ -1,5 +1,5 @@
 //! The frame format. An extent consists of frames, each with a 64-byte header and a payload
-//! (docs/reference/formats.md).
+//! (docs/contributors/formats.md).
 //!
 //! ```text
 //!  0 kind u8 | 1 payload_kind u8 | 2 flags u16 | 4 payload_bytes u32 | 8 group u32 | 12 payload_crc u32
@@ -31,7 +31,7 @@ pub enum FrameKind {
     /// Like [`Self::Entry`], for the copy of an entry that is not applied yet. See [`FLAG_FIRST_COPY`].
     Relocated,
     /// A kind from a newer version. The frame is intact, so recovery fails instead of truncating it as a torn write.
-    /// Kind 6 is reserved for *hosted* frames (docs/reference/formats.md).
+    /// Kind 6 is reserved for *hosted* frames (docs/contributors/formats.md).
     Unknown(u8),
 }
 

@@ -1,7 +1,7 @@
 //! Golden tests of the on-disk formats. They decode every field of the files in tests/fixtures, and encode them again.
 //!
 //! `checkpoint.bin` and `extent-create.bin` were extracted from a data directory that a server
-//! wrote. The other files were built from docs/reference/formats.md, without the engine.
+//! wrote. The other files were built from docs/contributors/formats.md, without the engine.
 
 use model::writer::WriterTag;
 use model::{BasinId, ShardId, StreamId};

@@ -1,4 +1,4 @@
-//! The encoding of changes to keyed rows, in control frames and in checkpoint pieces (docs/reference/formats.md).
+//! The encoding of changes to keyed rows, in control frames and in checkpoint pieces (docs/contributors/formats.md).
 //!
 //! ```text
 //! changes  count u32 | (key bytes | is put u8 | [value bytes])*

@@ -1,5 +1,5 @@
 //! The segment header: the first block of a segment file, which identifies the segment and its log
-//! (docs/reference/formats.md).
+//! (docs/contributors/formats.md).
 //!
 //! ```text
 //! 0 magic "MRSEGMT1" | 8 crc u32 (over bytes 12..64) | 12 format u32 | 16 directory_id u128

@@ -1,4 +1,4 @@
-//! Background jobs on index tables: building, merging and updating the table list (docs/reference/formats.md).
+//! Background jobs on index tables: building, merging and updating the table list (docs/contributors/formats.md).
 //!
 //! The shard submits one job at a time. This module determines the contents of the files, and the driver performs the
 //! I/O.

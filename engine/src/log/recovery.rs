@@ -1,5 +1,5 @@
 //! The log scan of crash recovery. It replays the extents after a checkpoint, and distinguishes a torn write from
-//! corruption (docs/reference/formats.md).
+//! corruption (docs/contributors/formats.md).
 //!
 //! Truncating a log at the first bad checksum can drop acknowledged data (Alagappan et al., "Protocol-Aware Recovery",
 //! FAST '18). An invalid extent at position x is therefore *torn*, and truncated, only if there is no evidence that x

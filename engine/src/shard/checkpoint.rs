@@ -6,7 +6,7 @@
 //!
 //! A checkpoint also lists which replicas the shard has. They change only just before it starts.
 //!
-//! The file layout is described in `docs/reference/formats.md`.
+//! The file layout is described in `docs/contributors/formats.md`.
 
 pub(crate) mod keyed_rows;
 pub(crate) mod load;

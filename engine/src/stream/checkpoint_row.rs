@@ -1,4 +1,4 @@
-//! The encoding of a stream's row in a checkpoint (docs/reference/formats.md).
+//! The encoding of a stream's row in a checkpoint (docs/contributors/formats.md).
 //!
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)

@@ -1,4 +1,4 @@
-//! The encoding of stream configurations in the log, in checkpoints and between peers (docs/reference/formats.md).
+//! The encoding of stream configurations in the log, in checkpoints and between peers (docs/contributors/formats.md).
 //!
 //! ```text
 //! config     bits u8 | storage class bytes | age_secs u64 | mode u8 | min_age_secs u64 | [extension+ | 0]

@@ -1,4 +1,4 @@
-//! The encoding of access tokens in control frames and checkpoints (docs/reference/formats.md).
+//! The encoding of access tokens in control frames and checkpoints (docs/contributors/formats.md).
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The identities of groups and partitions, and the keys of their rows. See docs/reference/formats.md.
+//! The identities of groups and partitions, and the keys of their rows. See docs/contributors/formats.md.
 
 use std::sync::Arc;
 

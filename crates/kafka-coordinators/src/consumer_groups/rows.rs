@@ -1,6 +1,6 @@
 //! The values of the rows of groups, members and offsets. They are protobuf messages, whose tags must never change.
 //!
-//! See docs/reference/formats.md.
+//! See docs/contributors/formats.md.
 
 use bytes::Bytes;
 use model::SecretHash;

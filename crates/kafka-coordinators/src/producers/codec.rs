@@ -1,4 +1,4 @@
-//! The encoding of a partition's producer state in the stream's row (docs/reference/formats.md).
+//! The encoding of a partition's producer state in the stream's row (docs/contributors/formats.md).
 //!
 //! The transactions follow the producers, behind a value that is no producer ID. A partition that has never had a
 //! transaction omits them.

@@ -1,4 +1,4 @@
-//! The identity of a transactional producer, and the keys of its rows. See docs/reference/formats.md.
+//! The identity of a transactional producer, and the keys of its rows. See docs/contributors/formats.md.
 
 use std::sync::Arc;
 

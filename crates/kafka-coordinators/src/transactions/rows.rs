@@ -1,7 +1,7 @@
 //! The rows of a transactional ID. The values are protobuf messages, whose tags must never change.
 //!
 //! One row has the whole state. An empty second row exists while a transaction is unfinished, so that a new leader
-//! finds those transactions without reading all IDs. See docs/reference/formats.md.
+//! finds those transactions without reading all IDs. See docs/contributors/formats.md.
 
 use bytes::Bytes;
 use model::Holder;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use telemetry::version;
 
-/// The contents of `manifest.json` (docs/reference/formats.md).
+/// The contents of `manifest.json` (docs/contributors/formats.md).
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     format: u32,

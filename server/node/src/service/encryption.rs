@@ -261,7 +261,7 @@ impl fmt::Debug for RecordCipher {
     }
 }
 
-/// Returns the permanently unique identity of a stream: its names and its IDs (docs/reference/formats.md).
+/// Returns the permanently unique identity of a stream: its names and its IDs (docs/contributors/formats.md).
 fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
     let mut identity = b"millrace record 1\0".to_vec();
     for part in [cipher_name(cipher), target.basin.as_str(), target.stream.as_str()] {
