@@ -20,6 +20,7 @@ import pytest
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE / "crash")]
 
+import guides  # noqa: E402
 import markers  # noqa: E402
 import millrace_process  # noqa: E402
 import raw_http  # noqa: E402
@@ -108,6 +109,22 @@ def pytest_pyfunc_call(pyfuncitem):
 
     asyncio.run(run())
     return True
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item):
+    """Fails a test that has passed without taking all the sections that its `guide` markers declare."""
+    result = yield
+    guide = item.funcargs.get("guide")
+    if isinstance(guide, guides.Guide):
+        assert not guide.remaining, "the test did not run these sections"
+    return result
+
+
+@pytest.fixture
+def guide(request):
+    """The commands of the sections that the test's `guide` markers declare."""
+    return guides.Guide(request.node.iter_markers("guide"))
 
 
 @pytest.fixture(scope="session")
