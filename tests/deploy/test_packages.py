@@ -1,7 +1,6 @@
 """Builds the packages, and follows the installation and deployment guides literally, as a user who is not root."""
 
 import json
-import pathlib
 import re
 import shutil
 import tarfile
@@ -10,13 +9,10 @@ import pytest
 
 from command import run
 from fake_s3 import Bucket
+from machine import HOME, Machine
 from millrace_process import ROOT, has_io_uring, wait_until
-from sandbox import Sandbox
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
-
-HOME = "/home/operator"
-JOURNAL = "/run/systemd/journal"
 
 
 def steps(page, heading):
@@ -26,34 +22,6 @@ def steps(page, heading):
     blocks = re.findall(r"^( *)```sh\n(.*?)^ *```$", section, re.M | re.S)
     assert blocks, f"{page} has no commands under {heading}"
     return [re.sub(f"^{indent}", "", block, flags=re.M) for indent, block in blocks]
-
-
-class Machine(Sandbox):
-    """A sandbox with an operator who may use sudo, and who has the packages and a certificate at home."""
-
-    def __init__(self, network, packages, certificate, host=None):
-        super().__init__(network, host=host)
-        shutil.copytree(certificate, self.path(HOME))
-        for package in packages.glob("millrace*"):
-            shutil.copy(package, self.path(HOME))
-        self.path("/usr/bin/systemctl").unlink()
-        shutil.copy(pathlib.Path(__file__).with_name("fake_systemctl.py"), self.path("/usr/bin/systemctl"))
-        self.shell(f"""
-            useradd --uid 4242 --user-group --home-dir {HOME} operator1 && chown -R operator1: {HOME}
-            printf 'Defaults !fqdn\\noperator1 ALL=(ALL) NOPASSWD: ALL\\n' > /etc/sudoers.d/operator
-            printf '#!/bin/sh\\ncat {JOURNAL}\\n' > /usr/bin/journalctl
-            mkdir -p /run/systemd/system
-        """)
-
-    def type(self, *commands):
-        trust = {"CURL_CA_BUNDLE": f"{HOME}/server.crt", "SSL_CERT_FILE": f"{HOME}/server.crt"}
-        return self.shell("\n".join(commands), "4242:4242", trust, HOME)
-
-    def journal(self):
-        return self.path(JOURNAL).read_text()
-
-    def main_pid(self):
-        return self.path("/run/systemd/pid").read_text()
 
 
 @pytest.fixture
