@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import shlex
 import subprocess
 import uuid
 
@@ -40,6 +41,20 @@ def run_tool(name, *arguments, stdin="", check=True, package="org.apache.kafka.t
     result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=300, check=False)
     assert not check or result.returncode == 0, result.stdout + result.stderr
     return result.stdout
+
+
+def shell_functions():
+    """Returns bash functions that replace the scripts of Kafka's download, which the JARs do not include.
+
+    Each replaces the shell, so that killing the shell stops the program. It must therefore be the last command.
+    """
+    classes = {
+        "connect-mirror-maker.sh": "org.apache.kafka.connect.mirror.MirrorMaker",
+        "kafka-acls.sh": "org.apache.kafka.tools.AclCommand",
+        "kafka-consumer-groups.sh": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
+        "kafka-get-offsets.sh": "org.apache.kafka.tools.GetOffsetShell",
+    }
+    return "".join(f'{name}() {{ exec {shlex.join(java(main))} "$@"; }}\n' for name, main in classes.items())
 
 
 def write_properties(path, properties):

@@ -5,9 +5,10 @@ import re
 
 import pytest
 
+import guides
 import millrace_process
 import raw_http
-from apache_kafka import background, compile_java, java, write_properties
+from apache_kafka import background, compile_java, java, shell_functions, write_properties
 from client_command import Cli
 from command import run
 from identity_provider import Provider
@@ -48,8 +49,10 @@ def follow(root, tmp_path):
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "no_proxy": root.host}
     environment |= {"S2_ACCOUNT_ENDPOINT": root.target, "S2_ACCESS_TOKEN": ROOT}
 
-    def follow(heading, guide="kafka-permissions.md"):
-        script = commands_of((GUIDES / guide).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0])
+    def follow(heading, guide="access.md"):
+        blocks = [block.text for block in guides.code_blocks(f"guides/{guide}") if block.heading == heading]
+        script = commands_of("".join(blocks))
+        assert script, heading
         script = script.replace("--basins production", f"--basins {DEFAULT_BASIN}")
         output = run("bash", "-eu", "-c", script, cwd=tmp_path, environment=environment)
         issued = re.search(r"token issue (\S+)", script)
@@ -92,6 +95,7 @@ def test_every_recipe_issues_a_token_before_it_adds_its_grants():
                 assert f"token issue {added[1]} " in block[: added.start()], (guide.name, block)
 
 
+@pytest.mark.guide("guides/access.md", "Producer")
 def test_the_producer_writes_only_its_topic(follow):
     client = follow("Producer")
     assert client.produce("orders", [b"idempotent"]) == [0]
@@ -104,6 +108,7 @@ def test_the_producer_writes_only_its_topic(follow):
 
 
 @pytest.mark.parametrize("protocol", ["classic", pytest.param("consumer", marks=pytest.mark.full)])
+@pytest.mark.guide("guides/access.md", "Consumer")
 def test_the_consumer_reads_only_its_topic_in_its_group(root, follow, protocol):
     client = follow("Consumer")
     root.produce("orders", [b"x"])
@@ -117,6 +122,7 @@ def test_the_consumer_reads_only_its_topic_in_its_group(root, follow, protocol):
     assert produce(client, "orders") == fetch(client, "orders2") == Code.TOPIC_AUTHORIZATION_FAILED
 
 
+@pytest.mark.guide("guides/access.md", "Read-only console")
 def test_the_read_only_console_shows_lag_and_changes_nothing(root, follow):
     client = follow("Read-only console")
     root.produce("orders", [b"x"] * 10)
@@ -136,6 +142,7 @@ def test_the_read_only_console_shows_lag_and_changes_nothing(root, follow):
 
 
 @pytest.mark.full
+@pytest.mark.guide("guides/access.md", "Kafka Streams application")
 def test_the_streams_application_aggregates_without_a_denial(root, follow, tmp_path):
     client = follow("Kafka Streams application")
     login = f'username="{client.user}" password="{client.secret}";'
@@ -163,6 +170,18 @@ def test_the_streams_application_aggregates_without_a_denial(root, follow, tmp_p
     assert produce(client, "orders") == Code.TOPIC_AUTHORIZATION_FAILED
 
 
+@pytest.mark.full
+@pytest.mark.guide("guides/access.md", "Use Kafka ACLs")
+def test_acls_are_an_alternative_to_the_consumer_recipe(root, guide, tmp_path):
+    blocks = [block for block in guides.code_blocks("guides/access.md") if block.heading == "Use Kafka ACLs"]
+    (tmp_path / "admin.properties").write_text(blocks[0].text.replace("SECRET", ROOT).replace("_SSL", "_PLAINTEXT"))
+    environment = {"S2_ACCOUNT_ENDPOINT": root.target, "S2_ACCESS_TOKEN": ROOT}
+    output = guides.shell(shell_functions() + guide.script(), tmp_path, {"localhost:9092": root.bootstrap}, environment)
+    root.produce("orders", [b"x"])
+    consume_and_commit(log_in(root, "billing", re.search(r"^mr_\S+$", output, re.M)[0]), "billing", "orders")
+
+
+@pytest.mark.guide("guides/schema-registry.md", "Run Karapace")
 def test_karapace_creates_its_topic_elects_a_leader_and_stores_a_schema(root, follow):
     client = follow("Run Karapace", "schema-registry.md")
     configs = [{"name": "cleanup.policy", "value": "compact"}]
@@ -180,7 +199,7 @@ def test_karapace_creates_its_topic_elects_a_leader_and_stores_a_schema(root, fo
 
 
 def test_the_reader_lists_and_reads_its_streams_and_changes_nothing(root, follow):
-    reader = commands_as(follow("Choose a role", "permissions.md"))
+    reader = commands_as(follow("Issue a token"))
     root.basin().create_stream(name="logs/app").append("a line")
     assert DEFAULT_BASIN in reader.text("basin", "list")
     assert [stream["name"] for stream in reader.json("stream", "list", DEFAULT_BASIN)] == ["logs/app"]
@@ -192,7 +211,7 @@ def test_the_reader_lists_and_reads_its_streams_and_changes_nothing(root, follow
 
 
 def test_the_application_with_several_grants_reads_one_topic_and_writes_another(root, follow):
-    client = follow("Give an application several grants", "permissions.md")
+    client = follow("Give an application several grants")
     root.create_topic(name="invoices")
     root.produce("orders", [b"x"])
     consume_and_commit(client, "billing", "orders")
@@ -204,13 +223,15 @@ def test_the_application_with_several_grants_reads_one_topic_and_writes_another(
     assert produce(client, "orders") == fetch(client, "invoices") == Code.TOPIC_AUTHORIZATION_FAILED
 
 
+@pytest.mark.guide("guides/access.md", "Consumer groups in a token's scope")
 def test_the_scope_of_a_consumer_names_its_group(root, follow):
     root.produce("orders", [b"x"])
-    consume_and_commit(follow("Consumer groups in a token's scope", "permissions.md"), "billing", "orders")
+    consume_and_commit(follow("Consumer groups in a token's scope"), "billing", "orders")
 
 
+@pytest.mark.guide("guides/access.md", "Subscriptions and named consumers")
 def test_the_indexer_consumes_only_as_its_consumer(root, follow):
-    indexer = commands_as(follow("Subscriptions and named consumers", "permissions.md"))
+    indexer = commands_as(follow("Subscriptions and named consumers"))
     root.basin().create_stream(name="rooms/1").append("hello")
     for name in ("indexer", "other"):
         commands_as(root).run("consumer", "create", in_basin(name), "--prefix", "rooms/", "--start", "earliest")
@@ -219,8 +240,9 @@ def test_the_indexer_consumes_only_as_its_consumer(root, follow):
     assert_denied(indexer, "subscribe", DEFAULT_BASIN, "--consumer", "other", "--count", 1)
 
 
+@pytest.mark.guide("guides/access.md", "Let a team manage its own permissions")
 def test_the_team_lead_runs_its_team_and_touches_no_other(root, follow):
-    lead = commands_as(follow("Let a team manage its own permissions", "permissions.md"))
+    lead = commands_as(follow("Let a team manage its own permissions"))
     names = ["--basins", DEFAULT_BASIN, "--streams", "team-a.orders/*"]
     lead.run("topic", "create", "team-a.orders", "--set", "retention.ms=86400000")
     secret = lead.text("token", "issue", "team-a-writer", "--role", "writer", *names).strip()
@@ -252,7 +274,7 @@ def test_the_team_lead_runs_its_team_and_touches_no_other(root, follow):
 
 
 def test_a_service_writes_and_an_analyst_reads_with_a_jwt(root, follow, provider):
-    follow("Trust an OpenID Connect provider", "identities.md")
+    follow("Trust an OpenID Connect provider")
     service = log_in(root, "jwt", provider.token(sub="orders-service"))
     assert service.produce("orders", [b"x"]) == [0]
     analyst = commands_as(log_in(root, "jwt", provider.token(groups=["analysts"])))

@@ -1,4 +1,4 @@
-//! JSON bodies and the query of the grant endpoints (docs/guides/permissions.md).
+//! JSON bodies and the query of the grant endpoints (docs/guides/access.md).
 
 use model::grant::{GrantId, ResourceSet, StoredGrant};
 use model::{Grant, Principal};

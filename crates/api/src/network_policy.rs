@@ -1,4 +1,4 @@
-//! JSON bodies of the network policy endpoints (docs/guides/network-policies.md).
+//! JSON bodies of the network policy endpoints (docs/guides/access.md).
 
 use model::network_policy::{Cidrs, NetworkPolicy, POLICY_CIDRS_MAX, PolicySlug};
 use schemars::JsonSchema;

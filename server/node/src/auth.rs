@@ -1,4 +1,4 @@
-//! Authentication with access tokens, JWTs and client certificates (docs/guides/access-tokens.md, ADR 0078).
+//! Authentication with access tokens, JWTs and client certificates (docs/guides/access.md, ADR 0078).
 //!
 //! Once a token is revoked or has expired, no new work starts for it: no request, no session message, and no shard
 //! operation of a request that is already running (see `ShardClient::authorized`).
@@ -50,7 +50,7 @@ struct AuthenticatorState {
     external: ExternalIdentities,
 }
 
-/// The credentials that a server accepts besides access tokens (docs/guides/identities.md).
+/// The credentials that a server accepts besides access tokens (docs/guides/access.md).
 #[derive(Default)]
 pub struct ExternalIdentities {
     /// `None` if JWTs are not accepted.

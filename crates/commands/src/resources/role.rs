@@ -1,4 +1,4 @@
-//! Roles: the sets of operations that `token issue --role` and `grant add --role` share (docs/guides/permissions.md).
+//! Roles: the sets of operations that `token issue --role` and `grant add --role` share (docs/guides/access.md).
 //!
 //! The server knows no roles. The commands send the operations, so a token or grant never changes with a later version.
 

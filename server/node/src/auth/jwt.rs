@@ -1,7 +1,7 @@
 //! Authentication with JSON Web Tokens, from an OpenID Connect provider or from applications that sign their own.
 //!
 //! The `iss` claim selects the keys. Nothing else in a token is believed before its signature is verified, and no URL
-//! or key in its header is ever used. See ADR 0078 and docs/guides/identities.md.
+//! or key in its header is ever used. See ADR 0078 and docs/guides/access.md.
 
 mod applications;
 pub mod cache;

@@ -1,7 +1,7 @@
 //! Enforcement of network policies: determines the address of a client, and checks it against its token's policy.
 //!
 //! The address is that of the connection, unless that is a trusted proxy which names the client in `X-Forwarded-For`.
-//! See docs/guides/network-policies.md.
+//! See docs/guides/access.md.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Token activity: the latest use of each access token (docs/guides/access-tokens.md, ADR 0079).
+//! Token activity: the latest use of each access token (docs/guides/access.md, ADR 0079).
 //!
 //! A worker notes only a token's first use in each minute, and stores it in the registry unless another worker has
 //! already done so. Every node therefore has the same result, which survives restarts and the loss of nodes.
