@@ -1,6 +1,6 @@
 """The most expensive requests that a client with an ordinary token can send, in each protocol.
 
-They are valid, and most are close to a limit in docs/concepts/resource-limits.md. Add a request here when it turns out
+They are valid, and most are close to a limit in docs/contributors/limits.md. Add a request here when it turns out
 to hold a worker.
 """
 

@@ -1,4 +1,4 @@
-//! Limits on record batches. See docs/concepts/resource-limits.md.
+//! Limits on record batches. See docs/contributors/limits.md.
 
 use model::limits::RECORD_STORED_BYTES_MAX;
 

@@ -1,4 +1,4 @@
-//! Size and time limits of Kafka connections (docs/concepts/resource-limits.md). A connection that exceeds a limit is
+//! Size and time limits of Kafka connections (docs/contributors/limits.md). A connection that exceeds a limit is
 //! closed, unless its definition states otherwise.
 
 use std::cell::Cell;
