@@ -1,4 +1,4 @@
-//! Limits of the S2 API. See docs/reference/s2-compatibility.md.
+//! Limits of the S2 API. See docs/reference/http-api.md.
 
 /// Maximum number of records in a batch.
 pub const BATCH_RECORDS_MAX: usize = 1000;

@@ -1,4 +1,4 @@
-//! The permissions that Kafka requests need (docs/reference/kafka-compatibility.md#permissions).
+//! The permissions that Kafka requests need (docs/contributors/kafka-protocol.md#permissions).
 //!
 //! The partitions of topic `t` are the streams with the prefix `t/`, so topics need no grants of their own. Consumer
 //! groups and transactional IDs are resources. As in Kafka, any operation on a resource also permits describing it.

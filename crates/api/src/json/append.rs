@@ -500,7 +500,7 @@ impl Visitor<'_> for TextSeed<'_> {
     }
 }
 
-/// Metered overhead in bytes of a record and, below, of a header (docs/reference/s2-compatibility.md).
+/// Metered overhead in bytes of a record and, below, of a header (docs/reference/http-api.md).
 const RECORD_METERED_BYTES: usize = 8;
 const HEADER_METERED_BYTES: usize = 2;
 

@@ -1,5 +1,5 @@
 //! The state machine of one transactional ID. It follows Apache Kafka, except for the differences in
-//! docs/reference/kafka-compatibility.md.
+//! docs/contributors/kafka-protocol.md.
 //!
 //! A retry is recognized by its epoch. When a request or a timeout bumps the epoch of a running producer, the old epoch
 //! is kept in `previous`, so that its retries succeed. A new producer clears `previous`, which fences the old producer.
