@@ -1,17 +1,18 @@
-"""Runs the `sh` blocks of the README, the tutorials and the command line guides against a new server.
+"""Runs the `sh` blocks of the README, the chat tutorial, and the example of S2's Python SDK.
 
-`console` blocks are only illustrations. Rust and Go blocks are excerpts of example programs.
+Rust and Go blocks are excerpts of example programs. test_developer_guides.py follows the other tutorials.
 """
 
 import collections
-import json
 import os
 import re
+import shlex
 import subprocess
 import sys
 
 import pytest
 
+import guides
 import raw_http
 from command import run
 from millrace_process import ROOT, Millrace, binary, free_port
@@ -26,17 +27,14 @@ def blocks(page, language):
 
 
 CHAT_TUTORIAL = ROOT / "docs/getting-started/chat.md"
-GUIDES = [ROOT / "docs/guides/command-line.md", ROOT / "docs/guides/topics.md"]
-TUTORIALS = [*sorted(ROOT.glob("docs/getting-started/*.md")), *GUIDES]
-PAGES = [page for page in [ROOT / "README.md", *TUTORIALS] if blocks(page, "sh") and page != CHAT_TUTORIAL]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_shell_examples_succeed(page, tmp_path, driver):
-    """All blocks of a page run in one shell, because later blocks use the variables of earlier ones."""
-    script, kafka_address = "\n".join(blocks(page, "sh")), f"127.0.0.1:{free_port()}"
-    arguments = ["--kafka-listen", kafka_address] if DOCUMENTED_KAFKA_ADDRESS in page.read_text() else []
-    with Millrace(tmp_path / "data", driver, arguments) as server:
+def test_shell_examples_of_the_readme_succeed(tmp_path, driver):
+    """All blocks run in one shell, because later blocks use the variables of earlier ones."""
+    script = "\n".join(blocks(ROOT / "README.md", "sh"))
+    assert script
+    kafka_address = f"127.0.0.1:{free_port()}"
+    with Millrace(tmp_path / "data", driver, ["--kafka-listen", kafka_address]) as server:
         script = script.replace(DOCUMENTED_ADDRESS, f"{server.host}:{server.port}")
         script = script.replace(DOCUMENTED_KAFKA_ADDRESS, kafka_address)
         (tmp_path / "millrace").symlink_to(os.path.abspath(binary()))
@@ -60,28 +58,22 @@ def test_python_example_keeps_the_configuration_of_an_existing_basin_and_stream(
         assert [basin.send("GET", path).json() for path in changes] == configs
 
 
-def test_the_main_pages_have_examples():
-    assert {"README.md", "quick-start.md", "clients.md", "kafka.md"} <= {page.name for page in PAGES}
-
-
 @pytest.mark.xdist_group("client_faults")
-def test_chat_tutorial_prints_what_the_page_shows(tmp_path):
+@pytest.mark.guide("getting-started/chat.md")
+def test_chat_tutorial_prints_what_the_page_shows(guide, tmp_path):
     """This page needs a cluster. The test's group builds the Go client only once."""
     run("go", "build", "-o", tmp_path, "./examples/chat", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
-    (tmp_path / "millrace").symlink_to(os.path.abspath(binary()))
-    cluster_dev = [tmp_path / "millrace", "cluster", "dev"]
-    ports = ["--port", str(free_port()), "--kafka-port", str(free_port()), "--peer-port", "0"]
-    sizes = ["--groups", "6", "--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
-    start = [*cluster_dev, "--detach", "--json", *ports, "--", *sizes, "--log-bytes-max", "256MiB"]
-    started = subprocess.run(start, cwd=tmp_path, capture_output=True, text=True)
-    assert started.returncode == 0, started
+    port = free_port()
+    ports = f"--port {port} --kafka-port {free_port()} --peer-port 0"
+    sizes = "--groups 6 --shards 1 --workers 1 --segment-bytes 16MiB --log-bytes-max 256MiB"
+    replacements = {"$(mktemp -d)": tmp_path, "--detach": f"--detach {ports} -- {sizes}"}
+    environment = GO_ENVIRONMENT | {"S2_ACCOUNT_ENDPOINT": f"http://127.0.0.1:{port}"}
+    # The build above has filled Go's cache, so the page's own build fits into this time.
+    script = f"timeout --foreground 150 bash -euo pipefail -c {shlex.quote(guide.script())}"
     try:
-        endpoint = json.loads(started.stdout)["endpoint"]
-        environment = {"no_proxy": "*", "PATH": f"{tmp_path}:{os.environ['PATH']}", "S2_ACCOUNT_ENDPOINT": endpoint}
-        shell = ["bash", "-euo", "pipefail", "-c", "\n".join(blocks(CHAT_TUTORIAL, "sh"))]
-        output = run("timeout", "--foreground", 120, *shell, cwd=tmp_path, environment=environment)
+        output = guides.shell(script, ROOT, replacements, environment)
     finally:
-        run(*cluster_dev, "down", cwd=tmp_path)
+        subprocess.run([os.path.abspath(binary()), "cluster", "dev", "down"], cwd=tmp_path, check=False)
     # Background commands print at any time, so the order is not checked.
     shown = "".join(blocks(CHAT_TUTORIAL, "text")[1:]).splitlines()
     printed = [line for line in output.splitlines() if re.match(r"\S+ #\d+ <", line)]

@@ -5,7 +5,8 @@ import re
 import confluent_kafka
 import pytest
 
-from apache_kafka import ApacheKafka, background, java, write_properties
+import guides
+from apache_kafka import ApacheKafka, background, shell_functions, write_properties
 from kafka_clients import Clients, poll
 from kafka_connect import ConnectCluster, rest
 from millrace_process import ROOT, wait_until
@@ -62,7 +63,9 @@ def contents(broker, topic, partition):
     return [(each.key(), each.value(), each.headers(), each.timestamp()) for each in broker.consume(topic, partition)]
 
 
-def test_mirror_maker_copies_records_configs_and_offsets_from_apache_kafka(cluster, tmp_path):
+@pytest.mark.guide("guides/migrate-from-kafka.md")
+def test_mirror_maker_copies_records_configs_and_offsets_from_apache_kafka(cluster, guide, tmp_path):
+    mirror, show_offsets = guide.blocks("Copy the topics")
     with ApacheKafka(tmp_path) as apache_kafka:
         source, group = Clients(), unique("group")
         source.bootstrap = apache_kafka.bootstrap
@@ -86,8 +89,8 @@ def test_mirror_maker_copies_records_configs_and_offsets_from_apache_kafka(clust
             "sync.topic.configs.interval.seconds": 2,
             "millrace.plugin.discovery": "service_load",
         }
-        config = write_properties(tmp_path / "mirror-maker.properties", properties)
-        with background(java("org.apache.kafka.connect.mirror.MirrorMaker", config), tmp_path / "mirror-maker.log"):
+        write_properties(tmp_path / "mirror-maker.properties", properties)
+        with background(["bash", "-c", shell_functions() + mirror], tmp_path / "mirror-maker.log", cwd=tmp_path):
             wait_until(lambda: len(cluster.metadata(topic).topics[0].partitions) == 3, "the topic", WAIT_SECONDS, 0.5)
             for partition in range(3):
                 expected = contents(source, topic, partition)
@@ -104,6 +107,11 @@ def test_mirror_maker_copies_records_configs_and_offsets_from_apache_kafka(clust
                 lambda: topic_config(cluster, topic)[change["name"]] == "5000", "the new config", WAIT_SECONDS, 0.5
             )
             wait_until(lambda: cluster.committed_offset(group, topic) == 300, "the group's offset", WAIT_SECONDS, 1)
+
+    address = {"millrace-1:9092": cluster.bootstrap}
+    assert f"{topic}:0:300" in guides.shell(shell_functions() + show_offsets, tmp_path, address)
+    lags = guides.shell(shell_functions() + guide.script("Switch the clients"), tmp_path, address)
+    assert re.search(rf"{group} +{topic} +0 +300 +300 +0 ", lags)
 
     cluster.produce(topic, [{"key": "key", "value": "after the migration"}])
     consumer = cluster.consumer(group)

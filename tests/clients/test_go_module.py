@@ -1,0 +1,15 @@
+"""Adds the Go client to a new module, as the manual describes."""
+
+import pytest
+
+import guides
+from millrace_process import ROOT
+from official_clients import GO_ENVIRONMENT
+
+
+@pytest.mark.full
+@pytest.mark.guide("getting-started/clients.md", "Rust and Go")
+def test_a_new_go_module_finds_the_client(guide, tmp_path):
+    (tmp_path / "main.go").write_text('package main\nimport _ "millrace.dev/clients/go"\nfunc main() {}\n')
+    script = f"go mod init example\n{guide.script()}go build"
+    guides.shell(script, tmp_path, {"PATH/TO/millrace": ROOT}, GO_ENVIRONMENT)
