@@ -3,6 +3,7 @@
 import pathlib
 import shutil
 
+from millrace_process import wait_until
 from sandbox import Sandbox
 
 HOME = "/home/operator"
@@ -29,6 +30,16 @@ class Machine(Sandbox):
     def type(self, *commands):
         trust = {"CURL_CA_BUNDLE": f"{HOME}/server.crt", "SSL_CERT_FILE": f"{HOME}/server.crt"}
         return self.shell("\n".join(commands), "4242:4242", trust, HOME)
+
+    def repeat_until(self, command, expected):
+        """Repeats a command, whatever its exit status is, until its output contains `expected`."""
+
+        def has_printed():
+            output = self.type(f"({command}) || true")
+            print(output.partition("\n")[0])
+            return expected in output
+
+        wait_until(has_printed, f"{command} prints {expected}", 180, 0.5)
 
     def journal(self):
         return self.path(JOURNAL).read_text()

@@ -57,6 +57,8 @@ def test_unpacked_unit_is_valid(packages, tmp_path):
 
 
 @pytest.mark.parametrize("heading", ["Debian and Ubuntu", "Other distributions"])
+@pytest.mark.guide("guides/install.md", "Debian and Ubuntu", "Other distributions")
+@pytest.mark.guide("guides/deploy.md", "Configure and start")
 def test_server_guide_works_as_written(machine, heading):
     machine.type(*steps("install.md", heading))
     output = machine.type(*steps("deploy.md", "Configure and start"), "millrace basin create my-basin")
@@ -107,19 +109,20 @@ def test_bucket_credentials_reach_the_server_but_no_other_user(machine):
     assert all("Credential=key/" in signature for signature in signatures)
 
 
+@pytest.mark.guide("guides/deploy-cluster.md", "Create a cluster")
 def test_cluster_guide_works_as_written(network, packages, certificate):
-    generate, configure, show_code = steps("deploy-cluster.md", "Create a cluster")
+    generate, configure, show_status = steps("deploy-cluster.md", "Create a cluster")
     machines = [Machine(network, packages, certificate, f"10.0.{number}.5") for number in (1, 2, 3)]
     machines[0].type(generate)
-    token, codes = machines[0].path(f"{HOME}/root-token").read_text(), []
+    secrets = {name: machines[0].path(f"{HOME}/{name}").read_text() for name in ("root-token", "join-secret")}
     for machine, zone in zip(machines, "abc"):
-        machine.path(f"{HOME}/root-token").write_text(token)
+        for name, secret in secrets.items():
+            machine.path(f"{HOME}/{name}").write_text(secret)
         machine.type(*steps("install.md", "Debian and Ubuntu"), steps("deploy.md", "Configure and start")[0])
         # This returns although the other nodes are not up yet.
-        machine.type(configure.replace("10.0.1.5", machine.host).replace('"a"', f'"{zone}"'))
-        codes.append(wait_until(lambda: re.search(r"\S+@\S+", machine.journal()), "the join code is printed")[0])
-        assert codes[-1] in machine.type(show_code)
-    machines[0].type(f"millrace cluster init {' '.join(codes)}", "millrace health --check caught-up --wait 60s")
+        machine.type(configure.replace('"10.0.1.5:7070"', f'"{machine.host}:7070"').replace('"a"', f'"{zone}"'))
+    machines[0].type("millrace health --check caught-up --wait 60s")
+    machines[0].repeat_until(show_status, "HEALTHY")
     status = json.loads(machines[0].type("millrace cluster status --json 10.0.1.5:7070 || true"))
     assert sorted(node["zone"] for node in status["nodes"]) == ["a", "b", "c"]
 
