@@ -17,13 +17,16 @@ SLICES = {
     "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
     "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker.py::test_kafka_clients_on_the_host_*"],
+    "storage": [
+        *(f"{name}/*" for name in ("backup", "crash", "drives", "faults", "format", "power_loss", "tier")),
+        "deploy/test_operator_guides.py*",
+    ],
     "release": ["deploy/*"],
     "applications": [f"kafka/test_{name}.py*" for name in ("applications", "connect", "verifiable_clients")],
     "foreign": ["kafka/test_foreign_suites.py*"],
     "clients": ["clients/*", "console/*", "python/*"],
     "cluster": ["cluster/*", "kafka/test_resize_under_load.py*"],
     "kafka": ["kafka/*"],
-    "storage": [f"{name}/*" for name in ("backup", "crash", "drives", "faults", "format", "power_loss", "tier")],
     "api": [f"{name}/*" for name in ("api", "bench", "cli", "hardening", "malformed_input", "tools", "verify")],
 }
 TIERS = ["quick", "ci", *SLICES]

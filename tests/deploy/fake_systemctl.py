@@ -1,7 +1,7 @@
 #!/usr/bin/python3
 """Stands in for `systemctl` in a sandbox, where systemd does not run. It knows only the unit millrace.service.
 
-It takes the commands, user, environment file, state directory and system call filter from the installed unit, makes
+It takes the commands, user, environment file, writable paths and system call filter from the installed unit, makes
 everything else read-only, and waits for READY=1. The other hardening options are not applied.
 """
 
@@ -54,7 +54,9 @@ def spawn(unit, line, **variables):
     def confine():
         libc, seccomp = ctypes.CDLL(None), ctypes.CDLL("libseccomp.so.2")
         assert libc.unshare(0x2_0000) == 0  # CLONE_NEWNS
-        subprocess.run(f"mount --bind {state} {state} && mount -o remount,bind,ro /", shell=True, check=True)
+        for path in filter(os.path.exists, [state, *(path.lstrip("-") for path in unit["ReadWritePaths"])]):
+            subprocess.run(["mount", "--rbind", path, path], check=True)
+        subprocess.run(["mount", "-o", "remount,bind,ro", "/"], check=True)
         os.setgroups([])
         os.setgid(user.pw_gid)
         os.setuid(user.pw_uid)
