@@ -181,6 +181,7 @@ class TlsCluster(DriveCluster):
 
 @pytest.mark.full
 @pytest.mark.exclusive
+@pytest.mark.guide("guides/bare-metal.md", "Measure a cluster")
 def test_the_command_of_the_bare_metal_guide_measures_three_nodes(tmp_path, driver):
     guide = (ROOT / "docs/guides/bare-metal.md").read_text()
     section = guide.partition("\n## Measure a cluster\n")[2].partition("\n## ")[0]

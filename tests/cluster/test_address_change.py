@@ -110,6 +110,7 @@ def operator(request, tmp_path, driver):
         yield operator
 
 
+@pytest.mark.guide("guides/upgrade.md", "Move a node to another machine")
 def test_a_node_moves_although_the_cluster_needs_its_vote(operator):
     cluster = operator.cluster
     staying, stopped, moved = cluster.nodes

@@ -62,6 +62,7 @@ def run_on(node, command):
     return result.stdout
 
 
+@pytest.mark.guide("guides/upgrade.md", "Upgrade from 0.5.0")
 def test_the_guide_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
     check_config, drain, caught_up, status = guide_commands("Upgrade from 0.5.0")
     with new_cluster(tmp_path, driver) as cluster:

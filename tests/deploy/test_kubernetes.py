@@ -165,6 +165,7 @@ def release(namespace):
     return namespace
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Install", "Upgrade or change values")
 def test_rolling_upgrade_loses_nothing(release):
     before = release.pod_ids()
     with release.writing():
@@ -172,6 +173,7 @@ def test_rolling_upgrade_loses_nothing(release):
     assert not set(before) & set(release.pod_ids())
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Replace a node that lost its volume")
 def test_node_that_lost_its_volume_rejoins_by_itself(release):
     before = release.wait_until_healthy()
     with release.writing():
@@ -179,6 +181,7 @@ def test_node_that_lost_its_volume_rejoins_by_itself(release):
     assert len(release.wait_until_healthy() - before) == 1
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Scale the cluster")
 def test_kubectl_scale_works_in_both_directions_and_restarts_no_pod(release):
     # Three machines must run six pods.
     release.shell(f"{UPGRADE} --set spread=preferred")
@@ -200,6 +203,7 @@ def test_kubectl_scale_works_in_both_directions_and_restarts_no_pod(release):
     assert release.pod_ids() == pods
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Diagnose a pod")
 def test_doctor_passes_and_a_debug_bundle_has_the_status(release):
     release.shell(*release.guide("Diagnose a pod"))
     assert "server/status.json" in release.shell(f"tar -tzf {release.folder}/bundle.tar.gz")
@@ -242,6 +246,7 @@ def test_rollback_repairs_a_pod_that_cannot_start(release):
     release.wait_until_healthy()
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Require client certificates")
 def test_client_certificates_and_an_external_listener_can_be_enabled_by_an_upgrade(release):
     authority = Authority(release.folder)
     (cert, key), (client_cert, client_key) = authority.issue("server"), authority.issue("client")
@@ -273,6 +278,7 @@ def test_client_certificates_and_an_external_listener_can_be_enabled_by_an_upgra
     assert not brokers("millrace-external", 9094, options="")
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Uninstall", "Grow from one node to three")
 def test_single_node_grows_to_three_after_an_uninstallation(release):
     release.shell("helm uninstall millrace --wait")
     release.shell(*release.guide("Uninstall"))
@@ -282,6 +288,7 @@ def test_single_node_grows_to_three_after_an_uninstallation(release):
         release.shell(*release.guide("Grow from one node to three"))
 
 
+@pytest.mark.guide("guides/kubernetes.md", "Use several drives")
 def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
     release = own_namespace
     install = release.guide("Install")[0].splitlines()[0]

@@ -117,6 +117,7 @@ def test_a_node_refuses_the_drive_of_another_member(tmp_path, driver):
 
 
 @pytest.mark.parametrize("has_started", [True, pytest.param(False, marks=pytest.mark.full)], ids=["late", "at once"])
+@pytest.mark.guide("guides/change-drives.md", "Add drives to a cluster node")
 def test_the_guide_fills_an_added_drive_without_replacing_a_replica(tmp_path, driver, has_started):
     with DriveCluster(tmp_path, driver, drives_count=1) as cluster:
         node = cluster.nodes[0]

@@ -179,6 +179,7 @@ def test_drives_are_added_listed_and_removed(tmp_path, driver):
 
 
 @pytest.mark.full
+@pytest.mark.guide("guides/change-drives.md", "Add drives to a single server")
 def test_the_guide_moves_shards_to_an_added_drive(server):
     server.set_flag("--shards", 6)
     acknowledged = fill_streams(server.start(), 64)

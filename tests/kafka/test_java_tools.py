@@ -51,17 +51,20 @@ def test_the_config_tool_alters_and_describes(cluster, tool):
     assert "num.partitions=" in run_config_tool("--describe", "--all", "--entity-type", "brokers")
 
 
-def test_the_transaction_tool_describes_producers_and_aborts(cluster, tool):
+@pytest.mark.guide("guides/troubleshoot.md", "A read_committed consumer stops")
+def test_the_transaction_tool_describes_producers_and_aborts(cluster, tool, guide):
     topic, producer = cluster.create_topic(), TransactionClient(cluster, timeout_ms=600_000).start()
     cluster.produce(topic, [b"plain"])
     producer.write(topic, [b"open"])
-    partition = ["--topic", topic, "--partition", 0]
-    described = tool("TransactionsCommand", "describe-producers", *partition)
+    # The fixture supplies the first three words: the program and the bootstrap server.
+    commands = guide.script().replace("orders", topic).replace("--start-offset 1234", "--start-offset 1")
+    describe, abort = (command.split()[3:] for command in commands.splitlines())
+    described = tool("TransactionsCommand", *describe)
     assert re.search(rf"^{producer.producer_id}\s+0\s+-1\s+0\s+\d+\s+1\s*$", described, re.M), described
-    # The search of the recovery guide must not list a transaction that its coordinator knows.
+    # The search must not list a transaction that its coordinator knows.
     hanging = tool("TransactionsCommand", "find-hanging", "--topic", topic, "--max-transaction-timeout", 0)
     assert "StartOffset" in hanging and topic not in hanging, hanging
-    tool("TransactionsCommand", "abort", *partition, "--start-offset", 1)
+    tool("TransactionsCommand", *abort)
     assert PartitionReader(cluster, topic).log() == [(0, b"plain"), (1, b"open"), (2, "abort")]
 
 
