@@ -6,6 +6,8 @@ Fault injection makes a node pretend to have the peer protocol or the feature le
 import re
 import shlex
 
+import pytest
+
 
 import raw_http
 import raw_peer
