@@ -8,7 +8,6 @@ import shlex
 
 import pytest
 
-
 import raw_http
 import raw_peer
 from acknowledged import Acknowledged
