@@ -204,9 +204,14 @@ class KafkaRequests(ExpensiveRequests):
         address = self.deployment.servers.leader_address(topic)
 
         def send():
+            nonlocal address
             with self.deployment.servers.connect(address, timeout=120) as broker:
                 assert broker.authenticate(TENANT, self.token).error_code == 0
-                return bool(succeeds(broker))
+                if succeeds(broker):
+                    return True
+            # Like a Kafka client, refresh the metadata after an error.
+            address = self.deployment.servers.leader_address(topic)
+            return False
 
         return send
 
