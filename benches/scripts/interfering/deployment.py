@@ -6,6 +6,7 @@ import itertools
 import os
 import pathlib
 import tempfile
+import time
 
 from common import MIB
 
@@ -22,6 +23,8 @@ RECORD_BYTES = 1024
 # measurement include the work that a log does for each segment.
 FLAGS = {"--workers": "0", "--shards": "0", "--groups": "0", "--segment-bytes": "32MiB", "--cache-bytes-max": "16MiB"}
 BATCHES_IN_FLIGHT = 4
+# A new cluster spreads its leaders a few seconds after its first elections.
+LEADERS_QUIET_SECONDS = 4
 # The statuses of an overloaded server, after which a client tries again.
 REJECTED = (429, 502, 503)
 
@@ -69,6 +72,13 @@ class Deployment:
             self.servers.client_settings = {"sasl.username": "root", "sasl.password": ROOT_TOKEN}
         self.cleanup.enter_context(self.servers)
         self.basin(self.nodes[0]).create_basin(name=BASIN)
+        if self.nodes_count > 1:
+            wait_until(self.keeps_its_leaders, "the leaders are spread", 120)
+
+    def keeps_its_leaders(self):
+        changes_count = self.metric("millrace_shard_leaders_changed_total")
+        time.sleep(LEADERS_QUIET_SECONDS)
+        return self.metric("millrace_shard_leaders_changed_total") == changes_count
 
     @property
     def nodes(self):
