@@ -143,7 +143,7 @@ browserTest("a token can be limited to consuming in some groups", async (page) =
   await page.field("Consumer groups: prefix").fill("billing-");
   await page.submit();
   await page.button("Done").click();
-  await page.getByRole("row", { name: /^consumer .*consume-group.*Groups: billing-…/ }).waitFor();
+  await page.getByRole("row", { name: /^consumer .*consume-group.*Consumer groups: billing-…/ }).waitFor();
 });
 
 browserTest("a token for some streams does not get write access to the account", async (page) => {

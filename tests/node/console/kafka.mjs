@@ -166,9 +166,9 @@ browserTest("a group's offsets are reset to those in the preview, and the group 
   await page.button("Commit these offsets").click();
   await eventually(committed, 3);
 
-  await page.button("Delete group").click();
+  await page.button("Delete consumer group").click();
   await confirm(page, "replayer");
-  await page.sees("Deleted the group replayer");
+  await page.sees("Deleted the consumer group replayer");
   assert.deepEqual((await kafkaApi("GET", "/groups?prefix=replayer")).groups, []);
 });
 
@@ -186,7 +186,7 @@ browserTest(
       ["/topics/viewed", "visible", "Produce record", "Add partitions"],
       ["/topics/viewed?tab=consumers", "viewers"],
       ["/topics/viewed?tab=settings", "retention.ms", "Save", "Delete topic"],
-      ["/groups/viewers", "Committed offset", "Reset offsets", "Delete group"],
+      ["/groups/viewers", "Committed offset", "Reset offsets", "Delete consumer group"],
       ["/transactions", "No open transactions"],
       ["/grants", "describe-group", "Add grant"],
     ];

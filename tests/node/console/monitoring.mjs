@@ -89,7 +89,7 @@ browserTest("the cluster page shows nodes, conditions, events and redacted setti
   const [id, address] = ["9c8b7a6f5e4d3c2b", "10.0.3.5:7070"];
   const unknown = Object.fromEntries(Object.keys(status.nodes[0]).map((name) => [name, null]));
   status.nodes.push({ ...unknown, id, address, is_up: false, replicas: [], leads: [] });
-  const conditions = [{ node: id, message: `node ${id} is unreachable` }];
+  const conditions = [{ node: id, message: `node ${address} is unreachable` }];
   const json = { ...status, cluster: "0123456789abcdef", health: "degraded", conditions };
   await page.route("**/admin/cluster", (route) => route.fulfill({ json }));
   await page.sees(`node ${address} is unreachable`);

@@ -33,7 +33,7 @@ export function TokensPage() {
         ),
         token.scope.groups && (
           <small>
-            Groups: <Names set={token.scope.groups} />
+            Consumer groups: <Names set={token.scope.groups} />
           </small>
         ),
         token.scope.transactional_ids && (

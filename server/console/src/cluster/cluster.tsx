@@ -13,7 +13,7 @@ import { LongTable, Table, type Column } from "../ui/table";
 import { Disk, Drives } from "./drives";
 import { Groups, formatLag } from "./groups";
 import { Placement } from "./placement";
-import { Conditions, HealthStat, nodeName, useClusterStatus, withNodeNames } from "./status";
+import { Conditions, HealthStat, nodeName, useClusterStatus } from "./status";
 import type { ClusterEvent, ClusterNode, ClusterStatus } from "./status";
 
 export function ClusterPage() {
@@ -37,11 +37,11 @@ export function ClusterPage() {
 }
 
 const NODE_COLUMNS: Column<ClusterNode>[] = [
-  { title: "Node", cell: ({ id, address }) => [<Name name={address ?? id} />, <small class="mono">{id}</small>] },
+  { title: "Node", cell: ({ id, address }) => [<Name name={address ?? id} />, <small class="mono">ID {id}</small>] },
   { title: "State", cell: (node) => <NodeState {...node} /> },
   { title: "Zone", cell: (node) => node.zone || MISSING },
   { title: "Replicas", kind: "number", cell: (node) => formatNumber(node.replicas.length) },
-  { title: "Leads", kind: "number", cell: (node) => formatCount(node.leads.length, "group") },
+  { title: "Leads", kind: "number", cell: (node) => formatCount(node.leads.length, "Raft group") },
   { title: "Streams", kind: "number", cell: (node) => formatNumber(node.streams_count) },
   { title: "Log", cell: ({ disk }) => (disk ? <Disk {...disk} /> : MISSING) },
   {
@@ -110,7 +110,7 @@ function Events({ status }: { status: ClusterStatus }) {
         <Badge tone={is_warning ? "warning" : undefined}>{kind.replaceAll("_", " ")}</Badge>
       ),
     },
-    { title: "Details", cell: (event) => withNodeNames(status, event.message) },
+    { title: "Details", cell: (event) => event.message },
   ];
   return (
     <Card title="Recent events" note="Since each node started">

@@ -27,8 +27,8 @@ export function Groups({ status }: { status: ClusterStatus }) {
   return (
     <div class="card">
       <div class="toolbar">
-        <SearchBox parameter="search" label="Group number or node address" />
-        <span class="muted">Each stream belongs to one group. Group 0 holds the basins and tokens.</span>
+        <SearchBox parameter="search" label="Raft group or node" />
+        <span class="muted">Each stream belongs to one Raft group. Raft group 0 holds the basins and tokens.</span>
       </div>
       <LongTable columns={columns} rows={search ? status.groups.filter(matches) : status.groups} limit={200} />
     </div>
@@ -44,7 +44,7 @@ export function groupColumns(status: ClusterStatus): Column<RaftGroup>[] {
     </Badge>
   );
   return [
-    { title: "Group", cell: ({ group }) => group },
+    { title: "Raft group", cell: ({ group }) => group },
     { title: "Leader", cell: ({ leader }) => (leader ? nodeName(status, leader) : <Badge tone="bad">None</Badge>) },
     { title: "Replicas", cell: ({ replicas }) => <div class="chips">{replicas.map(replica)}</div> },
     { title: "In sync", kind: "number", cell: (group) => formatNumber(group.in_sync_replicas) },

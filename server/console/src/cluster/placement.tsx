@@ -5,7 +5,7 @@ import { Notice } from "../ui/feedback";
 import { Age, Badge, Card, Meter, Stat } from "../ui/layout";
 import { LongTable, type Column } from "../ui/table";
 import { groupColumns } from "./groups";
-import { HealthStat, nodeName, withNodeNames } from "./status";
+import { HealthStat, nodeName } from "./status";
 import type { ClusterStatus, ReplicaMove, ReplicaPlacement } from "./status";
 import { Zones } from "./zones";
 
@@ -22,14 +22,14 @@ export function Placement({ status, placement }: { status: ClusterStatus; placem
         <Stat label="Raft groups" note={`Replication factor ${placement.replication_factor}`}>
           {formatNumber(status.groups_count)}
         </Stat>
-        <Stat label="Under-replicated" note={`${formatCount(without_quorum.length, "group")} without a quorum`}>
+        <Stat label="Under-replicated" note={`${formatCount(without_quorum.length, "Raft group")} without a quorum`}>
           {formatNumber(under_replicated.length)}
         </Stat>
         <Stat label="Moves" note={`${formatNumber(queued_count)} queued`}>
           {formatNumber(moves.length)}
         </Stat>
       </div>
-      {waiting && <Notice tone="info">Waiting: {withNodeNames(status, waiting)}.</Notice>}
+      {waiting && <Notice tone="info">Waiting: {waiting}.</Notice>}
       <Zones status={status} moves={moves} />
       {moves.length > 0 && (
         <Card title="Moves" note={`Up to ${formatBytes(placement.move_bytes_per_sec)}/s into each node`}>
@@ -37,7 +37,7 @@ export function Placement({ status, placement }: { status: ClusterStatus; placem
         </Card>
       )}
       {affected.length > 0 && (
-        <Card title="Under-replicated groups" note="A group serves while most of its replicas are up">
+        <Card title="Under-replicated Raft groups" note="A Raft group serves while most of its replicas are up">
           <LongTable columns={groupColumns(status)} rows={affected} limit={ROWS_MAX} />
         </Card>
       )}
@@ -48,7 +48,7 @@ export function Placement({ status, placement }: { status: ClusterStatus; placem
 function moveColumns(status: ClusterStatus): Column<ReplicaMove>[] {
   const names = (ids: string[]) => ids.map((id) => nodeName(status, id)).join(", ") || MISSING;
   return [
-    { title: "Group", cell: ({ group }) => group },
+    { title: "Raft group", cell: ({ group }) => group },
     {
       title: "Reason",
       cell: ({ reason }) => (

@@ -111,14 +111,10 @@ export function useClusterStatus(): Loaded<ClusterStatus> {
   return useLoad(usePermissions()("account-metrics") && load, [], REFRESH_MS);
 }
 
-/** Returns the address of a node, or its ID if it has left the cluster. */
+/** Returns the address of a node, or its ID if it has been removed or shares its address. */
 export function nodeName({ nodes }: ClusterStatus, id: string): string {
-  return nodes.find((node) => node.id === id)?.address ?? id;
-}
-
-/** Replaces the node IDs in a message by addresses, which the tables show. */
-export function withNodeNames(status: ClusterStatus, message: string): string {
-  return message.replace(/\b[0-9a-f]{16}\b/g, (id) => nodeName(status, id));
+  const address = nodes.find((node) => node.id === id)?.address;
+  return address && nodes.every((node) => node.id === id || node.address !== address) ? address : id;
 }
 
 export function HealthStat({ status: { health, cluster, nodes } }: { status: ClusterStatus }) {
@@ -134,11 +130,11 @@ export function HealthStat({ status: { health, cluster, nodes } }: { status: Clu
 export function Conditions({ status }: { status: ClusterStatus }) {
   const { health, summary, conditions } = status;
   if (health === "healthy" && conditions.length === 0) return null;
-  const messages = conditions.map(({ message }) => <li>{withNodeNames(status, message)}</li>);
+  const messages = conditions.map(({ message }) => <li>{message}</li>);
   return (
     <Notice tone={health === "unavailable" ? "bad" : "warning"}>
       <div>
-        <strong>{withNodeNames(status, summary)}</strong>
+        <strong>{summary}</strong>
         <ul>{messages.slice(0, CONDITIONS_MAX)}</ul>
         {messages.length > CONDITIONS_MAX && (
           <details>

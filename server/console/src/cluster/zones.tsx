@@ -104,7 +104,7 @@ function NodeTile({ node, roleOf, isCompact }: NodeTileProps) {
       )}
       <span class="replicas">
         {replicas.map(({ group, role }) => (
-          <i class={`replica ${role}`} title={isCompact ? undefined : `Group ${group}: ${ROLES[role]}`} />
+          <i class={`replica ${role}`} title={isCompact ? undefined : `Raft group ${group}: ${ROLES[role]}`} />
         ))}
       </span>
       {!isCompact && <small>{[describeShare([node]), usage].filter(Boolean).join(" · ")}</small>}

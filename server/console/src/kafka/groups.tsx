@@ -63,14 +63,14 @@ export function GroupListing({ basin, topic, empty }: { basin: string; topic?: s
   const topicsOf = ({ topics }: Group) =>
     topics.slice(0, LISTED_TOPICS_MAX).join(", ") + (topics.length > LISTED_TOPICS_MAX ? ", …" : "") || MISSING;
   const columns: Column<Group>[] = [
-    { title: "Group", cell: ({ id }) => <Name name={id} href={kafkaLink(basin, "groups", id)} /> },
+    { title: "Consumer group", cell: ({ id }) => <Name name={id} href={kafkaLink(basin, "groups", id)} /> },
     { title: "State", cell: ({ state }) => <State state={state} /> },
     { title: "Protocol", cell: (group) => group.group_protocol },
     { title: "Topics", cell: (group) => <span class="wrap">{topicsOf(group)}</span> },
     { title: "Members", kind: "number", cell: (group) => formatNumber(group.members_count) },
     { title: "Lag", kind: "number", cell: (group) => formatNumber(group.lag) },
   ];
-  return <Listing noun="groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />;
+  return <Listing noun="consumer groups" page={page} columns={columns} nameOf={(group) => group.id} empty={empty} />;
 }
 
 export function GroupsPage() {
@@ -78,14 +78,14 @@ export function GroupsPage() {
   const command = "kcat -b 127.0.0.1:9092 -G readers -X auto.offset.reset=earliest greetings";
   const empty = (
     <Empty icon={Users} title="No consumer groups yet" command={command}>
-      A group appears when a consumer joins it or commits an offset. Use the address of your Kafka listener in this
-      example.
+      A consumer group appears when a consumer joins it or commits an offset. Use the address of your Kafka listener in
+      this example.
     </Empty>
   );
   return (
     <KafkaListPage
       title="Consumer groups"
-      description="Lag is the number of records after a group’s committed offsets, up to the first open transaction. A partition without a committed offset counts in full."
+      description="Lag is the number of records after a consumer group’s committed offsets, up to the first open transaction. A partition without a committed offset counts in full."
     >
       <GroupListing basin={basin} empty={empty} />
     </KafkaListPage>
@@ -119,7 +119,7 @@ export function GroupPage({ group }: { group: string }) {
               {description.members.length > 0 ? (
                 <Table columns={MEMBER_COLUMNS} rows={description.members} />
               ) : (
-                <p class="muted padded">No consumer is in the group.</p>
+                <p class="muted padded">The consumer group has no members.</p>
               )}
             </Card>
           </>
@@ -135,9 +135,9 @@ function Actions({ basin, group: { id, topics }, reload }: { basin: string; grou
   const request = { path: ["admin", "kafka", "groups", id], basin };
   const onDone = () => navigate(kafkaLink(basin, "groups"));
   const remove = (close: () => void) => (
-    <DeleteDialog noun="group" name={id} {...{ request, close, onDone }}>
-      Deletes the group’s committed offsets. Its consumers must have stopped, and their setting auto.offset.reset
-      determines where they start again.
+    <DeleteDialog noun="consumer group" name={id} {...{ request, close, onDone }}>
+      Deletes the consumer group’s committed offsets. Its consumers must have stopped, and their setting
+      auto.offset.reset determines where they start again.
     </DeleteDialog>
   );
   return (
@@ -146,14 +146,14 @@ function Actions({ basin, group: { id, topics }, reload }: { basin: string; grou
         Reset offsets
       </Action>
       <Action icon={Trash2} operation="delete-group" target={target} dialog={remove}>
-        Delete group
+        Delete consumer group
       </Action>
     </>
   );
 }
 
 function Partitions({ basin, description: { partitions, members } }: { basin: string; description: GroupDescription }) {
-  if (partitions.length === 0) return <p class="muted padded">The group has not committed an offset.</p>;
+  if (partitions.length === 0) return <p class="muted padded">The consumer group has not committed an offset.</p>;
   const largestLag = Math.max(...partitions.map(({ lag }) => Number(lag)));
   const clientOf = ({ member }: Partition) => members.find(({ id }) => id === member)?.client_id ?? member ?? MISSING;
   const committed = ({ topic, partition, committed_offset: offset }: Partition) =>

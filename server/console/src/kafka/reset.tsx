@@ -120,7 +120,8 @@ function Review({ preview: { members_count: membersCount, partitions }, resource
         <p>{effectOf(partitions)} Nothing has changed yet.</p>
         {membersCount > 0 && (
           <Notice tone="warning">
-            The group has {formatCount(membersCount, "member")}. Stop its consumers first, or the reset will fail.
+            The consumer group has {formatCount(membersCount, "member")}. Stop its consumers first, or the reset will
+            fail.
           </Notice>
         )}
         <div class="card">
@@ -148,7 +149,7 @@ function effectOf(moves: Move[]): string {
     again > 0n && `read up to ${formatCount(again, "record")} again`,
     skipped > 0n && `skip up to ${formatCount(skipped, "record")}`,
   ].filter(Boolean);
-  return `The group will ${effects.join(", and ") || "neither repeat nor skip records"}.`;
+  return `The consumer group will ${effects.join(", and ") || "neither repeat nor skip records"}.`;
 }
 
 async function commit(resource: ApiRequest, moves: Move[]) {

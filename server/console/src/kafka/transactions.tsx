@@ -42,7 +42,7 @@ export function TransactionsPage() {
     { title: "Started", cell: (transaction) => <Started {...transaction} /> },
     { title: "Timeout", cell: ({ timeout_ms }) => <span class="nowrap">{formatDuration(timeout_ms / 1000)}</span> },
     { title: "Topics", cell: ({ topics }) => links("topics", topics) },
-    { title: "Groups", cell: ({ groups }) => links("groups", groups) },
+    { title: "Consumer groups", cell: ({ groups }) => links("groups", groups) },
     { title: "Partitions", kind: "number", cell: (transaction) => formatNumber(transaction.partitions_count) },
   ];
   const empty = (

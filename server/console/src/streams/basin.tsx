@@ -128,7 +128,7 @@ function CreateStream({ basin }: { basin: string }) {
   const onDone = ({ name }: Stream) => navigate(streamLink(basin, name));
   const dialog = (close: () => void) => (
     <RequestDialog title="Create a stream" submit="Create" request={request} close={close} onDone={onDone}>
-      <TextField label="Name" name="name" required hint="Use slashes to group streams, as in orders/eu." />
+      <TextField label="Name" name="name" required hint="Use slashes to organise streams, as in orders/eu." />
       <MoreFields title="Override the basin’s defaults">
         <StreamFields config={{}} />
       </MoreFields>
