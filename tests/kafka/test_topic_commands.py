@@ -69,7 +69,9 @@ def test_description_has_sizes_replicas_and_consumers(broker):
     assert filled["leader"] in filled["replicas"]
     assert len(filled["replicas"]) == len(broker.metadata(topic).topics[0].partitions[1].replica_nodes)
     assert [(it["id"], it["lag"]) for it in described["consumers"]] == [(group, 2)]
-    assert group in cli.text("topic", "describe", topic)
+    text = cli.text("topic", "describe", topic)
+    assert group in text
+    assert filled["leader"] not in text and "127.0.0." in text, "the text names nodes by their addresses"
     assert cli.json("group", "describe", group)["lag"] == 3
 
 

@@ -10,6 +10,7 @@ pub mod http;
 mod kafka;
 mod lines;
 pub mod mount;
+pub mod node_names;
 pub mod output;
 pub mod progress;
 mod records;

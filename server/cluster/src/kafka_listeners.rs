@@ -39,6 +39,7 @@ pub(crate) async fn watch_kafka_listeners(services: &Services, peers: &Peers) {
         }
         let warnings = registered.warnings();
         for reason in warnings.iter().filter(|reason| !last_warnings.contains(*reason)) {
+            let reason = peers.map().with_node_names(reason);
             tracing::warn!(%reason, "Kafka clients cannot reach every broker");
         }
         last_warnings = warnings;

@@ -76,9 +76,7 @@ impl Partitions<'_> {
         TopicPartition {
             partition: index,
             stream: stream.to_string(),
-            leader: group
-                .and_then(|group| router.leaders().leader_of(group))
-                .map(|leader| router.cached_map().node_name(leader)),
+            leader: group.and_then(|group| router.leaders().leader_of(group)).map(|leader| leader.to_string()),
             replicas: group.map(|group| replicas(router, group)).unwrap_or_default(),
             start_offset: range.start(),
             end_offset: range.end,
@@ -102,7 +100,7 @@ fn replicas(router: &Router, group: GroupId) -> Vec<String> {
     let map = router.cached_map();
     let members = map.group(group).into_iter().flat_map(|it| &it.configuration().members);
     let nodes: BTreeSet<_> = members.map(|member| member.store.node).chain(router.leaders().leader_of(group)).collect();
-    nodes.into_iter().map(|node| map.node_name(node)).collect()
+    nodes.iter().map(ToString::to_string).collect()
 }
 
 /// The number of shard requests that one measurement has in flight.

@@ -53,9 +53,9 @@ pub struct TopicPartition {
     pub partition: u32,
     /// The name of the stream that holds the partition.
     pub stream: String,
-    /// The name of the node that leads the partition, or null if none is known. In a cluster, it is the peer address.
+    /// The ID of the node that leads the partition, or null if none is known.
     pub leader: Option<String>,
-    /// The names of the nodes that have a replica. Empty in a storage class, whose records are in object storage.
+    /// The IDs of the nodes that have a replica. Empty in a storage class, whose records are in object storage.
     pub replicas: Vec<String>,
     /// The offset of the first record. Null in the same cases as `end_offset`.
     pub start_offset: Option<u64>,

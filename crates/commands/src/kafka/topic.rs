@@ -1,7 +1,7 @@
 //! `millrace topic`: manages Kafka topics.
 
 use api::Code;
-use api::admin::{ConsumerGroup, ConsumerGroupList, TopicSettings};
+use api::admin::{CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, TopicPartition, TopicSettings};
 use serde_json::{Value, json};
 
 use super::consume::{self, ConsumeArgs};
@@ -9,6 +9,7 @@ use super::description;
 use super::produce::{self, ProduceArgs};
 use super::session::{Session, SessionArgs, has_code, topic_label};
 use crate::http::Request;
+use crate::node_names::NodeNames;
 use crate::output::{self, format_count};
 use crate::resources::listing::{Listing, PageArgs};
 use crate::resources::manager::{ConfirmArgs, cell};
@@ -130,13 +131,26 @@ async fn add_partitions(session: &mut Session, name: &str, total: u32) -> anyhow
 }
 
 async fn describe(session: &mut Session, name: &str) -> anyhow::Result<()> {
-    let topic = session.topic(name, true).await?;
+    let mut topic = session.topic(name, true).await?;
     let settings = unless_denied(settings(session, name).await, "settings")?;
     let consumers = unless_denied(consumers(session, name).await, "consumers")?;
     let mut json = serde_json::to_value(&topic)?;
     json["settings"] = serde_json::to_value(settings.as_ref().map(|it| &it.settings))?;
     json["consumers"] = serde_json::to_value(&consumers)?;
+    if !session.manager.output.json {
+        name_nodes(session, &mut topic.partitions).await;
+    }
     session.manager.output.print(&json, || description::topic(&topic, settings.as_ref(), consumers.as_deref()))
+}
+
+/// Replaces node IDs with names. A client that cannot get the cluster status sees the IDs.
+async fn name_nodes(session: &mut Session, partitions: &mut [TopicPartition]) {
+    let request = Request::get(CLUSTER_PATH);
+    let Ok(status) = session.call::<ClusterStatus>("get the cluster status", &request).await else { return };
+    let names = NodeNames::new(&status.nodes);
+    for node in partitions.iter_mut().flat_map(|partition| partition.leader.iter_mut().chain(&mut partition.replicas)) {
+        *node = names.of(node);
+    }
 }
 
 async fn settings(session: &mut Session, name: &str) -> anyhow::Result<TopicSettings> {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use api::admin::{ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica, RaftGroup, ReplicaPlacement};
 use cluster::report::QUERIED_NODES_MAX;
+use commands::node_names::NodeNames;
 use commands::output::{Table, escape, format_bytes, format_count, format_timestamp};
 
 use super::watch::describe_progress;
@@ -224,21 +225,6 @@ fn group_row(group: &RaftGroup, names: &NodeNames<'_>) -> Vec<String> {
     row.extend([group.term, group.lag_entries, group.lag_ms, group.in_sync_replicas].map(or_dash));
     row.push(replicas.join("  "));
     row
-}
-
-/// The addresses that identify a node of the report, by its ID.
-struct NodeNames<'a>(BTreeMap<&'a str, &'a str>);
-
-impl<'a> NodeNames<'a> {
-    fn new(nodes: &'a [ClusterNode]) -> Self {
-        let is_unique = |node: &&ClusterNode| nodes.iter().filter(|other| other.address == node.address).count() == 1;
-        Self(nodes.iter().filter(is_unique).map(|node| (node.id.as_str(), node.address.as_str())).collect())
-    }
-
-    /// Returns the address of a node, or its ID if it has been removed or shares its address.
-    fn of(&self, id: &str) -> String {
-        self.0.get(id).copied().unwrap_or(id).to_owned()
-    }
 }
 
 fn or_dash(known: Option<impl ToString>) -> String {

@@ -28,7 +28,7 @@ pub(super) fn authenticate(
         bail!("the node belongs to cluster {}, not to cluster {cluster}", initial_cluster.cluster);
     } else if to != me {
         bail!(
-            "this address belongs to node {me}, not to node {to}. Check whether a data directory or an \
+            "this address belongs to node {me}, which is not the expected one. Check whether a data directory or an \
              address was moved"
         );
     } else if map.removal(from).is_some() {
