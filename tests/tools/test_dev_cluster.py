@@ -87,8 +87,9 @@ def test_cluster_survives_a_failover_and_dies_with_its_supervisor(tmp_path):
         stream = create_stream(endpoint(banner))
         assert f"Console  {endpoint(banner)}/console" in banner
         assert "already running" in millrace("cluster", "dev", "--dir", folder).stderr
-        assert "no node 4" in millrace("cluster", "dev", "kill", "4", "--dir", folder).stderr
-        assert [node["state"] for node in control(folder, "kill", "1")["nodes"]] == ["stopped", "running", "running"]
+        assert "no node 127.0.0.14" in millrace("cluster", "dev", "kill", "127.0.0.14", "--dir", folder).stderr
+        name = re.search(r"cluster dev kill (\S+:\d+)", banner)[1]
+        assert [node["state"] for node in control(folder, "kill", name)["nodes"]] == ["stopped", "running", "running"]
         succeed(lambda: stream.append("without node 1"))
         assert health(folder) in ("DEGRADED", "UNAVAILABLE")
         control(folder, "start", "1")

@@ -122,9 +122,10 @@ fn banner(cluster: &Description, args: &DevArgs) -> String {
     let count = format_count(nodes.len() as u64, "node");
     let dir = args.dir.display();
     let row = |node: &NodeDescription| {
-        let NodeDescription { number, zone, endpoint, kafka, peer, .. } = node;
-        format!("  node {number}   {zone}   {endpoint}   Kafka {kafka}   peers {peer}\n")
+        let NodeDescription { zone, endpoint, kafka, peer, .. } = node;
+        format!("  node {peer}   {zone}   {endpoint}   Kafka {kafka}\n")
     };
+    let first = nodes.first().map(|node| node.peer.to_string()).unwrap_or_default();
     let rows: String = nodes.iter().map(row).collect();
     let drives: BTreeSet<&Path> = nodes.iter().flat_map(|node| &node.drives).filter_map(|it| it.parent()).collect();
     let drives: String = drives.iter().map(|drive| format!("\nIt also has data in {}.", drive.display())).collect();
@@ -136,7 +137,7 @@ fn banner(cluster: &Description, args: &DevArgs) -> String {
          HTTP     {endpoint}\n  Kafka    {kafka}\n  Console  {console}\n\n\
          These addresses belong to a load balancer. The nodes are at:\n\n{rows}\n\
          export S2_ACCOUNT_ENDPOINT={endpoint} S2_BASIN_ENDPOINT={endpoint} S2_ACCESS_TOKEN={token}\n\n\
-         To try a failover, run `millrace cluster dev kill 1{flag}`, and then the same with `start`.\n\
+         To try a failover, run `millrace cluster dev kill {first}{flag}`, and then the same with `start`.\n\
          To watch it grow, run `millrace cluster dev add{flag}`.\n\
          To stop the cluster, {stop}."
     )
@@ -178,7 +179,7 @@ async fn remove(dir: &Path, target: Target, output: OutputArgs) -> anyhow::Resul
 fn exec_status(cluster: &Description, json: bool) -> anyhow::Error {
     let running = cluster.nodes.iter().filter(|node| node.state == NodeState::Running);
     let Some(node) = running.min_by_key(|node| node.faults.len()) else {
-        return anyhow!("no node is running. Start one with `millrace cluster dev start 1`");
+        return anyhow!("no node is running. Start one with `millrace cluster dev start 127.0.0.11`");
     };
     let mut status = own_program();
     status.args(["cluster", "status", &node.peer.to_string()]).args(json.then_some("--json"));

@@ -14,7 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::directory::Directory;
+use super::directory::{Directory, NODES_MAX};
+use super::node::host;
 
 /// A request to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Subcommand, Serialize, Deserialize)]
@@ -53,15 +54,23 @@ pub(super) enum Request {
 /// The node to which a request applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
 pub(super) struct Target {
-    /// Number of the node, starting at 1
+    /// Peer address of the node, such as 127.0.0.11:7070. The port is optional
+    #[arg(value_parser = parse_node_number)]
     pub(super) node: u8,
 }
 
 impl Target {
     /// Returns the error for a number that no node has.
     pub(super) fn not_found(self) -> anyhow::Error {
-        anyhow!("there is no node {}; `millrace cluster dev status` lists the nodes, at 127.0.0.1N", self.node)
+        anyhow!("there is no node {}; `millrace cluster dev status` lists the nodes", host(self.node))
     }
+}
+
+/// Returns the N of the address 127.0.0.1N. Also accepts N itself, which scripts for Millrace 0.5.0 pass.
+fn parse_node_number(text: &str) -> Result<u8, String> {
+    let name = text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |address| address.ip().to_string());
+    let number = (1..=NODES_MAX).find(|number| name == host(*number).to_string() || name == number.to_string());
+    number.ok_or_else(|| format!("expected an address from {} to {}", host(1), host(NODES_MAX)))
 }
 
 /// The result of a successful request.

@@ -110,7 +110,7 @@ impl Node {
         let log = log.with_context(|| format!("cannot open {}", self.log().display()))?;
         let mut command = self.command(settings);
         command.stdout(log.try_clone()?).stderr(log).process_group(group.as_raw_nonzero().get());
-        self.process = Some(command.spawn().with_context(|| format!("cannot start node {}", self.number))?);
+        self.process = Some(command.spawn().with_context(|| format!("cannot start node {}", self.peer))?);
         Ok(())
     }
 
@@ -148,9 +148,9 @@ impl Node {
 
     /// Sends a signal to the node's process. Any signal other than SIGSTOP also resumes a paused node.
     pub(super) fn signal(&mut self, signal: Signal) -> anyhow::Result<()> {
-        let number = self.number;
+        let name = self.peer;
         let Some(process) = &self.process else {
-            bail!("node {number} is not running. Start it with `millrace cluster dev start {number}`");
+            bail!("node {name} is not running. Start it with `millrace cluster dev start {name}`");
         };
         kill_process(Pid::from_child(process), signal)?;
         self.is_paused = signal == Signal::STOP;
@@ -171,8 +171,8 @@ impl Node {
     /// Fails with the end of the node's log if its process has exited.
     pub(super) fn check_alive(&mut self) -> anyhow::Result<()> {
         match self.take_exit_status() {
-            Some(status) if status.success() => bail!("node {} has shut down", self.number),
-            Some(status) => bail!("node {} exited ({status}). {}", self.number, self.log_end()),
+            Some(status) if status.success() => bail!("node {} has shut down", self.peer),
+            Some(status) => bail!("node {} exited ({status}). {}", self.peer, self.log_end()),
             None => Ok(()),
         }
     }

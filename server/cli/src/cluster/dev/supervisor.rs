@@ -157,7 +157,7 @@ impl Supervisor {
             let unready = self.nodes.iter().find(|node| is_awaited(node) && !self.balancer.is_ready(node.http));
             let Some(node) = unready else { return Ok(()) };
             if Instant::now() >= deadline {
-                bail!("node {} is not ready after {START_TIME_MAX:?}. {}", node.number, node.log_end());
+                bail!("node {} is not ready after {START_TIME_MAX:?}. {}", node.peer, node.log_end());
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -172,8 +172,9 @@ impl Supervisor {
             Request::Kill(target) => self.end_node(target, Signal::KILL, "killed").await,
             Request::Stop(target) => self.end_node(target, Signal::TERM, "stopped").await,
             Request::Pause(target) => {
-                find(&mut self.nodes, target)?.signal(Signal::STOP)?;
-                Ok(format!("paused node {}", target.node))
+                let node = find(&mut self.nodes, target)?;
+                node.signal(Signal::STOP)?;
+                Ok(format!("paused node {}", node.peer))
             }
             Request::Start(target) => self.start_node(target).await,
             Request::Cut(target) => self.inject(target, Fault::CUT),
@@ -191,11 +192,12 @@ impl Supervisor {
         self.directory.set_layout(&layout)?;
         self.settings.layout = layout;
         self.balancer.add(node.http);
+        let name = node.peer;
         self.nodes.push(node);
         self.nodes.sort_by_key(|node| node.number);
         self.start_node(Target { node: number }).await?;
         self.wait_until_ready(&[number]).await?;
-        Ok(format!("added node {number}; `millrace cluster dev status` shows the replicas that move to it"))
+        Ok(format!("added node {name}; `millrace cluster dev status` shows the replicas that move to it"))
     }
 
     async fn forget_node(&mut self, target: Target) -> anyhow::Result<String> {
@@ -203,17 +205,18 @@ impl Supervisor {
         // A node that is running exits by itself, once it has responded to its clients.
         node.wait_for_exit(Instant::now() + NODE_STOP_TIME_MAX).await;
         node.delete()?;
+        let name = node.peer;
         self.nodes.retain(|node| node.number != target.node);
         self.settings.layout.remove(target.node);
         self.directory.set_layout(&self.settings.layout)?;
-        Ok(format!("removed node {}", target.node))
+        Ok(format!("removed node {name}"))
     }
 
     async fn end_node(&mut self, target: Target, signal: Signal, verb: &str) -> anyhow::Result<String> {
         let node = find(&mut self.nodes, target)?;
         node.signal(signal)?;
         node.wait_for_exit(Instant::now() + NODE_STOP_TIME_MAX).await;
-        Ok(format!("{verb} node {}", node.number))
+        Ok(format!("{verb} node {}", node.peer))
     }
 
     /// Starts a node, and waits until it accepts connections. It cannot become ready unless a quorum is up.
@@ -224,16 +227,17 @@ impl Supervisor {
         while TcpStream::connect(node.peer_listen).await.is_err() {
             node.check_alive()?;
             if Instant::now() >= deadline {
-                bail!("node {} is not listening after {START_TIME_MAX:?}. {}", node.number, node.log_end());
+                bail!("node {} is not listening after {START_TIME_MAX:?}. {}", node.peer, node.log_end());
             }
             sleep(POLL_INTERVAL).await;
         }
-        Ok(format!("node {} is running", node.number))
+        Ok(format!("node {} is running", node.peer))
     }
 
     fn inject(&mut self, target: Target, fault: Fault) -> anyhow::Result<String> {
-        find(&mut self.nodes, target)?.inject(fault)?;
-        Ok(format!("node {} has the fault `{}` until `millrace cluster dev heal`", target.node, fault.name))
+        let node = find(&mut self.nodes, target)?;
+        node.inject(fault)?;
+        Ok(format!("node {} has the fault `{}` until `millrace cluster dev heal`", node.peer, fault.name))
     }
 
     /// Shuts all nodes down gracefully.
