@@ -65,7 +65,7 @@ def test_chat_tutorial_prints_what_the_page_shows(guide, tmp_path):
     run("go", "build", "-o", tmp_path, "./examples/chat", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
     port = free_port()
     ports = f"--port {port} --kafka-port {free_port()} --peer-port 0"
-    sizes = "--groups 6 --shards 1 --workers 1 --segment-bytes 16MiB --log-bytes-max 256MiB"
+    sizes = "--raft-groups 6 --shards 1 --workers 1 --segment-bytes 16MiB --log-bytes-max 256MiB"
     replacements = {"$(mktemp -d)": tmp_path, "--detach": f"--detach {ports} -- {sizes}"}
     environment = GO_ENVIRONMENT | {"S2_ACCOUNT_ENDPOINT": f"http://127.0.0.1:{port}"}
     # The build above has filled Go's cache, so the page's own build fits into this time.
