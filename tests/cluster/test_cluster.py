@@ -253,7 +253,7 @@ def test_without_a_quorum_nothing_is_acknowledged_and_nothing_is_lost(cluster):
     drained = cluster.command("drain", *cluster.through(cluster.nodes[0]), cluster.nodes[0].peer)
     assert drained.returncode == 2 and "already has no quorum" in drained.stderr, drained
     drained = cluster.command("drain", *cluster.through(cluster.nodes[0]), cluster.nodes[1].peer)
-    assert drained.returncode == 2 and "is unreachable, so it leads no groups" in drained.stderr, drained
+    assert drained.returncode == 2 and "is unreachable, so it leads no Raft groups" in drained.stderr, drained
     assert "an election needs most of" in cluster.command("status", cluster.nodes[0].peer).stdout
     cluster.nodes[1].spawn()
     cluster.wait(cluster.nodes[:2])

@@ -186,7 +186,7 @@ def test_a_group_without_a_survivor_restarts_empty_only_on_request(tmp_path, dri
             node.kill()
         peers = [node.peer for node in lost]
         assert "no surviving replica; nothing was changed" in cluster.refusal("recover", "--yes", *peers)
-        cluster.manage("recover", "--yes", "--allow-empty-groups", *peers)
+        cluster.manage("recover", "--yes", "--allow-empty-raft-groups", *peers)
         cluster.forget(*lost)
         cluster.wait_until_healthy()
         for group in set.intersection(*(groups[node] for node in lost)):

@@ -112,8 +112,8 @@ fn new_initial_cluster(nodes: &[Candidate], replication_factor: u8, encrypt: boo
     let first = &nodes[0].status;
     if let Some(other) = nodes.iter().map(|node| &node.status).find(|it| it.groups_count != first.groups_count) {
         bail!(
-            "node {} has {} groups and node {} has {}, but all nodes must have the same number. Start them with the \
-             same --groups and empty data directories",
+            "node {} has {} Raft groups and node {} has {}, but all nodes must have the same number. Start them with \
+             the same --raft-groups and empty data directories",
             first.id,
             first.groups_count,
             other.id,

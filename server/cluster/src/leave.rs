@@ -38,8 +38,8 @@ pub async fn leave(data: &Path, remaining_count: Option<usize>) -> anyhow::Resul
             return Err(error);
         };
         return Ok(format!(
-            "node {id} stays a member: each group has {replicas_count} replicas, but the number of remaining nodes \
-             would be {nodes_count}"
+            "node {id} stays a member: each Raft group has {replicas_count} replicas, but the number of remaining \
+             nodes would be {nodes_count}"
         ));
     }
     wait_until_removed(&mut client, id).await?;

@@ -393,6 +393,6 @@ fn reject_data_loss(config: &NodeConfig, file: &ClusterFile) -> anyhow::Result<(
     Ok(())
 }
 
-/// Number of data groups in a new cluster without `--groups`. It does not depend on the machine, so that all nodes
+/// Number of data groups in a new cluster without `--raft-groups`. It does not depend on the machine, so that all nodes
 /// agree on it. See ADR 0067.
 pub const GROUPS_DEFAULT: u32 = 120;

@@ -197,8 +197,8 @@ impl PeerServer {
             let reply = result.map_err(|_| anyhow!("the node is overloaded; run the command again"))?.await;
             if !matches!(reply, Reply::Done) {
                 bail!(
-                    "the node does not lead the group, a leadership transfer is in progress, or the target has \
-                     not caught up. Check `millrace cluster status --groups`, then try again"
+                    "the node does not lead the Raft group, a leadership transfer is in progress, or the target has \
+                     not caught up. Check `millrace cluster status --raft-groups`, then try again"
                 );
             }
         }

@@ -102,8 +102,9 @@ impl WaitingNode {
         if is_initial_member && initial_cluster.origin.is_some() {
             bail!("the cluster started with the data of node {id}, which this data directory has lost");
         }
-        let mut map =
-            initial_cluster.map(groups_count).context("the cluster has an impossible number of nodes or groups")?;
+        let mut map = initial_cluster
+            .map(groups_count)
+            .context("the cluster has an impossible number of nodes or Raft groups")?;
         file.map.iter().for_each(|cached| map.merge(cached));
         let me = map.node(id).filter(|node| node.facts.key == key.0);
         Ok(me.ok_or_else(|| anyhow!("this is node {id}, which is not in the proposed cluster"))?.facts.address.clone())

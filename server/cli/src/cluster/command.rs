@@ -72,9 +72,10 @@ enum Command {
         #[arg(long, conflicts_with = "remaining")]
         if_scaled_down: bool,
     },
-    /// Move one replica of a group to another node
+    /// Move one replica of a Raft group to another node
     ///
-    /// Balancing then leaves the group's replicas alone for an hour. The move continues if this command is interrupted.
+    /// Balancing then leaves the Raft group's replicas alone for an hour. The move continues if this command is
+    /// interrupted.
     MoveReplica {
         #[command(flatten)]
         connection: ConnectionArgs,
@@ -101,15 +102,15 @@ enum Command {
         /// New value
         value: String,
     },
-    /// Make groups that have lost their quorum for good available again, at the risk of losing data
+    /// Make Raft groups that have lost their quorum for good available again, at the risk of losing data
     ///
-    /// Use this command only if most replicas of a group can never return. It removes the lost nodes, which can never
-    /// rejoin, and continues each group from its newest surviving replica. Acknowledged records that this replica lacks
-    /// are lost, and their sequence numbers are used again. The command first prints what it would do, and prompts for
-    /// confirmation. Safe to rerun if interrupted.
+    /// Use this command only if most replicas of a Raft group can never return. It removes the lost nodes, which can
+    /// never rejoin, and continues each group from its newest surviving replica. Acknowledged records that this replica
+    /// lacks are lost, and their sequence numbers are used again. The command first prints what it would do, and
+    /// prompts for confirmation. Safe to rerun if interrupted.
     ///
-    /// If group 0 has no quorum either, recover it first: stop one surviving node, run this command with --metadata on
-    /// its data directory, and start it again.
+    /// If Raft group 0 has no quorum either, recover it first: stop one surviving node, run this command with
+    /// --metadata on its data directory, and start it again.
     Recover {
         /// Data directory of any cluster member on this machine
         #[arg(long, env = "MILLRACE_DATA", value_name = "DIRECTORY")]
@@ -126,19 +127,20 @@ enum Command {
         connection: ConnectionArgs,
         /// ID or address of the node to drain, as shown by `millrace cluster status`
         node: String,
-        /// Undo the drain, so that the node can lead groups again
+        /// Undo the drain, so that the node can lead Raft groups again
         #[arg(long)]
         undo: bool,
     },
-    /// Transfer the leadership of one group to a node, and pin it there for ten minutes
+    /// Transfer the leadership of one Raft group to a node, and pin it there for ten minutes
     ///
-    /// After ten minutes, automatic placement resumes and leadership follows the group's clients.
+    /// After ten minutes, automatic placement resumes and leadership follows the Raft group's clients.
     MoveLeader {
         #[command(flatten)]
         connection: ConnectionArgs,
-        /// Group number, as shown by `millrace cluster status` with --groups or --stream
+        /// Raft group number, as shown by `millrace cluster status` with --raft-groups or --stream
+        #[arg(value_name = "RAFT_GROUP")]
         group: u32,
-        /// ID or address of the new leader, which must have a replica of the group
+        /// ID or address of the new leader, which must have a replica of the Raft group
         node: String,
     },
     /// Show the health of the cluster, its nodes, and the replicas that are moving

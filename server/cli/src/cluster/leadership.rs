@@ -32,7 +32,7 @@ pub(super) async fn drain(connection: &ConnectionArgs, node: &str, is_undone: bo
     }
     client.change_leadership(&node, LeadershipChange::Drain(!is_undone)).await?;
     let message = if is_undone {
-        format!("node {} is no longer drained and can lead groups again", node.id)
+        format!("node {} is no longer drained and can lead Raft groups again", node.id)
     } else {
         wait_until_drained(&mut client, &node).await?
     };
@@ -49,13 +49,16 @@ pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &
     let map = client.map();
     let to = &client.find_node(node)?.facts;
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
-        bail!("group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
+        bail!("Raft group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
     };
     if members.voters().all(|voter| voter != to.id) {
-        bail!("node {} does not vote in group {group}. `millrace cluster status --groups` lists the replicas", to.id);
+        bail!(
+            "node {} does not vote in Raft group {group}. `millrace cluster status --raft-groups` lists the replicas",
+            to.id
+        );
     }
     let started = Instant::now();
-    let _progress = progress::spinner(&format!("moving group {group} to node {}", to.id));
+    let _progress = progress::spinner(&format!("moving Raft group {group} to node {}", to.id));
     loop {
         let leaders = client.status_of(to).await.map_err(|_| node_down_error(to.id))?.leaders;
         let leader = leaders.into_iter().find(|(id, _)| *id == group).map(|(_, leader)| leader);
@@ -64,12 +67,14 @@ pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &
             Some(leader) => {
                 client.change_leadership(&leader.facts, LeadershipChange::Transfer { group, to: to.id }).await
             }
-            None => Err(anyhow!("group {group} currently has no leader. Run this command again after the election")),
+            None => {
+                Err(anyhow!("Raft group {group} currently has no leader. Run this command again after the election"))
+            }
         };
         if leader == Some(to.id) && result.is_ok() {
             let minutes = LeadershipCommand::PIN_MINUTES;
             let message = format!(
-                "node {} now leads group {group}. Automatic leader placement resumes in {minutes} minutes",
+                "node {} now leads Raft group {group}. Automatic leader placement resumes in {minutes} minutes",
                 to.id
             );
             return Ok(Outcome::new(message, client.cluster_id(), map));
@@ -89,13 +94,13 @@ async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> any
     loop {
         let still_leading = client.status_of(node).await?.serving_count;
         let is_late = started.elapsed() > DRAIN_TIMEOUT;
-        progress.set_message(format!("draining node {id}; groups left: {still_leading}"));
+        progress.set_message(format!("draining node {id}; Raft groups left: {still_leading}"));
         if still_leading == 0 {
             client.refresh().await?;
             let Some(reason) = check_quorums_without(client.map(), *id, &survey_neighbors(client, *id).await)? else {
                 return Ok(format!(
-                    "node {id} is drained and safe to stop. It leads no groups and still serves its clients. It can \
-                     lead again after a restart or --undo"
+                    "node {id} is drained and safe to stop. It leads no Raft groups and still serves its clients. It \
+                     can lead again after a restart or --undo"
                 ));
             };
             if is_late {
@@ -106,8 +111,9 @@ async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> any
             }
         } else if is_late {
             bail!(
-                "node {id} still leads {still_leading} groups, because the other nodes are behind or also drained (see \
-                 `millrace cluster status {address}`). The drain continues in the background; cancel it with --undo"
+                "node {id} still leads {still_leading} Raft groups, because the other nodes are behind or also \
+                 drained (see `millrace cluster status {address}`). The drain continues in the background; cancel it \
+                 with --undo"
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -140,10 +146,11 @@ fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) ->
             let others = members.voters().filter(|id| *id != node && votes(*id)).count();
             let reason = if members.has_quorum(votes) {
                 format!(
-                    "without it only {others} of {count} voters are available in group {number}, which is not a quorum"
+                    "without it only {others} of {count} voters are available in Raft group {number}, which is not a \
+                     quorum"
                 )
             } else {
-                format!("group {number} already has no quorum")
+                format!("Raft group {number} already has no quorum")
             };
             bail!("do not stop node {node}: {reason}. Bring the other nodes back first");
         }
@@ -159,16 +166,16 @@ fn describe_lag(group: &Group, statuses: &Statuses, voters_count: usize) -> Opti
     let number = group.id.0;
     let mut led = statuses.values().flat_map(|status| &status.led_groups);
     match led.find(|led| led.group == number) {
-        None => Some(format!("group {number} has no leader")),
+        None => Some(format!("Raft group {number} has no leader")),
         Some(led) if led.in_sync_replicas < voters_count as u64 => {
-            Some(format!("a replica of group {number} is behind, or cannot reach its leader"))
+            Some(format!("a replica of Raft group {number} is behind, or cannot reach its leader"))
         }
         Some(_) => None,
     }
 }
 
 fn node_down_error(node: NodeId) -> anyhow::Error {
-    anyhow!("node {node} is unreachable, so it leads no groups")
+    anyhow!("node {node} is unreachable, so it leads no Raft groups")
 }
 
 /// Allows for groups whose followers must first catch up.

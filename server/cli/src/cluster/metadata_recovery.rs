@@ -40,7 +40,9 @@ impl MetadataRecovery {
         let mut replicas = inspection.shards.iter().flat_map(|shard| &shard.replicas);
         let own = replicas.find(|replica| replica.group == GroupId::METADATA && !replica.is_partial);
         let own = own.filter(|_| map.node(me).is_some()).with_context(|| {
-            format!("node {me} was removed, or has no complete replica of group 0. Run this command on another node")
+            format!(
+                "node {me} was removed, or has no complete replica of Raft group 0. Run this command on another node"
+            )
         })?;
         let (statuses, unreachable) = survey(map, me, &identity).await?;
         check_survivor((own.last_term, own.last_index), &statuses)?;

@@ -16,7 +16,8 @@ use super::watch::{Watch, controller_status, describe_progress};
 /// Arguments of `millrace cluster move-replica`.
 #[derive(Debug, clap::Args)]
 pub(super) struct MoveReplicaArgs {
-    /// Group number, as shown by `millrace cluster status` with --groups or --stream
+    /// Raft group number, as shown by `millrace cluster status` with --raft-groups or --stream
+    #[arg(value_name = "RAFT_GROUP")]
     group: u32,
     /// ID or address of the node that has the replica
     from: String,
@@ -37,13 +38,13 @@ pub(super) enum Balancing {
 /// A setting that `millrace cluster set` changes.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(super) enum SettingName {
-    /// Number of replicas of each group: 3 or 5
+    /// Number of replicas of each Raft group: 3 or 5
     ReplicationFactor,
     /// Data that one node may receive per second for new replicas, such as 64MiB
     MoveRate,
     /// Time for which a node must be down before its replicas are rebuilt elsewhere, such as 10m
     RepairDelay,
-    /// Whether a replica may move between a node's drives if that leaves its group a replica short: on or off
+    /// Whether a replica may move between a node's drives if that leaves its Raft group a replica short: on or off
     InPlaceMoves,
 }
 
@@ -59,13 +60,13 @@ pub(super) async fn move_replica(connection: &ConnectionArgs, args: &MoveReplica
         await_move(&mut client, group, to, revision).await?;
         if client.map().group(group).is_some_and(|it| it.target().voters.iter().any(|store| store.node == from)) {
             bail!(
-                "node {to} has replaced a failed replica of the group instead, so node {from} keeps its replica. To \
-                 move that one, choose another destination"
+                "node {to} has replaced a failed replica of the Raft group instead, so node {from} keeps its replica. \
+                 To move that one, choose another destination"
             );
         }
     }
     let verb = if args.no_wait { "started to move" } else { "moved" };
-    let message = format!("{verb} the replica of group {} from node {from} to node {to}", args.group);
+    let message = format!("{verb} the replica of Raft group {} from node {from} to node {to}", args.group);
     Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
 
@@ -83,7 +84,7 @@ pub(super) async fn set(connection: &ConnectionArgs, name: SettingName, value: &
 async fn await_move(client: &mut ControlClient, id: GroupId, to: NodeId, revision: u64) -> anyhow::Result<()> {
     let mut watch = Watch::new();
     loop {
-        let group = client.map().group(id).context("the cluster map does not have the group")?;
+        let group = client.map().group(id).context("the cluster map does not have the Raft group")?;
         let is_wanted = group.target().voters.iter().any(|store| store.node == to);
         if is_wanted && group.is_settled() {
             return Ok(());
@@ -93,7 +94,7 @@ async fn await_move(client: &mut ControlClient, id: GroupId, to: NodeId, revisio
         let controller = controller_status(client).await;
         let current = describe_moves(client.map(), controller.as_ref()).into_iter().find(|it| it.group == id.0);
         let progress = current.as_ref().map_or_else(|| "starting".to_owned(), describe_progress);
-        watch.poll(client, format!("moving group {} to node {to}: {progress}", id.0)).await?;
+        watch.poll(client, format!("moving Raft group {} to node {to}: {progress}", id.0)).await?;
     }
 }
 
@@ -120,7 +121,7 @@ async fn apply(connection: &ConnectionArgs, setting: Setting) -> anyhow::Result<
     client.request(ClusterRequest::Set(setting)).await?;
     let message = match setting {
         Setting::ReplicationFactor(factor) if nodes_count < usize::from(factor) => {
-            format!("the replication factor is {factor}; the groups reach it once the cluster has {factor} nodes")
+            format!("the replication factor is {factor}; the Raft groups reach it once the cluster has {factor} nodes")
         }
         Setting::ReplicationFactor(factor) => {
             format!("the replication factor is {factor}; `millrace cluster status` shows the replicas that move")
@@ -129,7 +130,9 @@ async fn apply(connection: &ConnectionArgs, setting: Setting) -> anyhow::Result<
         Setting::BalancingPaused(false) => "balancing is resumed".to_owned(),
         Setting::MoveBytesPerSec(rate) => format!("each node receives new replicas at up to {}/s", format_bytes(rate)),
         Setting::RepairDelaySecs(secs) => format!("a node's replicas are rebuilt once it has been down for {secs} s"),
-        Setting::InPlaceMoves(true) => "moves in place are on; one failure can stop a group that is moving".to_owned(),
+        Setting::InPlaceMoves(true) => {
+            "moves in place are on; one failure can stop a Raft group that is moving".to_owned()
+        }
         Setting::InPlaceMoves(false) => {
             "moves in place are off; before you stop a node, wait until `cluster status` lists no moves".to_owned()
         }

@@ -27,11 +27,12 @@ pub(super) struct RecoverArgs {
     /// nodes that still run
     #[arg(value_name = "LOST_NODE")]
     lost: Vec<String>,
-    /// Recover group 0 from the replica in --data. That node must be stopped, and completes the recovery when it starts
+    /// Recover Raft group 0 from the replica in --data. That node must be stopped, and completes the recovery when it
+    /// starts
     #[arg(long, conflicts_with_all = ["lost", "allow_empty_groups"])]
     metadata: bool,
-    /// Restart the groups that have no surviving replica without any streams
-    #[arg(long)]
+    /// Restart the Raft groups that have no surviving replica without any streams
+    #[arg(long = "allow-empty-raft-groups", alias = "allow-empty-groups")]
     allow_empty_groups: bool,
     /// Only print what the recovery would do
     #[arg(long)]
@@ -49,7 +50,7 @@ pub(super) async fn recover(data: &Path, args: &RecoverArgs, output: OutputArgs)
 async fn recover_metadata(data: &Path, args: &RecoverArgs, output: OutputArgs) -> anyhow::Result<()> {
     let recovery = MetadataRecovery::plan(data).await?;
     let unreachable: Vec<_> = recovery.unreachable.iter().map(|node| node.id).collect();
-    let mut text = format!("Group 0 will continue from the replica in {}.\n", data.display());
+    let mut text = format!("Raft group 0 will continue from the replica in {}.\n", data.display());
     if !unreachable.is_empty() {
         text += "These nodes did not respond, and may have newer data. If one of them can start, start it instead:\n";
         text.extend(
@@ -60,7 +61,7 @@ async fn recover_metadata(data: &Path, args: &RecoverArgs, output: OutputArgs) -
     let message = if args.dry_run {
         DRY_RUN_MESSAGE
     } else {
-        output::confirm("Recover group 0?", args.yes)?;
+        output::confirm("Recover Raft group 0?", args.yes)?;
         recovery.record()?;
         "start this node now. Once it is ready, run `millrace cluster recover` again, with the lost nodes and without \
          --metadata"
@@ -88,7 +89,7 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
         String::from(if has_work { DRY_RUN_MESSAGE } else { NO_WORK_MESSAGE })
     } else if has_work {
         confirm_and_execute(&mut client, &lost, &groups, args).await?;
-        let count = format_count(groups.len() as u64, "group");
+        let count = format_count(groups.len() as u64, "Raft group");
         format!("recovered {count}; now add nodes in place of the lost ones, and follow `millrace cluster status`")
     } else {
         // An earlier run may have been interrupted.
@@ -138,8 +139,11 @@ async fn confirm_and_execute(
 ) -> anyhow::Result<()> {
     if !args.allow_empty_groups && groups.iter().any(|group| group.survivor.is_none()) {
         let hint = "a replica cannot survive if it needs a snapshot, as it may after log corruption. Start one of the \
-                    lost nodes, restore from the tier or a backup, or pass --allow-empty-groups to lose those streams";
-        return Err(CommandError::new("some groups have no surviving replica; nothing was changed").hint(hint).into());
+                    lost nodes, restore from the tier or a backup, or pass --allow-empty-raft-groups to lose those \
+                    streams";
+        return Err(CommandError::new("some Raft groups have no surviving replica; nothing was changed")
+            .hint(hint)
+            .into());
     }
     output::confirm("Recover the cluster?", args.yes)?;
     // The operator may have taken long to confirm.
@@ -171,7 +175,7 @@ async fn await_recovery(
     };
     let mut watch = Watch::new();
     while let count @ 1.. = client.map().groups().filter(is_pending).count() {
-        watch.poll(client, format!("waiting for {} to serve again", format_count(count as u64, "group"))).await?;
+        watch.poll(client, format!("waiting for {} to serve again", format_count(count as u64, "Raft group"))).await?;
     }
     Ok(())
 }
@@ -200,9 +204,9 @@ fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
     }
     if groups.is_empty() {
         return text
-            + "If all other nodes run, every group keeps its quorum, and `millrace cluster remove` suffices.\n";
+            + "If all other nodes run, every Raft group keeps its quorum, and `millrace cluster remove` suffices.\n";
     }
-    let mut table = Table::new(&["group", "survivor", "may lose"]).align_right(vec![0]);
+    let mut table = Table::new(&["Raft group", "survivor", "may lose"]).align_right(vec![0]);
     for GroupRecovery { group, survivor } in groups {
         let loss = match survivor {
             None => "ALL STREAMS",
@@ -216,7 +220,7 @@ fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
         let node = survivor.map_or_else(|| "none".to_owned(), |survivor| survivor.node.to_string());
         table.row(vec![group.0.to_string(), node, loss.to_owned()]);
     }
-    let count = format_count(groups.len() as u64, "group");
+    let count = format_count(groups.len() as u64, "Raft group");
     format!("{text}It continues {count} without a quorum:\n\n{}\n{DATA_WARNING}", table.render())
 }
 
@@ -236,7 +240,7 @@ fn describe_aborted(report: &RewindReport) -> String {
     }
     let omitted_count = report.aborted_count.saturating_sub(report.aborted.len() as u64);
     let omitted = if omitted_count > 0 {
-        format!("The log of the leader of group 0 has {omitted_count} more.\n")
+        format!("The log of the leader of Raft group 0 has {omitted_count} more.\n")
     } else {
         String::new()
     };
@@ -254,7 +258,7 @@ fn show(output: OutputArgs, plan: &str) -> anyhow::Result<()> {
 
 const DATA_WARNING: &str = "\
 Acknowledged records that a survivor lacks are lost, and their sequence numbers are used again. The same holds for
-fencing tokens, trims, Kafka offsets and transaction markers. To find the group of a stream, run
+fencing tokens, trims, Kafka offsets and transaction markers. To find the Raft group of a stream, run
 `millrace cluster status --stream BASIN/STREAM`.
 Open Kafka transactions end as their coordinators decided. If that is no longer known, they are aborted and listed, and
 their producers are fenced.
@@ -269,10 +273,10 @@ may be valid again. Recover only this one node, and keep the lost nodes switched
 The streams of a basin that disappears cannot be read or deleted, and keep their space. A deleted basin that returns
 rejects requests for streams: delete it again.
 ";
-const METADATA_HINT: &str = "if `millrace cluster status` shows that group 0 has no quorum, recover it first: stop one \
-                             surviving node, and run this command with --metadata on its data directory";
+const METADATA_HINT: &str = "if `millrace cluster status` shows that Raft group 0 has no quorum, recover it first: \
+                             stop one surviving node, and run this command with --metadata on its data directory";
 const DRY_RUN_MESSAGE: &str = "this was a dry run; nothing was changed";
-const NO_WORK_MESSAGE: &str = "no group needs a recovery";
+const NO_WORK_MESSAGE: &str = "no Raft group needs a recovery";
 /// Longer than the silence after which the controller marks a node as down.
 const DOWN_WAIT_MAX: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -26,10 +26,10 @@ pub(crate) struct StatusArgs {
     /// nodes that may have a problem, and only the nodes that need attention are listed
     #[arg(long, requires = "node")]
     all_nodes: bool,
-    /// Also list every group with its leader, term, the lag of its slowest replica, and its replicas
-    #[arg(long)]
+    /// Also list every Raft group with its leader, term, the lag of its slowest replica, and its replicas
+    #[arg(long = "raft-groups", alias = "groups")]
     groups: bool,
-    /// Also list the group that holds this stream, with the same columns as --groups
+    /// Also list the Raft group that holds this stream, with the same columns as --raft-groups
     #[arg(long, value_name = "BASIN/STREAM", value_parser = parse_stream_slot)]
     stream: Option<Slot>,
     /// Also list recent events, such as elections
