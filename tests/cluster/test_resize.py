@@ -209,7 +209,9 @@ def test_a_removal_is_refused_if_the_other_nodes_lack_the_space(new_cluster):
     message = cluster.refusal("remove", first.peer)
     assert "the replicas need" in message and "MiB with their disks below 85 %" in message
     group = cluster.group_of(f"{stream.basin.name}/{stream.name}")
-    assert "has no room for a replica" in cluster.refusal("move-replica", group, first.peer, small.peer)
+    assert f"node {small.peer} has no room for a replica" in cluster.refusal(
+        "move-replica", group, first.peer, small.peer
+    )
     assert not cluster.member(first)["is_leaving"]
 
 

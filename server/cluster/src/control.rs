@@ -5,6 +5,7 @@
 mod endpoint;
 mod member_key;
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus};
 use peers::identity::Identity;
 use peers::initial_cluster::ClusterId;
 pub use registry::RewindReport;
-use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts};
+use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts, Refusal};
 
 use self::endpoint::EndpointClient;
 use self::member_key::MemberClient;
@@ -124,7 +125,7 @@ impl ControlClient {
     ///
     /// # Errors
     ///
-    /// The controller's [`Refusal`](replication::control::Refusal), or a message for the operator.
+    /// A message for the operator. If the controller has refused the request, [`refusal_of`] returns the reason.
     pub async fn request(&self, request: ClusterRequest) -> anyhow::Result<ClusterResponse> {
         let response = match &self.transport {
             Transport::Endpoint(client) => client.send_until_available(&OperatorRequest::Control(request)).await,
@@ -132,7 +133,8 @@ impl ControlClient {
         };
         let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
         let HandshakeResponse::Control { response } = response else { return Err(response.into_error().into()) };
-        if let ClusterResponse::Refused(refusal) = response { Err(refusal.into()) } else { Ok(response) }
+        let ClusterResponse::Refused(refusal) = response else { return Ok(response) };
+        Err(Refused { message: self.map.with_node_names(&refusal.to_string()), refusal }.into())
     }
 
     /// Returns the report on the transactions that the recoveries in [`Self::map`] have left open, or `None` until the
@@ -175,6 +177,27 @@ impl ControlClient {
         response.into_done().with_context(|| format!("the request to the node at {} failed", node.address))
     }
 }
+
+/// Returns the controller's refusal, if that is the cause of an error of [`ControlClient::request`].
+#[must_use]
+pub fn refusal_of(error: &anyhow::Error) -> Option<&Refusal> {
+    error.downcast_ref::<Refused>().map(|refused| &refused.refusal)
+}
+
+/// A refusal, and its message with the names of the nodes.
+#[derive(Debug)]
+struct Refused {
+    refusal: Refusal,
+    message: String,
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for Refused {}
 
 /// Loads the identity and `cluster.toml` from a member's data directory.
 pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> {

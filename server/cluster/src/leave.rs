@@ -9,7 +9,7 @@ use model::NodeId;
 use peers::cluster_file::ClusterFile;
 use replication::control::{ClusterRequest, Node, Refusal};
 
-use crate::control::ControlClient;
+use crate::control::{ControlClient, refusal_of};
 
 /// Marks the node of the data directory `data` as leaving, and waits until the cluster has removed it.
 ///
@@ -27,6 +27,7 @@ pub async fn leave(data: &Path, remaining_count: Option<usize>) -> anyhow::Resul
     let Some(id) = client.local_id().filter(|id| client.map().removal(*id).is_none()) else {
         return Ok("the node was removed from the cluster".to_owned());
     };
+    let name = client.map().node_name(id);
     let replicas_count = usize::from(client.map().settings().replication_factor);
     let too_few = remaining_count.filter(|count| *count < replicas_count);
     let result = match too_few {
@@ -34,20 +35,23 @@ pub async fn leave(data: &Path, remaining_count: Option<usize>) -> anyhow::Resul
         None => client.request(ClusterRequest::Remove(vec![id])).await,
     };
     if let Err(error) = result {
-        let Some(Refusal::TooFewNodes { nodes_count, replicas_count }) = error.downcast_ref() else {
+        let Some(Refusal::TooFewNodes { nodes_count, replicas_count }) =
+            error.downcast_ref().or_else(|| refusal_of(&error))
+        else {
             return Err(error);
         };
         return Ok(format!(
-            "node {id} stays a member: each Raft group has {replicas_count} replicas, but the number of remaining \
+            "node {name} stays a member: each Raft group has {replicas_count} replicas, but the number of remaining \
              nodes would be {nodes_count}"
         ));
     }
     wait_until_removed(&mut client, id).await?;
-    Ok(format!("node {id} was removed from the cluster"))
+    Ok(format!("node {name} was removed from the cluster"))
 }
 
 async fn wait_until_removed(client: &mut ControlClient, id: NodeId) -> anyhow::Result<()> {
-    let progress = progress::spinner(&format!("removing node {id}"));
+    let name = client.map().node_name(id);
+    let progress = progress::spinner(&format!("removing node {name}"));
     let mut leaving_at = Instant::now();
     let mut refreshed_at = Instant::now();
     while client.map().removal(id).is_none() {
@@ -55,9 +59,9 @@ async fn wait_until_removed(client: &mut ControlClient, id: NodeId) -> anyhow::R
         if !client.map().node(id).is_some_and(Node::is_active) {
             leaving_at = Instant::now();
         } else if leaving_at.elapsed() > PATIENCE {
-            bail!("the removal of node {id} was cancelled");
+            bail!("the removal of node {name} was cancelled");
         }
-        progress.set_message(format!("removing node {id}; replicas left: {}", client.map().replicas_count(id)));
+        progress.set_message(format!("removing node {name}; replicas left: {}", client.map().replicas_count(id)));
         tokio::time::sleep(POLL_INTERVAL).await;
         match client.refresh().await {
             Ok(()) => refreshed_at = Instant::now(),

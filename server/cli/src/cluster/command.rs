@@ -125,7 +125,7 @@ enum Command {
     Drain {
         #[command(flatten)]
         connection: ConnectionArgs,
-        /// ID or address of the node to drain, as shown by `millrace cluster status`
+        /// Peer address of the node to drain, as shown by `millrace cluster status`
         node: String,
         /// Undo the drain, so that the node can lead Raft groups again
         #[arg(long)]
@@ -140,7 +140,7 @@ enum Command {
         /// Raft group number, as shown by `millrace cluster status` with --raft-groups or --stream
         #[arg(value_name = "RAFT_GROUP")]
         group: u32,
-        /// ID or address of the new leader, which must have a replica of the Raft group
+        /// Peer address of the new leader, which must have a replica of the Raft group
         node: String,
     },
     /// Show the health of the cluster, its nodes, and the replicas that are moving

@@ -32,7 +32,7 @@ pub(super) async fn drain(connection: &ConnectionArgs, node: &str, is_undone: bo
     }
     client.change_leadership(&node, LeadershipChange::Drain(!is_undone)).await?;
     let message = if is_undone {
-        format!("node {} is no longer drained and can lead Raft groups again", node.id)
+        format!("node {} is no longer drained and can lead Raft groups again", client.map().node_name(node.id))
     } else {
         wait_until_drained(&mut client, &node).await?
     };
@@ -48,19 +48,20 @@ pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &
     let client = ControlClient::connect(connection).await?;
     let map = client.map();
     let to = &client.find_node(node)?.facts;
+    let name = map.node_name(to.id);
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
         bail!("Raft group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
     };
     if members.voters().all(|voter| voter != to.id) {
         bail!(
-            "node {} does not vote in Raft group {group}. `millrace cluster status --raft-groups` lists the replicas",
-            to.id
+            "node {name} does not vote in Raft group {group}. `millrace cluster status --raft-groups` lists the \
+             replicas"
         );
     }
     let started = Instant::now();
-    let _progress = progress::spinner(&format!("moving Raft group {group} to node {}", to.id));
+    let _progress = progress::spinner(&format!("moving Raft group {group} to node {name}"));
     loop {
-        let leaders = client.status_of(to).await.map_err(|_| node_down_error(to.id))?.leaders;
+        let leaders = client.status_of(to).await.map_err(|_| node_down_error(&name))?.leaders;
         let leader = leaders.into_iter().find(|(id, _)| *id == group).map(|(_, leader)| leader);
         // Send the request even if the target already leads the group, because the request also pins the leadership.
         let result = match leader.and_then(|leader| map.node(leader)) {
@@ -74,45 +75,45 @@ pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &
         if leader == Some(to.id) && result.is_ok() {
             let minutes = LeadershipCommand::PIN_MINUTES;
             let message = format!(
-                "node {} now leads Raft group {group}. Automatic leader placement resumes in {minutes} minutes",
-                to.id
+                "node {name} now leads Raft group {group}. Automatic leader placement resumes in {minutes} minutes"
             );
             return Ok(Outcome::new(message, client.cluster_id(), map));
         }
         if started.elapsed() > TRANSFER_TIMEOUT {
             result?;
-            bail!("timed out waiting for node {} to take over leadership", to.id);
+            bail!("timed out waiting for node {name} to take over leadership");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn wait_until_drained(client: &mut ControlClient, node: &NodeFacts) -> anyhow::Result<String> {
-    let NodeFacts { id, address, .. } = node;
+    let id = node.id;
+    let name = client.map().node_name(id);
     let started = Instant::now();
-    let progress = progress::spinner(&format!("draining node {id}"));
+    let progress = progress::spinner(&format!("draining node {name}"));
     loop {
         let still_leading = client.status_of(node).await?.serving_count;
         let is_late = started.elapsed() > DRAIN_TIMEOUT;
-        progress.set_message(format!("draining node {id}; Raft groups left: {still_leading}"));
+        progress.set_message(format!("draining node {name}; Raft groups left: {still_leading}"));
         if still_leading == 0 {
             client.refresh().await?;
-            let Some(reason) = check_quorums_without(client.map(), *id, &survey_neighbors(client, *id).await)? else {
+            let Some(reason) = check_quorums_without(client.map(), id, &survey_neighbors(client, id).await)? else {
                 return Ok(format!(
-                    "node {id} is drained and safe to stop. It leads no Raft groups and still serves its clients. It \
+                    "node {name} is drained and safe to stop. It leads no Raft groups and still serves its clients. It \
                      can lead again after a restart or --undo"
                 ));
             };
             if is_late {
                 return Ok(format!(
-                    "node {id} is drained, but {reason}. If another node is affected, requests stall once this node \
+                    "node {name} is drained, but {reason}. If another node is affected, requests stall once this node \
                      stops. Wait until `millrace cluster status` reports HEALTHY"
                 ));
             }
         } else if is_late {
             bail!(
-                "node {id} still leads {still_leading} Raft groups, because the other nodes are behind or also \
-                 drained (see `millrace cluster status {address}`). The drain continues in the background; cancel it \
+                "node {name} still leads {still_leading} Raft groups, because the other nodes are behind or also \
+                 drained (see `millrace cluster status`). The drain continues in the background; cancel it \
                  with --undo"
             );
         }
@@ -131,8 +132,9 @@ async fn survey_neighbors(client: &ControlClient, node: NodeId) -> Statuses {
 ///
 /// If such a quorum needs every remaining voter and one of them has not caught up, returns a description of the lag.
 fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) -> anyhow::Result<Option<String>> {
+    let name = map.node_name(node);
     if !statuses.contains_key(&node) {
-        return Err(node_down_error(node));
+        return Err(node_down_error(&name));
     }
     let is_voting = |id: NodeId| statuses.get(&id).is_some_and(|status| status.non_voting_count == 0);
     let mut warning = None;
@@ -152,7 +154,7 @@ fn check_quorums_without(map: &ClusterMap, node: NodeId, statuses: &Statuses) ->
             } else {
                 format!("Raft group {number} already has no quorum")
             };
-            bail!("do not stop node {node}: {reason}. Bring the other nodes back first");
+            bail!("do not stop node {name}: {reason}. Bring the other nodes back first");
         }
         if warning.is_none() && !members.voters().all(has_quorum_without) {
             warning = describe_lag(group, statuses, members.voters().filter(|id| votes(*id)).count());
@@ -174,8 +176,8 @@ fn describe_lag(group: &Group, statuses: &Statuses, voters_count: usize) -> Opti
     }
 }
 
-fn node_down_error(node: NodeId) -> anyhow::Error {
-    anyhow!("node {node} is unreachable, so it leads no Raft groups")
+fn node_down_error(name: &str) -> anyhow::Error {
+    anyhow!("node {name} is unreachable, so it leads no Raft groups")
 }
 
 /// Allows for groups whose followers must first catch up.

@@ -19,9 +19,9 @@ pub(super) struct MoveReplicaArgs {
     /// Raft group number, as shown by `millrace cluster status` with --raft-groups or --stream
     #[arg(value_name = "RAFT_GROUP")]
     group: u32,
-    /// ID or address of the node that has the replica
+    /// Peer address of the node that has the replica
     from: String,
-    /// ID or address of the node that should have it
+    /// Peer address of the node that should have it
     to: String,
     /// Return as soon as the move has started
     #[arg(long)]
@@ -53,6 +53,8 @@ pub(super) async fn move_replica(connection: &ConnectionArgs, args: &MoveReplica
     let mut client = ControlClient::connect(connection).await?;
     let from = client.find_node(&args.from)?.facts.id;
     let to = client.find_node(&args.to)?.facts.id;
+    let from_name = client.map().node_name(from);
+    let to_name = client.map().node_name(to);
     let group = GroupId(args.group);
     let revision = client.map().group(group).map_or(0, |group| group.target().revision);
     client.request(ClusterRequest::MoveReplica { group, from, to }).await?;
@@ -60,13 +62,13 @@ pub(super) async fn move_replica(connection: &ConnectionArgs, args: &MoveReplica
         await_move(&mut client, group, to, revision).await?;
         if client.map().group(group).is_some_and(|it| it.target().voters.iter().any(|store| store.node == from)) {
             bail!(
-                "node {to} has replaced a failed replica of the Raft group instead, so node {from} keeps its replica. \
-                 To move that one, choose another destination"
+                "node {to_name} has replaced a failed replica of the Raft group instead, so node {from_name} keeps \
+                 its replica. To move that one, choose another destination"
             );
         }
     }
     let verb = if args.no_wait { "started to move" } else { "moved" };
-    let message = format!("{verb} the replica of Raft group {} from node {from} to node {to}", args.group);
+    let message = format!("{verb} the replica of Raft group {} from node {from_name} to node {to_name}", args.group);
     Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
 
@@ -82,6 +84,7 @@ pub(super) async fn set(connection: &ConnectionArgs, name: SettingName, value: &
 
 /// Waits until a group has settled with a voter on `to`. Its target had `revision` before the request.
 async fn await_move(client: &mut ControlClient, id: GroupId, to: NodeId, revision: u64) -> anyhow::Result<()> {
+    let to_name = client.map().node_name(to);
     let mut watch = Watch::new();
     loop {
         let group = client.map().group(id).context("the cluster map does not have the Raft group")?;
@@ -89,12 +92,12 @@ async fn await_move(client: &mut ControlClient, id: GroupId, to: NodeId, revisio
         if is_wanted && group.is_settled() {
             return Ok(());
         } else if !is_wanted && group.target().revision > revision {
-            bail!("the move was abandoned, because it made no progress or node {to} is down or leaving");
+            bail!("the move was abandoned, because it made no progress or node {to_name} is down or leaving");
         }
         let controller = controller_status(client).await;
         let current = describe_moves(client.map(), controller.as_ref()).into_iter().find(|it| it.group == id.0);
         let progress = current.as_ref().map_or_else(|| "starting".to_owned(), describe_progress);
-        watch.poll(client, format!("moving Raft group {} to node {to}: {progress}", id.0)).await?;
+        watch.poll(client, format!("moving Raft group {} to node {to_name}: {progress}", id.0)).await?;
     }
 }
 

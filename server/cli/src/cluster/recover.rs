@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use cluster::control::{ControlClient, RewindReport};
+use cluster::control::{ControlClient, RewindReport, refusal_of};
 use commands::output::{self, CommandError, OutputArgs, Table, format_count};
 use commands::progress;
 use model::NodeId;
@@ -23,7 +23,7 @@ use super::watch::Watch;
 /// Arguments of `millrace cluster recover`.
 #[derive(Debug, clap::Args)]
 pub(super) struct RecoverArgs {
-    /// IDs or addresses of the nodes that are lost for good. Name none if too many replicas have lost their data on
+    /// Peer addresses of the nodes that are lost for good. Name none if too many replicas have lost their data on
     /// nodes that still run
     #[arg(value_name = "LOST_NODE")]
     lost: Vec<String>,
@@ -53,9 +53,7 @@ async fn recover_metadata(data: &Path, args: &RecoverArgs, output: OutputArgs) -
     let mut text = format!("Raft group 0 will continue from the replica in {}.\n", data.display());
     if !unreachable.is_empty() {
         text += "These nodes did not respond, and may have newer data. If one of them can start, start it instead:\n";
-        text.extend(
-            recovery.unreachable.iter().map(|node| format!("  {}  {}\n", node.id, output::escape(&node.address))),
-        );
+        text.extend(recovery.unreachable.iter().map(|node| format!("  {}\n", output::escape(&node.address))));
     }
     show(output, &(text + METADATA_WARNING))?;
     let message = if args.dry_run {
@@ -77,12 +75,12 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
     let to_remove: Vec<_> = lost.iter().copied().filter(|node| client.map().removal(*node).is_none()).collect();
     let has_work = !(groups.is_empty() && to_remove.is_empty());
     if has_work {
-        show(output, &describe_plan(&groups, &to_remove))?;
+        show(output, &describe_plan(client.map(), &groups, &to_remove))?;
     }
     let down = client.map().nodes().filter(|node| node.is_down()).map(|node| node.facts.id);
     let unnamed: Vec<_> = down.filter(|node| !lost.contains(node)).collect();
     if !unnamed.is_empty() {
-        let names = name_nodes(&unnamed);
+        let names = name_nodes(client.map(), &unnamed);
         show(output, &format!("Down, but not named: {names}. This plan helps only if you name every lost node.\n"))?;
     }
     let message = if args.dry_run {
@@ -118,7 +116,7 @@ async fn plan(client: &ControlClient, lost: &[NodeId]) -> anyhow::Result<Vec<Gro
             Ok(plan) => return Ok(plan.groups),
             Err(error) => error,
         };
-        let node = match error.downcast_ref::<Refusal>() {
+        let node = match refusal_of(&error) {
             Some(Refusal::NotLost(node)) => client.map().node(*node),
             Some(_) => None,
             None => return Err(error.context(CommandError::new("cannot plan the recovery").hint(METADATA_HINT))),
@@ -197,10 +195,10 @@ async fn request(client: &ControlClient, lost: &[NodeId], mode: RecoveryMode) ->
     Ok(plan)
 }
 
-fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
+fn describe_plan(map: &ClusterMap, groups: &[GroupRecovery], lost: &[NodeId]) -> String {
     let mut text = String::new();
     if !lost.is_empty() {
-        text += &format!("The recovery removes {}, which can never rejoin.\n", name_nodes(lost));
+        text += &format!("The recovery removes {}, which can never rejoin.\n", name_nodes(map, lost));
     }
     if groups.is_empty() {
         return text
@@ -217,7 +215,7 @@ fn describe_plan(groups: &[GroupRecovery], lost: &[NodeId]) -> String {
             Some(Survivor { was_in_sync: Some(false), .. }) => "all writes since the survivor fell behind",
             Some(Survivor { was_in_sync: Some(true), .. }) => "the last writes before the failure",
         };
-        let node = survivor.map_or_else(|| "none".to_owned(), |survivor| survivor.node.to_string());
+        let node = survivor.map_or_else(|| "none".to_owned(), |survivor| map.node_name(survivor.node));
         table.row(vec![group.0.to_string(), node, loss.to_owned()]);
     }
     let count = format_count(groups.len() as u64, "Raft group");
@@ -301,7 +299,7 @@ mod tests {
         ];
         let groups: Vec<_> =
             (1..).zip(survivors).map(|(id, survivor)| GroupRecovery { group: GroupId(id), survivor }).collect();
-        let text = describe_plan(&groups, &[NodeId(2), NodeId(3)]);
+        let text = describe_plan(client.map(), &groups, &[NodeId(2), NodeId(3)]);
         assert!(text.starts_with("The recovery removes nodes 0000000000000002, 0000000000000003, which"), "{text}");
         for (row, loss) in
             text.lines().skip(4).zip(["the last writes", "fell behind", "unknown", "corrupt or stale", "ALL STREAMS"])

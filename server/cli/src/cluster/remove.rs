@@ -16,7 +16,7 @@ use super::watch::{Watch, controller_status};
 /// Arguments of `millrace cluster remove`.
 #[derive(Debug, clap::Args)]
 pub(super) struct RemoveArgs {
-    /// IDs or addresses of the nodes, as shown by `millrace cluster status`
+    /// Peer addresses of the nodes, as shown by `millrace cluster status`
     #[arg(required = true, num_args = 1.., value_name = "NODE")]
     nodes: Vec<String>,
     /// Return as soon as the removal has started
@@ -31,17 +31,18 @@ pub(super) struct RemoveArgs {
 pub(super) async fn run(connection: &ConnectionArgs, args: &RemoveArgs) -> anyhow::Result<Outcome> {
     let mut client = ControlClient::connect(connection).await?;
     let nodes = find_nodes(&client, &args.nodes)?;
+    let names = name_nodes(client.map(), &nodes);
     let message = if args.cancel {
         let were_staying = nodes.iter().all(|id| client.map().node(*id).is_some_and(Node::is_active));
         client.request(ClusterRequest::CancelRemoval(nodes.clone())).await?;
         let outcome = if were_staying { "found no removal of" } else { "cancelled the removal of" };
-        format!("{outcome} {}", name_nodes(&nodes))
+        format!("{outcome} {names}")
     } else if args.no_wait {
         client.request(ClusterRequest::Remove(nodes.clone())).await?;
-        format!("started the removal of {}; `millrace cluster status` shows its progress", name_nodes(&nodes))
+        format!("started the removal of {names}; `millrace cluster status` shows its progress")
     } else {
         remove_and_wait(&mut client, &nodes).await?;
-        format!("removed {} from the cluster", name_nodes(&nodes))
+        format!("removed {names} from the cluster")
     };
     Ok(Outcome::new(message, client.cluster_id(), client.map()))
 }
@@ -50,14 +51,15 @@ pub(super) async fn run(connection: &ConnectionArgs, args: &RemoveArgs) -> anyho
 pub(super) async fn remove_and_wait(client: &mut ControlClient, nodes: &[NodeId]) -> anyhow::Result<()> {
     client.expect_exit_of(nodes);
     client.request(ClusterRequest::Remove(nodes.to_vec())).await?;
-    output::note(&format!("removing {}; the removal continues if you interrupt this command", name_nodes(nodes)));
+    let names = name_nodes(client.map(), nodes);
+    output::note(&format!("removing {names}; the removal continues if you interrupt this command"));
     let mut watch = Watch::new();
     let mut leaving = Vec::<NodeId>::new();
     while nodes.iter().any(|node| client.map().removal(*node).is_none()) {
         // A node is also active in a map that does not have this request yet.
         let is_active = |node: &NodeId| client.map().node(*node).is_some_and(Node::is_active);
         if let Some(node) = leaving.iter().copied().find(is_active) {
-            bail!("the removal of node {node} was cancelled");
+            bail!("the removal of node {} was cancelled", client.map().node_name(node));
         }
         leaving = nodes.iter().copied().filter(|node| !is_active(node)).collect();
         let controller = controller_status(client).await;
@@ -81,9 +83,9 @@ pub(super) fn find_nodes(client: &ControlClient, names: &[String]) -> anyhow::Re
 }
 
 /// Returns "node A" or "nodes A, B".
-pub(super) fn name_nodes(nodes: &[NodeId]) -> String {
-    let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
-    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, ids.join(", "))
+pub(super) fn name_nodes(map: &ClusterMap, nodes: &[NodeId]) -> String {
+    let names: Vec<_> = nodes.iter().map(|node| map.node_name(*node)).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, names.join(", "))
 }
 
 /// Describes the replicas that `nodes` still have, and anything that keeps them from moving.
