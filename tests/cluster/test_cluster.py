@@ -481,7 +481,7 @@ def test_status_and_metrics_report_the_replication_state_of_each_group(cluster):
     third.kill()
     wait_until(lambda: replication_state() == [(2, 0, 0)] * 31, seconds=60)
     group_table = (
-        cluster.command("status", "--groups", first.peer).stdout.split("in sync  replicas\n")[1].split("\n\n")[0]
+        cluster.command("status", "--raft-groups", first.peer).stdout.split("in sync  replicas\n")[1].split("\n\n")[0]
     )
     assert len(group_table.splitlines()) == 31
 

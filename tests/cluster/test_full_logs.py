@@ -63,7 +63,7 @@ def test_deletion_frees_space_in_full_logs(cluster):
 
 @pytest.mark.full
 def test_an_added_node_makes_a_full_cluster_writable(tmp_path, driver):
-    arguments = ["--workers", "1", "--groups", "12", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
+    arguments = ["--workers", "1", "--raft-groups", "12", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
     with Cluster(tmp_path, driver, arguments) as cluster, concurrent.futures.ThreadPoolExecutor(4) as pool:
         first, body = cluster.nodes[0], "x" * 128_000
         basin = RetryingBasin.create(first.target)

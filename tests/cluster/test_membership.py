@@ -41,7 +41,14 @@ def unwritable(node, name):
 def use_secret(node, secret, seeds):
     path = node.data.with_suffix(".secret")
     path.write_text(secret * 32)
-    node.arguments += ["--groups", "6", "--join", ",".join(each.peer for each in seeds), "--join-secret-file", path]
+    node.arguments += [
+        "--raft-groups",
+        "6",
+        "--join",
+        ",".join(each.peer for each in seeds),
+        "--join-secret-file",
+        path,
+    ]
 
 
 def test_nodes_form_a_cluster_and_join_it_only_with_its_secret(cluster):
@@ -230,7 +237,7 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
     first, tier = cluster.nodes[0], f"file:{tmp_path / 'tier'}"
     peers = [node.peer for node in cluster.nodes]
     for node in cluster.nodes:
-        node.arguments += ["--join", ",".join(peers), "--tier", tier, "--tier-flush-secs", "1", "--groups", "30"]
+        node.arguments += ["--join", ",".join(peers), "--tier", tier, "--tier-flush-secs", "1", "--raft-groups", "30"]
         node.spawn()
     acknowledged = Acknowledged(cluster.wait().nodes[0], {"s": {"storage_class": "standard"}})
     acknowledged.append(first, "s")

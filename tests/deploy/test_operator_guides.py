@@ -121,7 +121,7 @@ def test_a_local_cluster_survives_a_kill_and_a_resize(guide, host):
         host.type(*commands)
         host.repeat_until(status, health)
 
-    follow(guide.script("Start three nodes").replace("--detach", "--detach -- --groups 6"), "HEALTHY")
+    follow(guide.script("Start three nodes").replace("--detach", "--detach -- --raft-groups 6"), "HEALTHY")
     *create, loop = guide.script("Write continuously").splitlines()
     writer = host.type(*create, f"(set +e; {loop}) >writer.log 2>&1 & echo $!").split()[-1]
     kill, start = guide.blocks("Kill a node")

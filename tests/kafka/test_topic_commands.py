@@ -72,7 +72,7 @@ def test_description_has_sizes_replicas_and_consumers(broker):
     text = cli.text("topic", "describe", topic)
     assert group in text
     assert filled["leader"] not in text and "127.0.0." in text, "the text names nodes by their addresses"
-    assert cli.json("group", "describe", group)["lag"] == 3
+    assert cli.json("consumer-group", "describe", group)["lag"] == 3
 
 
 def test_keys_go_to_the_partitions_that_a_kafka_producer_chooses(broker):
@@ -175,15 +175,15 @@ def test_group_continues_between_the_command_and_a_kafka_consumer(broker):
 
     refused = cli.run("topic", "consume", topic, "--group", group, status=1)
     assert refused.stdout == b"" and b"has members" in refused.stderr
-    assert cli.json("group", "reset-offsets", group, "--to", "earliest", "--dry-run")["members_count"] == 1
-    assert "has members" in cli.error("group", "reset-offsets", group, "--to", "earliest", "--yes")
+    assert cli.json("consumer-group", "reset-offsets", group, "--to", "earliest", "--dry-run")["members_count"] == 1
+    assert "has members" in cli.error("consumer-group", "reset-offsets", group, "--to", "earliest", "--yes")
     direct = broker.basin().send("POST", f"/admin/kafka/groups/{group}/offsets", {"resets": [{"to": "earliest"}]})
     assert direct.code == "invalid"
-    assert "has members" in cli.error("group", "delete", group, "--yes")
-    assert "subscribes" in cli.error("group", "delete-offsets", group, "--topic", topic, "--yes")
+    assert "has members" in cli.error("consumer-group", "delete", group, "--yes")
+    assert "subscribes" in cli.error("consumer-group", "delete-offsets", group, "--topic", topic, "--yes")
 
     member.close()
-    wait_until(lambda: cli.json("group", "describe", group)["state"] == "Empty", "the member has left")
+    wait_until(lambda: cli.json("consumer-group", "describe", group)["state"] == "Empty", "the member has left")
     assert consumed(cli, topic, "--group", group) == ["d"]
 
 
@@ -193,12 +193,12 @@ def test_every_node_resets_and_deletes_offsets(broker):
     group = unique("group/ü")
 
     def committed(partition=1):
-        return cli.json("group", "describe", group)["partitions"][partition]["committed_offset"]
+        return cli.json("consumer-group", "describe", group)["partitions"][partition]["committed_offset"]
 
     for server in getattr(broker, "nodes", [broker]):
         cli = Cli(server.target)
         broker.commit_offset(group, topic, 2, partition=1)
-        reset = ("group", "reset-offsets", group)
+        reset = ("consumer-group", "reset-offsets", group)
         [preview] = cli.json(*reset, "--to", "latest", "--dry-run")["partitions"]
         assert (preview["partition"], preview["previous_offset"], preview["new_offset"]) == (1, 2, 6)
         assert "--yes" in cli.error(*reset, "--to", "latest", status=2)
@@ -212,11 +212,11 @@ def test_every_node_resets_and_deletes_offsets(broker):
         assert "no committed offset" in cli.error(*reset, "--topic", topic, "--shift", 1, "--yes")
         assert "no partition 2" in cli.error(*reset, "--topic", f"{topic}:1,2", "--to", "latest", "--yes")
         cli.run(*reset, "--topic", f"{topic}:0", "--to", "latest", "--yes")
-        cli.run("group", "delete-offsets", group, "--topic", f"{topic}:1", "--yes")
+        cli.run("consumer-group", "delete-offsets", group, "--topic", f"{topic}:1", "--yes")
         assert (committed(0), committed(1)) == (0, None)
-        cli.run("group", "delete", group, "--yes")
-        assert cli.json("group", "list", group) == []
-        assert "consumer_group_not_found" in cli.error("group", "delete", group, "--yes")
+        cli.run("consumer-group", "delete", group, "--yes")
+        assert cli.json("consumer-group", "list", group) == []
+        assert "consumer_group_not_found" in cli.error("consumer-group", "delete", group, "--yes")
 
 
 def test_commands_need_only_the_grants_of_a_kafka_client(start_node):
@@ -237,8 +237,10 @@ def test_commands_need_only_the_grants_of_a_kafka_client(start_node):
     assert "may not read" in producer.error("topic", "consume", "mine")
     assert consumed(consumer, "mine", "--group", "g") == ["x"]
     assert "consume-group" in consumer.error("topic", "consume", "mine", "--group", "other")
-    assert "permission_denied" in consumer.error("group", "seek", "g", "-t", "theirs", "--to", "latest", "--dry-run")
-    assert "delete-group" in consumer.error("group", "delete", "g", "--yes")
+    assert "permission_denied" in consumer.error(
+        "consumer-group", "seek", "g", "-t", "theirs", "--to", "latest", "--dry-run"
+    )
+    assert "delete-group" in consumer.error("consumer-group", "delete", "g", "--yes")
     owner = client("create-stream", "reconfigure-stream", "delete-stream")
     for command in (["create", "new"], ["configure", "theirs", "-c", "retention.ms=1"], ["delete", "theirs", "--yes"]):
         assert "permission_denied" in owner.error("topic", *command)
@@ -258,6 +260,8 @@ def test_commands_page_through_thousands_of_topics_and_partitions(start_cluster)
     assert sorted(consumed(cli, wide)) == sorted(values)
     described = cli.json("topic", "describe", wide)
     assert described["size_bytes"] == sum(partition["size_bytes"] for partition in described["partitions"]) > 0
-    assert len(cli.json("group", "seek", "g", "--topic", wide, "--to", "latest", "--yes")["partitions"]) == 1100
-    group = cli.json("group", "describe", "g")
+    assert (
+        len(cli.json("consumer-group", "seek", "g", "--topic", wide, "--to", "latest", "--yes")["partitions"]) == 1100
+    )
+    group = cli.json("consumer-group", "describe", "g")
     assert (len(group["partitions"]), group["lag"]) == (1100, 0)

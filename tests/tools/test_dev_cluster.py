@@ -101,7 +101,7 @@ def test_cluster_survives_a_failover_and_dies_with_its_supervisor(tmp_path):
 
 @pytest.mark.parametrize("nodes_count", full_except_first([3, 8]))
 def test_a_node_is_added_and_the_first_one_is_removed(tmp_path, nodes_count):
-    with foreground(tmp_path, "--nodes", str(nodes_count), flags=["--groups", "6"]) as (_, banner):
+    with foreground(tmp_path, "--nodes", str(nodes_count), flags=["--raft-groups", "6"]) as (_, banner):
         stream = create_stream(endpoint(banner))
         succeed(lambda: stream.append("kept"))
         first, *others = control(tmp_path, "add")["nodes"]
@@ -115,7 +115,7 @@ def test_each_node_has_its_own_directory_on_each_drive(tmp_path):
     folder, drives = tmp_path / "cluster", [tmp_path / "a", tmp_path / "b"]
     for drive in drives:
         drive.mkdir()
-    with foreground(folder, flags=["--groups", "6", "--drives", f"{drives[0]},{drives[1]}"]) as (_, banner):
+    with foreground(folder, flags=["--raft-groups", "6", "--drives", f"{drives[0]},{drives[1]}"]) as (_, banner):
         stream = create_stream(endpoint(banner))
         succeed(lambda: stream.append("kept"))
         assert len(control(folder, "add")["nodes"]) == 4
@@ -137,7 +137,7 @@ def test_each_node_has_its_own_directory_on_each_drive(tmp_path):
 
 
 def test_a_node_is_added_to_a_cluster_with_access_tokens(tmp_path):
-    with foreground(tmp_path, "--nodes", "1", flags=["--groups", "6", "--root-token", "root-token-of-the-test"]):
+    with foreground(tmp_path, "--nodes", "1", flags=["--raft-groups", "6", "--root-token", "root-token-of-the-test"]):
         assert len(control(tmp_path, "add")["nodes"]) == 2
 
 

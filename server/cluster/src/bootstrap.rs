@@ -60,19 +60,19 @@ pub(crate) async fn wait_for_membership(
         admission = find_cluster => admission,
         never = connections.accept(SteeredListener::new(listener, Steering::none()), serve) => match never {},
     };
-    tracing::info!(cluster = %admission.initial_cluster.cluster, node = %node.status().id, "joined the cluster");
+    tracing::info!(cluster = %admission.initial_cluster.cluster, id = %node.status().id, "joined the cluster");
     Ok(admission)
 }
 
 fn print_instructions(node: &WaitingNode, address: SocketAddr, has_seeds: bool) {
     let id = node.status().id;
-    tracing::info!(%address, node = %id, "waiting to join a cluster");
+    tracing::info!(%address, %id, "waiting to join a cluster");
     let reason = if has_seeds {
         "for the other nodes in --join"
     } else {
         "but has no --join. Restart it with --join and the peer addresses of its cluster"
     };
-    log::print(format!("node {id} is waiting on {address} {reason}\n"));
+    log::print(format!("this node is waiting on {address} {reason}\n"));
 }
 
 impl Bootstrap {

@@ -360,7 +360,7 @@ async fn found_alone(
     let file =
         ClusterFile::new(InitialCluster { origin, restore, ..InitialCluster::new(vec![initial_member], true)? }, None);
     file.record(&settings.data).with_context(|| format!("cannot write cluster.toml in {}", settings.data.display()))?;
-    tracing::info!(cluster = %file.initial_cluster.cluster, node = %id, "created a cluster of one");
+    tracing::info!(cluster = %file.initial_cluster.cluster, %id, "created a cluster of one");
     Ok(file)
 }
 

@@ -103,7 +103,9 @@ pub async fn survey(
         match status {
             Ok(status) => statuses.push(status),
             Err(StatusError::Unreachable(_)) => unreachable.push(node.clone()),
-            Err(StatusError::CertificateRejected(reason)) => bail!("node {} may be running: {reason}", node.id),
+            Err(StatusError::CertificateRejected(reason)) => {
+                bail!("node {} may be running: {reason}", map.node_name(node.id))
+            }
         }
     }
     Ok((statuses, unreachable))

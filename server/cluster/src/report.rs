@@ -41,7 +41,7 @@ pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -
 pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::Result<ClusterStatus> {
     let mut reporter = fetch_status(address).await?;
     let Some(map) = reporter.map.take() else {
-        bail!("node {} has not joined a cluster yet. Check its --join and its log", reporter.id);
+        bail!("node {address} has not joined a cluster yet. Check its --join and its log");
     };
     // Otherwise a member whose address or DNS record is stale would be reported as down.
     for (key, hint) in &reporter.address_hints {

@@ -93,7 +93,7 @@ async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) ->
             Verdict::Serve => break,
             Verdict::Clear => return Ok(None),
             Verdict::Stop(removal) => {
-                bail!("node {me} was removed from cluster {cluster}. {}", removal_message(removal))
+                bail!("this node (ID {me}) was removed from cluster {cluster}. {}", removal_message(removal))
             }
             Verdict::AwaitConfirmation if attempt == 0 => {
                 tracing::warn!(
@@ -133,11 +133,11 @@ async fn ensure_not_running(me: Option<&NodeFacts>, data: &Path) -> anyhow::Resu
     let Some(me @ NodeFacts { id, address, .. }) = me else { return Ok(()) };
     match fetch_member_status(me, None).await {
         Ok(_) => bail!(
-            "node {id} is already running at {address}. {} is its data directory or a copy of it, and only one \
-             process may ever run as this node. Stop the other process first",
+            "this node (ID {id}) is already running at {address}. {} is its data directory or a copy of it, and only \
+             one process may ever run as this node. Stop the other process first",
             data.display()
         ),
-        Err(StatusError::CertificateRejected(reason)) => bail!("node {id} may be running: {reason}"),
+        Err(StatusError::CertificateRejected(reason)) => bail!("node {address} may be running: {reason}"),
         Err(StatusError::Unreachable(_)) => Ok(()),
     }
 }

@@ -90,8 +90,8 @@ fn print_invitation(WorkerClusterContext { peers, facts, .. }: &WorkerClusterCon
         let id = facts.id;
         let address = &facts.address;
         log::print(format!(
-            "node {id} is a cluster of one, and is waiting on {address} for more nodes. Start them with empty data \
-             directories, --join {address} and the same --join-secret-file as this node\n"
+            "this node (ID {id}) is a cluster of one, and is waiting on {address} for more nodes. Start them with \
+             empty data directories, --join {address} and the same --join-secret-file as this node\n"
         ));
     }
 }

@@ -41,7 +41,7 @@ impl MetadataRecovery {
         let own = replicas.find(|replica| replica.group == GroupId::METADATA && !replica.is_partial);
         let own = own.filter(|_| map.node(me).is_some()).with_context(|| {
             format!(
-                "node {me} was removed, or has no complete replica of Raft group 0. Run this command on another node"
+                "this node was removed, or has no complete replica of Raft group 0. Run this command on another node"
             )
         })?;
         let (statuses, unreachable) = survey(map, me, &identity).await?;
