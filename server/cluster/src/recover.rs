@@ -69,7 +69,7 @@ async fn decide(peers: &Peers, store: Store) -> anyhow::Result<Recovery> {
     if has_leader {
         bail!("Raft group 0 has a leader");
     }
-    check_survivor((state.last_term, state.last_index), &statuses)?;
+    check_survivor(&map, (state.last_term, state.last_index), &statuses)?;
     let group = map.group(GroupId::METADATA).context("this node has no cluster map")?;
     let term = state.term.max(group.report.term);
     let index = state.last_index.max(group.configuration().index);
@@ -114,15 +114,18 @@ pub async fn survey(
 /// Checks that no running node leads group 0, or has a log that is newer than the term and index in `position`.
 ///
 /// The other nodes keep their applied state, so it must not be ahead of the survivor's log.
-pub fn check_survivor(position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
+pub fn check_survivor(map: &ClusterMap, position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
     if let Some(leader) = others.iter().find(|node| node.led_groups.iter().any(|led| led.group == GroupId::METADATA.0))
     {
-        bail!("Raft group 0 has a leader, node {}, so it needs no recovery", leader.id);
+        bail!("Raft group 0 has a leader, node {}, so it needs no recovery", map.node_name(leader.id));
     }
     if let Some(best) =
         others.iter().filter(|node| node.metadata_position > Some(position)).max_by_key(|node| node.metadata_position)
     {
-        bail!("node {} has a newer log of Raft group 0. Start this node again, and recover on that one", best.id);
+        bail!(
+            "node {} has a newer log of Raft group 0. Start this node again, and recover on that one",
+            map.node_name(best.id)
+        );
     }
     Ok(())
 }
@@ -146,10 +149,13 @@ mod tests {
 
     #[test]
     fn only_the_newest_log_may_recover_a_group_without_a_leader() {
-        check_survivor((3, 10), &[node(1, Some((3, 10))), node(2, Some((2, 99))), node(3, None)]).unwrap();
-        let error = check_survivor((3, 10), &[node(1, Some((3, 11))), node(2, Some((4, 9)))]).unwrap_err();
+        let map = &ClusterMap::default();
+        check_survivor(map, (3, 10), &[node(1, Some((3, 10))), node(2, Some((2, 99))), node(3, None)]).unwrap();
+        let error = check_survivor(map, (3, 10), &[node(1, Some((3, 11))), node(2, Some((4, 9)))]).unwrap_err();
         assert!(error.to_string().contains("node 0000000000000002 has a newer log"));
         let led = LedGroup { group: 0, term: 3, lag_entries: 0, lag_ms: 0, in_sync_replicas: 2, transferring_to: None };
-        assert!(check_survivor((3, 10), &[NodeStatus { led_groups: vec![led], ..node(1, Some((3, 10))) }]).is_err());
+        assert!(
+            check_survivor(map, (3, 10), &[NodeStatus { led_groups: vec![led], ..node(1, Some((3, 10))) }]).is_err()
+        );
     }
 }

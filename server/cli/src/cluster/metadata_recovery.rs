@@ -39,13 +39,11 @@ impl MetadataRecovery {
         let me = inspection.superblock.replica_id();
         let mut replicas = inspection.shards.iter().flat_map(|shard| &shard.replicas);
         let own = replicas.find(|replica| replica.group == GroupId::METADATA && !replica.is_partial);
-        let own = own.filter(|_| map.node(me).is_some()).with_context(|| {
-            format!(
-                "this node was removed, or has no complete replica of Raft group 0. Run this command on another node"
-            )
-        })?;
+        let own = own.filter(|_| map.node(me).is_some()).context(
+            "this node was removed, or has no complete replica of Raft group 0. Run this command on another node",
+        )?;
         let (statuses, unreachable) = survey(map, me, &identity).await?;
-        check_survivor((own.last_term, own.last_index), &statuses)?;
+        check_survivor(map, (own.last_term, own.last_index), &statuses)?;
         Ok(Self { data: data.to_owned(), unreachable })
     }
 
