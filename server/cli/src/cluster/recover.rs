@@ -299,7 +299,7 @@ mod tests {
         ];
         let groups: Vec<_> =
             (1..).zip(survivors).map(|(id, survivor)| GroupRecovery { group: GroupId(id), survivor }).collect();
-        let text = describe_plan(client.map(), &groups, &[NodeId(2), NodeId(3)]);
+        let text = describe_plan(&ClusterMap::default(), &groups, &[NodeId(2), NodeId(3)]);
         assert!(text.starts_with("The recovery removes nodes 0000000000000002, 0000000000000003, which"), "{text}");
         for (row, loss) in
             text.lines().skip(4).zip(["the last writes", "fell behind", "unknown", "corrupt or stale", "ALL STREAMS"])
