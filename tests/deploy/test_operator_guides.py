@@ -267,8 +267,8 @@ def test_a_cluster_grows_and_shrinks(guide, nodes, new_host):
         new_host(f"10.0.{zone}.6").start_node()
     first.repeat_until(guide.script("Add nodes"), "HEALTHY: all 6")
     set_factor = guide.script("Change the replication factor")
-    first.type_as_service(guide.script("Control the moves"), set_factor, set_factor.replace("factor 5", "factor 3"))
-    first.type_as_service(guide.script("Remove nodes"))
+    first.type(guide.script("Control the moves"), set_factor, set_factor.replace("factor 5", "factor 3"))
+    first.type(guide.script("Remove nodes"))
     first.wait_until_healthy(3)
     first.check_record()
 
@@ -279,8 +279,8 @@ def test_a_cluster_grows_and_shrinks(guide, nodes, new_host):
 @pytest.mark.guide("guides/replace-a-node.md")
 def test_a_cluster_is_restarted_and_a_lost_machine_is_replaced(guide, nodes, new_host):
     first = nodes[0]
-    first.type_as_service(guide.script("What to expect", "Control the risk of moves in place"))
-    first.type_as_service(guide.script("Move leadership before maintenance"))
+    first.type(guide.script("What to expect", "Control the risk of moves in place"))
+    first.type(guide.script("Move leadership before maintenance"))
     for node in nodes:
         node.type(guide.script("Restart a cluster"))
     for status in guide.blocks("Check a cluster"):

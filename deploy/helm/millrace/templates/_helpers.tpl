@@ -246,7 +246,7 @@ envFrom:
   {{- end -}}
 {{- end -}}
 {{- if hasKey .Values.settings "replication-factor" -}}
-  {{- fail "settings.replication-factor is not supported: run `millrace cluster set replication-factor` in a pod" -}}
+  {{- fail "settings.replication-factor is not supported: run `millrace cluster set replication-factor` instead" -}}
 {{- end -}}
 {{- if and .Values.clientCASecret (not .Values.tlsSecret) -}}
   {{- fail "clientCASecret requires tlsSecret" -}}
