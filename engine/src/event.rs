@@ -50,5 +50,5 @@ pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
     Adoption, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange,
-    TierDone, TierJob, UploadJob, UploadedChunk, VerifiedFrames, WriteThrough,
+    TierDone, TierJob, UploadJob, UploadedChunk, VerifiedFrames,
 };

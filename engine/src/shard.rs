@@ -76,13 +76,12 @@ pub use crate::shard::recovery::inspect::{
 };
 pub use crate::shard::recovery::recover::RecoverySummary;
 pub use crate::shard::recovery::restore::{
-    RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, load_recent_batches, noted_basins, restore,
+    RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, load_recent_batches, noted_basins, restore, tiered_streams,
 };
 use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
-pub use crate::shard::tier::write_through::write_through_bytes_max;
 
 /// A single-threaded engine with one log. See the [module documentation](self).
 #[derive(Debug)]

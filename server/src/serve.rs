@@ -382,6 +382,14 @@ fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
     let shards = recovered.len();
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
+    let native_fallbacks: u64 = recovered.iter().map(|shard| shard.native_fallbacks_count).sum();
+    if native_fallbacks > 0 {
+        tracing::warn!(
+            streams = native_fallbacks,
+            "streams that request the class Standard or Express are stored as Native, so their appends do not wait for \
+             a bucket; copy them into new streams on a server with buckets, or set their storage class to `native`"
+        );
+    }
     for (shard, lost) in recovered
         .iter()
         .enumerate()
@@ -415,7 +423,6 @@ fn node_config(settings: &Settings) -> NodeConfig {
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
     config.tier_flush_us = settings.tier_flush_secs * 1_000_000;
-    config.has_express = !settings.tier_express.is_empty();
     config.default_class = match settings.storage_class {
         StorageClass::Native => MeteredClass::Native,
         StorageClass::Standard => MeteredClass::Standard,

@@ -1,4 +1,4 @@
-//! Idempotent conditional PUT, and quorum tracking for writes to several buckets.
+//! Idempotent conditional PUT.
 //!
 //! A failed PUT may still have created the object. A retry that finds the name taken therefore compares the contents.
 //! All I/O goes through a [`Sink`].
@@ -55,36 +55,5 @@ async fn try_create(sink: &(impl Sink + Sync), name: &str, object: &Bytes) -> Re
             Err(TierError::Unavailable(format!("{name}: a concurrent upload of this object is in progress")))
         }
         Err(failure @ TierError::Unavailable(_)) => Err(failure),
-    }
-}
-
-/// Tracks the upload of a set of objects to several buckets, until a majority of the buckets has all of the objects.
-#[derive(Debug)]
-pub struct WriteQuorum {
-    objects_count: usize,
-    /// Number of objects stored so far, per bucket.
-    counts: Vec<usize>,
-}
-
-impl WriteQuorum {
-    /// Starts tracking `objects`, which no bucket has yet.
-    #[must_use]
-    pub fn new(buckets_count: usize, objects: &[(String, Bytes)]) -> Self {
-        Self { objects_count: objects.len(), counts: vec![0; buckets_count] }
-    }
-
-    /// Records that one more object was stored in the bucket with this index.
-    pub fn record_created(&mut self, bucket: usize) {
-        self.counts[bucket] += 1;
-        assert!(self.counts[bucket] <= self.objects_count, "each object is stored at most once per bucket");
-    }
-
-    /// Returns true if a majority of the buckets has every object. With several buckets, the objects then survive the
-    /// loss of any one.
-    #[must_use]
-    pub fn is_reached(&self) -> bool {
-        let complete = self.counts.iter().filter(|count| **count == self.objects_count);
-        let count = planted!(complete.count(), ZoneCountedTwice => complete.map(|count| 1.max(*count)).sum());
-        2 * count > self.counts.len()
     }
 }

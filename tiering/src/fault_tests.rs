@@ -69,19 +69,16 @@ async fn rejected_writes_are_retryable() {
 }
 
 #[tokio::test]
-async fn write_succeeds_only_if_two_of_three_zones_have_all_objects() {
-    let objects = ["chunk", "note"].map(|name| (name.to_owned(), Bytes::from(name)));
+async fn write_succeeds_only_if_two_of_three_zones_have_the_object() {
     let is_acknowledged = async |faults: [&[Fault]; 3]| {
         let (stores, buckets): (Vec<_>, Vec<_>) = faults.iter().map(|_| FaultyStore::bucket()).unzip();
         stores.iter().zip(faults).for_each(|(store, faults)| store.inject_next(faults));
-        Zones::new(buckets).create(&objects).await.is_ok()
+        Zones::new(buckets).create("name", "ours".into()).await.is_ok()
     };
     let down: &[_] = &[Fault::Refused; 4];
-    let fails_after_one: &[_] = &[Fault::None, Fault::Refused, Fault::Refused];
     assert!(is_acknowledged([&[], down, &[]]).await);
     assert!(is_acknowledged([&[Fault::Hangs], &[Fault::ResponseLost], &[]]).await);
     assert!(!is_acknowledged([&[], down, down]).await);
-    assert!(!is_acknowledged([fails_after_one, fails_after_one, &[]]).await);
 }
 
 /// Stores one stream in a single 32 MiB chunk. The frames of each row repeat one byte value.

@@ -51,7 +51,7 @@ pub mod zones;
 pub use chunk::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, OpenChunk, ROW_BYTES, extend_row};
 pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
-pub use conditional_put::{CreateOutcome, Sink, WriteQuorum, create};
+pub use conditional_put::{CreateOutcome, Sink, create};
 pub use lookup::{
     ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError, TierQuery,
     catalog_name, chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,

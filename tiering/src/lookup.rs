@@ -441,7 +441,7 @@ pub fn catalog_name(group: GroupId, index: u64, term: u64) -> String {
     format!("{CATALOGS}/{:08x}/{index:016x}-{term:016x}", group.0)
 }
 
-/// Returns the object name of the note that accompanies a chunk. `index` is the group's last log index when the note
+/// Returns the object name of a note. `index` is the group's last log index when the note
 /// was created.
 #[must_use]
 pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) -> String {

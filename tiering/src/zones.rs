@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::bucket::Bucket;
-use crate::conditional_put::{WriteQuorum, create};
+use crate::conditional_put::create;
 use crate::lookup::TierError;
 use crate::progress;
 
@@ -33,31 +33,31 @@ impl Zones {
         &self.buckets
     }
 
-    /// Creates objects, and returns when a majority of the buckets has all of them. The remaining uploads continue in
+    /// Creates an object, and returns when a majority of the buckets has it. The remaining uploads continue in
     /// the background, within [`STRAGGLER_MIB_MAX`].
     ///
     /// # Errors
     ///
     /// Returns the last failure if no majority is reached.
-    pub async fn create(&self, objects: &[(String, Bytes)]) -> Result<(), TierError> {
+    pub async fn create(&self, name: &str, object: Bytes) -> Result<(), TierError> {
         let mut creates = JoinSet::new();
-        for (zone, bucket) in self.buckets.iter().enumerate() {
-            for (name, object) in objects.iter().cloned() {
-                let bucket = bucket.clone();
-                creates.spawn(progress::inherit(async move { create(&bucket, &name, object).await.map(|()| zone) }));
-            }
+        for bucket in &self.buckets {
+            let bucket = bucket.clone();
+            let name = name.to_owned();
+            let object = object.clone();
+            creates.spawn(progress::inherit(async move { create(&bucket, &name, object).await }));
         }
-        let mut quorum = WriteQuorum::new(self.buckets.len(), objects);
+        let mut created_count = 0;
         let mut last_error = TierError::Unavailable("no bucket responded".to_owned());
-        while !quorum.is_reached() {
+        while 2 * created_count <= self.buckets.len() {
             match creates.join_next().await {
-                Some(Ok(Ok(zone))) => quorum.record_created(zone),
+                Some(Ok(Ok(()))) => created_count += 1,
                 Some(Ok(Err(failure))) => last_error = failure,
                 Some(Err(_)) => {}
                 None => return Err(last_error),
             }
         }
-        let mib = 1 + (objects.iter().map(|(_, object)| object.len()).sum::<usize>() >> 20);
+        let mib = 1 + (object.len() >> 20);
         if let Ok(permit) =
             Arc::clone(&self.straggler_budget).try_acquire_many_owned(u32::try_from(mib).unwrap_or(u32::MAX))
         {

@@ -121,7 +121,7 @@ pub enum Unavailable {
     Conflict,
     /// The group has no leader, or leadership moved to another node: 502 `hot_server`, not applied, retryable.
     NotLeader,
-    /// A write-through to the tier timed out: 503 `unavailable`, outcome unknown.
+    /// A write to object storage timed out: 503 `unavailable`, outcome unknown.
     TierTimeout,
     /// The request was forwarded to a node that never responded: 503 `unavailable`, outcome unknown.
     LeaderUnreachable,

@@ -102,15 +102,12 @@ macro_rules! mutations {
                         | Self::EvictionWaitsForGroup
                         | Self::RemovalDeletesChunks
                         | Self::ChunkOmitsFrame
-                        | Self::AckBeforeWriteThrough
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::MergeDropsLast
                         | Self::ExpiredFromTier
                         | Self::LiveRowDropped
                         | Self::JoinedRowExpiresEarly
-                        | Self::OwnCreateNotRecognized
-                        | Self::ZoneCountedTwice
                 )
             }
 
@@ -120,6 +117,7 @@ macro_rules! mutations {
                 matches!(
                     self,
                     Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
+                        | Self::ClaimNotUploaded | Self::OwnCreateNotRecognized
                 )
             }
 
@@ -311,7 +309,7 @@ mutations! {
     LivenessScanMissesRow, "liveness-scan-misses-row", "engine/src/shard/index/tables/liveness.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
     TableTooSoon, "table-too-soon", "engine/src/shard/index/tables.rs", "A table is built for a segment that the log may still append to after a crash";
     RelocatedFramesNotSearched, "relocated-frames-not-searched", "engine/src/shard/index/tables/liveness.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
-    AckBeforeWriteThrough, "ack-before-write-through", "engine/src/shard/tier/write_through.rs", "Appends to Standard streams are acknowledged before they reach the tier";
+    ClaimNotUploaded, "claim-not-uploaded", "engine/src/shard/tier/claim_notes.rs", "A claim is acknowledged before it reaches the tier";
     ZombieChunkCounted, "zombie-chunk-counted", "engine/src/shard/tier.rs", "A leader that was deposed during a chunk upload still counts the chunk as stored";
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/gc.rs", "Orphans are identified from a chunk list that omits the newest chunk";
     MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk omits the last of the chunks that it replaces";
@@ -319,7 +317,6 @@ mutations! {
     LiveRowDropped, "live-row-dropped", "engine/src/log/index_job/dead_rows.rs", "A merge drops an index row whose last record is still readable";
     JoinedRowExpiresEarly, "joined-row-expires-early", "engine/src/log/index_job/coalesce.rs", "A coalesced index row has the arrival time of its oldest records";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
-    ZoneCountedTwice, "zone-counted-twice", "tiering/src/conditional_put.rs", "A bucket that holds both objects of an append counts as two of the three zones";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/groups/uploads.rs", "The log releases records that have not been uploaded to the tier";
     ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/chunk_writer.rs", "A chunk omits the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "engine/src/log/segments.rs", "A segment that could not be created is written to";

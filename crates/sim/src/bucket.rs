@@ -1,21 +1,19 @@
-//! Simulated object storage: the tier's bucket and the three zonal buckets of the Express class. Node crashes do not
-//! affect them.
+//! Simulated object storage: the tier's bucket. Node crashes do not affect it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Adoption, AdoptionJob, CatalogPart, Listing, WriteThrough};
+use engine::event::{Adoption, AdoptionJob, CatalogNote, CatalogPart, Listing};
 use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches};
 use model::GroupId;
-use model::config::MeteredClass;
 use table::Row;
 use tiering::inventory::{CatalogObject, InventoryStore, load_group, split_catalogs_and_notes, superseded_catalogs};
-use tiering::{Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, chunk_name, expect_ready};
+use tiering::{Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, expect_ready, note_name};
 
+use crate::faulty_put;
 use crate::rng::Rng;
-use crate::zones::{self, FaultSeverity};
 
 /// The objects that shards have stored.
 #[derive(Debug, Default, Clone)]
@@ -25,11 +23,10 @@ pub(crate) struct Bucket {
     catalogs: BTreeMap<(GroupId, String), Bytes>,
     /// Catalogs whose last part has not been written yet.
     partial_catalogs: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
-    /// Notes written through after a catalog. They are kept even once a newer catalog covers them.
+    /// Notes written after a catalog. They are kept even once a newer catalog covers them.
     notes: BTreeMap<(GroupId, String), Bytes>,
     /// The term of each group when an operator last confirmed a restore.
     pub(crate) confirmed_terms: BTreeMap<GroupId, u64>,
-    zones: [Zone; 3],
     pub(crate) counts: TierCounts,
 }
 
@@ -44,13 +41,6 @@ pub(crate) struct TierCounts {
     pub(crate) adopted: u64,
     /// The size of all chunks and catalogs that were stored, in bytes.
     pub(crate) uploaded_bytes: u64,
-}
-
-/// One zonal bucket of the Express class.
-#[derive(Debug, Default, Clone)]
-struct Zone {
-    chunks: MemoryChunkStore,
-    notes: BTreeMap<(GroupId, String), Bytes>,
 }
 
 /// Chunks are small enough that streams count as large and a segment yields several chunks.
@@ -79,24 +69,14 @@ impl Bucket {
         }
     }
 
-    /// Stores the objects of a write-through job.
-    pub(crate) fn write_through(&mut self, job: &WriteThrough, faults: FaultSeverity) -> Result<(), TierError> {
-        let objects = job.perform(PACKING.compression)?;
-        let mut buckets: Vec<_> = match job.class {
-            MeteredClass::Native | MeteredClass::Standard => vec![(&mut self.chunks, &mut self.notes)],
-            MeteredClass::Express => self.zones.iter_mut().map(|zone| (&mut zone.chunks, &mut zone.notes)).collect(),
-        };
+    /// Stores a note. If the request `fails`, the note may still be stored.
+    pub(crate) fn write_note(&mut self, note: &CatalogNote, fails: bool) {
+        let name = note_name(note.group, note.index, note.id);
         // Use a separate generator so that bucket faults do not consume random numbers from the rest of the run.
-        let mut rng = Rng::new(job.id.term << 40 | u64::from(job.group.0) << 32 | u64::from(job.id.number));
-        let written = zones::write(&objects, buckets.len(), faults, &mut rng);
-        for ((chunks, notes), mut stored) in buckets.iter_mut().zip(written.buckets) {
-            stored
-                .remove(&chunk_name(job.group, job.id))
-                .into_iter()
-                .for_each(|chunk| chunks.put(job.group, job.id, chunk));
-            notes.extend(stored.into_iter().map(|(name, note)| ((job.group, name), note)));
+        let mut rng = Rng::new(note.id.term << 40 | u64::from(note.group.0) << 32 | u64::from(note.id.number));
+        if faulty_put::put(&name, note.bytes.clone(), fails, &mut rng) {
+            self.notes.insert((note.group, name), note.bytes.clone());
         }
-        if written.is_acked { Ok(()) } else { Err(slow_down_error()) }
     }
 
     /// Performs the adoption of a survivor, and stores its copies of chunks.
@@ -113,33 +93,14 @@ impl Bucket {
         adoption
     }
 
-    /// Lists a group's chunks in all buckets, including chunks that no replica references.
+    /// Lists a group's chunks, including chunks that no replica references.
     pub(crate) fn list(&self, group: GroupId) -> Listing {
-        let all = self.zones.iter().map(|zone| &zone.chunks).chain([&self.chunks]);
-        let chunks: BTreeSet<_> = all.flat_map(|chunks| chunks.chunk_ids(group)).collect();
-        Listing { chunks: chunks.into_iter().collect(), confirmed_term: self.confirmed_term(group) }
+        Listing { chunks: self.chunks.chunk_ids(group).collect(), confirmed_term: self.confirmed_term(group) }
     }
 
-    /// Deletes the chunks from all buckets.
+    /// Deletes the chunks.
     pub(crate) fn delete(&mut self, group: GroupId, ids: &[ChunkId]) {
-        for chunks in self.zones.iter_mut().map(|zone| &mut zone.chunks).chain([&mut self.chunks]) {
-            ids.iter().for_each(|id| chunks.delete(group, *id));
-        }
-    }
-
-    /// Returns the tier as a restore sees it after zone `number % 3` is also lost. The other zones are copied into the
-    /// tier.
-    pub(crate) fn without_zone(&self, number: u64) -> Self {
-        let mut tier = Self { zones: Default::default(), ..self.clone() };
-        for (_, zone) in (0..).zip(&self.zones).filter(|(at, _)| *at != number % 3) {
-            for (group, id, object) in zone.chunks.objects() {
-                if !tier.chunks.contains(group, id) {
-                    tier.chunks.put(group, id, object.clone());
-                }
-            }
-            tier.notes.extend(zone.notes.clone());
-        }
-        tier
+        ids.iter().for_each(|id| self.chunks.delete(group, *id));
     }
 
     /// Returns true if the group has a catalog.

@@ -7,6 +7,7 @@
 //! - an acknowledged record is read at its position, a rejected record is never read, and no session continues after a
 //!   failure;
 //! - every stream has a claim, and a claim without a stream is removed once a client requests that name;
+//! - the creation of a claim is acknowledged only after its group has uploaded a note;
 //! - a deleted basin leaves nothing behind.
 //!
 //! The shards, [`engine::storage_class`] and the tier are the production code. The journal is modelled by its contract:
@@ -55,6 +56,8 @@ struct ClassSim {
     journals: BTreeMap<GroupId, SimJournal>,
     owners: BTreeMap<SimOwnerId, SimOwner>,
     tier: Bucket,
+    /// The value of `last_id` when each group last uploaded a note.
+    noted_at: BTreeMap<GroupId, u64>,
     basin: BasinId,
     /// The last client issues the simulator's own requests.
     clients: Vec<ClassClient>,
@@ -159,6 +162,7 @@ impl ClassSim {
             journals: classes.iter().chain(&[NAME_SHARD.group]).map(|group| (*group, SimJournal::new())).collect(),
             owners: owners.chain([NAME_SHARD]).map(|id| (id, SimOwner::new(id))).collect(),
             tier: Bucket::default(),
+            noted_at: BTreeMap::new(),
             basin: BasinId(0),
             clients: (0..=CLIENTS).map(|_| ClassClient::default()).collect(),
             pending: BTreeMap::new(),

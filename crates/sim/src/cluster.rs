@@ -423,7 +423,6 @@ pub(crate) fn small_shard(routes: Routes, has_tier: bool) -> ShardConfig {
         writer_idle_s: writers::IDLE_S,
         checkpoint_log_bytes: NEVER,
         has_tier,
-        has_express: has_tier,
         ..ShardConfig::for_tests(routes)
     }
 }

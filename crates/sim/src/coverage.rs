@@ -80,8 +80,6 @@ named! {
     CoveragePoint {
         LogFull, "an append is rejected because the log is full";
         TierMerged, "chunks in the tier are merged";
-        WrittenThrough, "records of a Standard or Express stream are written through before their ack";
-        WriteThroughTimeout, "an append to a Standard stream times out waiting for the tier";
         TierBehind, "an append is rejected because tier uploads are behind";
         Busy, "a reader is rejected as busy";
         Poisoned, "a poisoned session drops an input";

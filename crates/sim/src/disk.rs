@@ -16,7 +16,6 @@ use tiering::{Chunk, ChunkOptions, ChunkRegistry, MemoryChunkStore, TierError, T
 
 use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
-use crate::zones::FaultSeverity;
 
 /// Identifies a job submitted to the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -510,9 +509,7 @@ impl Disk {
                 DiskJob::Table(job) if rng.percent(50) => drop(self.run_table_job(job.clone())),
                 // This leaves objects whose upload is never reported.
                 DiskJob::Tier(TierJob::Upload(upload)) => self.store_some(upload, rng),
-                DiskJob::Tier(TierJob::WriteThrough(job)) if rng.percent(50) => {
-                    drop(self.tier.write_through(job, FaultSeverity::Severe))
-                }
+                DiskJob::Tier(TierJob::Note(job)) if rng.percent(50) => self.tier.write_note(job, true),
                 DiskJob::Checkpoint(_)
                 | DiskJob::Remove(_)
                 | DiskJob::Read { .. }

@@ -105,9 +105,9 @@ pub(crate) struct KafkaCounts {
 }
 
 impl KafkaWorkload {
-    /// Creates the clients of one topic in `basin`. With a tier, one partition is written through.
-    pub(crate) fn new(seed: u64, routes: &Routes, basin: &BasinInfo, has_tier: bool) -> Self {
-        let partition = |index| PartitionHistory::new(routes, basin, index, has_tier && index == 1);
+    /// Creates the clients of one topic in `basin`.
+    pub(crate) fn new(seed: u64, routes: &Routes, basin: &BasinInfo) -> Self {
+        let partition = |index| PartitionHistory::new(routes, basin, index);
         Self {
             rng: Rng::new(seed ^ 0x6b61_666b),
             partitions: (0..PARTITIONS).map(partition).collect(),
@@ -117,7 +117,7 @@ impl KafkaWorkload {
             consumers: (0..CONSUMERS).map(|_| Consumer::new()).collect(),
             admin: Admin::new(routes.clone()),
             compaction: CompactionWorkload::new(seed, routes, basin),
-            transactions: TransactionWorkload::new(seed, routes, basin, has_tier),
+            transactions: TransactionWorkload::new(seed, routes, basin),
             consumer_group: GroupWorkload::new(seed, routes, basin),
             phase: WorkloadPhase::Running,
         }

@@ -9,6 +9,7 @@ mod cli;
 mod cluster;
 mod coverage;
 mod disk;
+mod faulty_put;
 #[cfg(test)]
 mod full_log;
 mod kafka;
@@ -27,7 +28,6 @@ mod single_node;
 mod tier_jobs;
 mod trace;
 mod violation;
-mod zones;
 
 pub use cli::{SimArgs, run_command};
 pub use coverage::{Coverage, CoveragePoint, Fault, Phase};

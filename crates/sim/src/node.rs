@@ -7,7 +7,7 @@ use engine::allowances::{Ledger, Resources};
 use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig, segments_min};
-use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
+use model::{AccessToken, BasinName, ShardId, TokenId};
 use tiering::TierError;
 
 use crate::coverage::{Fault, Phase};
@@ -164,8 +164,6 @@ pub(crate) struct SimShard {
     pub checkpoint_failed: bool,
     /// Accumulated budget of streams to check since the last full check.
     pub check_budget: u64,
-    /// Acknowledged end of each Standard stream. Records up to there must survive the loss of the disk.
-    pub(crate) write_through_acked: BTreeMap<(GroupId, StreamId), u64>,
 }
 
 /// Expectations that the simulator holds a shard to.
@@ -204,7 +202,6 @@ impl SimShard {
             read_fault_us: None,
             checkpoint_failed: false,
             check_budget: 0,
-            write_through_acked: BTreeMap::new(),
         }
     }
 

@@ -138,10 +138,6 @@ impl Profile {
     /// Enables the tier, and tier faults if they are wanted.
     pub(crate) fn add_tier(&mut self, wanted: &[Fault]) {
         self.has_tier = true;
-        let classes = ["standard", "express"].into_iter().cycle();
-        for (config, class) in self.configs.iter_mut().skip(1).step_by(2).zip(classes) {
-            Arc::make_mut(config).storage_class = Some(class.into());
-        }
         if wanted.contains(&Fault::TierFails) {
             self.faults.insert(Fault::TierFails, Fault::TierFails.mean_us());
         }
@@ -171,7 +167,6 @@ impl Profile {
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             has_tier: self.has_tier,
             tier_flush_us: 7_000_000,
-            has_express: self.has_tier,
             ..ShardConfig::for_tests(self.routes.clone())
         }
     }

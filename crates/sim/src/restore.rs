@@ -409,7 +409,7 @@ const fn has_transactions(seed: u64) -> bool {
 
 fn config() -> ShardConfig {
     let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 });
-    ShardConfig { tier_flush_us: 2_000_000, has_express: false, ..small_shard(routes, true) }
+    ShardConfig { tier_flush_us: 2_000_000, ..small_shard(routes, true) }
 }
 
 fn basin() -> BasinName {

@@ -6,7 +6,6 @@ use tiering::TierError;
 
 use crate::bucket::{Bucket, slow_down_error};
 use crate::disk::{Disk, DiskJob, list_chunk_streams, merge_chunks};
-use crate::zones::FaultSeverity;
 
 /// An injected bucket failure: the request is rejected, or it succeeds but its response is lost. In an upload of
 /// several chunks, `Some(true)` fails the second chunk and `Some(false)` the first.
@@ -120,9 +119,9 @@ impl Disk {
                 tier.counts.deleted += chunks.len() as u64;
                 return None;
             }
-            TierJob::WriteThrough(job) => {
-                let written = tier.write_through(&job, if fails { FaultSeverity::Severe } else { FaultSeverity::Mild });
-                TierDone::WrittenThrough(job.group, job.id, written)
+            TierJob::Note(job) => {
+                tier.write_note(&job, fails);
+                TierDone::NoteWritten(job.group, job.id, fail_if(fails, Ok(())))
             }
             TierJob::Catalog(part) => {
                 tier.write_catalog(part);

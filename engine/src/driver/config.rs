@@ -129,8 +129,6 @@ pub struct NodeConfig {
     pub journals: Option<JournalHandle>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
-    /// See [`ShardConfig::has_express`].
-    pub has_express: bool,
     /// See [`ShardConfig::default_class`].
     pub default_class: MeteredClass,
     /// See [`ShardConfig::default_retention`].
@@ -170,7 +168,6 @@ impl NodeConfig {
             tier: None,
             journals: None,
             tier_flush_us: 60_000_000,
-            has_express: false,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
@@ -268,7 +265,6 @@ impl NodeConfig {
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
-            has_express: self.has_express,
             default_class: self.default_class,
             default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,

@@ -182,7 +182,7 @@ impl Drop for TierRequest {
             TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
             TierJob::Merge(_) => TierDone::Merged(Err(error())),
             TierJob::Adopt(job) => TierDone::Adopted(job.group, Err(error())),
-            TierJob::WriteThrough(job) => TierDone::WrittenThrough(job.group, job.id, Err(error())),
+            TierJob::Note(job) => TierDone::NoteWritten(job.group, job.id, Err(error())),
             TierJob::Read(id, _) => TierDone::Read(*id, Err(error())),
             TierJob::Probe => TierDone::Probed(BucketAccess::NONE),
             TierJob::UpdateChunks(..) | TierJob::Delete(..) => return,

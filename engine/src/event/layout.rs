@@ -12,7 +12,7 @@ pub struct StreamLayout {
     pub info: StreamInfo,
     /// The stream's configuration.
     pub config: Arc<ResolvedStreamConfig>,
-    /// The storage class, which is the server's default if the configuration names none.
+    /// The class in which the stream is stored. It can be Native although the configuration requests another.
     pub class: MeteredClass,
     /// The group that stores the stream.
     pub group: GroupId,

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::config::MeteredClass;
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use table::{Key, Row, Table};
@@ -38,8 +37,8 @@ pub enum TierJob {
     Merge(ChunkMergeJob),
     /// Compare the survivor of a lost quorum with the bucket, and replace the chunks that the lost replicas dropped.
     Adopt(AdoptionJob),
-    /// Upload appends whose acknowledgements wait for the upload.
-    WriteThrough(WriteThrough),
+    /// Upload a note with new claims, whose acknowledgements wait for it.
+    Note(CatalogNote),
     /// Delete these objects of a group, which no replica references.
     Delete(GroupId, Vec<ChunkId>),
     /// Check whether this node can write to the buckets. The job must complete within a few seconds.
@@ -79,9 +78,8 @@ pub enum TierDone {
     Merged(Result<Chunk, TierError>),
     /// The result of [`TierJob::Adopt`].
     Adopted(GroupId, Result<Adoption, TierError>),
-    /// The result of [`TierJob::WriteThrough`], with the chunk's ID. A failure is not retried, because the data is
-    /// uploaded later with its segment.
-    WrittenThrough(GroupId, ChunkId, Result<(), TierError>),
+    /// The result of [`TierJob::Note`], with the note's ID.
+    NoteWritten(GroupId, ChunkId, Result<(), TierError>),
     /// The result of [`TierJob::Probe`].
     Probed(BucketAccess),
 }
@@ -179,24 +177,13 @@ pub struct Adoption {
     pub(crate) trims: Vec<(StreamId, u64)>,
 }
 
-/// A write-through upload of appends to the Standard or Express streams of one group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WriteThrough {
-    /// The group.
-    pub group: GroupId,
-    /// The ID of the chunk that holds the frames.
-    pub id: ChunkId,
-    /// The storage class, which selects the buckets. Express has its own.
-    pub class: MeteredClass,
-    /// The frames, each with its index row. May be empty.
-    pub frames: Arc<Vec<(Row, Bytes)>>,
-    /// The metadata of the streams that are new or changed.
-    pub note: Option<CatalogNote>,
-}
-
-/// An incremental catalog, which holds only the streams of a group that changed since the last full catalog.
+/// An incremental catalog, which holds only some claims that are newer than the last full catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogNote {
+    /// The group.
+    pub group: GroupId,
+    /// An unused chunk ID, which makes the name of the object unique.
+    pub id: ChunkId,
     /// The applied index at which the note was written. A catalog that was started later supersedes the note.
     pub index: u64,
     /// The note, in the catalog format.

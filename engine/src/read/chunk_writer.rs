@@ -9,12 +9,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
-use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, TierError, chunk_name, merge, note_name};
+use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, TierError, merge};
 
 use crate::format::batch::records_count;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::log::tier_job::{ChunkMergeJob, SegmentRange, UploadJob, UploadedChunk, WriteThrough};
+use crate::log::tier_job::{ChunkMergeJob, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, span_of};
@@ -39,26 +39,6 @@ impl ChunkMergeJob {
             (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
         };
         merge(self.group, self.id, compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
-    }
-}
-
-impl WriteThrough {
-    /// Builds the objects to upload, each with its key: the chunk if there are frames, and the note if there is one.
-    ///
-    /// # Errors
-    ///
-    /// If the frames do not form a valid chunk.
-    pub fn perform(&self, compression: Compression) -> Result<Vec<(String, Bytes)>, TierError> {
-        let mut frames: Vec<_> = self.frames.iter().collect();
-        frames.sort_unstable_by_key(|(row, _)| row.key);
-        let mut chunk = ChunkBuilder::new(self.group, self.id, compression);
-        for (row, frame) in frames {
-            chunk.push(row, &[frame])?;
-        }
-        let chunk = chunk.finish()?;
-        let chunk = chunk.map(|(_, object)| (chunk_name(self.group, self.id), object.into()));
-        let note = self.note.as_ref().map(|note| (note_name(self.group, note.index, self.id), note.bytes.clone()));
-        Ok(chunk.into_iter().chain(note).collect())
     }
 }
 
@@ -252,7 +232,7 @@ enum RowOutcome {
 }
 
 /// Returns the index row of the frame at the start of `bytes`, or `None` if it is corrupt.
-pub(crate) fn row_for_encoded_frame(bytes: &[u8]) -> Option<Row> {
+fn row_for_encoded_frame(bytes: &[u8]) -> Option<Row> {
     let header = FrameHeader::decode(bytes).ok()?;
     Some(row_for_frame(&header, bytes.get(FRAME_HEADER_BYTES..header.frame_bytes())?))
 }

@@ -69,8 +69,6 @@ pub struct ShardConfig {
     pub has_tier: bool,
     /// The age in microseconds at which records are uploaded to the tier, however few there are.
     pub tier_flush_us: u64,
-    /// True if the Express storage class is available in addition to Standard. Express has its own buckets.
-    pub has_express: bool,
     /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
     /// The retention that the leader of the metadata group copies into each new basin.
@@ -110,7 +108,6 @@ impl ShardConfig {
             checkpoint_log_bytes: 1 << 20,
             has_tier: false,
             tier_flush_us: 5_000_000,
-            has_express: false,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
@@ -190,24 +187,11 @@ impl ShardConfig {
 }
 
 impl ShardConfig {
-    /// Returns a stream's storage class, or the default class if it has none.
+    /// Returns the storage class that a stream requests, or the default class if it requests none. Outside a class
+    /// shard, the stream is stored as Native whatever it requests.
     pub(crate) fn class_of(&self, config: &ResolvedStreamConfig) -> MeteredClass {
         let class = config.storage_class.as_deref();
         class.map_or(self.default_class, MeteredClass::from_name)
-    }
-
-    /// Returns a stream's storage class if its appends are written through.
-    pub(crate) fn writes_through(&self, config: &ResolvedStreamConfig) -> Option<MeteredClass> {
-        if self.class_group().is_some() {
-            return None;
-        }
-        let class = if config.claimed_by().is_some() { MeteredClass::Standard } else { self.class_of(config) };
-        let is_available = match class {
-            MeteredClass::Native => false,
-            MeteredClass::Standard => true,
-            MeteredClass::Express => self.has_express,
-        };
-        (self.has_tier && is_available).then_some(class)
     }
 }
 

@@ -110,8 +110,8 @@ pub struct ShardStats {
     pub tier_bytes_total: u64,
     /// Chunks merged by tier compaction.
     pub tier_merged_total: u64,
-    /// Write-through objects uploaded before acknowledging appends to Standard and Express streams.
-    pub tier_write_through_total: u64,
+    /// Uploads of notes with new claims that were started.
+    pub tier_notes_total: u64,
     /// Objects that this node deleted from the tier.
     pub tier_deleted_total: u64,
     /// Index rows missing from the tier because their records were corrupt on all replicas.

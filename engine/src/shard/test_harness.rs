@@ -484,18 +484,14 @@ impl Rig {
                 self.disk.tier.put(merge.group, merge.id, object);
                 self.step(Event::Tier(TierDone::Merged(Ok(chunk))));
             }
-            TierJob::WriteThrough(job) => {
+            TierJob::Note(job) => {
                 let result = if self.is_tier_down {
                     Err(TierError::Unavailable("503 slow down".to_owned()))
                 } else {
-                    let objects = job.perform(self.packing.compression).expect("frames are in order");
-                    if let Some((_, object)) = objects.into_iter().find(|(name, _)| name.ends_with(".chunk")) {
-                        self.disk.tier.put(job.group, job.id, object);
-                    }
-                    self.disk.notes.entry(job.group).or_default().extend(job.note.map(|note| note.bytes));
+                    self.disk.notes.entry(job.group).or_default().push(job.bytes);
                     Ok(())
                 };
-                self.step(Event::Tier(TierDone::WrittenThrough(job.group, job.id, result)));
+                self.step(Event::Tier(TierDone::NoteWritten(job.group, job.id, result)));
             }
             TierJob::Upload(upload) if self.is_tier_down => {
                 self.step(Event::Tier(TierDone::Uploaded(

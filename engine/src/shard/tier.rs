@@ -13,13 +13,13 @@
 
 mod backpressure;
 pub(crate) mod catalog;
+mod claim_notes;
 mod eviction;
 pub(crate) mod gc;
 mod idle_groups;
 mod merge;
 mod purge;
 mod scrub;
-pub(crate) mod write_through;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -47,11 +47,11 @@ use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::tier::backpressure::{TierBackpressure, is_overdue};
 use crate::shard::tier::catalog::{CatalogChanges, CatalogUploads, LastCatalog};
+use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
-use crate::shard::tier::write_through::WriteThroughState;
 use crate::stream::op::ControlOp;
 
 /// The local tier state of one group. The replicated state is in the group's `TieredState`.
@@ -92,7 +92,7 @@ pub(crate) struct Tier {
     catalogs: CatalogUploads,
     merger: ChunkMerger,
     scrub: Scrub,
-    write_through: WriteThroughState,
+    pub(crate) claim_notes: ClaimNotes,
     backpressure: TierBackpressure,
     /// The current segment, and the time since which it has had records.
     filling: (Option<SegmentNo>, Option<u64>),
@@ -165,7 +165,7 @@ impl Tier {
             catalogs: CatalogUploads::default(),
             merger: ChunkMerger::default(),
             scrub: Scrub::default(),
-            write_through: WriteThroughState::default(),
+            claim_notes: ClaimNotes::default(),
             backpressure: TierBackpressure::default(),
             filling: (None, None),
             pending_since: BTreeMap::new(),
@@ -183,7 +183,7 @@ impl Tier {
             per_group,
             uploads,
             garbage,
-            write_through,
+            claim_notes,
             // These end their job when they find the group missing.
             catalogs: _,
             merger: _,
@@ -203,7 +203,7 @@ impl Tier {
         per_group.remove(group.slot);
         uploads.retain(|id, upload| *id != group.id || upload.awaits_result());
         garbage.remove_group(group.slot);
-        write_through.remove_group(group.slot)
+        claim_notes.remove_group(group.slot)
     }
 
     /// Returns the last segment up to which the log is completely in the tier.
@@ -250,7 +250,7 @@ impl Tier {
             self.catalogs.next_us(),
             self.merger.next_us(),
             self.scrub.at_us,
-            self.write_through.next_us(groups, is_draining),
+            self.claim_notes.next_us(groups, is_draining),
             self.backpressure.next_us(),
         ])
     }
@@ -324,8 +324,7 @@ impl Tier {
             self.pending_since.extend(closed.map(|closed| (closed, since_us.unwrap_or(step.now.mono_us))));
         }
         let leads = || step.groups.iter().any(|group| group.leader_state.is_some());
-        let is_wanted = || self.write_through.wants_segment(step.groups);
-        if !current.is_some_and(|current| indexer.tables().has_unflushed_entries(current) || is_wanted()) || !leads() {
+        if !current.is_some_and(|current| indexer.tables().has_unflushed_entries(current)) || !leads() {
             self.filling.1 = None;
             return false;
         }
@@ -355,12 +354,10 @@ impl Tier {
     fn next_flush_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
         let config = &step.cx.config;
         let log = &*step.log;
-        let groups = &*step.groups;
         let is_ready = log.segments().has_ready() && log.writer().may_seal();
-        let is_wanted = || self.write_through.wants_segment(groups);
         let since_us = self.filling.1.filter(|_| is_ready)?;
         if !self.has_tier_backlog(step) {
-            return Some(if is_wanted() { since_us } else { since_us + config.tier_flush_us });
+            return Some(since_us + config.tier_flush_us);
         }
         // Each flush uses up a segment, however empty, and none is freed while any group's leader cannot upload.
         let indexed_through = indexer.tables().indexed_through();
@@ -494,7 +491,6 @@ impl Tier {
             // A draining shard ignores the result.
             Ok(_) if step.cx.is_draining => {}
             Ok(all) => {
-                self.write_through.on_upload_succeeded();
                 for stored in &all {
                     step.cx.stats.tier_lost_rows_total += u64::from(stored.has_lost_records);
                     step.cx.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
@@ -663,11 +659,6 @@ impl Tier {
         self.tier_pending_upload_bytes(config, log, indexer).saturating_sub(transient_bytes)
     }
 
-    /// Records that a segment was closed early.
-    pub(crate) fn on_segment_closed(&mut self, groups: &Groups) {
-        self.write_through.on_segment_closed(groups);
-    }
-
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self, groups: &Groups) {
         assert!(
@@ -687,12 +678,12 @@ impl Tier {
                 assert!(!chunks.is_empty(), "a finished upload must have a result to record");
             }
         }
-        self.write_through.check_invariants();
+        self.claim_notes.check_invariants();
     }
 
     /// Returns true if a reply waits for an upload or is delayed by backpressure.
     pub(crate) fn holds_replies(&self) -> bool {
-        !self.write_through.is_idle() || !self.backpressure.is_idle()
+        !self.claim_notes.is_idle() || !self.backpressure.is_idle()
     }
 }
 

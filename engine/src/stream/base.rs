@@ -197,7 +197,7 @@ impl NewBase {
         StreamName::hidden(&format!("{:016x}.{:016x}", self.owner.0, self.id.0))
     }
 
-    /// Returns the configuration of every base. Its owner decides on retention, and it is never written through.
+    /// Returns the configuration of every base. Its owner decides on retention.
     pub(crate) fn config() -> Arc<ResolvedStreamConfig> {
         let storage_class = Some("native".into());
         let retention = Some(RetentionPolicy::Infinite);

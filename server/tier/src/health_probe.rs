@@ -47,7 +47,7 @@ impl TierContext {
 }
 
 async fn probe(zones: &Zones) -> Result<(), TierError> {
-    zones.create(&[("probe/health".to_owned(), Bytes::from_static(b"millrace"))]).await
+    zones.create("probe/health", Bytes::from_static(b"millrace")).await
 }
 
 /// A probe fails when none of its requests has made progress for this long.

@@ -21,10 +21,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
 use engine::event::{
-    AdoptionJob, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames, WriteThrough,
+    AdoptionJob, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames,
 };
-use engine::shard::write_through_bytes_max;
-use model::config::MeteredClass;
 use model::lineage::{awaits_confirmation, needs_renewal};
 use model::{GroupId, ShardId, StreamId};
 use node::settings::Settings;
@@ -38,7 +36,7 @@ use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::progress::{self, Progress};
 use tiering::read_cache::ReadCache;
 use tiering::zones::{STRAGGLER_MIB_MAX, Zones};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name, note_name};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
@@ -254,7 +252,7 @@ impl Tier {
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
                 TierJob::Merge(merge) => threads.spawn(context.merge(merge, request)),
                 TierJob::Adopt(job) => threads.spawn(context.adopt(job, request)),
-                TierJob::WriteThrough(job) => threads.spawn(context.write_through(job, request)),
+                TierJob::Note(job) => threads.spawn(context.write_note(job, request)),
                 TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
             }
         });
@@ -266,7 +264,7 @@ impl Tier {
 struct TierContext {
     read_cache: Arc<ReadCache>,
     journals: BTreeMap<GroupId, Arc<JournalLocation>>,
-    /// The destination of write-through uploads for the Native and Standard classes.
+    /// The tier's own bucket, which also holds the Standard class.
     standard: Zones,
     express: Zones,
     packing: ChunkOptions,
@@ -462,26 +460,17 @@ impl TierContext {
         self.standard.buckets().iter().chain(self.express.buckets())
     }
 
-    async fn write_through(self: Arc<Self>, job: WriteThrough, request: TierRequest) {
-        let group = job.group;
-        let id = job.id;
-        let written = self.checked_upload(self.upload_write_through(job)).await;
+    async fn write_note(self: Arc<Self>, note: CatalogNote, request: TierRequest) {
+        let CatalogNote { group, id, index, bytes } = note;
+        let written = self.checked_upload(self.standard.create(&note_name(group, index, id), bytes)).await;
         if written.is_ok() {
             self.claim.mark_used();
         }
 
         if let Err(reason) = &written {
-            tracing::info!(error = %reason, "write-through to the tier failed; retrying");
+            tracing::info!(error = %reason, "upload of a note to the tier failed; retrying");
         }
-        request.complete(TierDone::WrittenThrough(group, id, written));
-    }
-
-    async fn upload_write_through(&self, job: WriteThrough) -> Result<(), TierError> {
-        let zones = match job.class {
-            MeteredClass::Native | MeteredClass::Standard => &self.standard,
-            MeteredClass::Express => &self.express,
-        };
-        zones.create(&job.perform(self.packing.compression)?).await
+        request.complete(TierDone::NoteWritten(group, id, written));
     }
 
     /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
@@ -539,8 +528,8 @@ pub fn open_express(urls: &str) -> anyhow::Result<Vec<Bucket>> {
         .collect()
 }
 
-/// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, reads and chunks in progress,
-/// and write-through data.
+/// Returns the tier's worst-case memory in bytes: the read cache, the disk cache's index, and reads and chunks in
+/// progress.
 pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     if settings.tier.is_empty() {
         return 0;
@@ -548,14 +537,12 @@ pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
     let disk_cache = DiskCache::memory_bytes(settings.tier_disk_cache_bytes_max.0);
     let late = if settings.tier_express.is_empty() { 0 } else { (2 * STRAGGLER_MIB_MAX as u64) << 20 };
     let classes = (1 + u64::from(!settings.tier_express.is_empty())) * u64::from(settings.class_shards);
-    let write_through =
-        u64::from(shards) * write_through_bytes_max(shards) as u64 + classes * write_through_bytes_max(1) as u64;
+
     settings.tier_cache_bytes_max.0
         + disk_cache
         + late
         + ((READS_MIB_MAX as u64) << 20)
         + chunk_memory(settings).bytes_max(shards.into(), classes)
-        + write_through
         + classes * FETCH_BYTES_MAX
 }
 

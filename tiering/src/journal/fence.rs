@@ -97,7 +97,7 @@ impl Slots {
 
     /// Stores an object in a majority of the buckets.
     pub(super) async fn fill(&self, slot: Slot, object: Bytes) -> Result<(), TierError> {
-        self.zones.create(&[(self.name(slot), object)]).await.map_err(|failure| match failure {
+        self.zones.create(&self.name(slot), object).await.map_err(|failure| match failure {
             TierError::Lost(_) => self.taken_over_error(),
             TierError::Unavailable(_) => failure,
         })

@@ -213,6 +213,13 @@ impl ClassSim {
 
     pub(super) fn on_reply(&mut self, token: u64, reply: Reply) -> Result<(), ScenarioViolation> {
         let Some((owner, requester)) = self.pending.remove(&token) else { return Ok(()) };
+        if let Reply::Stream(info, Provision::Created) = &reply
+            && info.claimed_by.is_some()
+            && let Requester::Search(client_op, _) = &requester
+            && self.noted_at.get(&self.target(client_op.name).group).is_none_or(|id| *id < token)
+        {
+            return Err(violation!("the claim of {} was acknowledged before it reached the tier", info.name));
+        }
         let result = if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) };
         match requester {
             Requester::Search(client_op, search) => self.continue_search(client_op, search, owner, result),

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierJob};
+use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierDone, TierJob};
 use engine::shard::{Shard, ShardConfig};
 use engine::storage_class::{ClassResponse, InFlightRequests};
 use model::{GroupId, Routes, Unavailable};
@@ -319,6 +319,9 @@ impl ClassSim {
         if let Some(event) =
             disk.finish(work).and_then(|(job, read)| disk.completion_event(job, read, &mut self.tier, fault))
         {
+            if let Event::Tier(TierDone::NoteWritten(group, _, Ok(()))) = &event {
+                self.noted_at.insert(*group, self.last_id);
+            }
             self.step(id, event, effects);
         }
     }

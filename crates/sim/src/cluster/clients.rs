@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use engine::event::{Append, Op, Reply, StreamSpec, Target};
-use model::config::{BasinConfig, ResolvedStreamConfig};
-use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamConfig, StreamName, Unavailable};
+use model::config::BasinConfig;
+use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamName, Unavailable};
 
 use super::scenario::{Procedure, STREAMS};
 use super::worker::Destination;
@@ -130,20 +130,9 @@ impl Cluster {
 
     pub(super) fn build_append(&self, attempt: Attempt, stream: usize, parts: &[RecordSpec<'_>]) -> Append {
         Append {
-            create: Some(StreamSpec { config: self.config_of(stream), cipher: None }),
+            create: Some(StreamSpec { config: Arc::default(), cipher: None }),
             ..Append::new(self.target(stream), payload::batch(attempt, parts, None))
         }
-    }
-
-    /// Returns true for write-through streams: every second stream, if there is a tier.
-    pub(super) const fn is_write_through(&self, stream: usize) -> bool {
-        self.scenario.has_tier && stream % 2 == 1
-    }
-
-    fn config_of(&self, stream: usize) -> Arc<ResolvedStreamConfig> {
-        let storage_class =
-            self.is_write_through(stream).then(|| if stream % 4 == 1 { "standard" } else { "express" }.into());
-        Arc::new(StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default()))
     }
 
     pub(super) fn any_running_node(&mut self) -> Option<usize> {

@@ -173,8 +173,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Simulates the loss of all disks, and verifies that the tier has every acknowledged record of the write-through
-    /// streams.
+    /// Simulates the loss of all disks, and verifies that the tier has every acknowledged record.
     fn verify_restore(&mut self) -> Result<(), ScenarioViolation> {
         let config = ShardConfig {
             membership: NodeMembership::standalone(),
@@ -184,13 +183,15 @@ impl Cluster {
         if !config.has_tier {
             return Ok(());
         }
-        let tier = self.tier.without_zone(self.last_event_id);
+        // Leave time for the upload of the records that the earlier checks have appended.
+        self.run_for(3 * HEAL_US)?;
+        let tier = self.tier.clone();
         let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
         let (log, _) =
             noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
-        for stream in (0..self.streams.len()).filter(|stream| self.is_write_through(*stream)).collect::<Vec<_>>() {
+        for stream in 0..self.streams.len() {
             let send =
                 |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
             let found = self.read_all(stream, send)?.unwrap_or_default();

@@ -23,7 +23,7 @@ impl Cluster {
             holder: Holder::ANONYMOUS,
         })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
-        let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info, self.scenario.has_tier);
+        let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info);
         for op in workload.setup_ops() {
             self.send_with_retries(&op)?;
         }

@@ -12,7 +12,6 @@ use std::collections::BTreeSet;
 
 use engine::event::{BucketAccess, Event, Op, TierDone, TierJob};
 use model::GroupId;
-use model::config::MeteredClass;
 
 use super::clients::StreamOutcomes;
 use super::worker::Destination;
@@ -94,13 +93,8 @@ impl Cluster {
         };
         let done = match job {
             TierJob::Probe => TierDone::Probed(access),
-            TierJob::WriteThrough(job) => {
-                if if job.class == MeteredClass::Express { access.express } else { access.tier } {
-                    return false;
-                }
-                TierDone::WrittenThrough(job.group, job.id, Err(slow_down_error()))
-            }
             _ if access.tier => return false,
+            TierJob::Note(note) => TierDone::NoteWritten(note.group, note.id, Err(slow_down_error())),
             TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(slow_down_error())),
             TierJob::Read(id, _) => TierDone::Read(*id, Err(slow_down_error())),
             TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down_error())),
@@ -134,12 +128,11 @@ impl LastingScenario<'_> {
         self.check_recovery(&homes)
     }
 
-    /// Gives each data group a Native, a Standard and an Express stream.
+    /// Gives each data group one stream for bulk load, and two with small records.
     fn add_writers(&mut self) {
         let groups = self.cluster.routes.data_groups().to_vec();
         let bulk_bytes = BULK_BYTES_PER_ROUND / groups.len();
         for group in groups {
-            // The number of a stream determines its storage class.
             for (remainder, body_bytes) in [(0, bulk_bytes), (1, SMALL_BYTES), (3, SMALL_BYTES)] {
                 let mut numbers = (remainder..10_000).step_by(4);
                 let stream = numbers.find(|at| self.cluster.target(*at).group == group).expect("names hash evenly");
@@ -237,20 +230,17 @@ impl LastingScenario<'_> {
         for _ in 0..duration_us / ROUND_US {
             (0..self.writers.len()).for_each(|at| self.append(at, load));
             self.cluster.run_for(ROUND_US)?;
-            let is_bucket_down = self.cluster.outages.len() == self.cluster.nodes.len();
             for writer in &mut self.writers {
                 let end = self.cluster.streams[writer.stream].acked_end;
                 let now_us = self.cluster.now_us;
-                let needs_bucket = self.cluster.is_write_through(writer.stream);
-                if std::mem::replace(&mut writer.acked_end, end) < end || (needs_bucket && is_bucket_down) {
+                if std::mem::replace(&mut writer.acked_end, end) < end {
                     writer.acked_us = now_us;
                 }
-                let stall_us_max = if needs_bucket { DETECTION_US } else { NATIVE_STALL_US_MAX };
-                if now_us - writer.acked_us > stall_us_max {
+                if now_us - writer.acked_us > STALL_US_MAX {
                     return Err(violation!(
                         "s{} had no acknowledgement for {} s",
                         writer.stream,
-                        stall_us_max / 1_000_000
+                        STALL_US_MAX / 1_000_000
                     ));
                 }
             }
@@ -262,7 +252,7 @@ impl LastingScenario<'_> {
         let cluster = &mut *self.cluster;
         let writer = &mut self.writers[at];
         let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
-        let is_bulk = load == Load::Bulk && !cluster.is_write_through(writer.stream);
+        let is_bulk = load == Load::Bulk && writer.body_bytes > SMALL_BYTES;
         if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
             return;
         }
@@ -294,7 +284,7 @@ impl LastingScenario<'_> {
 enum Load {
     /// Every stream gets a small append now and then.
     Light,
-    /// In addition, the Native streams get [`BULK_BYTES_PER_ROUND`].
+    /// In addition, the bulk streams get [`BULK_BYTES_PER_ROUND`].
     Bulk,
 }
 
@@ -319,5 +309,5 @@ const LIGHT_ROUNDS: u64 = 6;
 const DETECTION_US: u64 = 30_000_000;
 const SETTLING_US: u64 = 10_000_000;
 const STEADY_US: u64 = 25_000_000;
-const NATIVE_STALL_US_MAX: u64 = 12_000_000;
+const STALL_US_MAX: u64 = 12_000_000;
 const RECOVERY_US_MAX: u64 = 120_000_000;

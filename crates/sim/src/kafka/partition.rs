@@ -52,7 +52,7 @@ pub(crate) struct ReadCall {
 }
 
 impl PartitionHistory {
-    pub(crate) fn new(routes: &Routes, basin: &BasinInfo, index: usize, is_write_through: bool) -> Self {
+    pub(crate) fn new(routes: &Routes, basin: &BasinInfo, index: usize) -> Self {
         let stream = StreamName::try_from(format!("{TOPIC_NAME}/{index}").as_str()).expect("valid");
         let target = Target {
             group: routes.group(Slot::of(&basin.name, &stream)),
@@ -63,8 +63,7 @@ impl PartitionHistory {
             create_token: CreateToken::default(),
             holder: Holder::ANONYMOUS,
         };
-        let storage_class = is_write_through.then(|| "standard".into());
-        let mut config = StreamConfig { storage_class, ..StreamConfig::default() }.resolve(&StreamConfig::default());
+        let mut config = StreamConfig::default().resolve(&StreamConfig::default());
         config.partition =
             Some(PartitionBinding { topic_id: TOPIC_ID, revision: 1, new_producer_id_min: 0, is_adopted: false });
         let spec = StreamSpec { config: Arc::new(config), cipher: None };

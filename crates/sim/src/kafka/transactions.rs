@@ -83,9 +83,9 @@ pub(crate) struct TransactionCounts {
 }
 
 impl TransactionWorkload {
-    pub(crate) fn new(seed: u64, routes: &Routes, basin: &BasinInfo, has_write_through: bool) -> Self {
+    pub(crate) fn new(seed: u64, routes: &Routes, basin: &BasinInfo) -> Self {
         let mut rng = Rng::new(seed ^ 0x0074_786e);
-        let mut histories = Histories::new(routes, basin, has_write_through);
+        let mut histories = Histories::new(routes, basin);
         let versions = [TransactionVersion::V1, TransactionVersion::V2].into_iter().cycle().take(PRODUCERS);
         Self {
             basin: basin.id,

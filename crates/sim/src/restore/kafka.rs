@@ -31,7 +31,7 @@ impl RestoreProducer {
         routes: &Routes,
         basin: &BasinInfo,
     ) -> Result<Self, ScenarioViolation> {
-        let partition = PartitionHistory::new(routes, basin, 0, false);
+        let partition = PartitionHistory::new(routes, basin, 0);
         node.request(partition.create_op())?;
         node.run_for(CATALOG_US_MAX)?;
         let next = ProducerSequence { id: 1, epoch: 0, sequence: 0 };

@@ -28,7 +28,7 @@ impl RestoreTransactions {
         routes: &Routes,
         basin: &BasinInfo,
     ) -> Result<Self, ScenarioViolation> {
-        let workload = TransactionWorkload::new(seed, routes, basin, false);
+        let workload = TransactionWorkload::new(seed, routes, basin);
         workload.setup_ops().try_for_each(|op| node.request(op).map(drop))?;
         Ok(Self { workload, calls: BTreeMap::new() })
     }

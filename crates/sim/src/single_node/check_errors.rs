@@ -18,12 +18,6 @@ impl SingleNodeSim {
         pending: &PendingClientRequest,
         failure: &Failure,
     ) -> Result<(), Violation> {
-        if let Failure::Unavailable(indefinite @ (Unavailable::LeaderUnreachable | Unavailable::TierTimeout)) = failure
-        {
-            // The outcome is unknown, so the append may be in the log.
-            self.attempts.settle(token);
-            return self.check_unavailable(pending, indefinite);
-        }
         if matches!(pending.kind, ClientRequestKind::Append { .. })
             && let Some(sent) = self.attempts.reject(token)
             && let Some((_, first)) = sent.log_position
@@ -78,12 +72,6 @@ impl SingleNodeSim {
             }
             Unavailable::SessionPoisoned if matches!(pending.kind, ClientRequestKind::Append { .. }) => {
                 self.coverage.point(CoveragePoint::Poisoned);
-                Ok(())
-            }
-            Unavailable::TierTimeout | Unavailable::LeaderUnreachable
-                if self.nodes[0].shards[usize::from(pending.shard.0)].config.has_tier =>
-            {
-                self.coverage.point(CoveragePoint::WriteThroughTimeout);
                 Ok(())
             }
             Unavailable::Draining if self.clients_stopped => Ok(()),

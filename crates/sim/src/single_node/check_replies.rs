@@ -1,7 +1,6 @@
 //! Reply checks: every reply is compared with the oracle at the instant it leaves the shard.
 
 use engine::event::{Provision, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo};
-use model::config::MeteredClass;
 use model::stored::StoredRecords;
 use model::{BasinId, Failure, Position, ShardId, StreamId, StreamName};
 
@@ -327,12 +326,6 @@ impl SingleNodeSim {
         if appended.end.seq_num != end || appended.tail.seq_num < end {
             let message = format!("append {token} of {} records is acknowledged with {appended:?}", sent.records_count);
             return violated(Rule::Atomic, message);
-        }
-        let sim_shard = &mut self.nodes[node].shards[usize::from(pending.shard.0)];
-        if sim_shard.config.has_tier && appended.class != MeteredClass::Native {
-            let group = pending.request_target.as_ref().expect("a stream request has a target").group;
-            let acked = sim_shard.write_through_acked.entry((group, appended.stream)).or_default();
-            *acked = (*acked).max(end);
         }
         self.check_reported_tail(node, pending, Some(appended.stream), appended.tail)
     }

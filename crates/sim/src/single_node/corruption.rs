@@ -7,14 +7,12 @@
 //! One case is undetectable: the loss of the very last extents, when nothing on the disk was written after them
 //! (docs/concepts/durability.md).
 
-use std::collections::BTreeMap;
-
 use engine::event::{Now, Op, Reply};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, noted_basins, restore};
 use model::placement::Placement;
 use model::stored::StoredRecords;
-use model::{Failure, GroupId, Routes, ShardId, StreamId};
+use model::{Failure, Routes, ShardId};
 
 use super::SingleNodeSim;
 use super::crash::{audit_lease, checkpoint_durable, replay_end, target_of};
@@ -363,14 +361,13 @@ pub(super) fn check_reads(
     Ok(reported_corruption)
 }
 
-/// Restores the log from the tier alone, and checks that it holds a prefix of every stream. For Standard streams, the
-/// prefix must include every acknowledged record.
+/// Restores the log from the tier alone, and checks that it holds a prefix of every stream.
 ///
 /// Returns true if every group had a catalog.
 pub(super) fn check_restore(sim_shard: &crate::node::SimShard, now: Now) -> Result<bool, Violation> {
     let ids: Vec<_> = sim_shard.oracle.groups().map(|group| group.id()).collect();
     let has_all_catalogs = ids.iter().all(|id| sim_shard.disk.tier.has_catalog(*id));
-    let tier = sim_shard.disk.tier.without_zone(now.mono_us);
+    let tier = sim_shard.disk.tier.clone();
     let groups: Vec<_> = ids.iter().map(|id| tier.group(*id)).collect();
     let restored = noted_basins(&groups).and_then(|basins| restore(&sim_shard.config, groups, &basins, 0));
     let (log, _) = match restored {
@@ -382,17 +379,12 @@ pub(super) fn check_restore(sim_shard: &crate::node::SimShard, now: Now) -> Resu
         Ok(recovered_shard) => recovered_shard,
         Err(error) => return violated(Rule::Recovery, format!("recovery of the restored log failed: {error}")),
     };
-    check_prefixes(&sim_shard.oracle, &mut recovered_shard, &disk, &sim_shard.write_through_acked)?;
+    check_prefixes(&sim_shard.oracle, &mut recovered_shard, &disk)?;
     Ok(has_all_catalogs)
 }
 
 /// Checks that each stream of a restored log is a prefix of the original stream.
-fn check_prefixes(
-    oracle: &ShardOracle,
-    recovered_shard: &mut RecoveredShard,
-    disk: &Disk,
-    acked: &BTreeMap<(GroupId, StreamId), u64>,
-) -> Result<(), Violation> {
+fn check_prefixes(oracle: &ShardOracle, recovered_shard: &mut RecoveredShard, disk: &Disk) -> Result<(), Violation> {
     for (group, id, stream) in oracle.streams().filter(|(_, _, s)| s.deleted_ms.is_none()) {
         // The stream may have been created after the last upload.
         let tail =
@@ -400,12 +392,6 @@ fn check_prefixes(
                 Some(Reply::Tail(tail)) => Some(tail.seq_num),
                 Some(_) | None => None,
             };
-        let acked = acked.get(&(group, id)).copied().filter(|acked| *acked > stream.trim_point);
-        if acked.is_some_and(|acked| tail.is_none_or(|tail| tail < acked)) {
-            let message =
-                format!("stream `{}` was restored up to {tail:?} but acknowledged up to {acked:?}", stream.name);
-            return violated(Rule::AckedIsDurable, message);
-        }
         let Some(tail) = tail else { continue };
         if tail > stream.tail.seq_num {
             return violated(

@@ -14,7 +14,6 @@ use crate::disk::{DiskJob, DiskJobId, list_chunk_streams, merge_chunks};
 use crate::node::{CheckpointPhase, TablesPhase};
 use crate::oracle::LoggedBatch;
 use crate::violation::{Rule, Violation, violated};
-use crate::zones::FaultSeverity;
 
 impl SingleNodeSim {
     /// Adds an event to a shard's inbox and schedules a burst.
@@ -553,13 +552,7 @@ impl SingleNodeSim {
                 let merged = merge_chunks(&mut self.nodes[node].shards[at].disk.tier.chunks, &merge);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::Merged(merged)));
             }
-            DiskJob::Tier(TierJob::WriteThrough(job)) => {
-                self.coverage.point(CoveragePoint::WrittenThrough);
-                let group = job.group;
-                let id = job.id;
-                let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Mild);
-                self.enqueue_event(node, shard, Event::Tier(TierDone::WrittenThrough(group, id, written)));
-            }
+            DiskJob::Tier(TierJob::Note(_)) => unreachable!("only a node with class shards has claims"),
             DiskJob::Tier(TierJob::Probe | TierJob::Adopt(_)) => unreachable!("only a cluster has these jobs"),
             DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {}
             DiskJob::Prepare { segment, recycled, .. } => {

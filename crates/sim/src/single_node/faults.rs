@@ -13,7 +13,6 @@ use crate::coverage::Fault;
 use crate::disk::{Disk, DiskJob, DiskJobId, merge_chunks};
 use crate::node::{BitRot, TablesPhase};
 use crate::violation::Violation;
-use crate::zones::FaultSeverity;
 
 impl SingleNodeSim {
     /// Injects a fault, and schedules the next one of its kind if it repeats.
@@ -175,10 +174,7 @@ impl SingleNodeSim {
                 Event::Tier(TierDone::GcCandidatesListed(Err(slow_down_error())))
             }
             DiskJob::Tier(TierJob::Catalog(_)) => Event::Tier(TierDone::CatalogWritten(Err(slow_down_error()))),
-            DiskJob::Tier(TierJob::WriteThrough(job)) => {
-                let written = self.nodes[node].shards[at].disk.tier.write_through(&job, FaultSeverity::Severe);
-                Event::Tier(TierDone::WrittenThrough(job.group, job.id, written))
-            }
+            DiskJob::Tier(TierJob::Note(_)) => unreachable!("only a node with class shards has claims"),
             DiskJob::Tier(TierJob::Probe | TierJob::Adopt(_)) => unreachable!("only a cluster has these jobs"),
             DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {
                 unreachable!("chunk list updates and deletions are not submitted as jobs")

@@ -76,10 +76,6 @@ impl Dispatcher {
                 .unwrap_or(full));
         }
         let stream_ref = self.resolve_to_write(step, &target, create)?;
-        if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
-            return Err((Unavailable::TierBehind.into(), step.groups.apply_point(stream_ref)));
-        }
-        step.groups.remember_basin_name(&step.cx.config, stream_ref, &target);
         let stream = step.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
         let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
         let cipher = stream.applied.cipher;
@@ -249,7 +245,7 @@ impl Dispatcher {
             holder: target.holder,
         };
         pending.streams.create(stream, index);
-        step.groups.remember_basin_name(&step.cx.config, StreamRef { slot, id }, target);
+        step.groups.remember_basin_name(StreamRef { slot, id }, target);
         let reply = to.map(|to| (to, Reply::Stream(info, crate::event::Provision::Created)));
         step.stage_control(slot, op, reply);
         Ok(StreamRef { slot, id })

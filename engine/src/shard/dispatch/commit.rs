@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use model::planted_bugs::{Mutation, planted};
 use model::{GroupId, StreamId};
 
-use crate::event::{Appended, Effect, Reply};
+use crate::event::{Appended, Effect};
 use crate::log::Lsn;
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
@@ -18,7 +18,6 @@ use crate::shard::groups::{ApplyEffects, IndexingParams};
 use crate::shard::log::stage::{BatchReply, PersistId, StagedOp};
 use crate::shard::step_budget::APPLY_COST;
 use crate::shard::tier::catalog::needs_prompt_catalog;
-use crate::shard::tier::write_through::AckTiming;
 use crate::stream::op::{BatchOp, ControlOp};
 
 /// The streams that received records and have waiting readers.
@@ -170,7 +169,6 @@ impl Dispatcher {
                     times.durable_us = durable_us;
                     let frame_lsn = lsn.plus(u64::from(op.offset));
                     let tail = self.apply_batch(step, slot, index, &op, frame_lsn);
-                    let ack_timing = self.tier.buffer_write_through_batch(step, slot, index, &op, frame_lsn);
                     let stream = (group_id, op.stream);
                     if self.reader.is_awaited(stream) {
                         woken.insert(stream);
@@ -182,21 +180,14 @@ impl Dispatcher {
                     let end = op.end;
                     let trim_point = written.map_or(0, |written| written.trim_point);
                     let appended = Appended { start, end, tail, trim_point, stream: op.stream, class, times };
-                    last = Some((op.stream, appended));
+                    last = Some(appended);
                     match to {
-                        BatchReply::Ack(to) if ack_timing == AckTiming::Now => {
+                        BatchReply::Ack(to) => {
                             let ack = AppendAck { to, appended, group: group_id, frame_bytes: op.frame_bytes };
                             self.tier.ack_with_backpressure(step, &mut self.replicator, ack);
                         }
-                        BatchReply::Ack(to) => self.tier.reply_applied(
-                            step,
-                            &mut self.replicator,
-                            ack_timing,
-                            to,
-                            Reply::Appended(appended),
-                        ),
                         BatchReply::With(to, reply) => {
-                            self.tier.reply_applied(step, &mut self.replicator, ack_timing, to, *reply)
+                            self.replicator.reply_committed(&step.cx.config, to, *reply, step.effects);
                         }
                         BatchReply::NoReply => {}
                     }
@@ -219,16 +210,10 @@ impl Dispatcher {
                     self.on_control_applied(step, slot, &op);
                     self.on_rows_changed(step, slot, &op);
                     if let ControlOp::Origin { node, number } = op {
-                        let appended = last.take().filter(|(stream, _)| {
-                            !step.groups.is_write_through(&step.cx.config, StreamRef { slot, id: *stream })
-                        });
-                        let appended = appended.map(|(_, appended)| appended);
-                        self.replicator.on_forwarded_append_applied(step, slot, node, number, appended);
+                        self.replicator.on_forwarded_append_applied(step, slot, node, number, last.take());
                     }
-                    let ack_timing =
-                        self.tier.buffer_write_through_change(&step.cx.config, step.groups, slot, index, &op);
-                    if let Some((to, reply)) = reply {
-                        self.tier.reply_applied(step, &mut self.replicator, ack_timing, to, reply);
+                    if let Some((to, reply)) = self.tier.claim_notes.on_control_applied(step, slot, &op, reply) {
+                        self.replicator.reply_committed(&step.cx.config, to, reply, step.effects);
                     }
                 }
             }

@@ -35,7 +35,7 @@ impl Dispatcher {
         StreamLayout {
             info: stream.info(),
             config: Arc::clone(&stream.config),
-            class: step.cx.config.class_of(&stream.config),
+            class: group.id.class(),
             group: group.id,
             tail: stream.tail,
             stored_bytes: group.applied.streams.stored_bytes(stream),

@@ -27,7 +27,6 @@ impl Dispatcher {
         match self.decide_producers(step, request) {
             Ok((stream_ref, Decision::Write(marker, purpose))) => {
                 if self.may_use_space(step, request.target.group, purpose, to) {
-                    step.groups.remember_basin_name(&step.cx.config, stream_ref, &request.target);
                     let attachment = self.marker_attachment(step, stream_ref);
                     step.stage_marker(stream_ref, marker, &attachment, to);
                 }

@@ -1,8 +1,6 @@
 //! The start of the produce path: resolves the partition, checks free space and the producer's sequence number, and
 //! stages the batch. From there on, a Kafka batch takes the same path as an append.
 
-use std::sync::Arc;
-
 use model::kafka::{ErrorCode, ProducerSequence};
 use model::{Failure, Position, Rejected, Unavailable};
 
@@ -37,18 +35,13 @@ impl Dispatcher {
         let admission = admit_produce(step.groups.stream(stream_ref), produce.topic_id, &produce.batch, produce.guard)
             .map_err(|code| (Rejected::Kafka(code).into(), apply_point))?;
         // A producer can learn the outcome of a batch even if the log is full.
-        let writes_through = step.cx.config.writes_through(step.groups.stream(stream_ref).config()).is_some();
-        if writes_through || matches!(admission, Admission::Append(..)) {
+        if matches!(admission, Admission::Append(..)) {
             self.check_space(step, produce.target.group, WritePurpose::Data)?;
-        }
-        if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
-            return Err((Unavailable::TierBehind.into(), apply_point));
         }
         if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {
             self.admit_producer(step, stream_ref, producer, produce.follows_unacknowledged)
                 .map_err(|failure| (failure, apply_point))?;
         }
-        step.groups.remember_basin_name(&step.cx.config, stream_ref, &produce.target);
         Ok((stream_ref, admission))
     }
 
@@ -94,20 +87,13 @@ impl Dispatcher {
     ) {
         step.cx.stats.duplicate_batches_total += 1;
         let stream = step.groups.stream(stream_ref);
-        let config = Arc::clone(stream.config());
         let now_us = step.now.mono_us;
         let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
         let tail = stream.next();
-        let class = step.cx.config.class_of(&config);
+        let class = step.cx.config.class_of(stream.config());
         let trim_point = stream.applied.trim_point;
         let reply = Reply::Appended(Appended { start, end, tail, trim_point, stream: stream_ref.id, class, times });
-        if step.cx.config.writes_through(&config).is_some() {
-            // The first attempt may not be in the tier yet. The reply to a configuration change waits until all earlier
-            // records of the stream are.
-            step.stage_configure(stream_ref, config, Some((to, reply)));
-        } else {
-            step.reply_after(step.groups.apply_point(stream_ref), to, reply);
-        }
+        step.reply_after(step.groups.apply_point(stream_ref), to, reply);
     }
 }
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId, Unavailable};
+use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId};
 
 use crate::event::{Reply, ReplyTo, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use crate::format::frame::FrameHeader;
@@ -94,10 +94,6 @@ impl Dispatcher {
             return Err((Rejected::SeqNumMismatch(next_seq_num).into(), apply_point));
         }
         self.check_space(step, target.group, WritePurpose::Data)?;
-        if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
-            return Err((Unavailable::TierBehind.into(), apply_point));
-        }
-        step.groups.remember_basin_name(&step.cx.config, stream_ref, target);
         step.stage_frames(stream_ref, frames, to);
         Ok(())
     }

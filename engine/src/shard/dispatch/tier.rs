@@ -17,7 +17,7 @@ impl Dispatcher {
         if !step.cx.config.has_tier {
             return;
         }
-        self.tier.poll_write_through(step, &mut self.replicator);
+        self.tier.claim_notes.poll(step, &mut self.replicator);
         self.tier.release_throttled_acks(step, &mut self.replicator);
         if step.cx.is_draining {
             self.tier.stop_maintenance();
@@ -55,7 +55,6 @@ impl Dispatcher {
         }
         // Flush the segment even if it has no records, because it may contain control operations.
         current.into_iter().for_each(|closed| self.indexer.expect_rows(closed));
-        self.tier.on_segment_closed(step.groups);
         self.seal(step);
         true
     }
@@ -94,8 +93,8 @@ impl Dispatcher {
                 self.tier.on_merge_done(step, chunk);
             }
             TierDone::Adopted(group, result) => self.on_adopted(group, result.ok()),
-            TierDone::WrittenThrough(group, id, result) => {
-                self.tier.on_write_through_done(step.groups, group, id, result.is_ok())
+            TierDone::NoteWritten(group, id, result) => {
+                self.tier.claim_notes.on_upload_done(step, &mut self.replicator, group, id, result.is_ok());
             }
         }
         self.retry_deferred(step);

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use model::Unavailable;
 use model::planted_bugs::Mutation;
 use model::writer::AppendWriter;
 
@@ -60,15 +59,11 @@ impl Dispatcher {
         // This node may have been deposed, so it reports the tail that the original has caused.
         let appended =
             Appended { start: original.first, end, tail: end, trim_point, stream: stream_ref.id, class, times };
-        if end.seq_num <= stream.applied.tail.seq_num && step.cx.config.writes_through(&config).is_none() {
+        if end.seq_num <= stream.applied.tail.seq_num {
             self.replicator.reply_committed(&step.cx.config, to, Reply::Appended(appended), step.effects);
         } else {
             self.check_space(step, step.groups[stream_ref.slot].id, WritePurpose::Data)?;
-            if self.tier.is_write_through_blocked(&step.cx.config, step.groups, stream_ref) {
-                return Err((Unavailable::TierBehind.into(), step.groups.apply_point(stream_ref)));
-            }
-            // The reply to an unchanged configuration succeeds or fails with the entries around it, and waits until
-            // all earlier records of a write-through stream are in the tier.
+            // The reply to an unchanged configuration succeeds or fails with the entries around it.
             step.stage_configure(stream_ref, config, Some((to, Reply::Appended(appended))));
         }
         step.cx.stats.duplicate_batches_total += 1;

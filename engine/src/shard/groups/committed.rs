@@ -50,8 +50,6 @@ impl Groups {
                     *last = entry.index;
                     continue;
                 }
-                let stream = stream.filter(|stream| config.writes_through(&stream.config).is_none());
-                // A write-through append is sent to the tier only when it is applied.
                 let Some(stream) = stream else { continue };
                 let BatchReply::Ack(to) = mem::replace(reply, BatchReply::NoReply) else { continue };
                 let times = AppendTimes { submitted_us: entry.submitted_us, durable_us: now.mono_us, ..*times };

@@ -35,7 +35,7 @@ use crate::shard::groups::passes::Passes;
 use crate::shard::groups::pending_consumers::PendingConsumers;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
 use crate::shard::groups::sizes::GroupSizes;
-use crate::shard::groups::tiered::{TieredState, WriteThroughStreams};
+use crate::shard::groups::tiered::TieredState;
 use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::lease::LeaseDeadlines;
@@ -132,7 +132,10 @@ pub(crate) struct LeaderState {
     pub(crate) partial_upload: Option<(SegmentNo, Key)>,
     /// The number of chunk IDs that this leader has assigned.
     pub(crate) chunks_count: u32,
-    pub(crate) write_through: WriteThroughStreams,
+    /// The applied index when this node became the leader.
+    pub(crate) start_index: u64,
+    /// The names of the basins in which this leader has created claims.
+    pub(crate) claim_basins: BTreeMap<BasinId, BasinName>,
     pub(crate) passes: Passes,
 }
 
@@ -165,7 +168,8 @@ impl LeaderState {
             partial_upload: None,
             chunks_count: 0,
             passes: Passes::default(),
-            write_through: WriteThroughStreams::new(applied_index),
+            start_index: applied_index,
+            claim_basins: BTreeMap::new(),
         }
     }
 }

@@ -8,7 +8,6 @@ use model::{BasinName, Batch, Failure, Rejected, StreamId, Unavailable};
 
 use crate::event::{LeaseInfo, Now, Reply, ReplyTo, StreamInfo, Target};
 use crate::metadata::Basin;
-use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
@@ -114,13 +113,6 @@ impl Groups {
         if let Some(stream) = self.groups[slot].applied.streams.get_mut(id) {
             stream.last_tailed_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
         }
-    }
-
-    /// Returns true if appends to a stream are acknowledged only once the tier has them. A deleted stream may have been
-    /// such a stream.
-    pub(crate) fn is_write_through(&self, config: &ShardConfig, StreamRef { slot, id }: StreamRef) -> bool {
-        let stream = self.groups[slot].applied.streams.get(id);
-        config.has_tier && stream.is_none_or(|stream| config.writes_through(&stream.config).is_some())
     }
 
     /// Classifies a batch by its effect on log space.

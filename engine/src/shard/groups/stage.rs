@@ -19,7 +19,6 @@ use crate::format::frame::{FLAG_COMMANDS, FLAG_WRITER, FrameHeader, FrameKind};
 use crate::log::Lsn;
 use crate::log::extent::StagedFrame;
 use crate::metadata::Basin;
-use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{ApplyPoint, LogEntry};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
@@ -236,11 +235,11 @@ impl Step<'_> {
 }
 
 impl Groups {
-    /// Remembers the name of a write-through stream's basin. A data group does not know basin names, and the stream may
+    /// Remembers the name of a new claim's basin. A data group does not know basin names, and the claim's note may
     /// reach the tier before the metadata catalog does.
-    pub(crate) fn remember_basin_name(&mut self, config: &ShardConfig, stream_ref: StreamRef, target: &Target) {
-        if config.writes_through(self.stream(stream_ref).config()).is_some() {
-            let basins = &mut self.groups[stream_ref.slot].leader_state().write_through.basins;
+    pub(crate) fn remember_basin_name(&mut self, stream_ref: StreamRef, target: &Target) {
+        if self.stream(stream_ref).config().claimed_by().is_some() {
+            let basins = &mut self.groups[stream_ref.slot].leader_state().claim_basins;
             basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
         }
     }

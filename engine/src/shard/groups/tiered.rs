@@ -1,9 +1,5 @@
-//! Per-group state of the tier: the chunk list, and the streams that write through.
+//! Per-group state of the tier: the chunk list.
 
-use std::collections::BTreeMap;
-
-use model::config::MeteredClass;
-use model::{BasinId, BasinName, StreamId};
 use tiering::{ChunkListUpdate, IndexedChunkList};
 
 use crate::event::{Effect, Effects};
@@ -19,23 +15,6 @@ pub(crate) struct TieredState {
     /// The records of entries up to this index are in chunks or have been trimmed.
     pub(crate) up_to: u64,
     pub(crate) chunks: IndexedChunkList,
-}
-
-/// A leader's record of the write-through streams of its group.
-#[derive(Debug)]
-pub(crate) struct WriteThroughStreams {
-    /// The applied index when this node became the leader, or when `streams` was last reset.
-    pub(crate) start_index: u64,
-    /// The streams that this leader has described to the tier, each with its class and the entry up to which the tier
-    /// must first have the log.
-    pub(crate) streams: BTreeMap<StreamId, (MeteredClass, u64)>,
-    pub(crate) basins: BTreeMap<BasinId, BasinName>,
-}
-
-impl WriteThroughStreams {
-    pub(crate) const fn new(applied_index: u64) -> Self {
-        Self { start_index: applied_index, streams: BTreeMap::new(), basins: BTreeMap::new() }
-    }
 }
 
 impl Groups {

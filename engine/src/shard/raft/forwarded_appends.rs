@@ -110,8 +110,8 @@ impl Replicator {
         }
     }
 
-    /// Records that an append forwarded by `node` has been applied. `appended` is `None` if applying it is not enough
-    /// to acknowledge it, because its stream is written through to the tier.
+    /// Records that an append forwarded by `node` has been applied. `appended` is `None` if its outcome is unknown,
+    /// because a snapshot or a checkpoint already included the batch.
     pub(crate) fn on_forwarded_append_applied(
         &mut self,
         step: &mut Step<'_>,

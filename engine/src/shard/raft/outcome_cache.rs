@@ -17,8 +17,7 @@ type Source<G> = (G, NodeId);
 /// The outcomes of all groups of one shard.
 #[derive(Debug)]
 pub(super) struct OutcomeCache<G = GroupSlot> {
-    /// By `Origin::node` and `Origin::number`. `None` is an unknown outcome, as for a write-through append that also
-    /// needs its upload.
+    /// By `Origin::node` and `Origin::number`. `None` is an unknown outcome.
     outcomes: BTreeMap<(NodeId, u64), Option<Appended>>,
     /// No history is empty.
     histories: BTreeMap<Source<G>, History>,

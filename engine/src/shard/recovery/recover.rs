@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::GroupId;
+use model::config::MeteredClass;
 use model::planted_bugs::{Mutation, planted};
 use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
@@ -42,6 +43,8 @@ pub struct RecoverySummary {
     pub torn_count: u64,
     /// The number of streams after recovery.
     pub streams_count: u64,
+    /// The number of streams that request the class Standard or Express, but are stored as Native.
+    pub native_fallbacks_count: u64,
     /// The LSN at which writing resumes.
     pub end: Lsn,
     /// A description of the corruption that was discarded, if the settings allowed data loss.
@@ -234,6 +237,7 @@ impl Shard {
             extents_count: end.extents_count,
             torn_count: end.torn_count,
             streams_count,
+            native_fallbacks_count: count_native_fallbacks(&config, &state),
             end: end.log.end,
             discarded_corruption: discarded,
             replayed,
@@ -273,6 +277,12 @@ impl Shard {
 
 pub(crate) const fn first_extent(geometry: Geometry) -> LogEnd {
     LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 }
+}
+
+fn count_native_fallbacks(config: &ShardConfig, groups: &Groups) -> u64 {
+    let native_groups = groups.iter().filter(|group| !group.id.is_class_group());
+    let streams = native_groups.flat_map(|group| group.applied.streams.streams_from_slot(0));
+    streams.filter(|(_, stream)| config.class_of(&stream.config) != MeteredClass::Native).count() as u64
 }
 
 /// Loads the newer checkpoint copy, or the other one if it is corrupt.

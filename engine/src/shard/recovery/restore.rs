@@ -130,6 +130,18 @@ pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     Ok(by_name.into_values().collect())
 }
 
+/// Returns the streams of a group that a restore keeps, as its catalog and its notes describe them.
+///
+/// # Errors
+/// Fails if the catalog or a note is corrupt.
+pub fn tiered_streams(group: &TieredGroup) -> Result<impl Iterator<Item = Box<Stream>>, String> {
+    let page = group.catalog.as_ref().map(|catalog| decode_catalog(group.id, catalog)).transpose()?.unwrap_or_default();
+    let mut rows = page.rows;
+    add_noted_rows(&mut rows, group.id, &group.notes, page.group.map_or(0, |row| row.applied_index))?;
+    keep_newest(&mut rows);
+    Ok(rows.into_iter().map(|(_, stream)| stream))
+}
+
 /// Builds the log of a shard from all of its groups, and reports on the restored streams.
 ///
 /// `noted` lists the basins from the notes of all groups. Each stream continues `skipped` sequence numbers after the
@@ -178,10 +190,7 @@ pub fn restore(
         };
         let mut rows = page.rows;
         let consumers = Installations::from_rows(&page.keyed_rows);
-        for note in &notes {
-            // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
-            rows.extend(decode_catalog(id, note)?.rows.into_iter().filter(|(as_of, _)| *as_of > row.applied_index));
-        }
+        add_noted_rows(&mut rows, id, &notes, row.applied_index)?;
         // Rows are current to different entries, so the group continues after the latest.
         let index = rows.iter().map(|(as_of, _)| *as_of).chain([row.applied_index]).max().unwrap_or(0);
         // Chunks may hold records of streams that are in no catalog. New streams must not reuse their IDs.
@@ -312,6 +321,20 @@ pub(super) fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage
         |_| format!("the catalog of Raft group {} is corrupt or was written by a newer version of Millrace", id.0);
     let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;
     SnapshotPage::decode(pieces, id).map_err(corrupt)
+}
+
+/// Adds the rows of `notes` to those of the catalog that was started at `catalog_index`.
+fn add_noted_rows(
+    rows: &mut Vec<(u64, Box<Stream>)>,
+    id: GroupId,
+    notes: &[Bytes],
+    catalog_index: u64,
+) -> Result<(), String> {
+    for note in notes {
+        // A stream that was noted before the catalog started, but is not in the catalog, has been deleted.
+        rows.extend(decode_catalog(id, note)?.rows.into_iter().filter(|(as_of, _)| *as_of > catalog_index));
+    }
+    Ok(())
 }
 
 /// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.

@@ -9,7 +9,7 @@ use model::{Position, Rejected};
 use records::{NewRecord, Rules, build_batch, validate};
 use registry::{PartitionAction, StreamChange};
 
-use super::tier::{request_and_wait, restored, rig, standard, tiered};
+use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
 use crate::event::{Event, Op, Produce, Reply, StreamSpec};
 use crate::shard::test_harness::{MemoryDisk, Rig, find_body, target};
@@ -188,21 +188,6 @@ fn a_restore_accepts_retries_of_batches_that_only_the_catalog_knows() {
     assert_eq!((offset(&mut rig, 1), tail(&mut rig)), (1, 2));
     assert_eq!(rejected(rig.request(numbered(3))), OUT_OF_ORDER);
     assert_eq!((offset(&mut rig, 2), tail(&mut rig)), (2, 3));
-}
-
-#[test]
-fn a_retry_on_a_write_through_stream_is_not_acknowledged_without_the_tier() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    create_partition(&mut rig, "p");
-    appended(request_and_wait(&mut rig, numbered(0)));
-    rig.is_tier_down = true;
-    let tokens = [1, 1].map(|sequence| rig.send(numbered(sequence)));
-    rig.settle();
-    rig.advance_time(1000);
-    assert!(tokens.iter().all(|token| !rig.replies.contains_key(token)));
-    rig.is_tier_down = false;
-    rig.advance_time(8000);
-    assert_eq!(tokens.map(|token| appended(rig.replies.remove(&token).expect("a reply")).start.seq_num), [1, 1]);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Replication tests with two of three replicas; the third is always down. The cluster simulator covers crashes and all
 //! three nodes.
 
-use model::config::MeteredClass;
 use model::placement::Placement;
 use model::stored::StoredRecords;
 use model::{Failure, GroupId, Holder, NodeId, Routes, Unavailable};
@@ -603,15 +602,6 @@ fn append_is_acknowledged_by_two_followers_and_visible_once_applied() {
     let tail = leader.send(Op::CheckTail { target: target("s"), create: None });
     pair.deliver_messages();
     assert!(matches!(pair.0[0].replies.remove(&tail), Some(Reply::Tail(tail)) if tail.seq_num == 2));
-}
-
-#[test]
-fn an_append_to_a_standard_stream_waits_for_the_tier_though_other_disks_have_it() {
-    let default_class = MeteredClass::Standard;
-    let (mut pair, second) = on_other_disks(&ShardConfig { has_tier: true, default_class, ..config() });
-    assert!(pair.0[0].replies.is_empty());
-    pair.advance_time(5);
-    assert!(matches!(pair.0[0].replies.remove(&second), Some(Reply::Appended(_))));
 }
 
 /// Returns the number of snapshots that a replica installs after missing `count` large appends and their trims. `lost`

@@ -1,11 +1,13 @@
-//! Tests of tiered storage: upload, eviction, reads from the tier, write-through and restore.
+//! Tests of tiered storage: upload, eviction, reads from the tier and restore.
 
-use model::config::{BasinConfig, MeteredClass, Patch, StreamReconfiguration};
-use model::{Failure, GroupId, Holder, Position, StreamConfig, Unavailable};
+use std::collections::BTreeSet;
+
+use model::config::{BasinConfig, MeteredClass};
+use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig, Unavailable};
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
-use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, UsageScope};
+use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, Target, UsageScope};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter, next_piece, open};
 use crate::log::SegmentNo;
 use crate::read::raw_frames::batches_to_frames;
@@ -409,10 +411,6 @@ fn restored_log_does_not_reuse_sequence_numbers() {
     }
 }
 
-pub(super) fn standard() -> ShardConfig {
-    ShardConfig { default_class: MeteredClass::Standard, cache_bytes_max: 1 << 20, ..tiered() }
-}
-
 /// Appends a record and advances time until its reply arrives.
 fn append(rig: &mut Rig, stream: &str, body: &[u8]) -> Reply {
     request_and_wait(rig, Op::Append(append_op(stream, batch(&[body]))))
@@ -430,85 +428,14 @@ pub(super) fn request_and_wait(rig: &mut Rig, op: Op) -> Reply {
     panic!("no reply arrived: {}", rig.shard.debug_state())
 }
 
-#[test]
-#[ignore = "slow"]
-fn class_change_waits_only_for_the_streams_earlier_records() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin {
-        basin: basin(),
-        config: BasinConfig::default(),
-        request_key: None,
-        holder: Holder::ANONYMOUS,
-    });
-    for round in 0..60 {
-        for (stream, class) in [(SMALL, "native"), ("bulk", "native"), (SMALL, "standard"), ("bulk", "standard")] {
-            let change = StreamReconfiguration { storage_class: Patch::Set(class.into()), ..Default::default() };
-            let reply = match round {
-                0 => append(&mut rig, stream, b"x"),
-                _ => request_and_wait(
-                    &mut rig,
-                    Op::ReconfigureStream {
-                        target: target(stream),
-                        change: Box::new(change),
-                        defaults: StreamConfig::default(),
-                    },
-                ),
-            };
-            assert!(
-                !matches!(reply, Reply::Failed(_)),
-                "round {round} {stream} {class}: {reply:?} {}",
-                rig.shard.debug_state()
-            );
-        }
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn acknowledged_standard_appends_survive_the_loss_of_all_disks() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin {
-        basin: basin(),
-        config: BasinConfig::default(),
-        request_key: None,
-        holder: Holder::ANONYMOUS,
-    });
-    let mut count = 0;
-    for run in 0..4u64 {
-        for _ in 0..20 {
-            for stream in [SMALL, "bulk"] {
-                let reply = append(&mut rig, stream, &u64::to_le_bytes(count));
-                assert!(matches!(reply, Reply::Appended(_)), "run {run}: {reply:?}");
-            }
-            count += 1;
-            let (disk, _) = restored(&rig.disk, 0);
-            let mut other = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
-            for stream in [SMALL, "bulk"] {
-                assert_eq!(numbers(&mut other, stream, 0), (0..count).collect::<Vec<_>>(), "run {run}");
-            }
-        }
-        // Alternate between losing the log and an ordinary restart.
-        let disk = if run % 2 == 0 { restored(&rig.disk, 0).0 } else { rig.disk };
-        rig = Rig::recover_with(standard(), disk).expect("intact").0;
-    }
-    rig.disk.confirmed_term = u64::MAX;
-    // The bucket is listed once an hour.
-    rig.advance_time(4_000_000);
-    let objects = rig.disk.tier.objects().count();
-    assert!(
-        objects < 30,
-        "{objects} objects remain, but write-through objects should be deleted once their segment is uploaded"
-    );
-}
-
-/// The metadata catalog is written only periodically, so a basin's streams may reach the tier first.
+/// The metadata catalog is written only periodically, so a basin's claims may reach the tier first.
 #[test]
 #[ignore = "slow"]
 fn basin_known_only_from_notes_is_restored_unless_deleted() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
+    let mut rig = Rig::recover_with(tiered(), MemoryDisk::default()).expect("an empty log").0;
     let basins = |rig: &Rig| {
         let (disk, _) = restored(&rig.disk, 0);
-        let restored_rig = Rig::recover_with(standard(), disk).expect("the restored log recovers").0;
+        let restored_rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
         let all = restored_rig.shard.groups.iter().flat_map(|group| group.applied.metadata.iter());
         all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
     };
@@ -520,9 +447,8 @@ fn basin_known_only_from_notes_is_restored_unless_deleted() {
             holder: Holder::ANONYMOUS,
         });
         assert!(matches!(created, Reply::Basin(..)), "{created:?}");
-        let mut append = append_op(SMALL, batch(&[b"x"]));
-        append.target.basin_id = model::BasinId(id);
-        assert!(matches!(request_and_wait(&mut rig, Op::Append(append)), Reply::Appended(_)));
+        let claim = create_claim(Target { basin_id: model::BasinId(id), ..target(SMALL) });
+        assert!(matches!(request_and_wait(&mut rig, claim), Reply::Stream(..)));
         assert_eq!(basins(&rig), [(id, basin())], "just created");
         rig.advance_time(200_000);
         assert_eq!(basins(&rig), [(id, basin())]);
@@ -591,29 +517,51 @@ fn tier_outage_does_not_fill_a_nearly_idle_log() {
     );
 }
 
+fn create_claim(target: Target) -> Op {
+    let spec = StreamSpec { config: ResolvedStreamConfig::for_claim(GroupId::STANDARD).into(), cipher: None };
+    Op::CreateStream { target, spec, request_key: Some(7) }
+}
+
+/// Returns the names of the streams and claims that a restore finds in the notes alone.
+fn noted_names(rig: &Rig) -> BTreeSet<String> {
+    let mut disk = rig.disk.clone();
+    disk.catalogs.clear();
+    restored(&disk, 0).1.into_iter().map(|stream| stream.name).collect()
+}
+
 #[test]
-fn write_through_appends_fail_during_a_tier_outage() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin {
-        basin: basin(),
-        config: BasinConfig::default(),
-        request_key: None,
-        holder: Holder::ANONYMOUS,
-    });
-    assert!(matches!(append(&mut rig, SMALL, b"before"), Reply::Appended(_)));
+fn acknowledged_claims_survive_the_loss_of_all_disks() {
+    let mut rig = rig();
+    for name in ["a", "b", "c", "d"] {
+        assert!(matches!(request_and_wait(&mut rig, create_claim(target(name))), Reply::Stream(..)));
+        assert!(noted_names(&rig).contains(name));
+    }
+}
+
+#[test]
+fn claims_wait_or_time_out_during_a_tier_outage_and_are_uploaded_after_it() {
+    let mut rig = rig();
     rig.is_tier_down = true;
-    let late = append(&mut rig, SMALL, b"may be there");
+    let late = request_and_wait(&mut rig, create_claim(target("late")));
     assert!(matches!(late, Reply::Failed(Failure::Unavailable(Unavailable::TierTimeout))), "{late:?}");
-    let waits = rig.send(Op::Append(append_op(SMALL, batch(&[b"waits"]))));
-    rig.advance_time(100);
-    let rejected = append(&mut rig, SMALL, b"not taken");
-    assert!(matches!(rejected, Reply::Failed(Failure::Unavailable(Unavailable::TierBehind))), "{rejected:?}");
-    rig.is_tier_down = false;
+    let waits = rig.send(create_claim(target("waits")));
+    rig.settle();
     rig.advance_time(3_000);
-    assert!(matches!(rig.replies.remove(&waits), Some(Reply::Appended(_))), "{}", rig.shard.debug_state());
-    assert!(matches!(append(&mut rig, SMALL, b"after"), Reply::Appended(_)));
-    let mut other = Rig::recover_with(standard(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
-    assert_eq!(other.read_all(SMALL, 0).len(), 4);
+    assert!(!rig.replies.contains_key(&waits) && !rig.shard.is_idle());
+    rig.is_tier_down = false;
+    rig.advance_time(1_000);
+    assert!(matches!(rig.replies.remove(&waits), Some(Reply::Stream(..))));
+    assert_eq!(Vec::from_iter(noted_names(&rig)), ["late", "waits"]);
+}
+
+#[test]
+fn standard_stream_outside_a_class_shard_is_native() {
+    let config = || ShardConfig { default_class: MeteredClass::Standard, ..tiered() };
+    let mut rig = Rig::recover_with(config(), rig().disk).expect("intact").0;
+    request_and_wait(&mut rig, create_claim(target("claimed")));
+    rig.is_tier_down = true;
+    assert!(matches!(rig.append(SMALL, &[b"x"]), Reply::Appended(_)));
+    assert_eq!(Rig::recover_with(config(), rig.disk).expect("intact").1.native_fallbacks_count, 1);
 }
 
 #[test]
@@ -711,30 +659,6 @@ fn mostly_dead_chunk_is_rewritten() {
     assert!(bytes < 10_000_000, "{bytes} bytes remain for 1 MB and some short records");
     rig = Rig::recover_with(tiered(), rig.disk).expect("intact").0;
     assert_eq!(numbers(&mut rig, &small, 0), (0..40).collect::<Vec<_>>());
-}
-
-#[test]
-fn memory_stays_bounded_during_a_long_tier_outage() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    rig.request(Op::CreateBasin {
-        basin: basin(),
-        config: BasinConfig::default(),
-        request_key: None,
-        holder: Holder::ANONYMOUS,
-    });
-    rig.is_tier_down = true;
-    for n in 0..20u64 {
-        for _ in 0..3 {
-            rig.send(Op::Append(append_op("bulk", batch(&[&[b'x'; 500_000]]))));
-        }
-        rig.settle();
-        rig.advance_time(11_000);
-        assert!(rig.shard.dispatcher.tier.write_through_bytes() < 4_000_000, "{n}");
-    }
-    rig.is_tier_down = false;
-    rig.advance_time(60_000);
-    assert!(matches!(append(&mut rig, "bulk", b"after"), Reply::Appended(_)));
-    assert_eq!(rig.shard.dispatcher.tier.write_through_bytes(), 0, "no frames are buffered any more");
 }
 
 #[test]

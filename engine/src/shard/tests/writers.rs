@@ -3,10 +3,10 @@
 use model::writer::{AppendWriter, WriterTag};
 use model::{Batch, Rejected};
 
-use super::tier::{request_and_wait, restored, rig, standard, tiered};
+use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
 use crate::event::{Append, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId};
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, target};
+use crate::shard::test_harness::{MemoryDisk, Rig, batch, command, target};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -140,24 +140,6 @@ fn a_whole_frame_reaches_its_reader_without_the_writer() {
     let (header, payload) = &read.frames.list[0];
     assert!(header.is_plain() && header.payload_bytes as usize == payload.len());
     assert_eq!(model::stored::StoredRecords::new(payload).next().unwrap().unwrap().body, [0; 4]);
-}
-
-#[test]
-fn a_retry_on_a_write_through_stream_is_not_acknowledged_without_the_tier() {
-    let mut rig = Rig::recover_with(standard(), MemoryDisk::default()).expect("an empty log").0;
-    let create = append_op("s", batch(&[b"first"]));
-    appended(request_and_wait(&mut rig, Op::Append(create)));
-    rig.is_tier_down = true;
-    let tokens = [0, 0].map(|batch_num| {
-        let token = rig.send(Op::Append(numbered(batch_num)));
-        rig.settle();
-        token
-    });
-    rig.advance_time(1000);
-    assert!(tokens.iter().all(|token| !rig.replies.contains_key(token)));
-    rig.is_tier_down = false;
-    rig.advance_time(8000);
-    assert_eq!(tokens.map(|token| appended(rig.replies.remove(&token).expect("a reply")).start.seq_num), [1, 1]);
 }
 
 /// Returns the tier before and after the first batch of the writer was uploaded.

@@ -90,7 +90,7 @@ impl GroupTier {
 
 impl GarbageCollector {
     /// Schedules objects for deletion once the group's catalog reflects entry `index`.
-    pub(super) fn drop_objects(&mut self, slot: GroupSlot, index: u64, objects: Vec<ChunkId>) {
+    fn drop_objects(&mut self, slot: GroupSlot, index: u64, objects: Vec<ChunkId>) {
         self.dropped.push((slot, index, objects));
     }
 
@@ -280,11 +280,11 @@ impl Tier {
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
         orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
-        // An earlier leader's write-through objects may hold acknowledged records that are in no chunk yet.
+        // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0024). They are kept until the
+        // listed chunks have all records of earlier leaders.
         let Group { leader_state, applied, uploads, .. } = &step.groups[slot];
-        let has_all = leader_state
-            .as_ref()
-            .is_some_and(|leader_state| leader_state.write_through.start_index <= applied.tiered.up_to);
+        let has_all =
+            leader_state.as_ref().is_some_and(|leader_state| leader_state.start_index <= applied.tiered.up_to);
         let is_hot =
             step.log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
         if !has_all && (is_hot || uploads.uploaded_through() < indexer.tables().indexed_through()) {
@@ -330,9 +330,10 @@ impl Tier {
         let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
         let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.merger.in_flight_chunk(slot));
         let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
-        let known = in_flight.chain(self.write_through.objects(slot)).chain(dropped);
+        let known = in_flight.chain(dropped);
         let known: BTreeSet<_> = known.collect();
-        // After an operator has restored a copy of the data directory, the bucket has IDs that are yet to be used again.
+        // After an operator has restored a copy of the data directory, the bucket has IDs that are yet to be used
+        // again.
         let chunks_count = groups[slot].leader_state.as_ref().map_or(0, |leader_state| leader_state.chunks_count);
         let is_allocated = |id: &ChunkId| (id.term, id.number) <= (groups[slot].replica.term(), chunks_count);
         objects.retain(|id| is_allocated(id) && !is_listed(*id) && !known.contains(id));

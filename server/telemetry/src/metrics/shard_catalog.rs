@@ -321,10 +321,10 @@ const TIER: &[ShardMetric] = &[
         |s| s.tier_merged_total,
     ),
     metric(
-        "millrace_shard_tier_write_through_total",
+        "millrace_shard_tier_notes_total",
         Counter,
-        "Chunks uploaded to the tier while an acknowledgement waited for them (write-through).",
-        |s| s.tier_write_through_total,
+        "Attempts to upload the names of new Standard and Express streams to the tier.",
+        |s| s.tier_notes_total,
     ),
     metric("millrace_shard_tier_deleted_total", Counter, "Objects deleted from the tier by garbage collection.", |s| {
         s.tier_deleted_total

@@ -16,9 +16,8 @@ pub(super) struct Histories {
 }
 
 impl Histories {
-    pub(super) fn new(routes: &Routes, basin: &BasinInfo, has_write_through: bool) -> Self {
-        let second = if has_write_through { PartitionKind::WriteThrough } else { PartitionKind::Plain };
-        let kinds: [_; PARTITIONS] = [PartitionKind::Plain, second, PartitionKind::Compacted];
+    pub(super) fn new(routes: &Routes, basin: &BasinInfo) -> Self {
+        let kinds: [_; PARTITIONS] = [PartitionKind::Plain, PartitionKind::Plain, PartitionKind::Compacted];
         let partition = |(index, kind)| TransactionalPartition::new(routes, basin, index, kind);
         Self {
             ledger: Ledger::new(routes, basin),

@@ -32,7 +32,7 @@ pub(super) struct TransactionalPartition {
 impl TransactionalPartition {
     pub(super) fn new(routes: &Routes, basin: &BasinInfo, index: usize, kind: PartitionKind) -> Self {
         let is_compacted = kind == PartitionKind::Compacted;
-        let history = PartitionHistory::new(routes, basin, index, kind == PartitionKind::WriteThrough);
+        let history = PartitionHistory::new(routes, basin, index);
         let history = if is_compacted { history.with_compaction(eager_config()) } else { history };
         Self { index, history, is_compacted, transactions: Vec::new(), unmarked: BTreeSet::new() }
     }
@@ -106,7 +106,6 @@ impl TransactionalPartition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PartitionKind {
     Plain,
-    WriteThrough,
     Compacted,
 }
 
