@@ -4,6 +4,7 @@ import base64
 import concurrent.futures
 import os
 import shutil
+import subprocess
 
 import pytest
 
@@ -119,8 +120,12 @@ def test_a_backup_of_all_storage_classes_needs_none_of_their_buckets(tmp_path, d
         assert taken["streams_count"] == 3 and taken["copied_bytes"] < taken["bytes"]
     shutil.rmtree(buckets)
     tier = ["--tier", f"file:{tmp_path / 'new-tier'}"]
-    succeeded(restore(backups, tmp_path / "tiered", *tier, shards=1))
-    succeeded(restore(backups, tmp_path / "plain", shards=1))
+    for data, options in [("plain", []), ("tiered", tier)]:
+        refused = restore(backups, tmp_path / data, *options, stdin=subprocess.DEVNULL)
+        assert refused.returncode == 2 and "2 Standard or Express streams" in refused.stderr, refused
+        assert not (tmp_path / data).exists() and not (tmp_path / "new-tier").exists()
+        report = succeeded(restore(backups, tmp_path / data, *options, "--yes", shards=1))
+        assert report["restored_as_native_count"] == 2
     shutil.rmtree(backups)
     with Millrace(tmp_path / "plain", driver) as restored:
         acknowledged.check(restored)
@@ -140,7 +145,7 @@ def test_an_encrypted_standard_stream_keeps_its_key(tmp_path, driver):
             assert basin.stream(name).append("before", headers=key).status == 200
         back_up(server, backups)
     for data, expected in [("restored", ["before", "after"]), ("restored-again", ["before", "after", "after"])]:
-        succeeded(restore(backups, tmp_path / data, shards=1))
+        succeeded(restore(backups, tmp_path / data, "--yes", shards=1))
         with Millrace(tmp_path / data, driver) as restored:
             for stream in map(raw_http.Basin(restored.target, basin.name).stream, names):
                 assert stream.append("after", headers=key).status == 200

@@ -1,6 +1,7 @@
 """`millrace restore-stream`: one stream from a backup into a running server. tests/kafka has the tests of topics."""
 
 import base64
+import subprocess
 
 import pytest
 
@@ -184,3 +185,18 @@ def test_a_standard_stream_is_restored_into_its_class(tmp_path, driver):
         server.kill_running()
         copy = raw_http.Basin(server.start().target, basin.name).stream("copy")
         assert (records_of(copy), copy.send("GET").json()["storage_class"]) == (expected, "standard")
+
+
+@pytest.mark.ci
+def test_a_standard_stream_becomes_native_only_after_confirmation(server, tmp_path, driver):
+    default_class = ["--tier", f"file:{tmp_path / 'tier'}", "--storage-class", "standard"]
+    with Millrace(tmp_path / "original", driver, [*SMALL, *default_class]) as original:
+        source = raw_http.Account(original.target).create_basin().create_stream()
+        assert source.append("a").status == 200
+        expected = records_of(source)
+        back_up(original, tmp_path / "backups")
+    copy = raw_http.Account(server.target).create_basin().stream("copy")
+    refused = restore_stream(source, copy, tmp_path / "backups", stdin=subprocess.DEVNULL)
+    assert refused.returncode == 2 and "as Native" in refused.stderr and copy.send("GET").status == 404
+    succeeded(restore_stream(source, copy, tmp_path / "backups", "--yes"))
+    assert (records_of(copy), copy.send("GET", "/description").json()["storage_class"]) == (expected, "native")

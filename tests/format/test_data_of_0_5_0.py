@@ -2,6 +2,7 @@
 
 import json
 import pathlib
+import subprocess
 import tarfile
 
 import pytest
@@ -36,6 +37,23 @@ def run(*arguments):
     environment = {"S2_ACCESS_TOKEN": ROOT_TOKEN, "S2_ENCRYPTION_KEY": ENCRYPTION_KEY}
     result = backups.finish(backups.spawn(*arguments, environment=environment))
     assert result.returncode == 0, result
+
+
+def restore_after_confirmation(location, data, *options):
+    refused = backups.restore(location, data, *options, stdin=subprocess.DEVNULL)
+    assert refused.returncode == 2 and "will be restored as Native" in refused.stderr and not data.exists(), refused
+    return backups.succeeded(backups.restore(location, data, *options, "--yes"))
+
+
+def check_write_through_streams(server):
+    """These streams are now Native. In the buckets, only write-through objects have their last records."""
+    assert "are stored as Native" in server.log_path.read_text()
+    early, late = Client(server, "early-classes"), Client(server, "late-classes")
+    for name in ("standard", "express"):
+        assert read_stream(early.stream(name))["records"][-1]["body"] == "last"
+        assert early.call("GET", f"/streams/{name}")["storage_class"] == name
+        described = [basin.call("GET", f"/streams/{name}/description")["storage_class"] for basin in (early, late)]
+        assert described == ["native", name]
 
 
 def check_and_continue(server, expected):
@@ -114,7 +132,7 @@ def test_a_cluster_from_cluster_init_adds_a_node_once_one_member_has_a_join_secr
 @pytest.mark.parametrize("kind", ["full", "incremental"])
 def test_a_backup_is_restored(tmp_path, driver, kind):
     expected = unpack("backups", tmp_path)[kind]
-    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "data", "--backup", expected["name"]))
+    restore_after_confirmation(tmp_path / "backups", tmp_path / "data", "--backup", expected["name"])
     with FixtureNode(tmp_path, driver) as server:
         check_single_server(server, expected)
 
@@ -138,6 +156,7 @@ def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path,
 def test_a_server_with_a_tier_keeps_everything(tmp_path, driver):
     expected = unpack("tier", tmp_path)
     with FixtureNode(tmp_path, driver, ["--shards", "1", *tier_arguments(tmp_path)]) as server:
+        check_write_through_streams(server)
         check_single_server(server, expected)
         records = read_stream(Client(server, f"tier{VARYING}").stream("not-uploaded"))["records"]
         assert [record["body"] for record in records] == ["only on disk"]
@@ -147,6 +166,8 @@ def test_a_tier_is_restored_from_its_buckets_alone(tmp_path, driver):
     expected = unpack("tier", tmp_path)
     # `--force` makes the test independent of the age of the objects.
     options = ["--force", "--from-express", express_urls(tmp_path)]
-    backups.succeeded(backups.restore(f"file:{tmp_path}/bucket", tmp_path / "restored", *options))
+    report = restore_after_confirmation(f"file:{tmp_path}/bucket", tmp_path / "restored", *options)
+    assert report["restored_as_native_count"] == 2
     with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), "restored") as server:
+        check_write_through_streams(server)
         check_single_server(server, expected)

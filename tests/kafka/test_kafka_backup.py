@@ -101,7 +101,7 @@ def test_a_backup_has_all_or_none_of_each_concurrent_transaction(request, start_
             for producer in producers:
                 producer.result()
     for acknowledged, name in taken:
-        succeeded(restore(tmp_path / "backups", tmp_path / name, "--backup", name))
+        succeeded(restore(tmp_path / "backups", tmp_path / name, "--backup", name, "--yes"))
         restored = start_node(name=name)
         check_transactions(restored, partitions, acknowledged)
         restored.kill()
@@ -122,7 +122,7 @@ def test_a_restored_topic_has_its_compacted_records_and_is_compacted_further(sta
     write_and_compact(original, 2)
     for _ in range(2):
         back_up(original, tmp_path / "backups")
-    succeeded(restore(tmp_path / "backups", tmp_path / "restored"))
+    succeeded(restore(tmp_path / "backups", tmp_path / "restored", "--yes"))
     restored = start_node(name="restored")
     assert restored.values(topic) == [b"2-49"]
     write_and_compact(restored, 3)

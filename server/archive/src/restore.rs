@@ -12,12 +12,12 @@ use anyhow::{anyhow, bail};
 use clap::value_parser;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{drive, sizing};
-use commands::output::OutputArgs;
+use commands::output::{self, OutputArgs};
 use commands::progress;
 use commands::size::ByteSize;
 use engine::driver::{NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, restore_directory};
 use engine::format::catalog;
-use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches};
+use engine::shard::{SKIPPED_MAX, TieredGroup, load_recent_batches, tiered_streams};
 use model::GroupId;
 use model::config::MeteredClass;
 use node::settings::DrivePaths;
@@ -34,9 +34,10 @@ use tiering::inventory::load;
 use tiering::journal::JOURNALS;
 use tiering::{ChunkId, Sink as _, create};
 
-use self::backup::restore_backup;
+use self::backup::{confirm_backup_classes, restore_backup};
 use self::report::{Log, exit_with_start_error, print_result};
 use crate::backup::location::{BackupLocation, FoundBackup};
+use crate::native_fallback::NativeFallbacks;
 use crate::tier::open_tier;
 
 /// Arguments of `millrace restore`.
@@ -91,6 +92,9 @@ pub struct RestoreArgs {
     /// reads them, and by `millrace tier verify`. A backup is always verified
     #[arg(long)]
     no_verify: bool,
+    /// Do not prompt for confirmation if Standard or Express streams would be restored as Native
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -129,12 +133,18 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
     match found {
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
+            if let Err(error) = check_has_no_log(&args.data) {
+                return exit_with_start_error(&error);
+            }
+            let native_count = match confirm_backup_classes(&runtime, &backup, args) {
+                Ok(count) => count,
+                Err(status) => return status,
+            };
             let Some(url) = &args.tier else {
                 config.shards_default = sizing::default_shards_count(&config, "");
-                return restore_backup(&runtime, &backup, config, args);
+                return restore_backup(&runtime, &backup, config, args, native_count);
             };
-            let has_no_log = check_has_no_log(&args.data).map_err(|error| exit_with_start_error(&error));
-            match has_no_log.and_then(|()| tier_copy::copy_backup(&runtime, &backup, url)) {
+            match tier_copy::copy_backup(&runtime, &backup, url) {
                 Ok(()) => restore_tier(args, url, Some(&backup), config),
                 Err(status) => status,
             }
@@ -194,6 +204,16 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         Ok(loaded) => loaded,
         Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
     };
+    let fallbacks = match native_fallbacks(&groups) {
+        Ok(fallbacks) => fallbacks,
+        Err(reason) => return exit_with_error(EXIT_CORRUPT, &reason),
+    };
+    // The streams of a backup were confirmed before it was copied.
+    if backup.is_none()
+        && let Err(error) = fallbacks.confirm(args.yes)
+    {
+        return output::report(&error);
+    }
     let chunks = groups.iter().flat_map(|group| group.chunks.iter().map(|(chunk, _)| (group.id, chunk.id)));
     let chunks: Vec<_> = chunks.collect();
     let chunks_count = chunks.len();
@@ -294,7 +314,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
         "skipped_seq_nums": args.skip_seq_nums, "is_verified": verified.is_ok() && !args.no_verify,
         "error": verified.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
-        "affected_streams": report::affected_streams(&streams),
+        "affected_streams": report::affected_streams(&streams), "restored_as_native_count": fallbacks.count,
         "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),
     });
     let status = match verified {
@@ -302,6 +322,16 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error:#}. The data directory can still be started")),
     };
     print_result(args.output, &result, String::new(), status)
+}
+
+/// Finds the streams of a tier that request a class, but are not in its shard. Version 0.5.0 gave them the durability
+/// of that class (ADR 0024).
+fn native_fallbacks(groups: &[TieredGroup]) -> Result<NativeFallbacks, String> {
+    let mut fallbacks = NativeFallbacks::default();
+    for group in groups {
+        tiered_streams(group)?.for_each(|stream| fallbacks.add(&stream));
+    }
+    Ok(fallbacks)
 }
 
 /// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.

@@ -7,6 +7,7 @@ mod connection;
 mod consumers;
 mod records;
 mod source;
+mod storage_class;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,6 +27,7 @@ use self::connection::Connection;
 use self::consumers::confirm_replay;
 use self::records::{load_keys, restore_records};
 use self::source::SourceBackup;
+use self::storage_class::confirm_class;
 
 /// Arguments of `millrace restore-stream`.
 #[derive(Debug, clap::Args)]
@@ -71,7 +73,8 @@ struct CommonArgs {
     /// Name of the backup [default: the latest complete backup]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Do not prompt for confirmation if named consumers would receive the restored records
+    /// Do not prompt for confirmation if named consumers would receive the restored records, or if a Standard or
+    /// Express stream would be restored as Native
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
@@ -98,6 +101,8 @@ async fn copy_stream(args: &RestoreStreamArgs) -> anyhow::Result<()> {
     let group = backup.load_group_of(&stream.stream).await?;
     let source = group.stream(&stream.stream)?;
     let keys = load_keys(&source, &args.encryption_key_file)?;
+
+    confirm_class(&common.connection, source.row, &format!("stream {to}"), common.yes).await?;
     confirm_replay(&common.connection, &to.basin, std::slice::from_ref(&to.stream), common.yes).await?;
     let mut connection = Connection::new(&common.connection, &to.basin, backup.identify("stream", &stream.stream))?;
     let restored = restore_records(&mut connection, &source, Destination::Stream(to.stream.to_string()), &keys).await;
@@ -119,6 +124,7 @@ async fn copy_topic(args: &RestoreTopicArgs) -> anyhow::Result<()> {
     let topic = backup.topic(&args.topic)?;
     let basin = args.to_basin.as_ref().unwrap_or(&args.basin);
     let partitions: Vec<_> = (0..topic.ready_count).map(|index| to.partition_stream(index)).collect();
+    confirm_topic_class(args, &backup, &topic).await?;
     confirm_replay(&common.connection, basin, &partitions, common.yes).await?;
     let mut connection = Connection::new(&common.connection, basin, backup.identify("topic", &topic.name))?;
     let restored = restore_partitions(&mut connection, &backup, &topic, to).await;
@@ -130,6 +136,14 @@ async fn copy_topic(args: &RestoreTopicArgs) -> anyhow::Result<()> {
     });
     let partitions = format_count(topic.ready_count.into(), "partition");
     common.output.print(&result, || format!("topic {to} {} backup {}: {partitions}", outcome(is_new), backup.name()))
+}
+
+/// Prompts for confirmation if the topic would become Native. Its first partition stands for all.
+async fn confirm_topic_class(args: &RestoreTopicArgs, backup: &SourceBackup, topic: &Topic) -> anyhow::Result<()> {
+    let RestoreTopicArgs { to, common, .. } = args;
+    let group = backup.load_group_of(&topic.stream(0)).await?;
+    let first = group.stream(&topic.stream(0))?.row;
+    confirm_class(&common.connection, first, &format!("topic {to}"), common.yes).await
 }
 
 /// Reserves the topic `to`, restores its partitions and publishes it. Returns false if an earlier run has done so.

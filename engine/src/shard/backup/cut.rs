@@ -153,7 +153,13 @@ fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
             let in_class: &Installations = installed.get(&class)?;
             let is_active = |id| in_class.state_of(ConsumerKey { basin, id }) == Some(InstallState::Active);
             let rewound = consumers.matching(basin, &claim.row.name).filter(|id| !is_active(*id)).collect();
-            Some(CutStream { id: claim.id, rewound, ..by_name.remove(&key(class, &claim.row))? })
+            let mut stream = by_name.remove(&key(class, &claim.row))?;
+            if stream.row.config.storage_class.is_none() {
+                // The stream has the server's default class, which a restore could not know otherwise.
+                let name = GroupId::for_class(class.class()).and_then(GroupId::class_name);
+                Arc::make_mut(&mut stream.row.config).storage_class = name.map(Into::into);
+            }
+            Some(CutStream { id: claim.id, rewound, ..stream })
         };
         group.streams = std::mem::take(&mut group.streams).into_iter().filter_map(resolve).collect();
     }

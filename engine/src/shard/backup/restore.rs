@@ -99,11 +99,7 @@ impl RestoringGroup {
         group: &BackupGroup,
         checkpoint: &mut PieceWriter,
     ) -> Result<Self, RestoreError> {
-        let mut objects = Vec::new();
-        for name in group.state_objects() {
-            objects.push(read_object(read, &name)?);
-        }
-        let contents = GroupContents::decode(group, &objects)?;
+        let contents = GroupContents::load(group, read)?;
         let records = contents.records(group, |_| true);
         let GroupContents { mut streams, row, last_basin_id, pieces, keyed_rows, .. } = contents;
         let consumers = Installations::from_rows(&keyed_rows);
@@ -201,6 +197,18 @@ fn encode_streams(group: &GroupRow, streams: Streams, skipped: u32, checkpoint: 
     }
     encoder.end(checkpoint);
     final_frames
+}
+
+impl GroupContents {
+    /// Reads and decodes the state of a group.
+    ///
+    /// # Errors
+    ///
+    /// If an object is unreadable, missing or corrupt.
+    pub fn load(group: &BackupGroup, read: Read<'_>) -> Result<Self, RestoreError> {
+        let objects: Result<Vec<_>, _> = group.state_objects().iter().map(|name| read_object(read, name)).collect();
+        Self::decode(group, &objects?)
+    }
 }
 
 fn read_object(read: Read<'_>, name: &str) -> Result<Bytes, RestoreError> {

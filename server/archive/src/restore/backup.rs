@@ -8,10 +8,10 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
-use commands::output::{format_bytes, format_count};
+use commands::output::{self, format_bytes, format_count};
 use commands::progress::{self, Progress};
-use engine::driver::{NodeConfig, RestoreBackupError, check_has_no_log, restore_directory_from_backup};
-use engine::shard::backup::{BackupGroup, RestoreError};
+use engine::driver::{NodeConfig, RestoreBackupError, restore_directory_from_backup};
+use engine::shard::backup::{BackupGroup, GroupContents, RestoreError};
 use node::settings::DrivePaths;
 use peers::restored_part::{Restore, RestoredPart};
 use replication::control::Part;
@@ -23,6 +23,7 @@ use super::RestoreArgs;
 use super::report::{exit_with_start_error, print_result};
 use crate::backup::location::FoundBackup;
 use crate::backup::manifest::Manifest;
+use crate::native_fallback::NativeFallbacks;
 
 /// Reads the objects of a backup for the engine, which blocks.
 pub(super) struct BackupReader<'a> {
@@ -41,16 +42,28 @@ impl BackupReader<'_> {
     }
 }
 
-/// Creates the data directory of `config`, with all groups or with one part.
+/// Prompts for confirmation if the restore includes Standard or Express streams. Returns their number.
+pub(super) fn confirm_backup_classes(
+    runtime: &Runtime,
+    backup: &FoundBackup,
+    args: &RestoreArgs,
+) -> Result<u64, ExitCode> {
+    let reader = BackupReader { runtime, backup, progress: progress::bytes("reading the catalogs", None) };
+    let fallbacks = native_fallbacks(&reader, args.part.unwrap_or(Part::WHOLE));
+    reader.progress.finish_and_clear();
+    let fallbacks = fallbacks.map_err(|error| exit_with_restore_error(error, &backup.name))?;
+    fallbacks.confirm(args.yes).map_err(|error| output::report(&error))
+}
+
+/// Creates the data directory of `config`, with all groups or with one part. `native_count` is the result of
+/// [`confirm_backup_classes`].
 pub(super) fn restore_backup(
     runtime: &Runtime,
     backup: &FoundBackup,
     mut config: NodeConfig,
     args: &RestoreArgs,
+    native_count: u64,
 ) -> ExitCode {
-    if let Err(error) = check_has_no_log(&config.dir) {
-        return exit_with_start_error(&error);
-    }
     let FoundBackup { name, manifest, .. } = backup;
     let part = args.part;
     let skipped = args.skip_seq_nums;
@@ -74,8 +87,21 @@ pub(super) fn restore_backup(
     }
     let dir = config.dir.display().to_string();
     let label = part.map(|part| part.to_string());
-    let result = json!({ "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped });
+    let result = json!({
+        "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped,
+        "restored_as_native_count": native_count,
+    });
     print_result(args.output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
+}
+
+fn native_fallbacks(reader: &BackupReader<'_>, part: Part) -> Result<NativeFallbacks, RestoreError> {
+    let manifest = &reader.backup.manifest;
+    let mut fallbacks = NativeFallbacks::default();
+    for group in manifest.groups().iter().filter(|group| part.contains(group.id, manifest.data_groups_count())) {
+        let contents = GroupContents::load(group, &mut |object| reader.read(object))?;
+        contents.streams.iter().for_each(|stream| fallbacks.add(stream));
+    }
+    Ok(fallbacks)
 }
 
 /// Returns a message if the records of `part` cannot fit into the free space of the logs.
