@@ -108,6 +108,27 @@ def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin,
     assert "permission_denied" in reader.error("read", address(stream))
 
 
+def test_whoami_shows_the_scope_and_the_grants_of_a_token(cli, target):
+    name, names = raw_http.unique("who"), ["--basins", "some-basin", "--streams"]
+    client = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, "--allow", "trim", *names, "a*").strip())
+    cli.run("grant", "add", name, "--allow", "fence", *names, "b")
+    shown = " ".join(client.text("whoami").split())
+    assert name in shown and "streams=a*" in shown and "basins=some-basin streams=b fence" in shown
+    assert {"trim", "fence"} <= set(client.json("whoami")["operations"])
+    assert "requires no access token" in cli.text("whoami")
+
+
+@pytest.mark.parametrize("command", [("grant", "add"), ("token", "issue")])
+def test_a_missing_basin_and_a_comma_in_a_pattern_cause_warnings(cli, basin, command):
+    def messages(basins, streams):
+        flags = ["--role", "reader", "--basins", basins, "--streams", streams]
+        return cli.error(*command, raw_http.unique("principal"), *flags, status=0)
+
+    assert "basin mistyped-basin does not exist" in messages("mistyped-basin", "a")
+    assert "the comma in `a,b`" in messages(basin.name, "a,b")
+    assert "warning" not in messages(basin.name, "a") + messages("future-*", "a*")
+
+
 def permissions_of(target, secret):
     """Returns the operations of a token, each with the sets of names in its grant."""
     identity = raw_http.request(target, "GET", "/v1/admin/identity", {"authorization": f"Bearer {secret.strip()}"})

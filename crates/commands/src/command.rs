@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use crate::kafka::{group, topic};
 use crate::records::{append, fence, read, subscribe, trim};
-use crate::resources::{basin, consumer, grant, lease, limit, network_policy, stream, token};
+use crate::resources::{basin, consumer, grant, lease, limit, network_policy, stream, token, whoami};
 use crate::runtime;
 
 /// A command that acts as a client of a server.
@@ -52,6 +52,8 @@ pub enum ClientCommand {
     Token(token::TokenArgs),
     /// Add, list and remove the permissions of principals
     Grant(grant::GrantArgs),
+    /// Print the principal of this client and its effective permissions
+    Whoami(whoami::WhoamiArgs),
     /// Acquire, renew and release the lease that elects the single writer of a stream
     Lease(lease::LeaseArgs),
     /// Create, list and delete the lists of addresses from which an access token works
@@ -81,6 +83,7 @@ impl ClientCommand {
                 Self::ConsumerGroup(args) => group::run(args).await,
                 Self::Token(args) => token::run(args).await,
                 Self::Grant(args) => grant::run(args).await,
+                Self::Whoami(args) => whoami::run(args).await,
                 Self::Lease(args) => lease::run(args).await,
                 Self::NetworkPolicy(args) => network_policy::run(args).await,
                 Self::Limit(args) => limit::run(args).await,

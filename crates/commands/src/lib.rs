@@ -9,6 +9,7 @@ mod endpoint;
 pub mod http;
 mod kafka;
 mod lines;
+mod mistakes;
 pub mod mount;
 pub mod node_names;
 pub mod output;

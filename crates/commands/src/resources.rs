@@ -15,3 +15,4 @@ pub(crate) mod network_policy;
 mod role;
 pub(crate) mod stream;
 pub(crate) mod token;
+pub(crate) mod whoami;

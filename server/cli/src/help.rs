@@ -20,6 +20,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "lease",
             "token",
             "grant",
+            "whoami",
             "network-policy",
             "limit",
             "audit",

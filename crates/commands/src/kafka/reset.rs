@@ -3,10 +3,11 @@
 use std::str::FromStr;
 
 use anyhow::Context;
+use api::Code;
 use api::admin::{OffsetChange, OffsetReset, OffsetTarget};
 
 use super::description;
-use super::session::{Session, check_no_members, group_label};
+use super::session::{Session, check_no_members, group_label, has_code};
 use crate::output::{self, format_count};
 use crate::resources::manager::ConfirmArgs;
 use crate::time::parse_time;
@@ -65,6 +66,9 @@ pub(super) async fn reset(session: &mut Session, args: &ResetArgs) -> anyhow::Re
     let output = session.manager.output;
     let label = group_label(&args.group);
     let mut plan = session.set_offsets(&args.group, args.resets()?, true).await?;
+    if plan.partitions.iter().all(|change| change.previous_offset.is_none()) && is_missing(session, &args.group).await {
+        output::warn(&format!("{label} does not exist, so a reset creates it; check the name"));
+    }
     let table = description::offset_changes(&plan.partitions);
     if args.dry_run {
         if plan.members_count > 0 {
@@ -109,6 +113,10 @@ impl ResetArgs {
         let topics = self.topic.iter().cloned();
         Ok(topics.map(|it| OffsetReset { topic: Some(it.name), partitions: it.partitions, to }).collect())
     }
+}
+
+async fn is_missing(session: &mut Session, group: &str) -> bool {
+    session.group(group).await.is_err_and(|error| has_code(&error, Code::ConsumerGroupNotFound))
 }
 
 /// Commits the offsets of a preview, so that records which arrived since then are not skipped.

@@ -14,6 +14,7 @@ use crate::endpoint::Endpoint;
 use crate::http::{HttpError, Request, encode};
 use crate::output::{CommandError, EXIT_USAGE, escape};
 use crate::resources::manager::{Manager, ManagerArgs};
+use crate::resources::whoami::check_authenticated;
 
 /// The flags of every Kafka command.
 #[derive(Debug, clap::Args)]
@@ -139,10 +140,7 @@ async fn default_basin(manager: &mut Manager) -> anyhow::Result<String> {
     if let Some(basin) = identity["kafka_basin"].as_str() {
         return Ok(basin.to_owned());
     }
-    if identity["auth_required"] == true && identity["principal"].is_null() {
-        let error = CommandError::new("the server requires an access token");
-        return Err(error.hint("set S2_ACCESS_TOKEN to a valid access token, or pass --token").into());
-    }
+    check_authenticated(&identity)?;
     let error = CommandError::new("the server has no Kafka listener, or the client may not use its default basin");
     Err(error.hint("select a basin with --basin").status(EXIT_USAGE).into())
 }

@@ -22,6 +22,7 @@ use crate::connection::ConnectionArgs;
 use crate::duration::parse_duration;
 use crate::http::{HttpError, Request};
 use crate::lines::{InputThread, open_input};
+use crate::mistakes;
 use crate::output::{self, CommandError, EXIT_INTERRUPTED, EXIT_UNKNOWN_OUTCOME, EXIT_USAGE, OutputArgs, format_count};
 use crate::signals::StopSignals;
 
@@ -87,6 +88,7 @@ async fn open(args: &AppendArgs) -> anyhow::Result<Producer> {
     let key = args.key.key()?;
     let has_key = key.is_some();
     let stream = keyed_handle(&args.connection.endpoint()?.connect(args.retry_for).await?, &args.stream, key);
+    mistakes::check_append(&args.connection, &args.stream).await;
     // This creates a missing stream if an append would, and fails otherwise, before any input is read.
     stream.locate(Intent::Append).await?;
     if has_key {

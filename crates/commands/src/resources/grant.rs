@@ -9,6 +9,7 @@ use super::manager::{Manager, ManagerArgs, cell};
 use super::role::{Permissions, Role};
 use super::token::{pattern, resource_set};
 use crate::http::{Request, encode};
+use crate::mistakes;
 use crate::output::{self, escape};
 
 /// The arguments of `grant`.
@@ -82,6 +83,7 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
             if let Some(name) = add.principal.strip_prefix("User:").map(escape) {
                 output::warn(&format!("only Kafka ACLs use the prefix `User:`; this grant does not apply to `{name}`"));
             }
+            mistakes::check_permissions(&args.manager.connection, &add.to_json()["grant"]).await;
             manager.output.print(&added, || escape(&cell(&added["id"])))
         }
         GrantCommand::List { principal, page } => {
@@ -117,6 +119,13 @@ impl AddArgs {
     }
 }
 
+/// Formats the resource sets of a grant, as in `basins=logs-basin streams=app/*`.
+pub(super) fn resources(grant: &Value) -> String {
+    let sets = SETS.into_iter().filter(|key| !grant[key].is_null());
+    let resources: Vec<_> = sets.map(|key| format!("{key}={}", pattern(&grant[key]))).collect();
+    resources.join(" ")
+}
+
 fn parse_operation(text: &str) -> Result<Operation, String> {
     let known = || Operation::ALL.map(Operation::as_str).join(", ");
     Operation::parse(text).ok_or_else(|| format!("expected one of {}", known()))
@@ -131,13 +140,11 @@ const LISTING: Listing = Listing {
     header: &["ID", "PRINCIPAL", "OPERATIONS", "RESOURCES", "LABEL"],
     row: |stored| {
         let grant = &stored["grant"];
-        let sets = SETS.into_iter().filter(|key| !grant[key].is_null());
-        let resources: Vec<_> = sets.map(|key| format!("{key}={}", pattern(&grant[key]))).collect();
         vec![
             cell(&stored["id"]),
             cell(&stored["principal"]),
             cell(&grant["ops"]),
-            resources.join(" "),
+            resources(grant),
             cell(&stored["label"]),
         ]
     },

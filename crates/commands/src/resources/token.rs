@@ -11,6 +11,7 @@ use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use super::role::{Permissions, Role};
 use crate::http::{HttpError, Request, encode};
+use crate::mistakes;
 use crate::output::{self, CommandError, EXIT_USAGE, escape, format_timestamp};
 
 /// The arguments of `token`.
@@ -94,8 +95,10 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
     match args.command {
         TokenCommand::Issue(issue) => {
             let id = escape(&issue.id);
-            let request = Request::post("/v1/access-tokens").json(&issue.to_json()?);
+            let token = issue.to_json()?;
+            let request = Request::post("/v1/access-tokens").json(&token);
             let issued = manager.call(&format!("issue access token {id}"), &request).await.map_err(hint_at_scope)?;
+            mistakes::check_permissions(&args.manager.connection, &token["scope"]).await;
             output::note(&format!("issued access token {id}; store its secret now, because it cannot be shown again"));
             manager.output.print(&issued, || escape(&cell(&issued["access_token"])))
         }
