@@ -132,7 +132,7 @@ fn a_node_that_does_not_respond_overrules_the_map() {
     let report = build(&survey);
     assert_eq!(
         report.summary,
-        "UNAVAILABLE: 2 of 7 groups have no leader; an election normally completes within a second"
+        "UNAVAILABLE: 2 of 7 Raft groups have no leader; an election normally completes within a second"
     );
     let placement = report.placement.unwrap();
     assert_eq!((placement.under_replicated.len(), placement.without_quorum.len()), (7, 0));
@@ -197,7 +197,7 @@ fn a_node_that_needs_a_move_in_place_causes_a_warning_with_the_command() {
     let usage = NodeUsage { node: NodeId(2), age_ms: 0, used_bytes: 0, needs_in_place_move: true };
     survey.heartbeats.insert(usage.node, usage);
     let warnings = build(&survey).warnings;
-    assert!(warnings.iter().any(|it| it.contains(&usage.node.to_string()) && it.contains("in-place-moves on")));
+    assert!(warnings.iter().any(|it| it.contains(&facts(usage.node.0).address) && it.contains("in-place-moves on")));
 }
 
 #[test]
