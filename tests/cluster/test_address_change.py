@@ -91,7 +91,7 @@ class Operator:
 
     def shows_all_addresses(self, node):
         status = self.run(node, self.status).stdout
-        return status.startswith("HEALTHY") and all(f" {each.peer} " in status for each in self.cluster.nodes)
+        return status.startswith("HEALTHY") and all(f"\n{each.peer} " in status for each in self.cluster.nodes)
 
 
 def set_flag(node, name, value):
