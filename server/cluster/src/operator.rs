@@ -64,14 +64,18 @@ pub async fn execute(worker: &Worker, access: &Access, request: OperatorRequest)
         OperatorRequest::Control(request) if needs_node_key(&request) => {
             Ok(HandshakeResponse::Rejected { reason: "only a cluster member may send this request".to_owned() })
         }
-        OperatorRequest::Control(request) => Ok(ask_controller(services, access, request).await),
+        OperatorRequest::Control(request) => Ok(call_controller(services, access, request).await),
         OperatorRequest::Leadership(node, change) => change_leadership(peers, access, node, change).await,
     };
     result.unwrap_or_else(|error| HandshakeResponse::Unavailable { reason: format!("{error:#}") })
 }
 
 /// Passes a request to the controller. Everything that a retry may resolve is [`HandshakeResponse::Unavailable`].
-pub(crate) async fn ask_controller(services: &Services, access: &Access, request: ClusterRequest) -> HandshakeResponse {
+pub(crate) async fn call_controller(
+    services: &Services,
+    access: &Access,
+    request: ClusterRequest,
+) -> HandshakeResponse {
     match services.cluster_request_as(access, request).await {
         Ok(ClusterResponse::Refused(refusal)) if refusal.is_transient() => {
             HandshakeResponse::Unavailable { reason: refusal.to_string() }

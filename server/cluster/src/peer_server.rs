@@ -37,7 +37,7 @@ use self::connection::PeerConnection;
 use crate::history::send_samples;
 use crate::join_policy::JoinPolicy;
 use crate::node_status::member_status;
-use crate::operator::ask_controller;
+use crate::operator::call_controller;
 use crate::unauthenticated::UnauthenticatedConnections;
 
 /// One worker's server for incoming peer connections.
@@ -96,7 +96,7 @@ impl PeerServer {
                 request: ClusterRequest::Heartbeat(_) | ClusterRequest::Join(_) | ClusterRequest::JoinWithPart(..),
             } => rejection("only a running node may send this request"),
             HandshakeRequest::Control { request } => {
-                ask_controller(&self.worker.services, &Access::INTERNAL, request).await
+                call_controller(&self.worker.services, &Access::INTERNAL, request).await
             }
             HandshakeRequest::Drain { is_drained } => self
                 .command_shards(self.worker.services.router.online_shards(), LeadershipCommand::Drain(is_drained))

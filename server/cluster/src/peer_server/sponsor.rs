@@ -12,7 +12,7 @@ use peers::identity::Fingerprint;
 use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
 
 use crate::node_address::fetch_status_of;
-use crate::operator::ask_controller;
+use crate::operator::call_controller;
 use crate::tier_check::require_same_tier;
 
 /// Adds the waiting node with this address and key. The caller must have authorized the request. `own` is the status of
@@ -44,7 +44,7 @@ pub(super) async fn admit(
         Some(restored) => ClusterRequest::JoinWithPart(facts, restored.part()),
         None => ClusterRequest::Join(facts),
     };
-    let response = ask_controller(services, &Access::INTERNAL, request).await;
+    let response = call_controller(services, &Access::INTERNAL, request).await;
     if let HandshakeResponse::Control { response: ClusterResponse::Joined(map) } = &response {
         tracing::info!(node = %address, %id, "admitted a new node");
         HandshakeResponse::Admitted { map: Some(cache_of(map)) }
