@@ -46,8 +46,8 @@ pub(crate) fn requests_buckets(stream: &Stream) -> bool {
 /// Warns that `subject` becomes Native, and prompts for confirmation.
 pub(crate) fn confirm_native(subject: &str, yes: bool) -> anyhow::Result<()> {
     warn(&format!(
-        "{subject} will be restored as Native: no record is lost, but new appends will wait only for the disks, and not \
-         for a bucket"
+        "{subject} will be restored as Native: no record is lost, but new appends will wait only for the disks, and \
+         not for a bucket"
     ));
     confirm("Restore as Native?", yes)
 }
