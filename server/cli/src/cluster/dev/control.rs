@@ -14,8 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::directory::{Directory, NODES_MAX};
-use super::node::host;
+use super::directory::{Directory, NODES_MAX, host};
 
 /// A request to the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Subcommand, Serialize, Deserialize)]

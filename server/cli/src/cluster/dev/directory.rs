@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,11 @@ pub(super) struct Layout {
 
 /// The maximum number of nodes. Node N has the address 127.0.0.1N.
 pub(super) const NODES_MAX: u8 = 9;
+
+/// Returns the loopback address of a node.
+pub(super) const fn host(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(127, 0, 0, 10 + number)
+}
 
 impl Layout {
     /// Returns the layout of a cluster that does not exist yet. `drives` are the directories in `--drives`.

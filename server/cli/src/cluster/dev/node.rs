@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use telemetry::log_tail;
 
 use super::control::{NodeDescription, NodeState};
-use super::directory::{JOIN_SECRET_FILE, Layout};
+use super::directory::{JOIN_SECRET_FILE, Layout, host};
 
 /// The settings that all nodes share.
 pub(super) struct NodeSettings {
@@ -266,11 +266,6 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.kill();
     }
-}
-
-/// Returns the loopback address of a node.
-pub(super) const fn host(number: u8) -> Ipv4Addr {
-    Ipv4Addr::new(127, 0, 0, 10 + number)
 }
 
 /// Replaces `{host}` in `text` with the address of a node.

@@ -20,8 +20,8 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::time::sleep;
 
 use super::control::{self, Description, Reply, Request, Target};
-use super::directory::{Directory, JOIN_SECRET_FILE, Layout, NODES_MAX};
-use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL, host};
+use super::directory::{Directory, JOIN_SECRET_FILE, Layout, NODES_MAX, host};
+use super::node::{Fault, Node, NodeSettings, POLL_INTERVAL};
 use super::watchdog::Watchdog;
 use super::{StartOptions, delay};
 
