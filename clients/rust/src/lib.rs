@@ -22,6 +22,7 @@ mod producer;
 mod reader;
 mod record;
 mod resource_config;
+mod response_codec;
 mod retry_log;
 mod router;
 mod runtime;

@@ -442,7 +442,7 @@ pub mod access_token_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AccessTokenService/IssueAccessToken",
             );
@@ -469,7 +469,7 @@ pub mod access_token_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AccessTokenService/RevokeAccessToken",
             );
@@ -499,7 +499,7 @@ pub mod access_token_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AccessTokenService/ListAccessTokens",
             );
@@ -611,7 +611,7 @@ pub mod grant_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.GrantService/AddGrant",
             );
@@ -637,7 +637,7 @@ pub mod grant_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.GrantService/RemoveGrant",
             );
@@ -662,7 +662,7 @@ pub mod grant_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.GrantService/ListGrants",
             );
@@ -771,7 +771,7 @@ pub mod network_policy_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.NetworkPolicyService/CreateNetworkPolicy",
             );
@@ -801,7 +801,7 @@ pub mod network_policy_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.NetworkPolicyService/GetNetworkPolicy",
             );
@@ -832,7 +832,7 @@ pub mod network_policy_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.NetworkPolicyService/DeleteNetworkPolicy",
             );
@@ -862,7 +862,7 @@ pub mod network_policy_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.NetworkPolicyService/ListNetworkPolicies",
             );
@@ -1527,7 +1527,7 @@ pub mod rate_limit_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RateLimitService/SetRateLimits",
             );
@@ -1554,7 +1554,7 @@ pub mod rate_limit_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RateLimitService/RemoveRateLimits",
             );
@@ -1581,7 +1581,7 @@ pub mod rate_limit_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RateLimitService/ListRateLimits",
             );
@@ -1692,7 +1692,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LocationService/ListLocations",
             );
@@ -1717,7 +1717,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LocationService/GetDefaultLocation",
             );
@@ -1744,7 +1744,7 @@ pub mod location_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LocationService/SetDefaultLocation",
             );
@@ -1855,7 +1855,7 @@ pub mod usage_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.UsageService/GetAccountMetrics",
             );
@@ -1882,7 +1882,7 @@ pub mod usage_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.UsageService/GetBasinMetrics",
             );
@@ -1907,7 +1907,7 @@ pub mod usage_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.UsageService/GetStreamMetrics",
             );
@@ -2558,7 +2558,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AdminService/GetIdentity",
             );
@@ -2584,7 +2584,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AdminService/GetClusterStatus",
             );
@@ -2610,7 +2610,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AdminService/GetHistory",
             );
@@ -2636,7 +2636,7 @@ pub mod admin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.AdminService/GetSettings",
             );
@@ -3127,7 +3127,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/CreateBasin",
             );
@@ -3152,7 +3152,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/EnsureBasin",
             );
@@ -3177,7 +3177,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/GetBasin",
             );
@@ -3203,7 +3203,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/ReconfigureBasin",
             );
@@ -3229,7 +3229,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/DeleteBasin",
             );
@@ -3254,7 +3254,7 @@ pub mod basin_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.BasinService/ListBasins",
             );
@@ -3466,7 +3466,7 @@ pub mod lease_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LeaseService/AcquireLease",
             );
@@ -3491,7 +3491,7 @@ pub mod lease_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LeaseService/RenewLease",
             );
@@ -3517,7 +3517,7 @@ pub mod lease_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LeaseService/ReleaseLease",
             );
@@ -3542,7 +3542,7 @@ pub mod lease_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.LeaseService/GetLease",
             );
@@ -4331,7 +4331,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/CreateTopic",
             );
@@ -4357,7 +4357,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/GetTopic",
             );
@@ -4382,7 +4382,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/DeleteTopic",
             );
@@ -4407,7 +4407,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ListTopics",
             );
@@ -4432,7 +4432,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/GetTopicConfig",
             );
@@ -4458,7 +4458,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ConfigureTopic",
             );
@@ -4483,7 +4483,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/AddPartitions",
             );
@@ -4509,7 +4509,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/GetConsumerGroup",
             );
@@ -4534,7 +4534,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/DeleteConsumerGroup",
             );
@@ -4562,7 +4562,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ListConsumerGroups",
             );
@@ -4590,7 +4590,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ResetOffsets",
             );
@@ -4615,7 +4615,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/DeleteOffsets",
             );
@@ -4640,7 +4640,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ListTransactions",
             );
@@ -4666,7 +4666,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/ListAbortedRecords",
             );
@@ -4694,7 +4694,7 @@ pub mod kafka_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.KafkaService/GetSchema",
             );
@@ -5097,7 +5097,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/Append",
             );
@@ -5123,7 +5123,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/AppendSession",
             );
@@ -5146,7 +5146,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/Read",
             );
@@ -5172,7 +5172,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/ReadSession",
             );
@@ -5197,7 +5197,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/CheckTail",
             );
@@ -5220,7 +5220,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/Locate",
             );
@@ -5243,7 +5243,7 @@ pub mod record_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.RecordService/Ping",
             );
@@ -5641,7 +5641,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/CreateStream",
             );
@@ -5667,7 +5667,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/EnsureStream",
             );
@@ -5692,7 +5692,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/GetStream",
             );
@@ -5718,7 +5718,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/DescribeStream",
             );
@@ -5744,7 +5744,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/ReconfigureStream",
             );
@@ -5772,7 +5772,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/DeleteStream",
             );
@@ -5797,7 +5797,7 @@ pub mod stream_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.StreamService/ListStreams",
             );
@@ -6300,7 +6300,7 @@ pub mod subscription_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.SubscriptionService/Subscribe",
             );
@@ -6326,7 +6326,7 @@ pub mod subscription_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.SubscriptionService/Commit",
             );
@@ -6437,7 +6437,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/CreateConsumer",
             );
@@ -6464,7 +6464,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/GetConsumer",
             );
@@ -6489,7 +6489,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/ListConsumers",
             );
@@ -6514,7 +6514,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/DeleteConsumer",
             );
@@ -6542,7 +6542,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/ListConsumerStreams",
             );
@@ -6571,7 +6571,7 @@ pub mod consumer_service_client {
                         format!("Service was not ready: {}", e.into()),
                     )
                 })?;
-            let codec = tonic_prost::ProstCodec::default();
+            let codec = crate::response_codec::ResponseCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/millrace.v1.ConsumerService/SeekConsumer",
             );

@@ -64,6 +64,7 @@ fn server_messages(mut descriptors: FileDescriptorSet) -> Result<String> {
 fn client(descriptors: FileDescriptorSet) -> Result<String> {
     let out = tempfile::tempdir()?;
     let builder = tonic_prost_build::configure().build_server(false).build_transport(false);
+    let builder = builder.codec_path("crate::response_codec::ResponseCodec");
     builder.bytes(".").btree_map(".").out_dir(out.path()).compile_fds(descriptors)?;
     Ok(fs::read_to_string(out.path().join("millrace.v1.rs"))?)
 }
