@@ -194,10 +194,11 @@ const fn durability_risk(magic: u32) -> Option<(&'static str, &'static str)> {
     }
 }
 
+/// Returns microseconds, and at least 1, because 0 means that nothing was measured.
 fn timed(work: impl FnOnce() -> io::Result<()>) -> io::Result<u64> {
     let start = Instant::now();
     work()?;
-    Ok(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX))
+    Ok(u64::try_from(start.elapsed().as_micros()).unwrap_or(u64::MAX).max(1))
 }
 
 fn median(mut values: Vec<u64>) -> u64 {
