@@ -4,8 +4,8 @@
 //! not delay the small streams. The long passes of all shards share the memory for their key maps. The tasks do not
 //! wake a shard that leads no compacted stream.
 //!
-//! All decisions are in [`Compactor`] and the shards. A task carries requests between them, lets a low-priority thread
-//! process the replies, and pauses while append latency suffers (ADR 0041).
+//! All decisions are in [`Compactor`] and the shards. A task carries requests between them, and lets a low-priority
+//! thread process the replies.
 
 use std::pin::pin;
 use std::rc::Rc;
