@@ -84,3 +84,10 @@ def test_a_node_is_removed_through_its_own_endpoint(cluster):
 def test_a_single_server_has_no_cluster_to_change(tmp_path, driver):
     with Millrace(tmp_path / "data", driver, ARGUMENTS) as server:
         assert "does not belong to a cluster" in Cli(server.target).error("cluster", "balance", "pause", status=2)
+
+
+def test_a_web_page_cannot_change_the_cluster_even_from_the_same_origin(tmp_path, driver):
+    with Millrace(tmp_path / "data", driver, ARGUMENTS) as server:
+        account = raw_http.Account(server.target)
+        response = account.send("POST", "/admin/cluster/commands", {"map": 0}, {"origin": server.target})
+        assert response.status == 403 and "web page cannot" in response.json()["message"], response

@@ -2,6 +2,8 @@
 
 use api::{ApiError, Code};
 use cluster::operator;
+use http::header::ORIGIN;
+use http::request::Parts;
 use model::grant::Grant;
 use model::{Operation, Operations};
 use node::auth::Access;
@@ -15,6 +17,15 @@ pub(super) async fn serve(worker: &Worker, access: &Access, body: &[u8]) -> Resu
         ApiError::new(Code::BadJson, format!("{error}. Use the same version of `millrace` as the server"))
     })?;
     Ok(operator::execute(worker, access, request).await)
+}
+
+/// Rejects a request from a browser. With DNS rebinding, any page could otherwise change a cluster without tokens.
+pub(super) fn reject_web_page(parts: &Parts) -> Result<(), ApiError> {
+    if parts.headers.contains_key(ORIGIN) {
+        let reason = "a web page cannot change the cluster; use `millrace cluster`";
+        return Err(ApiError::new(Code::PermissionDenied, reason));
+    }
+    Ok(())
 }
 
 /// Checks that the client has the operations of an administrator on everything, from its token or its grants.

@@ -70,6 +70,7 @@ async fn serve(
             admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
         }
         AdminRoute::ClusterCommands => {
+            cluster_commands::reject_web_page(parts)?;
             let access = worker.authenticate(&parts.headers, connection).await?;
             encode(&cluster_commands::serve(worker, &access, body).await?)
         }
