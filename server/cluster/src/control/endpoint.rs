@@ -8,6 +8,7 @@ use anyhow::bail;
 use api::admin::CLUSTER_COMMANDS_PATH;
 use commands::ConnectionArgs;
 use commands::http::{HttpError, Request};
+use peers::channel::is_loopback;
 use peers::handshake::{HandshakeResponse, NodeStatus};
 use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
@@ -29,8 +30,11 @@ impl EndpointClient {
 
     /// Adds the client address (`HOST:PORT`) of another node. It gets the scheme and credentials of `--endpoint`.
     pub(super) fn add_fallback(&mut self, address: &str) {
-        let scheme = if self.connection.url().starts_with("https://") { "https" } else { "http" };
-        self.fallback_urls.push_back(format!("{scheme}://{address}"));
+        if self.connection.url().starts_with("https://") {
+            self.fallback_urls.push_back(format!("https://{address}"));
+        } else if self.connection.token.is_none() || is_loopback(address) || !self.may_be_tunnel() {
+            self.fallback_urls.push_back(format!("http://{address}"));
+        }
     }
 
     /// Updates `map`, which belongs to `cluster`. After a failure, the next request goes to the next fallback.
@@ -67,6 +71,13 @@ impl EndpointClient {
         Ok(self.connection.client()?.json(&request).await?)
     }
 
+    /// A tunnel protects the token, which must then not cross the network in plain text.
+    fn may_be_tunnel(&self) -> bool {
+        let url = self.connection.url();
+        let authority = url.trim_start_matches("http://").trim_end_matches('/');
+        is_loopback(authority) || is_loopback(&format!("{authority}:80"))
+    }
+
     async fn merge_map(&self, cluster: ClusterId, map: &mut ClusterMap) -> anyhow::Result<()> {
         let status = self.fetch_status(&OperatorRequest::Map(map.digest())).await?;
         if status.cluster.is_none_or(|theirs| theirs.cluster != cluster) {
@@ -79,3 +90,24 @@ impl EndpointClient {
 
 /// Longer than the time for which a node waits for the controller or for another node.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fallbacks(endpoint: &str) -> VecDeque<String> {
+        let connection =
+            ConnectionArgs { endpoint: Some(endpoint.into()), token: Some("token".into()), ..<_>::default() };
+        let mut client = EndpointClient::new(&connection);
+        client.add_fallback("192.0.2.2:8080");
+        client.fallback_urls
+    }
+
+    #[test]
+    fn a_token_leaves_the_machine_in_plain_text_only_if_the_endpoint_is_remote() {
+        assert!(fallbacks("http://localhost:8080").is_empty());
+        assert!(fallbacks("http://127.0.0.1").is_empty());
+        assert_eq!(fallbacks("https://localhost:8080"), ["https://192.0.2.2:8080"]);
+        assert_eq!(fallbacks("http://192.0.2.1:8080"), ["http://192.0.2.2:8080"]);
+    }
+}
