@@ -125,9 +125,10 @@ async fn change_leadership(
     let record = audit_record(node, change).by(access.principal().map(Principal::as_str), access.source());
     let record = record.admit(access.holder()).map_err(|failure| anyhow!("{failure}"))?;
     let response = exchange(&mut stream, &request).await.with_context(no_response)?;
-    // If one shard has refused, others may have accepted. The dropped record then has an unknown outcome.
-    if matches!(response, HandshakeResponse::Done) {
-        record.finish(true);
+    // If one shard has refused a drain, others may have accepted. The dropped record then has an unknown outcome.
+    let is_applied = matches!(response, HandshakeResponse::Done);
+    if is_applied || matches!(change, LeadershipChange::Transfer { .. }) {
+        record.finish(is_applied);
     }
     Ok(response)
 }
