@@ -65,7 +65,7 @@ pub(super) fn describe_placement(survey: &Survey, groups: &[RaftGroup], now_ms: 
         blocked: blocked_groups(controller).into_iter().collect(),
         waiting: match controller {
             Some(controller) => waiting_reason(map, controller, now_ms),
-            None => Some("no move starts until Raft group 0 has a leader".to_owned()),
+            None => Some("the leader of Raft group 0 has not reported the planned moves".to_owned()),
         },
     }
 }

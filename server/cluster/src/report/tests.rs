@@ -156,7 +156,10 @@ fn groups_without_a_quorum_are_found_without_a_controller() {
     let report = build(&survey);
     assert!(report.health == ClusterHealth::Unavailable && report.summary.contains("cluster recover"), "{report:?}");
     assert_eq!(report.conditions[0].message, "7 Raft groups without a quorum: 0, 1, 2, 3, 4, 5, 6");
-    assert_eq!(report.placement.unwrap().waiting.unwrap(), "no move starts until Raft group 0 has a leader");
+    assert_eq!(
+        report.placement.unwrap().waiting.unwrap(),
+        "the leader of Raft group 0 has not reported the planned moves"
+    );
 }
 
 #[test]
