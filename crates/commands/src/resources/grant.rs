@@ -122,7 +122,8 @@ impl AddArgs {
 /// Formats the resource sets of a grant, as in `basins=logs-basin streams=app/*`.
 pub(super) fn resources(grant: &Value) -> String {
     let sets = SETS.into_iter().filter(|key| !grant[key].is_null());
-    let resources: Vec<_> = sets.map(|key| format!("{key}={}", pattern(&grant[key]))).collect();
+    let label = |key| if key == "groups" { "consumer_groups" } else { key };
+    let resources: Vec<_> = sets.map(|key| format!("{}={}", label(key), pattern(&grant[key]))).collect();
     resources.join(" ")
 }
 
