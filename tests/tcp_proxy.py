@@ -5,10 +5,19 @@ import os
 import pathlib
 import queue
 import socket
+import struct
 import threading
 import time
 
 from millrace_process import free_port
+
+# From sock_diag(7) and netlink(7).
+NETLINK_SOCK_DIAG = 4
+SOCK_DIAG_BY_FAMILY = 20
+NLM_F_REQUEST = 1
+ALL_STATES = NO_COOKIE = -1
+NETLINK_HEADER = struct.Struct("=IHH8x")
+INODE_OFFSET = NETLINK_HEADER.size + 68
 
 
 class PeerProxy:
@@ -29,8 +38,9 @@ class PeerProxy:
         host, _, port = node.peer.rpartition(":")
         self._upstream = (host, int(port))
         self._listener = socket.create_server((host, free_port()))
+        self._address = self._listener.getsockname()
         self._sockets = [self._listener]
-        node.peer = "%s:%d" % self._listener.getsockname()
+        node.peer = "%s:%d" % self._address
 
     def __enter__(self):
         _spawn(self._accept)
@@ -47,7 +57,8 @@ class PeerProxy:
                 _spawn(self._connect, *self._listener.accept())
 
     def _connect(self, client, address):
-        source, connected_at = self._node_with_port(address[1]), time.monotonic()
+        source = self._node_with_address(address)
+        connected_at = time.monotonic()
         try:
             if self.rejects(source):
                 raise ConnectionRefusedError
@@ -80,17 +91,32 @@ class PeerProxy:
             _spawn(receive, sender, pending)
             _spawn(send, receiver, pending)
 
-    def _node_with_port(self, client_port):
-        """Returns the node that owns the connection from `client_port`, or None for a command-line client."""
-        ends = (f":{client_port:04X}", f":{self._listener.getsockname()[1]:04X}")
-        rows = [row.split() for row in pathlib.Path("/proc/net/tcp").read_text().splitlines()[1:]]
-        inodes = {f"socket:[{row[9]}]" for row in rows if (row[1][-5:], row[2][-5:]) == ends}
+    def _node_with_address(self, client_address):
+        """Returns the node that owns the connection from `client_address`, or None for a command-line client."""
+        link = f"socket:[{_socket_inode(client_address, self._address)}]"
         for node in self.cluster.nodes:
             for descriptor in pathlib.Path(f"/proc/{node.pid}/fd").glob("*") if node.alive() else ():
                 with contextlib.suppress(OSError):
-                    if os.readlink(descriptor) in inodes:
+                    if os.readlink(descriptor) == link:
                         return node
         return None
+
+
+def _socket_inode(local, remote):
+    """Returns the inode of the TCP socket with these IPv4 addresses, or None if it no longer exists.
+
+    /proc/net/tcp has the same information. But other tests leave so many closed sockets in it that a node's handshake
+    would time out while the proxy reads the file.
+    """
+    request = struct.pack("=BB2xi", socket.AF_INET, socket.IPPROTO_TCP, ALL_STATES)
+    request += struct.pack("!HH", local[1], remote[1])
+    request += struct.pack("=16s16s4xq", socket.inet_aton(local[0]), socket.inet_aton(remote[0]), NO_COOKIE)
+    header = NETLINK_HEADER.pack(NETLINK_HEADER.size + len(request), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(header + request)
+        response = kernel.recv(4096)
+    _, message_type, _ = NETLINK_HEADER.unpack_from(response)
+    return struct.unpack_from("=I", response, INODE_OFFSET)[0] if message_type == SOCK_DIAG_BY_FAMILY else None
 
 
 def _spawn(function, *arguments):
