@@ -39,6 +39,7 @@ pub use self::drives::DrivePaths;
 use self::environment::Environment;
 pub use self::file::SettingsFile;
 use self::file::{File, read_file};
+pub use self::identity::is_loopback_url;
 use self::info::SettingInfo;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;

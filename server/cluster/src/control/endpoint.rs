@@ -8,10 +8,12 @@ use anyhow::bail;
 use api::admin::CLUSTER_COMMANDS_PATH;
 use commands::ConnectionArgs;
 use commands::http::{HttpError, Request};
+use node::settings::is_loopback_url;
 use peers::channel::is_loopback;
 use peers::handshake::{HandshakeResponse, NodeStatus};
 use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
+use reqwest::Url;
 
 use crate::node_address::retry_while_unavailable;
 use crate::operator::OperatorRequest;
@@ -73,9 +75,7 @@ impl EndpointClient {
 
     /// A tunnel protects the token, which must then not cross the network in plain text.
     fn may_be_tunnel(&self) -> bool {
-        let url = self.connection.url();
-        let authority = url.trim_start_matches("http://").trim_end_matches('/');
-        is_loopback(authority) || is_loopback(&format!("{authority}:80"))
+        Url::parse(&self.connection.url()).ok().is_none_or(|url| is_loopback_url(&url))
     }
 
     async fn merge_map(&self, cluster: ClusterId, map: &mut ClusterMap) -> anyhow::Result<()> {
@@ -107,6 +107,9 @@ mod tests {
     fn a_token_leaves_the_machine_in_plain_text_only_if_the_endpoint_is_remote() {
         assert!(fallbacks("http://localhost:8080").is_empty());
         assert!(fallbacks("http://127.0.0.1").is_empty());
+        assert!(fallbacks("http://LOCALHOST:8080/").is_empty());
+        assert!(fallbacks("http://127.1:8080").is_empty());
+        assert!(fallbacks("http://[::1]").is_empty());
         assert_eq!(fallbacks("https://localhost:8080"), ["https://192.0.2.2:8080"]);
         assert_eq!(fallbacks("http://192.0.2.1:8080"), ["http://192.0.2.2:8080"]);
     }

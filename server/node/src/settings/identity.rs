@@ -45,7 +45,7 @@ impl Settings {
         let Some(provider) = self.provider() else { return self.check_no_provider_settings() };
         let url = Url::parse(&provider.issuer).ok().filter(|url| {
             let is_plain = url.query().or(url.fragment()).or(url.password()).is_none() && url.username().is_empty();
-            let is_http_allowed = self.insecure || is_loopback(url);
+            let is_http_allowed = self.insecure || is_loopback_url(url);
             is_plain
                 && (provider.issuer.starts_with("https://")
                     || (provider.issuer.starts_with("http://") && is_http_allowed))
@@ -96,7 +96,9 @@ impl Settings {
     }
 }
 
-fn is_loopback(url: &Url) -> bool {
+/// Returns true if the host of `url` is `localhost` or a loopback address.
+#[must_use]
+pub fn is_loopback_url(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
