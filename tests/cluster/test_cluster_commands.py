@@ -1,6 +1,7 @@
 """The commands that change a cluster need an administrator's token, and the audit log names that administrator."""
 
 import json
+import time
 
 import pytest
 
@@ -66,6 +67,24 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
     assert cluster.member(third)["is_drained"]
     wait_until(lambda: audited_operations(second, "changes", "alice") == set(commands), "the changes are recorded")
     wait_until(lambda: audited_operations(second, "denials", "team-lead"), "the denials are recorded", 60, 0.3)
+
+
+def test_without_a_quorum_a_command_waits_and_then_explains_how_to_see_the_status(cluster):
+    first, second, third = cluster.nodes
+    token = issue(first, "alice", "")
+    flags = ["--endpoint", first.target, f"--token={token}"]
+    second.kill()
+    third.kill()
+    account = raw_http.Account(first.target)
+    get_map = lambda: account.send("POST", "/admin/cluster/commands", {"map": 0}, {"authorization": f"Bearer {token}"})
+    wait_until(lambda: get_map().status >= 502, "the node cannot confirm the token", 60, 0.3)
+    for arguments in (flags, [first.peer]):
+        wait_until(lambda: cluster.command("status", *arguments).stdout.startswith("UNAVAILABLE"), "the status")
+
+    started = time.monotonic()
+    result = cluster.command("balance", "pause", *flags)
+    assert result.returncode == 2 and "`millrace cluster status ADDRESS:PORT`" in result.stderr, result
+    assert time.monotonic() - started >= 30
 
 
 def test_no_token_permits_a_recovery(cluster):

@@ -5,12 +5,13 @@
 mod endpoint;
 mod member_key;
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fmt, io};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use commands::ConnectionArgs;
+use commands::output::CommandError;
 use model::NodeId;
 use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus};
@@ -19,7 +20,7 @@ use peers::initial_cluster::ClusterId;
 pub use registry::RewindReport;
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts, Refusal};
 
-use self::endpoint::EndpointClient;
+use self::endpoint::{EndpointClient, NO_QUORUM_HINT};
 use self::member_key::MemberClient;
 use crate::operator::{LeadershipChange, OperatorRequest};
 
@@ -45,7 +46,7 @@ impl ControlClient {
     /// A message for the operator, if the node is unreachable, has no cluster, or rejects the access token.
     pub async fn connect(connection: &ConnectionArgs) -> anyhow::Result<Self> {
         let client = EndpointClient::new(connection);
-        let status = client.fetch_status(&OperatorRequest::Map(ClusterMap::default().digest())).await?;
+        let status = client.fetch_first_status().await?;
         Ok(Self {
             transport: Transport::Endpoint(client),
             cluster_id: status.cluster.context("the server sent no cluster ID")?.cluster,
@@ -131,7 +132,7 @@ impl ControlClient {
             Transport::Endpoint(client) => client.send_until_available(&OperatorRequest::Control(request)).await,
             Transport::MemberKey(client) => client.exchange_with_any(&HandshakeRequest::Control { request }).await,
         };
-        let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
+        let response = response.map_err(|error| request_error(&error))?;
         let HandshakeResponse::Control { response } = response else { return Err(response.into_error().into()) };
         let ClusterResponse::Refused(refusal) = response else { return Ok(response) };
         Err(Refused { message: self.map.with_node_names(&refusal.to_string()), refusal }.into())
@@ -146,7 +147,7 @@ impl ControlClient {
     pub async fn rewind_report(&self) -> anyhow::Result<Option<RewindReport>> {
         let Transport::MemberKey(client) = &self.transport else { bail!("a recovery requires --data") };
         let response = client.exchange_with_any(&HandshakeRequest::RewindReport).await;
-        let response = response.map_err(|error| anyhow!("the request to the cluster failed: {error}"))?;
+        let response = response.map_err(|error| request_error(&error))?;
         let HandshakeResponse::RewindReport(report) = response else { return Err(response.into_error().into()) };
         let is_covered =
             |group: &Group| group.assignment.recovery.is_none_or(|it| it.term <= report.rewind_of(group.id.0));
@@ -209,6 +210,12 @@ pub fn load_member(data: &Path) -> anyhow::Result<(Arc<Identity>, ClusterFile)> 
         )
     })?;
     Ok((Identity::load_or_create(data)?, file))
+}
+
+fn request_error(error: &io::Error) -> CommandError {
+    let failure = CommandError::new(format!("the request to the cluster failed: {error}"));
+    let is_rejected = error.kind() == io::ErrorKind::PermissionDenied;
+    if is_rejected { failure } else { failure.hint(NO_QUORUM_HINT) }
 }
 
 fn find_node<'a>(map: &'a ClusterMap, name: &str) -> anyhow::Result<&'a Node> {

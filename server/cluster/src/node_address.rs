@@ -140,5 +140,5 @@ fn has_port(address: &str) -> bool {
 }
 
 /// Long enough for new nodes to start, and for a new controller to receive a heartbeat from every node.
-const UNAVAILABLE_WAIT_MAX: Duration = Duration::from_secs(30);
-const UNAVAILABLE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const UNAVAILABLE_WAIT_MAX: Duration = Duration::from_secs(30);
+pub(crate) const UNAVAILABLE_RETRY_INTERVAL: Duration = Duration::from_millis(100);

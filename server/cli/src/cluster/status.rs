@@ -67,8 +67,8 @@ pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Res
 async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {
     let response = connection.client()?.json(&Request::get(CLUSTER_PATH)).await;
     response.context(CommandError::new("cannot get the cluster status").hint(
-        "check --endpoint, and that the access token permits `account-metrics`. To bypass the HTTP API, pass the \
-         --peer-listen address of a node: `millrace cluster status ADDRESS:PORT`",
+        "check --endpoint, and that the access token permits `account-metrics`. To see the status without a quorum \
+         or a token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT`",
     ))
 }
 

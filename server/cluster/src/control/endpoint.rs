@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use api::admin::CLUSTER_COMMANDS_PATH;
 use commands::ConnectionArgs;
 use commands::http::{HttpError, Request};
+use commands::output::CommandError;
 use node::settings::is_loopback_url;
 use peers::channel::is_loopback;
 use peers::handshake::{HandshakeResponse, NodeStatus};
@@ -15,8 +16,12 @@ use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
 use reqwest::Url;
 
-use crate::node_address::retry_while_unavailable;
+use crate::node_address::{UNAVAILABLE_RETRY_INTERVAL, UNAVAILABLE_WAIT_MAX, retry_while_unavailable};
 use crate::operator::OperatorRequest;
+
+/// The advice for a command that has failed because the cluster is unavailable.
+pub(super) const NO_QUORUM_HINT: &str = "the cluster may have no quorum. To see its status without a quorum or a \
+    token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT`";
 
 /// A client of the admin API.
 pub(super) struct EndpointClient {
@@ -36,6 +41,23 @@ impl EndpointClient {
             self.fallback_urls.push_back(format!("https://{address}"));
         } else if self.connection.token.is_none() || is_loopback(address) || !self.may_be_tunnel() {
             self.fallback_urls.push_back(format!("http://{address}"));
+        }
+    }
+
+    /// Fetches the status of the node with its cluster map. Waits for a while if the node responds as unavailable,
+    /// because it cannot confirm an issued token during an election.
+    pub(super) async fn fetch_first_status(&self) -> anyhow::Result<NodeStatus> {
+        let request = OperatorRequest::Map(ClusterMap::default().digest());
+        let started = Instant::now();
+        loop {
+            let error = match self.fetch_status(&request).await {
+                Err(error) if is_unavailable(&error) => error,
+                result => return result,
+            };
+            if started.elapsed() >= UNAVAILABLE_WAIT_MAX {
+                return Err(error.context(CommandError::new("the cluster is unavailable").hint(NO_QUORUM_HINT)));
+            }
+            tokio::time::sleep(UNAVAILABLE_RETRY_INTERVAL).await;
         }
     }
 
@@ -86,6 +108,10 @@ impl EndpointClient {
         status.map.iter().for_each(|newer| map.merge(newer));
         Ok(())
     }
+}
+
+fn is_unavailable(error: &anyhow::Error) -> bool {
+    error.downcast_ref().and_then(HttpError::response).is_some_and(|response| matches!(response.status, 502..=504))
 }
 
 /// Longer than the time for which a node waits for the controller or for another node.
