@@ -98,6 +98,8 @@ def test_a_node_is_removed_through_its_own_endpoint(cluster):
     result = cluster.command("remove", "--json", *cluster.through(leaving), leaving.peer)
     assert result.returncode == 0 and len(json.loads(result.stdout)["nodes"]) == 3, result
     cluster.forget(leaving)
+    repeat = lambda: cluster.try_manage("remove", leaving.peer)
+    wait_until(lambda: "its removal is complete" in repeat().stderr, "a repetition is explained", 60, 0.3)
 
 
 def test_a_single_server_has_no_cluster_to_change(tmp_path, driver):

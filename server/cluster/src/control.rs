@@ -222,6 +222,11 @@ fn find_node<'a>(map: &'a ClusterMap, name: &str) -> anyhow::Result<&'a Node> {
     let matches = |node: &&Node| node.facts.id.to_string() == name || node.facts.address == name;
     match map.nodes().filter(matches).collect::<Vec<_>>()[..] {
         [node] => Ok(node),
+        // A tombstone has no address, so a removed node looks the same as a mistyped name.
+        [] if map.has_removed_nodes() => bail!(
+            "the cluster has no node {name}. If that was a member, its removal is complete. `millrace cluster status` \
+             lists the nodes"
+        ),
         [] => bail!("the cluster has no node {name}. `millrace cluster status` lists the nodes"),
         [first, second, ..] => bail!(
             "nodes {} and {} both have the address {name}, because one has replaced the other. Pass the node's ID",

@@ -2,12 +2,12 @@
 //!
 //! The request is one write to group 0, so an interrupted command leaves nothing unfinished.
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use cluster::control::ControlClient;
 use cluster::moves::{describe_blocked, describe_moves, group_sizes};
 use cluster::outcome::Outcome;
 use commands::ConnectionArgs;
-use commands::output::{self, format_bytes, format_count};
+use commands::output::{self, CommandError, format_bytes, format_count};
 use model::{GroupId, NodeId};
 use replication::control::{ClusterMap, ClusterRequest, ControllerStatus, Group, Node};
 
@@ -53,6 +53,7 @@ pub(super) async fn remove_and_wait(client: &mut ControlClient, nodes: &[NodeId]
     client.request(ClusterRequest::Remove(nodes.to_vec())).await?;
     let names = name_nodes(client.map(), nodes);
     output::note(&format!("removing {names}; the removal continues if you interrupt this command"));
+    let is_endpoint_leaving = client.local_id().is_some_and(|id| nodes.contains(&id));
     let mut watch = Watch::new();
     let mut leaving = Vec::<NodeId>::new();
     while nodes.iter().any(|node| client.map().removal(*node).is_none()) {
@@ -64,7 +65,8 @@ pub(super) async fn remove_and_wait(client: &mut ControlClient, nodes: &[NodeId]
         leaving = nodes.iter().copied().filter(|node| !is_active(node)).collect();
         let controller = controller_status(client).await;
         let line = describe_remaining(client.map(), controller.as_ref(), nodes);
-        watch.poll(client, line).await?;
+        let polled = watch.poll(client, line).await;
+        polled.with_context(|| unconfirmed_removal(&names, is_endpoint_leaving))?;
     }
     Ok(())
 }
@@ -86,6 +88,16 @@ pub(super) fn find_nodes(client: &ControlClient, names: &[String]) -> anyhow::Re
 pub(super) fn name_nodes(map: &ClusterMap, nodes: &[NodeId]) -> String {
     let names: Vec<_> = nodes.iter().map(|node| map.node_name(*node)).collect();
     format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, names.join(", "))
+}
+
+/// Returns the error of a command that can no longer watch a removal.
+fn unconfirmed_removal(names: &str, is_endpoint_leaving: bool) -> CommandError {
+    let cause = if is_endpoint_leaving { ". The node at --endpoint exits once it is removed" } else { "" };
+    let message = format!("the cluster has accepted the removal of {names}, but this command cannot see the result");
+    CommandError::new(message).hint(format!(
+        "run `millrace cluster status` with the endpoint of a node that stays. The removal is complete when the status \
+         no longer lists {names}{cause}"
+    ))
 }
 
 /// Describes the replicas that `nodes` still have, and anything that keeps them from moving.
@@ -117,6 +129,14 @@ mod tests {
     use replication::control::{GroupLoad, InitialMember, QueuedMove, Reason};
 
     use super::*;
+
+    #[test]
+    fn an_unconfirmed_removal_is_explained_by_the_exit_of_the_endpoint() {
+        let text = |is_endpoint_leaving| format!("{:?}", unconfirmed_removal("node a:1", is_endpoint_leaving));
+        assert!(text(true).contains("has accepted the removal of node a:1"));
+        assert!(text(true).contains("The node at --endpoint exits"));
+        assert!(!text(false).contains("The node at --endpoint exits"));
+    }
 
     #[test]
     fn progress_has_the_remaining_replicas_and_the_obstacle() {
