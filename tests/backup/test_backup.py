@@ -309,6 +309,12 @@ def test_wrong_input_is_explained(server, tmp_path):
         assert raw_http.Account(server.target).send("POST", "/backup", body=body).status == 422
 
 
+def test_a_backup_is_restored_into_an_empty_directory(server, tmp_path):
+    back_up(server, tmp_path / "backups")
+    (tmp_path / "empty").mkdir()
+    succeeded(restore(tmp_path / "backups", tmp_path / "empty"))
+
+
 def test_a_restore_fails_early_if_the_records_cannot_fit(server, tmp_path):
     path = tmp_path / "backups" / back_up(server, tmp_path / "backups")["name"] / "manifest.json"
     path.write_text(path.read_text().replace('"records_bytes":0', f'"records_bytes":{1 << 60}', 1))

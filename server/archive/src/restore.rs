@@ -50,7 +50,7 @@ pub struct RestoreArgs {
     /// Name of the backup to restore [default: the latest complete backup]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
-    /// Data directory to create. It must not exist yet, unless a restore into it was interrupted
+    /// Data directory to restore into. Use a new or empty directory, or that of an interrupted restore
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// URL of an empty bucket or prefix that receives the records of a backup, for a backup that is larger than the
