@@ -83,7 +83,7 @@ def test_too_few_groups_for_the_shards_of_a_cluster_cause_a_warning(tmp_path, no
     seeds = ",".join(f"127.0.0.1:{7070 + number}" for number in range(nodes_count))
     cluster = ["--peer-listen", free_port(), "--join", seeds, "--raft-groups", "4", "--shards", "4"]
     result = millrace("doctor", "--json", "--data", tmp_path / "data", *cluster)
-    assert [row["status"] for row in json.loads(result.stdout)["checks"] if row["check"] == "groups"] == [status]
+    assert [row["status"] for row in json.loads(result.stdout)["checks"] if row["check"] == "Raft groups"] == [status]
 
 
 def test_certificate_is_checked_against_its_key(tmp_path):

@@ -25,7 +25,7 @@ pub struct InspectArgs {
     /// List every extent (one write to the log)
     #[arg(long)]
     extents: bool,
-    /// List every replica of a Raft group, with the index of its last entry and the voters of its group
+    /// List every replica of a Raft group, with the index of its last entry and the voters of its Raft group
     #[arg(long)]
     replicas: bool,
     /// List every stream with its range of sequence numbers

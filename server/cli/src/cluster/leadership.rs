@@ -50,7 +50,7 @@ pub(super) async fn move_leader(connection: &ConnectionArgs, group: u32, node: &
     let to = &client.find_node(node)?.facts;
     let name = map.node_name(to.id);
     let Some(members) = map.group(GroupId(group)).map(Group::configuration) else {
-        bail!("Raft group {group} does not exist: groups are numbered 0 to {}", map.groups_count());
+        bail!("Raft group {group} does not exist: Raft groups are numbered 0 to {}", map.groups_count());
     };
     if members.voters().all(|voter| voter != to.id) {
         bail!(

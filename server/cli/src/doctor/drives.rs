@@ -16,7 +16,7 @@ use super::subject::Subject;
 
 pub(super) const CHECKS: &[Check] = &[
     Check { name: "separate devices", wanted: "a disk of its own for each directory", run: separate_devices },
-    Check { name: "groups", wanted: "enough Raft groups to give each shard a replica", run: groups },
+    Check { name: "Raft groups", wanted: "enough Raft groups to give each shard a replica", run: groups },
 ];
 
 /// The condition under which [`check`] passes.

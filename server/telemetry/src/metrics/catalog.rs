@@ -153,7 +153,7 @@ catalog! {
         "Members of a consumer group.";
     KAFKA_CONSUMER_LAG: Gauge "millrace_kafka_consumer_lag" ["basin", "consumer_group", "topic"]
         "End offset minus committed offset, summed over the partitions of a topic for which a consumer group has an \
-         offset. The last stable offset is used as the end offset, unless the group has committed beyond it.";
+         offset. The last stable offset is used as the end offset, unless the consumer group has committed beyond it.";
     KAFKA_CONSUMER_PARTITION_LAG_MAX: Gauge "millrace_kafka_consumer_partition_lag_max"
         ["basin", "consumer_group", "topic"]
         "Largest lag of a consumer group in any one partition of a topic, in offsets.";
@@ -227,7 +227,7 @@ catalog! {
     CLUSTER_REPLICATION_FACTOR: Gauge "millrace_cluster_replication_factor" []
         "Replicas that each Raft group with streams should have, given enough nodes.";
     CLUSTER_GROUPS: Gauge "millrace_cluster_groups" []
-        "Raft groups of the cluster, including group 0.";
+        "Raft groups of the cluster, including Raft group 0.";
     CLUSTER_GROUPS_UNDER_REPLICATED: Gauge "millrace_cluster_groups_under_replicated" []
         "Raft groups that have fewer in-sync replicas than they should have.";
     CLUSTER_GROUPS_WITHOUT_QUORUM: Gauge "millrace_cluster_groups_without_quorum" []

@@ -370,7 +370,7 @@ const REPLICATION: &[ShardMetric] = &[
     metric(
         "millrace_shard_groups_leading",
         Gauge,
-        "Raft groups of the shard that this node leads. A standalone node leads all groups.",
+        "Raft groups of the shard that this node leads. A standalone node leads all of them.",
         |s| s.groups.leading_count,
     ),
     metric(

@@ -132,7 +132,7 @@ const SCHEMA: &str = "Fetches a schema from the external schema registry. The ca
 const TOPICS: &str = "Lists the topics whose first partition is a stream in the token's scope.";
 const TOPIC: &str = "Returns a topic with the offsets and leaders of the partitions in the token's scope.";
 const GROUPS: &str = "Lists at most 100 consumer groups with their total lag. A token that is limited to some streams \
-    sees only the groups that have committed an offset in one of those streams.";
+    sees only the consumer groups that have committed an offset in one of those streams.";
 const GROUP: &str =
     "Returns a consumer group with its members, and with its lag in each partition in the token's scope.";
 const TRANSACTIONS: &str = "Lists at most 100 transactions that have not finished. A token that is limited to some \
@@ -149,6 +149,6 @@ const ADD_PARTITIONS: &str = "Increases the number of partitions, as Kafka's Cre
 const DELETE_GROUP: &str =
     "Deletes a consumer group that has no members with its offsets, as Kafka's DeleteGroups does.";
 const RESET_OFFSETS: &str = "Sets the committed offsets of a consumer group that has no members, or previews them. It \
-                             creates the group if necessary, and needs the permissions of Kafka's OffsetCommit.";
+                             creates a missing consumer group, and needs the permissions of Kafka's OffsetCommit.";
 const DELETE_OFFSETS: &str =
     "Deletes the offsets in a topic to which no member subscribes, as Kafka's OffsetDelete does.";
