@@ -64,6 +64,14 @@ def test_relative_links_resolve():
     assert [f"{page.relative_to(ROOT)}: {link}" for page in pages for link in broken_links(page)] == []
 
 
+def test_no_link_leaves_the_books():
+    """mdBook publishes only the files in docs, so a page names any other file by its path."""
+    books = ROOT / "docs"
+    links = [(page, link) for page in books.rglob("*.md") for link in relative_links(page)]
+    outside = [(page, link) for page, link in links if not (page.parent / link).resolve().is_relative_to(books)]
+    assert [f"{page.relative_to(ROOT)}: {link}" for page, link in outside] == []
+
+
 def test_cited_documentation_paths_exist():
     citation = re.compile(r"(?<![\w/.])(docs/[\w/-]+\.md)(?:#([\w-]+))?")
     cited = [(source, *found) for source in source_files() for found in citation.findall(source.read_text())]
