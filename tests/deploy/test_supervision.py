@@ -103,6 +103,16 @@ def test_health_waits_for_the_server(tmp_path, driver, tls):
 
 
 @pytest.mark.millrace_only
+def test_health_uses_the_endpoint_but_prefers_the_variables_of_a_local_server(target):
+    absent = f"127.0.0.1:{free_port()}"
+    assert health("--check", "live", S2_ACCOUNT_ENDPOINT=target).stdout == "OK\n"
+    assert health("--check", "live", "--endpoint", target, MILLRACE_LISTEN=absent).stdout == "OK\n"
+    for variable in ("MILLRACE_LISTEN", "MILLRACE_MONITORING_LISTEN"):
+        result = health(S2_ACCOUNT_ENDPOINT=target, **{variable: absent})
+        assert result.returncode == 1 and absent in result.stderr, result
+
+
+@pytest.mark.millrace_only
 def test_unknown_scope_is_rejected(target):
     assert raw_http.request(target, "GET", "/caughtupz?scope=zone").code == "bad_query"
 

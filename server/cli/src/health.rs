@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
+use commands::ConnectionArgs;
 use commands::duration::parse_duration;
 use commands::output::{self, OutputArgs};
 use http::header::HOST;
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use node::settings::listen_address::ListenAddress;
@@ -24,10 +25,13 @@ use tokio::net::TcpStream;
 /// Arguments of `millrace health`.
 #[derive(Debug, clap::Args)]
 pub struct HealthArgs {
-    /// Monitoring address or client address of the server, in the same forms as `millrace serve --listen`. The default
-    /// is `MILLRACE_MONITORING_LISTEN`, then `MILLRACE_LISTEN`, then `127.0.0.1:8080`
+    /// Monitoring address or client address of the server, in the same forms as `millrace serve --listen`
     #[arg(value_name = "HOST:PORT")]
     address: Option<ListenAddress>,
+    /// URL of the server, as an alternative to its address. The default is `MILLRACE_MONITORING_LISTEN`, then
+    /// `MILLRACE_LISTEN`, then `S2_ACCOUNT_ENDPOINT`, then `S2_BASIN_ENDPOINT`, then `http://127.0.0.1:8080`
+    #[arg(long, value_name = "URL", conflicts_with = "address")]
+    endpoint: Option<String>,
     /// Check to run
     #[arg(long, value_enum, default_value = "ready")]
     check: Check,
@@ -73,8 +77,11 @@ struct Outcome {
 #[must_use]
 pub fn health(args: &HealthArgs) -> ExitCode {
     commands::run(async {
-        let listen = args.address.clone().map_or_else(default_address, Ok)?;
-        let address = connect_address(&listen);
+        let address = match (&args.address, &args.endpoint) {
+            (Some(listen), _) => connect_address(listen),
+            (None, Some(url)) => url_address(url)?,
+            (None, None) => default_address()?,
+        };
         let started_at = Instant::now();
         let mut outcome = run_check(&address, args.check).await;
         while !outcome.passed && started_at.elapsed() < args.wait {
@@ -91,14 +98,28 @@ pub fn health(args: &HealthArgs) -> ExitCode {
     })
 }
 
-/// Returns the address of a server that has the same environment variables as this command.
-fn default_address() -> anyhow::Result<ListenAddress> {
+/// Returns the address from the environment. A server's own variables come first, so that the health check of a
+/// container never reports on another server.
+fn default_address() -> anyhow::Result<String> {
     for name in ["MILLRACE_MONITORING_LISTEN", "MILLRACE_LISTEN"] {
         if let Some(value) = std::env::var(name).ok().filter(|value| !value.is_empty()) {
-            return value.parse::<ListenAddress>().with_context(|| format!("{name} is `{value}`"));
+            let listen = value.parse::<ListenAddress>().with_context(|| format!("{name} is `{value}`"))?;
+            return Ok(connect_address(&listen));
         }
     }
-    "127.0.0.1:8080".parse()
+    url_address(&ConnectionArgs::default().url())
+}
+
+/// Returns the `HOST:PORT` of an endpoint.
+fn url_address(url: &str) -> anyhow::Result<String> {
+    let invalid = || format!("the endpoint `{url}` is not a URL such as http://127.0.0.1:8080");
+    let uri = url.parse::<Uri>().with_context(invalid)?;
+    let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+        bail!(invalid());
+    };
+    let default_port = if scheme == "https" { 443 } else { 80 };
+    let port = if authority.as_str() == authority.host() { Some(default_port) } else { authority.port_u16() };
+    Ok(format!("{}:{}", authority.host(), port.with_context(invalid)?))
 }
 
 /// Returns the address at which this machine reaches a server that listens on `listen`.
@@ -157,6 +178,16 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_has_the_default_port_of_its_scheme() {
+        for (url, expected) in [("http://a", "a:80"), ("https://[::1]/", "[::1]:443"), ("https://a:1", "a:1")] {
+            assert_eq!(url_address(url).unwrap(), expected);
+        }
+        for url in ["a:1", "ftp://a", "http://a:99999"] {
+            assert!(url_address(url).is_err(), "{url}");
+        }
+    }
 
     #[test]
     fn wildcard_addresses_are_reached_through_loopback() {
