@@ -35,7 +35,11 @@ enum Command {
     Serve(Box<ServeArgs>),
     #[command(flatten)]
     Client(Box<commands::ClientCommand>),
-    /// Shut a running server down gracefully, and wait until it has exited
+    /// Stop a server on this machine gracefully, and wait until it has exited
+    ///
+    /// The command sends a signal to the server's process, and ignores `S2_ACCOUNT_ENDPOINT`.
+    ///
+    /// To move leadership off a node that keeps running, use `millrace cluster drain`.
     Drain(drain::DrainArgs),
     /// Add, list and remove the drives of a node
     ///

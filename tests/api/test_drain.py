@@ -465,6 +465,12 @@ def test_the_command_drains_and_waits(server):
     assert repeated.returncode == 3 and "no server is using" in repeated.stderr
 
 
+def test_drain_command_refuses_an_endpoint_and_stops_nothing(server):
+    refused = run("drain", "--data", server.data, "--endpoint", server.target)
+    assert refused.returncode == 2 and "`millrace cluster drain`" in refused.stderr, refused
+    assert server.healthy()
+
+
 def test_drain_command_reports_a_stopped_server_and_a_wrong_directory(server, tmp_path):
     _, session = hold_drain_open(server)
     with session:

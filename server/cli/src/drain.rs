@@ -33,6 +33,9 @@ pub struct DrainArgs {
     /// disconnect by themselves
     #[arg(long, default_value = "60s", value_parser = parse_duration)]
     wait: Duration,
+    /// Always refused, with an explanation
+    #[arg(long, hide = true)]
+    endpoint: Option<String>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -40,6 +43,11 @@ pub struct DrainArgs {
 /// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
 #[must_use]
 pub fn drain(args: &DrainArgs) -> ExitCode {
+    if args.endpoint.is_some() {
+        let message = "`millrace drain` stops a server on this machine, and takes --data or --pid instead of \
+                       --endpoint. To move leadership off a node that keeps running, use `millrace cluster drain`";
+        return exit_with_error(EXIT_SETTINGS, message);
+    }
     let process = match args.pid {
         Some(process) => process,
         None => match directory_user(&args.data) {
