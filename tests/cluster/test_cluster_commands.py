@@ -67,6 +67,8 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
     assert cluster.member(third)["is_drained"]
     wait_until(lambda: audited_operations(second, "changes", "alice") == set(commands), "the changes are recorded")
     wait_until(lambda: audited_operations(second, "denials", "team-lead"), "the denials are recorded", 60, 0.3)
+    assert audited_operations(second, "denials", "team-lead") == {"change-cluster"}
+    assert "hint: use the root token" in run(["balance", "resume"], restricted).stderr
 
 
 def test_without_a_quorum_a_command_waits_and_then_explains_how_to_see_the_status(cluster):

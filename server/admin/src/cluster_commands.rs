@@ -35,5 +35,5 @@ fn require_administrator(access: &Access) -> Result<(), ApiError> {
     let Some((operation, on)) = access.first_missing(&required) else { return Ok(()) };
     let missing = access.denial_message(operation, on);
     let reason = format!("only an administrator of all basins can change the cluster: {missing}");
-    Err(access.deny_because(operation, on, reason))
+    Err(access.deny_action("change-cluster", "the cluster", reason))
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use api::Code;
 use api::admin::CLUSTER_COMMANDS_PATH;
 use commands::ConnectionArgs;
 use commands::http::{HttpError, Request};
@@ -52,6 +53,10 @@ impl EndpointClient {
         loop {
             let error = match self.fetch_status(&request).await {
                 Err(error) if is_unavailable(&error) => error,
+                Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::PermissionDenied) => {
+                    let hint = "use the root token, or a token from `millrace token issue ID --allow all`";
+                    return Err(error.context(CommandError::new("cannot change the cluster").hint(hint)));
+                }
                 result => return result,
             };
             if started.elapsed() >= UNAVAILABLE_WAIT_MAX {

@@ -400,18 +400,18 @@ impl Access {
         self.deny_because(operation, on, self.denial_message(operation, on))
     }
 
-    /// Like [`Self::deny`], with another message. Every denial passes through this function.
+    /// Like [`Self::deny`], with another message.
     #[must_use]
     pub fn deny_because(&self, operation: Operation, on: AccessTarget<'_>, reason: impl Into<String>) -> ApiError {
+        self.deny_action(operation.as_str(), &on.to_string(), reason)
+    }
+
+    /// Like [`Self::deny_because`], for an action that need not be one operation. Every denial passes through this
+    /// function.
+    #[must_use]
+    pub fn deny_action(&self, action: &str, resource: &str, reason: impl Into<String>) -> ApiError {
         let principal = self.principal().map_or("", Principal::as_str);
-        let resource = on.to_string();
-        audit::denied(&Denial {
-            principal,
-            holder: self.holder(),
-            operation: operation.as_str(),
-            resource: &resource,
-            source: self.source(),
-        });
+        audit::denied(&Denial { principal, holder: self.holder(), operation: action, resource, source: self.source() });
         ApiError::new(Code::PermissionDenied, reason.into())
     }
 
