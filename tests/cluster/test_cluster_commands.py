@@ -36,11 +36,15 @@ def issue(node, name, basin_prefix):
     return post(node, "/access-tokens", {"id": name, "scope": {**names, "op_groups": operations}})["access_token"]
 
 
-def audited_operations(node, stream, principal):
+def audited_events(node, stream, principal):
     basin = raw_http.Basin(node.target, "millrace-audit")
     records = basin.send("GET", f"/streams/{stream}/records?seq_num=0", headers=AS_ROOT).json().get("records", [])
     events = [json.loads(record["body"]) for record in records if not record.get("headers")]
-    return {event["operation"] for event in events if event.get("principal") == principal and event["source"]}
+    return [event for event in events if event.get("principal") == principal and event["source"]]
+
+
+def audited_operations(node, stream, principal):
+    return {event["operation"] for event in audited_events(node, stream, principal)}
 
 
 def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(cluster):
@@ -66,8 +70,18 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
         wait_until(lambda: run(command, administrator).returncode == 0, f"`{command[0]}` succeeds", 60, 0.3)
     assert cluster.member(third)["is_drained"]
     wait_until(lambda: audited_operations(second, "changes", "alice") == set(commands), "the changes are recorded")
-    wait_until(lambda: audited_operations(second, "denials", "team-lead"), "the denials are recorded", 60, 0.3)
-    assert audited_operations(second, "denials", "team-lead") == {"change-cluster"}
+    details = lambda: [event["details"] for event in audited_events(second, "changes", "alice")]
+    wait_until(lambda: run(["set", "repair-delay", "11m"], administrator).returncode == 0, "`set` succeeds", 60, 0.3)
+    for expected in [
+        {"balance": "pause"},
+        {"repair-delay": "660s"},
+        {"group": 1, "to": second.peer},
+        {"node": third.peer, "is_drained": True},
+        {"nodes": [third.peer]},
+    ]:
+        wait_until(lambda: expected in details(), f"a record has {expected}")
+    denied = lambda: audited_operations(second, "denials", "team-lead")
+    wait_until(lambda: denied() == {"change-cluster"}, "the denials are recorded", 60, 0.3)
     assert "hint: use the root token" in run(["balance", "resume"], restricted).stderr
 
 

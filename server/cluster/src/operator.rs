@@ -12,7 +12,7 @@ use node::worker::Worker;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus, exchange};
 use peers::identity::Fingerprint;
 use peers::{Peers, channel};
-use replication::control::{ClusterRequest, ClusterResponse, NodeFacts};
+use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, NodeFacts};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -122,7 +122,8 @@ async fn change_leadership(
         LeadershipChange::Drain(is_drained) => HandshakeRequest::Drain { is_drained },
         LeadershipChange::Transfer { group, to } => HandshakeRequest::TransferLeadership { group, to },
     };
-    let record = audit_record(node, change).by(access.principal().map(Principal::as_str), access.source());
+    let record =
+        audit_record(&peers.map(), node, change).by(access.principal().map(Principal::as_str), access.source());
     let record = record.admit(access.holder()).map_err(|failure| anyhow!("{failure}"))?;
     let response = exchange(&mut stream, &request).await.with_context(no_response)?;
     // If one shard has refused a drain, others may have accepted. The dropped record then has an unknown outcome.
@@ -133,11 +134,15 @@ async fn change_leadership(
     Ok(response)
 }
 
-fn audit_record(node: NodeId, change: LeadershipChange) -> Change {
+fn audit_record(map: &ClusterMap, node: NodeId, change: LeadershipChange) -> Change {
     let record = |operation, details: Value| Change::new(operation, vec![json!({ "details": details })]);
     match change {
-        LeadershipChange::Drain(is_drained) => record("drain-node", json!({ "node": node, "is_drained": is_drained })),
-        LeadershipChange::Transfer { group, to } => record("transfer-leadership", json!({ "group": group, "to": to })),
+        LeadershipChange::Drain(is_drained) => {
+            record("drain-node", json!({ "node": map.node_name(node), "is_drained": is_drained }))
+        }
+        LeadershipChange::Transfer { group, to } => {
+            record("transfer-leadership", json!({ "group": group, "to": map.node_name(to) }))
+        }
     }
 }
 

@@ -11,12 +11,12 @@ use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use engine::event::{Op, ProducersAction, Provision, Reply, RestoreAction, StreamSpec, Target};
 use model::grant::StoredGrant;
 use model::kafka::ErrorCode;
-use model::{BasinId, Command, Failure, Outcome, Principal};
+use model::{BasinId, Command, Failure, NodeId, Outcome, Principal};
 use registry::{
     ConsumerChange, ConsumerOutcome, LimitSubject, PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange,
     TopicRequest,
 };
-use replication::control::{ClusterRequest, ClusterResponse, RecoveryMode};
+use replication::control::{ClusterRequest, ClusterResponse, RecoveryMode, Setting};
 use serde_json::{Value, json};
 
 use super::router::Router;
@@ -126,7 +126,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
             ("issue-access-token", json!({ "token": token.id.as_str(), "details": parsed(&access_token_info(token)) }))
         }
         Op::RevokeToken { id, .. } => ("revoke-access-token", json!({ "token": id.as_str() })),
-        Op::Cluster(request) => return cluster_change(request),
+        Op::Cluster(request) => return cluster_change(router, request),
         Op::Coordinator { request, .. } => return coordinator_change(router, request),
         // The leadership commands of operators do not pass through an authorized client.
         Op::Leadership(_)
@@ -160,23 +160,39 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
     Some(Change::new(operation, vec![resource]))
 }
 
-fn cluster_change(request: &ClusterRequest) -> Option<Change> {
+fn cluster_change(router: &Router, request: &ClusterRequest) -> Option<Change> {
+    let name = |node: &NodeId| router.cached_map().node_name(*node);
+    let names = |nodes: &[NodeId]| nodes.iter().map(name).collect::<Vec<_>>();
     let (operation, details) = match request {
         ClusterRequest::Join(node) | ClusterRequest::JoinWithPart(node, _) => {
-            ("add-node", json!({ "node": node.id, "address": node.address }))
+            ("add-node", json!({ "node": node.address, "node_id": node.id }))
         }
-        ClusterRequest::Remove(nodes) => ("remove-nodes", json!({ "nodes": nodes })),
-        ClusterRequest::CancelRemoval(nodes) => ("cancel-removal", json!({ "nodes": nodes })),
+        ClusterRequest::Remove(nodes) => ("remove-nodes", json!({ "nodes": names(nodes) })),
+        ClusterRequest::CancelRemoval(nodes) => ("cancel-removal", json!({ "nodes": names(nodes) })),
         ClusterRequest::MoveReplica { group, from, to } => {
-            ("move-replica", json!({ "group": group.0, "from": from, "to": to }))
+            ("move-replica", json!({ "group": group.0, "from": name(from), "to": name(to) }))
         }
-        ClusterRequest::Set(setting) => ("configure-cluster", json!(setting)),
+        ClusterRequest::Set(setting) => ("configure-cluster", cluster_setting(*setting)),
         ClusterRequest::Recover { mode: RecoveryMode::DryRun, .. }
         | ClusterRequest::Heartbeat(_)
         | ClusterRequest::Status => return None,
-        ClusterRequest::Recover { lost, mode } => ("recover-cluster", json!({ "lost": lost, "mode": mode })),
+        ClusterRequest::Recover { lost, mode } => {
+            let allows_empty_groups = *mode == RecoveryMode::ExecuteWithEmptyGroups;
+            ("recover-cluster", json!({ "lost": names(lost), "allows_empty_groups": allows_empty_groups }))
+        }
     };
     Some(Change::new(operation, vec![json!({ "details": details })]))
+}
+
+/// Describes a setting with the arguments of `millrace cluster set` or `millrace cluster balance`.
+fn cluster_setting(setting: Setting) -> Value {
+    match setting {
+        Setting::ReplicationFactor(factor) => json!({ "replication-factor": factor }),
+        Setting::BalancingPaused(is_paused) => json!({ "balance": if is_paused { "pause" } else { "resume" } }),
+        Setting::MoveBytesPerSec(rate) => json!({ "move-rate": rate }),
+        Setting::RepairDelaySecs(secs) => json!({ "repair-delay": format!("{secs}s") }),
+        Setting::InPlaceMoves(is_on) => json!({ "in-place-moves": if is_on { "on" } else { "off" } }),
+    }
 }
 
 fn coordinator_change(router: &Router, request: &CoordinatorRequest) -> Option<Change> {
