@@ -105,7 +105,10 @@ fn parse_setting(name: SettingName, value: &str) -> anyhow::Result<Setting> {
     Ok(match name {
         SettingName::ReplicationFactor => Setting::ReplicationFactor(value.parse()?),
         SettingName::MoveRate => Setting::MoveBytesPerSec(value.trim_end_matches("/s").parse::<ByteSize>()?.0),
-        SettingName::RepairDelay => Setting::RepairDelaySecs(parse_duration(value)?.as_secs().try_into()?),
+        SettingName::RepairDelay => {
+            let secs = u32::try_from(parse_duration(value)?.as_secs()).ok();
+            Setting::RepairDelaySecs(secs.with_context(|| format!("the delay must be at most {} s", u32::MAX))?)
+        }
         SettingName::InPlaceMoves => match value {
             "on" => Setting::InPlaceMoves(true),
             "off" => Setting::InPlaceMoves(false),
@@ -152,6 +155,8 @@ mod tests {
         assert_eq!(parse_setting(SettingName::MoveRate, "8MiB/s").unwrap(), Setting::MoveBytesPerSec(8 << 20));
         assert_eq!(parse_setting(SettingName::RepairDelay, "2m").unwrap(), Setting::RepairDelaySecs(120));
         assert!(parse_setting(SettingName::RepairDelay, "200years").is_err(), "it must not wrap to a short delay");
+        let error = parse_setting(SettingName::RepairDelay, "18446744073709551615").unwrap_err();
+        assert_eq!(error.to_string(), "the delay must be at most 4294967295 s");
         assert_eq!(parse_setting(SettingName::InPlaceMoves, "on").unwrap(), Setting::InPlaceMoves(true));
         assert!(parse_setting(SettingName::InPlaceMoves, "of").is_err());
     }
