@@ -109,6 +109,11 @@ def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
     assert not any(tmp_path.iterdir())
 
 
+def test_a_url_in_place_of_a_peer_address_is_explained():
+    result = millrace("cluster", "status", "https://node:8080")
+    assert result.returncode == 2 and "--endpoint https://node:8080" in result.stderr, result
+
+
 def test_a_full_disk_behind_stdout_is_an_error(tmp_path):
     with Millrace(tmp_path / "data", arguments=["--shards", "1", "--segment-bytes", "16MiB"]) as server:
         server.terminate()

@@ -46,6 +46,10 @@ pub(crate) struct StatusArgs {
 /// A message for the operator, if the status cannot be determined.
 pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Result<bool> {
     let mut status = match &args.node {
+        Some(url) if url.contains("://") => {
+            let error = CommandError::new(format!("{url} is a URL, not a peer address"));
+            return Err(error.hint(format!("run `millrace cluster status --endpoint {url}`")).into());
+        }
         Some(address) => {
             report_from_address(address, if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX }).await?
         }
