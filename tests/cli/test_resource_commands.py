@@ -9,6 +9,8 @@ import raw_http
 from client_command import Cli, address
 from millrace_process import Millrace, free_port, wait_until
 
+OPEN_SERVER_WARNING = "warning: the server gives full access to clients without a token"
+
 
 @pytest.fixture
 def cli(target):
@@ -126,7 +128,12 @@ def test_a_missing_basin_and_a_comma_in_a_pattern_cause_warnings(cli, basin, com
 
     assert "basin mistyped-basin does not exist" in messages("mistyped-basin", "a")
     assert "the comma in `a,b`" in messages(basin.name, "a,b")
-    assert "warning" not in messages(basin.name, "a") + messages("future-*", "a*")
+    for text in (messages(basin.name, "a"), messages("future-*", "a*")):
+        assert "warning" not in text.replace(OPEN_SERVER_WARNING, "")
+
+
+def test_issuing_a_token_warns_if_the_server_requires_none(cli):
+    assert OPEN_SERVER_WARNING in cli.error("token", "issue", raw_http.unique("token"), "--no-scope", status=0)
 
 
 def permissions_of(target, secret):

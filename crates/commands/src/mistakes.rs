@@ -39,6 +39,17 @@ pub(crate) async fn check_permissions(connection: &ConnectionArgs, sets: &Value)
     _ = timeout(CHECK_TIME_MAX, check).await;
 }
 
+/// Warns if the server also serves clients that have no access token.
+pub(crate) async fn check_tokens_required(connection: &ConnectionArgs) {
+    let Ok(mut client) = connection.client() else { return };
+    let request = Request::get(IDENTITY_PATH);
+    if let Ok(Ok(identity)) = timeout(CHECK_TIME_MAX, client.json::<Value>(&request)).await
+        && identity["auth_required"] == false
+    {
+        warn("the server gives full access to clients without a token; to prevent that, start it with --auth required");
+    }
+}
+
 /// Warns if the stream has the name of a topic, whose consumers will not receive its records.
 pub(crate) async fn check_append(connection: &ConnectionArgs, address: &StreamAddress) {
     let name = address.stream.as_str();
