@@ -102,6 +102,7 @@ def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin,
     name = raw_http.unique("grantee")
     reader = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, "--no-scope").strip())
     assert "includes no basin" in cli.error("grant", "add", name, "--allow", "read")
+    assert "--streams" in cli.error("grant", "add", name, "--role", "reader", "--basins", basin.name)
     allow = ["--allow", "read,check-tail", "--basins", basin.name, "--streams", "stream*"]
     grant_id = cli.text("grant", "add", name, *allow).strip()
     assert f"check-tail,read basins={basin.name} streams=stream*" in " ".join(cli.text("grant", "list", name).split())

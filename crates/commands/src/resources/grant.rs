@@ -10,7 +10,7 @@ use super::role::{Permissions, Role};
 use super::token::{pattern, resource_set};
 use crate::http::{Request, encode};
 use crate::mistakes;
-use crate::output::{self, escape};
+use crate::output::{self, CommandError, escape};
 
 /// The arguments of `grant`.
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,8 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
     match args.command {
         GrantCommand::Add(add) => {
             let action = format!("add a grant for {}", escape(&add.principal));
-            let added = manager.call(&action, &Request::post(PATH).json(&add.to_json())).await?;
+            let added =
+                manager.call(&action, &Request::post(PATH).json(&add.to_json())).await.map_err(hint_at_names)?;
             if let Some(name) = add.principal.strip_prefix("User:").map(escape) {
                 output::warn(&format!("only Kafka ACLs use the prefix `User:`; this grant does not apply to `{name}`"));
             }
@@ -96,6 +97,16 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
             manager.output.print(&json!({ "removed": true }), || format!("removed grant {id}"))
         }
     }
+}
+
+/// Names the flags that are missing if the server finds an operation without any resource.
+fn hint_at_names(error: anyhow::Error) -> anyhow::Error {
+    let message = format!("{error:#}");
+    if !message.contains("the grant includes no") {
+        return error;
+    }
+    let hint = "a grant covers only the names in flags such as --basins and --streams; pass '*' for all names";
+    CommandError::new(message).hint(hint).into()
 }
 
 impl AddArgs {
