@@ -96,6 +96,7 @@ def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
         (missing, ["cluster", "dev", "status", "--dir", missing]),
         (missing, ["cluster", "dev", "kill", "1", "--dir", missing]),
         (missing, ["drain", "--data", missing]),
+        (missing, ["drive", "list", "--data", missing]),
         (missing, ["inspect", missing]),
         (missing, ["doctor", "--config", missing]),
         (missing, ["debug", "bundle", "--output", missing / "bundle.tar.gz"]),

@@ -146,6 +146,11 @@ fn add(settings: &Settings, if_new: bool) -> anyhow::Result<()> {
 
 fn list(settings: &Settings, output: OutputArgs) -> anyhow::Result<()> {
     let drives = list_drives(&settings.data, &settings.drives.0)?;
+    // Blank drives can be listed before `drive add` has created the data directory.
+    if drives.is_empty() && !settings.data.exists() {
+        let message = format!("{} does not exist. Pass the server's --data or --config", settings.data.display());
+        return Err(StartError::Settings(message).into());
+    }
     let to_json = |drive: &DriveListing| {
         json!({
             "id": drive.id.map(|id| id.to_string()),
