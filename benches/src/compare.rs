@@ -89,7 +89,12 @@ impl Row {
 
 /// Returns the results that both runs have, and the reasons to distrust the comparison.
 fn compare(a: &SavedRun, b: &SavedRun) -> (Vec<Row>, Vec<String>) {
-    let mut warnings = differences("setting", &a.settings, &b.settings, &["endpoint", "repeat"]);
+    let mut ignored = vec!["endpoint", "repeat"];
+    // A run without a Kafka scenario has no topics.
+    if [a, b].iter().any(|run| run.settings["kafka_topic_config"].is_null()) {
+        ignored.push("kafka_topic_config");
+    }
+    let mut warnings = differences("setting", &a.settings, &b.settings, &ignored);
     warnings.extend(differences("machine's", &a.machine, &b.machine, &["date", "load_average", "directory"]));
     let all_a = a.series();
     let all_b = b.series();
@@ -159,6 +164,17 @@ mod tests {
             let (rows, _) = compare(&saved(better, &[99.0, 100.0, 101.0], 0, 1.0), &saved(better, b, failures, 1.0));
             assert_eq!(rows[0].verdict, verdict, "{better} {b:?}");
         }
+    }
+
+    #[test]
+    fn topic_settings_are_compared_only_if_both_runs_have_topics() {
+        let run = |config: Value| {
+            let mut run = saved("higher", &[1.0, 2.0, 3.0], 0, 1.0);
+            run.settings["kafka_topic_config"] = config;
+            run
+        };
+        assert_eq!(compare(&run(Value::Null), &run(json!({}))).1, [""; 0]);
+        assert_eq!(compare(&run(json!({"flush.messages": "1"})), &run(json!({}))).1.len(), 1);
     }
 
     #[test]
