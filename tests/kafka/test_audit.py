@@ -140,6 +140,20 @@ def test_a_flood_of_denials_is_counted_in_few_records_and_log_lines(server):
     assert 0 < len(lines) < 100 and "theirs-0" in lines[0]
 
 
+def test_describing_a_topic_causes_no_denial(start_node):
+    server = start_node("--audit-log", root_token=ROOT)
+    root = Cli(server.target, S2_ACCESS_TOKEN=ROOT)
+    root.run("topic", "create", "mine")
+    issued = root.run("token", "issue", "producer", "--allow", "append", "--streams", "mine/*")
+    assert b"warning" not in issued.stderr
+    producer = Cli(server.target, S2_ACCESS_TOKEN=issued.stdout.decode().strip())
+    producer.run("topic", "describe", "mine")
+    # Once a later denial is recorded, so is any earlier one.
+    producer.error("basin", "create", "forbidden-basin")
+    await_event(server, "denials", operation="create-basin")
+    assert {event["operation"] for event in events(server, "denials")} == {"create-basin"}
+
+
 def test_failed_authentications_are_recorded_without_the_credential(server):
     guess = unique("guess")
     assert server.basin(token=guess).send("GET", "/basins").status == 401

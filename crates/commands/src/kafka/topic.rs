@@ -1,7 +1,10 @@
 //! `millrace topic`: manages Kafka topics.
 
 use api::Code;
-use api::admin::{CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, TopicPartition, TopicSettings};
+use api::admin::{
+    CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, IDENTITY_PATH, TopicPartition, TopicSettings,
+};
+use model::Operation;
 use serde_json::{Value, json};
 
 use super::consume::{self, ConsumeArgs};
@@ -132,12 +135,18 @@ async fn add_partitions(session: &mut Session, name: &str, total: u32) -> anyhow
 
 async fn describe(session: &mut Session, name: &str) -> anyhow::Result<()> {
     let mut topic = session.topic(name, true).await?;
-    let settings = unless_denied(settings(session, name).await, "settings")?;
-    let consumers = unless_denied(consumers(session, name).await, "consumers")?;
+    // Skip the requests that are certain to be denied, because the audit log would record them.
+    let identity: Value = session.call("look up the client's permissions", &Request::get(IDENTITY_PATH)).await?;
+    let has = |operation: Operation| {
+        identity["operations"].as_array().into_iter().flatten().any(|name| name == operation.as_str())
+    };
+    let sees_groups = [Operation::DescribeGroup, Operation::ConsumeGroup, Operation::DeleteGroup].into_iter().any(has);
+    let settings = unless_denied(has(Operation::GetStreamConfig), settings(session, name), "settings").await?;
+    let consumers = unless_denied(sees_groups, consumers(session, name), "consumers").await?;
     let mut json = serde_json::to_value(&topic)?;
     json["settings"] = serde_json::to_value(settings.as_ref().map(|it| &it.settings))?;
     json["consumers"] = serde_json::to_value(&consumers)?;
-    if !session.manager.output.json {
+    if !session.manager.output.json && has(Operation::AccountMetrics) {
         name_nodes(session, &mut topic.partitions).await;
     }
     session.manager.output.print(&json, || description::topic(&topic, settings.as_ref(), consumers.as_deref()))
@@ -174,14 +183,19 @@ async fn consumers(session: &mut Session, name: &str) -> anyhow::Result<Vec<Cons
 }
 
 /// Omits a part of a description that the client may not see.
-fn unless_denied<T>(part: anyhow::Result<T>, noun: &str) -> anyhow::Result<Option<T>> {
-    match part {
-        Err(error) if has_code(&error, Code::PermissionDenied) => {
-            output::warn(&format!("the client may not see the {noun} of this topic"));
-            Ok(None)
+async fn unless_denied<T>(
+    may_be_permitted: bool,
+    part: impl Future<Output = anyhow::Result<T>>,
+    noun: &str,
+) -> anyhow::Result<Option<T>> {
+    if may_be_permitted {
+        match part.await {
+            Err(error) if has_code(&error, Code::PermissionDenied) => {}
+            part => return part.map(Some),
         }
-        part => part.map(Some),
     }
+    output::warn(&format!("the client may not see the {noun} of this topic"));
+    Ok(None)
 }
 
 fn parse_setting(text: &str) -> Result<(String, String), &'static str> {
