@@ -89,6 +89,47 @@ async fn a_new_session_waits_for_as_long_as_the_queue_advances() {
     assert_eq!(started.elapsed(), MEMORY_WAIT_MAX);
 }
 
+/// Queues `count` connections of a basin for a quarter of a MiB each.
+fn queue_sessions(budget: &Rc<WorkerMemoryBudget>, basin: u64, count: usize) -> Vec<MemoryWaiter> {
+    let cx = Context::from_waker(Waker::noop());
+    let queue = |_| {
+        let mut waiter = MemoryWaiter::default();
+        assert!(waiter.poll(&basin_client(budget, basin), MemoryCategory::Sessions, MIB / 4, &cx).is_pending());
+        waiter
+    };
+    (0..count).map(queue).collect()
+}
+
+#[test]
+fn the_oldest_waiter_for_a_share_is_served_first_in_a_queue_of_any_length() {
+    let category = MemoryCategory::Sessions;
+    let cx = Context::from_waker(Waker::noop());
+    for count in 1..100 {
+        let (budget, _) = new_budget();
+        let _others = basin_client(&budget, 1).force_charge(category, 2 * MIB);
+        let reply = basin_client(&budget, 1).force_charge(category, MIB / 2);
+        let mut waiters = queue_sessions(&budget, 1, count);
+        drop(reply);
+        assert!(waiters[0].poll(&basin_client(&budget, 1), category, MIB / 4, &cx).is_ready(), "{count} waiters");
+    }
+}
+
+#[test]
+fn a_long_queue_for_one_share_does_not_hide_another_holder() {
+    let category = MemoryCategory::Sessions;
+    let cx = Context::from_waker(Waker::noop());
+    let (budget, _) = new_budget();
+    let _whole_share = basin_client(&budget, 1).force_charge(category, 5 * MIB / 2);
+    let rest = basin_client(&budget, 3).force_charge(category, MIB / 2);
+    let _crowd = queue_sessions(&budget, 1, 100);
+    let mut other = queue_sessions(&budget, 2, 1);
+    drop(rest);
+    for _ in 0..4 {
+        budget.wake_waiters(MemoryPool::Sessions);
+    }
+    assert!(other[0].poll(&basin_client(&budget, 2), category, MIB / 4, &cx).is_ready());
+}
+
 #[test]
 fn what_a_connection_already_holds_counts_for_its_latest_client() {
     let (budget, _) = new_budget();

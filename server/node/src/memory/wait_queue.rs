@@ -15,7 +15,7 @@ use super::{BudgetClient, Charge, Fit, MemoryCategory, MemoryPool};
 pub(super) struct WaitQueue {
     waiting: BTreeMap<u64, QueueEntry>,
     next_number: u64,
-    /// The next scan starts at the first waiter with at least this number.
+    /// After the oldest waiters, the next scan continues at the first waiter with at least this number.
     scan_from: u64,
     /// Bytes reserved for waiters that were woken but have not polled yet.
     reserved_bytes: usize,
@@ -78,33 +78,49 @@ impl WaitQueue {
         self.reserved_bytes > 0
     }
 
-    /// Reserves up to `free` bytes for the next waiters and returns their wakers. Scans a bounded number of entries,
-    /// and resumes there on the next call.
+    /// Reserves up to `free` bytes for the next waiters and returns their wakers.
+    ///
+    /// The oldest waiters are always examined first, so those that wait for the same share are served in order. The
+    /// others take turns, a bounded number in each call, so that one holder's waiters cannot hide those of another.
     pub(super) fn wake_next(&mut self, free: usize, mut fit: impl FnMut(&QueueEntry, usize) -> Fit) -> Vec<Waker> {
         let mut wakers = Vec::new();
-        let mut free = free.saturating_sub(self.reserved_bytes);
         self.is_blocked = false;
-        for _ in 0..self.waiting.len().min(SCAN_WAITERS_MAX) {
-            let Some((&number, waiter)) = first_from(&mut self.waiting, self.scan_from) else { break };
-            if waiter.state == WaiterState::Waiting {
-                match fit(waiter, free) {
-                    Fit::Yes => {
-                        waiter.state = WaiterState::Woken;
-                        self.reserved_bytes += waiter.bytes;
-                        free = free.saturating_sub(waiter.bytes);
-                        wakers.push(waiter.waker.clone());
-                    }
-                    Fit::PoolFull => {
-                        self.scan_from = number;
-                        self.is_blocked = true;
-                        break;
-                    }
-                    Fit::OverShare { .. } => {}
-                }
-            }
-            self.scan_from = number + 1;
+        if let Some(after_oldest) = self.scan(0, free, &mut fit, &mut wakers)
+            && !self.is_blocked
+        {
+            self.scan_from = self.scan(self.scan_from.max(after_oldest), free, &mut fit, &mut wakers).unwrap_or(0);
         }
         wakers
+    }
+
+    /// Wakes those that fit among [`SCAN_WAITERS_MAX`] waiters, from number `first` on. Returns the number at which to
+    /// continue, or `None` at the end of the queue.
+    fn scan(
+        &mut self,
+        first: u64,
+        free: usize,
+        fit: &mut impl FnMut(&QueueEntry, usize) -> Fit,
+        wakers: &mut Vec<Waker>,
+    ) -> Option<u64> {
+        let mut waiters = self.waiting.range_mut(first..);
+        for (number, waiter) in waiters.by_ref().take(SCAN_WAITERS_MAX) {
+            if waiter.state != WaiterState::Waiting {
+                continue;
+            }
+            match fit(waiter, free.saturating_sub(self.reserved_bytes)) {
+                Fit::Yes => {
+                    waiter.state = WaiterState::Woken;
+                    self.reserved_bytes += waiter.bytes;
+                    wakers.push(waiter.waker.clone());
+                }
+                Fit::PoolFull => {
+                    self.is_blocked = true;
+                    return Some(*number);
+                }
+                Fit::OverShare { .. } => {}
+            }
+        }
+        waiters.next().map(|(number, _)| *number)
     }
 
     fn push(&mut self, budget_client: &Rc<BudgetClient>, bytes: usize, waker: Waker, evict_from: u32) -> u64 {
@@ -146,11 +162,6 @@ impl WaitQueue {
         }
         self.reserved_bytes = 0;
     }
-}
-
-fn first_from(waiting: &mut BTreeMap<u64, QueueEntry>, scan_from: u64) -> Option<(&u64, &mut QueueEntry)> {
-    let from = if waiting.range(scan_from..).next().is_some() { scan_from } else { 0 };
-    waiting.range_mut(from..).next()
 }
 
 impl MemoryWaiter {
@@ -220,5 +231,5 @@ impl Drop for MemoryWaiter {
     }
 }
 
-/// Maximum number of waiters that are examined each time memory is released.
+/// Maximum number of waiters that one scan examines. Each release of memory causes at most two scans.
 const SCAN_WAITERS_MAX: usize = 32;
