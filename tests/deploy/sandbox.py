@@ -53,7 +53,9 @@ class Network:
             self.cleanup.close()
             pytest.skip("creating namespaces needs root")
         self.cleanup.callback(libc.setns, original.fileno(), CLONE_NEWNET)
-        run("sh", "-ec", "ip link set lo up; ip link add hub up type bridge; ip address add 10.0.0.1/16 dev hub")
+        # By default, a bridge takes the lowest MAC address of its ports, so a new sandbox could make ARP caches stale.
+        run("ip", "link", "add", "hub", "up", "address", "02:00:00:00:00:01", "type", "bridge")
+        run("sh", "-ec", "ip link set lo up; ip address add 10.0.0.1/16 dev hub")
         self.publish({})
         return self
 
