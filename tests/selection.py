@@ -16,7 +16,7 @@ SLICES = {
     "sweeps": ["sim/*::test_a_sweep_*"],
     "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
-    "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker.py::test_kafka_clients_on_the_host_*"],
+    "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker_guide.py*"],
     "storage": [
         *(f"{name}/*" for name in ("backup", "crash", "drives", "faults", "format", "power_loss", "tier")),
         "deploy/test_operator_guides.py*",

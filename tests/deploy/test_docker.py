@@ -1,10 +1,9 @@
 """Runs the image's command and the services of the Compose file as real processes. See container.py.
 
-With `--docker`, one test also runs the Compose file on a real engine.
+test_docker_guide.py runs both on a real engine.
 """
 
 import re
-import secrets
 import shutil
 import subprocess
 
@@ -14,13 +13,12 @@ import yaml
 import raw_http
 from acknowledged import Acknowledged, attempt
 from command import run
+from compose_file import COMPOSE_FILE, brokers, kcat_login
 from container import Container
-from millrace_process import ROOT, wait_until
+from millrace_process import wait_until
 from sandbox import Sandbox
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
-
-COMPOSE_FILE = ROOT / "deploy/compose/compose.yaml"
 
 
 def test_image_refuses_plain_text_by_default_and_generates_a_root_token(network, prefix, tmp_path):
@@ -37,15 +35,6 @@ def test_image_refuses_plain_text_by_default_and_generates_a_root_token(network,
     connection = ["--endpoint", "https://localhost:8080", "--ca", "/var/lib/millrace/data/tls-self.crt"]
     container.execute("millrace", "basin", "create", "my-basin", *connection, "--token", token)
     container.stop(10)
-
-
-def kcat_login(token):
-    options = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", "sasl.username=root"]
-    return [f"-X{option}" for option in (*options, f"sasl.password={token}")]
-
-
-def brokers(listing):
-    return set(re.findall(r"broker \d+ at (\S+)", listing))
 
 
 class Project:
@@ -116,41 +105,3 @@ def test_compose_file_forms_a_cluster_that_survives_a_rolling_restart(network, p
         acknowledged.append_to_all(nodes[name])
     acknowledged.check(nodes["node-1"])
     wait_until(lambda: list(network.folder.glob("minio/millrace/tier/*/*.chunk")), "records reach MinIO", 60)
-
-
-@pytest.fixture
-def compose(pytestconfig):
-    """Starts the Compose file on a real engine. Yields a function that runs `docker compose`, and the root token."""
-    if not pytestconfig.getoption("docker"):
-        pytest.skip("needs --docker")
-    variables = {name: secrets.token_hex(32) for name in ("ROOT_TOKEN", "JOIN_SECRET", "MINIO_PASSWORD")}
-    command = ["docker", "compose", "--file", COMPOSE_FILE, "--project-name", raw_http.unique("millrace-test")]
-
-    def compose(*arguments):
-        return run(*command, "--progress", "quiet", *arguments, environment=variables)
-
-    try:
-        compose("up", "--build", "--wait")
-        yield compose, variables["ROOT_TOKEN"]
-    finally:
-        compose("down", "--volumes", "--rmi", "local")
-
-
-@pytest.mark.timeout(3600)
-def test_kafka_clients_on_the_host_and_in_a_container_share_a_topic(compose):
-    compose, token = compose
-    # The image has no Kafka client, so the container borrows the programs of this machine.
-    container = ["run", "--rm", "--no-deps", "--no-TTY", "--volume", "/usr:/usr:ro", "--entrypoint", "sh", "node-1"]
-    places = {
-        "127.0.0.1:9092,127.0.0.1:9093,127.0.0.1:9094": lambda script: run("sh", "-c", script),
-        "node-1:9092,node-2:9092,node-3:9092": lambda script: compose(*container, "-c", script),
-    }
-    kcat = f"kcat {' '.join(kcat_login(token))} -b"
-    for addresses, shell in places.items():
-        expected = set(addresses.split(","))
-        wait_until(lambda: brokers(shell(f"{kcat} {addresses} -L")) == expected, f"the brokers are {addresses}", 60)
-        shell(f"echo record-{addresses} | {kcat} {addresses} -P -t events")
-    for addresses, shell in places.items():
-        # A member of a group also has to reach its coordinator.
-        output = shell(f"{kcat} {addresses} -G group-{addresses[0]} -o beginning -c 2 -q events")
-        assert re.findall(r"^record-(\S+)$", output, re.M) == list(places)

@@ -1,0 +1,146 @@
+"""Runs the commands of docs/guides/docker.md on this machine's Docker engine. The tests need `--docker`.
+
+Images, containers, volumes and the Compose project get unique names, and files go into temporary directories. The tests
+therefore do not touch what a developer has created by following the guide.
+"""
+
+import re
+import shutil
+import subprocess
+import types
+
+import pytest
+
+import guides
+import raw_http
+from acknowledged import Acknowledged
+from certificate_authority import Authority
+from command import run
+from compose_file import COMPOSE_FILE, brokers, kcat_login
+from millrace_process import ROOT, free_port, wait_until
+
+# The first test compiles the server.
+pytestmark = [pytest.mark.full, pytest.mark.xdist_group("docker"), pytest.mark.timeout(3600)]
+
+
+@pytest.fixture
+def name(pytestconfig):
+    """A name that nothing on the engine has."""
+    if not pytestconfig.getoption("docker"):
+        pytest.skip("needs --docker")
+    return raw_http.unique("millrace-test")
+
+
+@pytest.fixture
+def image(name, guide):
+    """Builds the image, and yields its name. Afterwards, removes the container and the volume of that name too."""
+    guides.shell(renamed(guide.script("Build the image"), name), ROOT)
+    yield name
+    for command in ("logs", "rm --force", "volume rm", "image rm"):
+        subprocess.run(["docker", *command.split(), name], check=False)
+
+
+def renamed(script, name):
+    """Replaces the word `millrace`, except in paths and as the program of `docker exec`."""
+    script = re.sub(r"(?<!/)\bmillrace\b", name, script)
+    return script.replace(f"exec {name} {name}", f"exec {name} millrace")
+
+
+@pytest.mark.guide("guides/docker.md", "Build the image", "Run one server")
+def test_one_server_keeps_its_records_when_it_gets_a_certificate(image, guide, tmp_path):
+    insecure, remove, secure = (renamed(script, image) for script in guide.blocks("Run one server"))
+    port = free_port()
+    settings = tmp_path / "etc"
+    settings.mkdir()
+    settings.chmod(0o755)
+    examples = {"8080:8080": f"{port}:8080", " /etc/millrace ": f" {settings} ", " /etc/millrace:": f" {settings}:"}
+
+    assert guides.shell(insecure, tmp_path, examples).endswith("OK\n")
+    target = f"http://127.0.0.1:{port}"
+    assert raw_http.request(target, "GET", "/console").status == 200
+    client = {"S2_ACCOUNT_ENDPOINT": target}
+    create = "millrace basin create my-basin; millrace stream create my-basin/events"
+    guides.shell(f"{create}; echo one | millrace append my-basin/events", tmp_path, environment=client)
+    guides.shell(remove, tmp_path)
+
+    authority = Authority(tmp_path)
+    for file in authority.issue("server"):
+        shutil.copy(file, tmp_path / f"server{file.suffix}")
+    assert re.search(r"install .* /etc/millrace ", secure), "the test must not write to this machine's /etc"
+    token = guides.shell(secure, tmp_path, examples).split()[-1]
+    assert token not in run("docker", "logs", image)
+    run("docker", "exec", image, "rm", "/var/lib/millrace/data/root-token")
+    run("docker", "restart", image)
+    health = ["docker", "inspect", "--format", "{{.State.Health.Status}}", image]
+    wait_until(lambda: run(*health) == "healthy\n", "the image's health check passes", 120, 1)
+
+    client = {
+        "S2_ACCOUNT_ENDPOINT": f"https://127.0.0.1:{port}",
+        "S2_ACCESS_TOKEN": token,
+        "SSL_CERT_FILE": str(authority.cert),
+    }
+    guides.shell("echo two | millrace append my-basin/events", tmp_path, environment=client)
+    assert guides.shell("millrace read my-basin/events", tmp_path, environment=client) == "one\ntwo\n"
+    assert "token" in guides.shell("! millrace read my-basin/events --token wrong", tmp_path, environment=client)
+
+
+@pytest.fixture
+def compose(name, guide, tmp_path):
+    """Starts a copy of the Compose file. Yields a function that runs `docker compose`, and the root token."""
+    folder = tmp_path / COMPOSE_FILE.parent.relative_to(ROOT)
+    folder.mkdir(parents=True)
+    (folder / COMPOSE_FILE.name).write_text(COMPOSE_FILE.read_text().replace("build: ../..\n", f"build: {ROOT}\n"))
+    environment = {"COMPOSE_PROJECT_NAME": name, "COMPOSE_FILE": COMPOSE_FILE.name}
+
+    def compose(*arguments):
+        return run("docker", "compose", "--progress", "quiet", *arguments, cwd=folder, environment=environment)
+
+    def is_healthy():
+        return "HEALTHY" in guides.shell(f"{status} || true", folder, environment=environment)
+
+    start, _, status = guide.script("Run three nodes with Compose").strip().rpartition("\n")
+    try:
+        guides.shell(start, tmp_path, environment=environment)
+        wait_until(is_healthy, "the cluster is healthy", 120, 1)
+        yield compose, re.search(r"ROOT_TOKEN=(.*)", (folder / ".env").read_text())[1]
+    finally:
+        compose("down", "--volumes", "--rmi", "local")
+
+
+@pytest.mark.guide("guides/docker.md", "Run three nodes with Compose")
+def test_compose_cluster_keeps_its_records_after_a_kill_and_after_down(compose, tmp_path, monkeypatch):
+    compose, token = compose
+    monkeypatch.setattr(raw_http.Account, "token", token)
+    first, second, third = (types.SimpleNamespace(target=f"http://127.0.0.1:{port}") for port in (8080, 8081, 8082))
+    guides.shell(f"millrace cluster balance pause --endpoint {second.target} --token {token}", tmp_path)
+    acknowledged = Acknowledged(first, {f"stream-{number}": {} for number in range(6)})
+    with acknowledged.appending([first, second, third]):
+        acknowledged.append_to_all(first)
+        compose("kill", "node-1")
+        acknowledged.append_to_all(second)
+    acknowledged.check(third)
+
+    compose("down")
+    compose("up", "--wait")
+    acknowledged.append_to_all(first)
+    acknowledged.check(first)
+
+
+@pytest.mark.guide("guides/docker.md", "Run three nodes with Compose")
+def test_kafka_clients_on_the_host_and_in_a_container_share_a_topic(compose):
+    compose, token = compose
+    # The image has no Kafka client, so the container borrows the programs of this machine.
+    container = ["run", "--rm", "--no-deps", "--no-TTY", "--volume", "/usr:/usr:ro", "--entrypoint", "sh", "node-1"]
+    places = {
+        "127.0.0.1:9092,127.0.0.1:9093,127.0.0.1:9094": lambda script: run("sh", "-c", script),
+        "node-1:9092,node-2:9092,node-3:9092": lambda script: compose(*container, "-c", script),
+    }
+    kcat = f"kcat {' '.join(kcat_login(token))} -b"
+    for addresses, shell in places.items():
+        expected = set(addresses.split(","))
+        wait_until(lambda: brokers(shell(f"{kcat} {addresses} -L")) == expected, f"the brokers are {addresses}", 60)
+        shell(f"echo record-{addresses} | {kcat} {addresses} -P -t events")
+    for addresses, shell in places.items():
+        # A member of a group also has to reach its coordinator.
+        output = shell(f"{kcat} {addresses} -G group-{addresses[0]} -o beginning -c 2 -q events")
+        assert re.findall(r"^record-(\S+)$", output, re.M) == list(places)
