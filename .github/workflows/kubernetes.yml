@@ -43,6 +43,8 @@ jobs:
         run: |
           python3 -m venv target/venv
           target/venv/bin/pip install --quiet --requirement tests/requirements.txt
+          export MILLRACE_BIN=$PWD/target/millrace
+          docker cp "$(docker create millrace:test):/usr/local/bin/millrace" "$MILLRACE_BIN"
           # The volumes of kind share one file system, on which a node does not label a replaced drive.
           target/venv/bin/pytest -c tests/pytest.ini tests/deploy/test_kubernetes.py --full \
               --kubernetes-image millrace:test -k "not several_drives"

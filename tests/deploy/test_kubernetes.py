@@ -14,6 +14,7 @@ import subprocess
 
 import pytest
 
+import guides
 import raw_http
 from certificate_authority import Authority
 from millrace_process import ROOT, free_port, wait_until
@@ -22,8 +23,10 @@ pytestmark = [pytest.mark.full, pytest.mark.xdist_group("kubernetes"), pytest.ma
 
 SMALL = (
     "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi "
-    "--set settings.groups=24,settings.segment-bytes=16MiB"
+    "--set settings.raft-groups=24,settings.segment-bytes=16MiB"
 )
+# The commit of version 0.5.0.
+OLD_COMMIT = "475e487f"
 UPGRADE = "helm upgrade millrace deploy/helm/millrace --reset-then-reuse-values"
 # Appends ascending numbers to the stream $0, and prints those that are acknowledged.
 WRITER = 'n=0; while sleep 0.2; do n=$((n + 1)); echo $n | millrace append $0 && echo "acknowledged $n"; done'
@@ -82,6 +85,13 @@ class Namespace:
 
         return {node["id"] for node in wait_until(healthy_nodes, "the cluster is healthy", 300, 1)}
 
+    def follow(self, script, nodes_count=3):
+        """Runs a script that ends with `cluster status`, and repeats that until it passes. Returns the nodes' IDs."""
+        commands, _, status = script.rpartition("\n")
+        self.shell(commands)
+        wait_until(lambda: self.attempt(status).returncode == 0, status, 300, 1)
+        return self.wait_until_healthy(nodes_count)
+
     def pod_ids(self):
         return self.shell("kubectl get pods -l app.kubernetes.io/name=millrace -o 'jsonpath={..metadata.uid}'").split()
 
@@ -89,11 +99,16 @@ class Namespace:
     def forwarding(self, service, port):
         """Yields a local address that leads to the port of a Service."""
         local_port = free_port()
-        command = ["kubectl", "port-forward", f"service/{service}", f"{local_port}:{port}"]
-        with subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE) as process:
+        with self.port_forward(f"kubectl port-forward service/{service} {local_port}:{port}"):
+            yield f"localhost:{local_port}"
+
+    @contextlib.contextmanager
+    def port_forward(self, command):
+        """Runs a `kubectl port-forward` command meanwhile."""
+        with subprocess.Popen(command.split(), env=self.environment, stdout=subprocess.PIPE) as process:
             try:
                 assert process.stdout.readline().startswith(b"Forwarding")
-                yield f"localhost:{local_port}"
+                yield
             finally:
                 process.kill()
 
@@ -160,9 +175,26 @@ def own_namespace(pytestconfig, tmp_path_factory):
 @pytest.fixture(scope="module")
 def release(namespace):
     """The namespace, after the installation."""
-    namespace.shell(namespace.guide("Install")[0].rpartition("\n")[0])
-    namespace.wait_until_healthy()
+    namespace.follow(namespace.guide("Install")[0])
     return namespace
+
+
+@pytest.mark.guide("guides/kubernetes.md", "Install")
+def test_console_and_commands_work_through_a_forwarded_port(release):
+    port = free_port()
+    target = f"http://127.0.0.1:{port}"
+    export, forward = release.guide("Install")[1].replace(" 8080", f" {port}:8080").splitlines()
+
+    def client(script):
+        environment = release.environment | {"S2_ACCOUNT_ENDPOINT": target}
+        return guides.shell(f"{export}\n{script}", release.folder, environment=environment)
+
+    with release.port_forward(forward):
+        assert raw_http.request(target, "GET", "/console").status == 200
+        client("millrace basin create forwarded; millrace stream create forwarded/events")
+        client("echo hello | millrace append forwarded/events")
+        assert client("millrace read forwarded/events") == "hello\n"
+        client("millrace cluster balance pause; millrace cluster balance resume")
 
 
 @pytest.mark.guide("guides/kubernetes.md", "Install", "Upgrade or change values")
@@ -188,12 +220,10 @@ def test_kubectl_scale_works_in_both_directions_and_restarts_no_pod(release):
     members, pods = release.wait_until_healthy(), release.pod_ids()
     scale_up, scale_down = release.guide("Scale the cluster")
     with release.writing():
-        release.shell(scale_up.rpartition("\n")[0])
-        grown = release.wait_until_healthy(6)
+        grown = release.follow(scale_up, 6)
         release.shell(f"{UPGRADE} --set upgradeCheckStartSeconds=50")
         assert release.wait_until_healthy(6) == grown, "an upgrade keeps the scale"
-        release.shell(scale_down.rpartition("\n")[0])
-        assert release.wait_until_healthy() == members
+        assert release.follow(scale_down) == members
 
         # The new pod gets the retained volume of a removed node.
         release.shell("kubectl scale statefulset millrace --replicas 4")
@@ -308,3 +338,30 @@ def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
         release.shell(release.guide("Use several drives")[0].replace("drive-2-", "drive-1-"))
         wait_until(lambda: has_log(1), "the node uses the new volume", 300, 1)
     assert claim_id() != before and release.wait_until_healthy() == members
+
+
+@pytest.mark.guide("guides/kubernetes.md", "Upgrade from 0.5.0")
+def test_upgrade_from_0_5_0_keeps_the_records_and_the_nodes(own_namespace, pytestconfig):
+    release = own_namespace
+    old_tag = pytestconfig.getoption("kubernetes_old_tag") or pytest.skip("needs --kubernetes-old-tag")
+    release.shell(f"git archive {OLD_COMMIT} deploy/helm | tar -x -C {release.folder}")
+    install = release.guide("Install")[0].splitlines()[0].replace("raft-groups", "groups")
+    release.shell(f"cd {release.folder}; {install} --set image.tag={old_tag}")
+    members = release.wait_until_healthy()
+
+    def old_pods_count():
+        versions = release.shell("for n in 0 1 2; do kubectl exec millrace-$n -- millrace --version; done")
+        return versions.count("millrace 0.5.0")
+
+    def new_pod_is_refused():
+        return "incompatible versions" in release.attempt("kubectl logs millrace-2").stdout
+
+    assert old_pods_count() == 3
+    upgrade, _, restart = release.guide("Upgrade from 0.5.0")[0].partition("\n")
+    with release.writing():
+        release.shell(upgrade)
+        wait_until(new_pod_is_refused, "the rolling update stops", 300, 1)
+        assert old_pods_count() == 2
+        release.shell(restart)
+    assert old_pods_count() == 0
+    assert release.wait_until_healthy() == members
