@@ -49,6 +49,8 @@ def renamed(script, name):
 @pytest.mark.guide("guides/docker.md", "Build the image", "Run one server")
 def test_one_server_keeps_its_records_when_it_gets_a_certificate(image, guide, tmp_path):
     insecure, remove, secure = (renamed(script, image) for script in guide.blocks("Run one server"))
+    # A container that outlives a killed test must neither be exposed nor return after a reboot.
+    secure = secure.replace("--publish 8080:", "--publish 127.0.0.1:8080:").replace("unless-stopped", "on-failure")
     port = free_port()
     settings = tmp_path / "etc"
     settings.mkdir()
@@ -89,7 +91,8 @@ def compose(name, guide, tmp_path):
     """Starts a copy of the Compose file. Yields a function that runs `docker compose`, and the root token."""
     folder = tmp_path / COMPOSE_FILE.parent.relative_to(ROOT)
     folder.mkdir(parents=True)
-    (folder / COMPOSE_FILE.name).write_text(COMPOSE_FILE.read_text().replace("build: ../..\n", f"build: {ROOT}\n"))
+    text = COMPOSE_FILE.read_text().replace("build: ../..\n", f"build: {ROOT}\n")
+    (folder / COMPOSE_FILE.name).write_text(text.replace("unless-stopped", "on-failure"))
     environment = {"COMPOSE_PROJECT_NAME": name, "COMPOSE_FILE": COMPOSE_FILE.name}
 
     def compose(*arguments):
