@@ -47,6 +47,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
         pytest.param("--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--operator drives --minutes 1", 1, 2, 4),
+        # A drive of one of a group's two voters fails and returns.
+        pytest.param("--operator drives --seed 1798709439 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--classes --minutes 1 --twice", 1, 2, 3),
         *split_seeds("--lasting", 1, 2, 4),

@@ -299,11 +299,15 @@ impl State {
             return node.facts.store_for(group.id);
         }
         let Some(member) = member else { return store };
-        // A leader does not count a voter that is to be replaced. With another voter lost, it could change nothing.
+        // A leader does not count a voter that is to be replaced. It could change nothing if another voter is lost, or
+        // if the group has only two.
+        let configuration = group.configuration();
         let is_lost = |it: &Member| group.is_lost(it);
         let is_intact =
             member.role == Role::Voter && !is_lost(member) && node.facts.intact_store().covers(member.store);
-        if is_intact && group.configuration().members.iter().any(|it| it.role == Role::Voter && is_lost(it)) {
+        let is_needed = configuration.members.iter().any(|it| it.role == Role::Voter && is_lost(it))
+            || !configuration.has_quorum_of(|it| it.store.node != store.node);
+        if is_intact && is_needed {
             return member.store;
         }
         // A leader replaces a member only by one of a later epoch.

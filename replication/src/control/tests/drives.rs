@@ -141,6 +141,23 @@ fn lost_voters_stay_while_no_drive_has_room_so_that_they_can_restore_a_quorum() 
 }
 
 #[test]
+fn one_of_two_voters_is_not_replaced_after_its_drive_has_returned() {
+    let unsettled_count = |world: &World| world.map.groups().filter(|group| !group.is_settled()).count();
+    let mut world = cluster(&["a", "b", "c"]);
+    [1, 2].into_iter().for_each(|drive| set_state(&mut world, 1, drive, DriveState::Blank));
+    world.run(60);
+    assert_eq!((world.voters(1), unsettled_count(&world)), (vec![2, 3], 0));
+    set_state(&mut world, 2, 1, DriveState::Failed);
+    world.run(15);
+    assert!(unsettled_count(&world) > 0, "repairs have started, but have no quorum");
+    // The data groups stay without a leader, so only the controller can settle them.
+    world.stop(&[3]);
+    set_state(&mut world, 2, 1, DriveState::Online);
+    world.run(15);
+    assert_eq!(unsettled_count(&world), 0);
+}
+
+#[test]
 fn blank_drives_are_unused_only_after_the_removal_of_their_replicas_and_are_then_filled() {
     let mut world = cluster(&["a", "b", "c"]);
     [1, 2].into_iter().for_each(|drive| set_state(&mut world, 1, drive, DriveState::Blank));
