@@ -175,7 +175,7 @@ pub fn scan<'a>(
         None
     };
     if let Some(evidence) = evidence.filter(|_| !Mutation::CorruptionTruncated.is_on()) {
-        return Err(scanner.describe_corruption(&at, lookahead.first, evidence));
+        return Err(scanner.describe_corruption(&at, &lookahead, evidence));
     }
     // The new epoch must exceed every epoch that may still exist beyond the end. It can saturate only through
     // corruption that the CRC missed, and then the CRC chain still identifies stale extents.
@@ -297,19 +297,23 @@ impl<'a> Scanner<'a> {
     ///
     /// It is `at.end`, unless the first later header shows that the extent was at the start of the next segment, or the
     /// next segment is missing and `at.end` was never written.
-    fn corrupt_lsn(&self, at: &LogEnd, first: Option<ExtentHeader>) -> Lsn {
+    fn corrupt_lsn(&self, at: &LogEnd, lookahead: &Lookahead) -> Lsn {
         let next = self.next_segment(at.end);
+        // An extent can record only earlier extents as durable.
+        if lookahead.durability_witness.is_some_and(|witness| witness < next) {
+            return at.end;
+        }
         let is_next =
             |header: ExtentHeader| header.prev_lsn == next || (header.lsn == next && header.prev_lsn == at.prev_lsn);
         let is_missing = || {
             let is_blank = self.bytes_at(at.end, BLOCK_BYTES).iter().all(|byte| *byte == 0);
             is_blank && self.geometry.offset(at.end) != 0 && !self.has_segment(self.geometry.segment(next))
         };
-        if first.is_some_and(is_next) || is_missing() { next } else { at.end }
+        if lookahead.first.is_some_and(is_next) || is_missing() { next } else { at.end }
     }
 
-    fn describe_corruption(&self, at: &LogEnd, first: Option<ExtentHeader>, evidence: String) -> Corruption {
-        let lsn = self.corrupt_lsn(at, first);
+    fn describe_corruption(&self, at: &LogEnd, lookahead: &Lookahead, evidence: String) -> Corruption {
+        let lsn = self.corrupt_lsn(at, lookahead);
         let mut streams = Vec::new();
         let bytes = self.bytes_at(lsn, usize::MAX);
         let mut next = EXTENT_HEADER_BYTES;

@@ -26,6 +26,20 @@ fn segment_without_header_is_corruption_where_the_log_may_continue() {
 }
 
 #[test]
+fn zeroed_block_in_the_last_segment_is_not_reported_as_a_missing_segment() {
+    let mut rig = Rig::new();
+    rig.append("s", &[b"0123456789"]);
+    rig.append("s", &[b"later"]);
+    let (_, offset) = find_body(&rig.disk, b"0123456789");
+    let block = offset / BLOCK_BYTES * BLOCK_BYTES;
+    let mut disk = rig.disk;
+    disk.segments.retain(|segment, _| *segment == SegmentNo(1));
+    disk.segments.get_mut(&SegmentNo(1)).expect("the first")[block..block + BLOCK_BYTES].fill(0);
+    let error = Rig::recover(disk).err().expect("recovery should fail");
+    assert!(error.text.contains(&format!("offset {block} of segment 0000000000000001.seg")), "{error}");
+}
+
+#[test]
 fn file_with_an_invalid_segment_number_is_ignored() {
     let mut rig = Rig::new();
     rig.append("s", &[b"0"]);
