@@ -252,6 +252,7 @@ def with_long_topic_name(fields):
 @pytest.mark.parametrize(
     ("count", "apis"), [(20_000, ["ListOffsets", "Fetch"]), pytest.param(250_000, None, marks=pytest.mark.full)]
 )
+@pytest.mark.timeout(0)  # Each request has a time limit of its own.
 def test_requests_with_many_elements_yield_often(start_node, count, apis):
     node = start_node(*LARGE)
     topic, producer = node.create_topic(), TransactionClient(node, 1, "transaction").start()
