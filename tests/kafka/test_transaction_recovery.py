@@ -120,7 +120,8 @@ def test_a_producer_continues_after_the_rebuild_of_a_storage_class_has_aborted_i
 
     def rebuilds_all_records(tier):
         command = backups.spawn("tier", "rebuild", f"file:{tier}", "--class", "standard", "--accept-data-loss")
-        return f"{topic}/0 has next sequence number 5" in backups.finish(command).stdout
+        # A catalog can have the tail before the records are uploaded. The line then reports the stream as empty.
+        return f"{topic}/0 has next sequence number 5\n" in backups.finish(command).stdout
 
     def is_uploaded():
         shutil.rmtree(tmp_path / "trial", ignore_errors=True)

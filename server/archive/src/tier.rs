@@ -224,18 +224,26 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
     let mut text =
         format!("rebuilt the journal with {streams_count}; any acknowledged records beyond these tails are lost\n");
     let mut rows = Vec::new();
-    for RestoredStream { name, tail, lost, abandoned_end, .. } in &streams {
+    for RestoredStream { name, tail, lost, absent, abandoned_end, .. } in &streams {
         let is_cut_short = abandoned_end.is_some();
         let cause = if is_cut_short { " (unfinished upload: later records were not restored)" } else { "" };
         write!(text, "  {name} has next sequence number {}{cause}", tail.seq_num)?;
         if *lost > 0 {
             write!(text, ", and is missing {} before that", pluralize(*lost, "record"))?;
         }
+        if *absent > 0 {
+            write!(
+                text,
+                ", and is empty: up to {} had expired or never reached the tier",
+                pluralize(*absent, "record")
+            )?;
+        }
         text.push('\n');
         rows.push(json!({
             "name": name.to_string(),
             "tail": tail.seq_num,
             "missing_records": lost,
+            "absent_records": absent,
             "has_unfinished_upload": is_cut_short,
         }));
     }
