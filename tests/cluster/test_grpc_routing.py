@@ -20,6 +20,13 @@ ROUTED = ("millrace-routed", "1")
 class SmallCluster(Cluster):
     groups_count = 3
 
+    def has_spread_leaders(self):
+        """Returns whether each of the first three nodes leads one data group, in order. They are the home nodes."""
+        status = self.status("--raft-groups")
+        peers = {node["id"]: node["address"] for node in status["nodes"]}
+        leaders = [peers.get(group["leader"]) for group in status.get("groups", [])[1:]]
+        return leaders == [node.peer for node in self.nodes[:3]]
+
 
 def address(node):
     return f"{node.host}:{node.port}"
@@ -133,6 +140,7 @@ def test_the_owner_of_a_class_shard_is_the_leader_of_its_streams(tmp_path, drive
 def test_only_clients_that_do_not_route_attract_the_leader(tmp_path, driver):
     with SmallCluster(tmp_path, driver, SMALL_LOG) as cluster, clients_of(cluster) as clients:
         cluster.wait_until_settled()
+        wait_until(cluster.has_spread_leaders, "each Raft group is led by its home node", 90, 0.3)
         home = next(node for node in cluster.nodes if cluster.leads(node, f"{BASIN}/s"))
         client = next(client for node, client in clients.items() if node is not home)
         routed = client.reflected.in_basin(BASIN, ROUTED)
