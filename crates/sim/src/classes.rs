@@ -36,8 +36,8 @@ use self::names::NameHistories;
 use self::owners::{OwnerEvent, SimJournal, SimOwner, SimOwnerId};
 use self::records::RecordPositions;
 use crate::bucket::Bucket;
-use crate::cluster::SeedRange;
 use crate::cluster::trace::{TraceFile, write_line};
+use crate::cluster::{SeedOutcome, SeedRange};
 use crate::rng::Rng;
 use crate::run::catch;
 use crate::violation::{ScenarioViolation, violation};
@@ -125,12 +125,12 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
             );
             println!("\nto reproduce:\n  millrace-sim --classes --seed {seed} --minutes {minutes}\n");
         }
+        let outcome = SeedOutcome { simulated_us: result.simulated_us, has_violation: violation.is_some() };
         results.lock().expect("lock is not poisoned").push(result);
-        violation.is_none()
+        outcome
     });
     let results = results.into_inner().expect("lock is not poisoned");
     let sum = |of: fn(&ClassRunResult) -> u64| results.iter().map(of).sum::<u64>();
-    println!("{} seeds, {:.1} simulated hours of classes", results.len(), sum(|it| it.simulated_us) as f64 / 3.6e9);
     println!("{} appends acknowledged, {} streams created", sum(|it| it.counts.acks), sum(|it| it.counts.created));
     println!(
         "{} chunks stored in the tier, {} reads from it",

@@ -13,10 +13,10 @@ use clap::Args;
 use history::write_jsonl;
 
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind, SwarmProcedures};
-use crate::cluster::{SeedRange, run_seeds};
+use crate::cluster::{CheckInterval, SeedRange, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::plan::Plan;
-use crate::run::{RunResult, catch_panics, run};
+use crate::run::{RunResult, catch_panics, print_speed, run};
 use crate::single_node::RunCounts;
 use crate::trace::TraceSink;
 
@@ -80,6 +80,9 @@ pub struct SimArgs {
     /// Write a trace of all events to this file (requires --seed)
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub trace: Option<PathBuf>,
+    /// Run the sampled checks of a cluster after every step. The history is the same, but a violation is found earlier
+    #[arg(long)]
+    pub check_every_step: bool,
     /// Write one stream's history to this file, in the format of S2's public verification tool (requires --seed)
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub history: Option<PathBuf>,
@@ -196,6 +199,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
             has_consumers,
             is_multi_shard,
         },
+        check_interval: if args.check_every_step { CheckInterval::EVERY_STEP } else { CheckInterval::SAMPLED },
         jobs: args.jobs.max(1),
         within: args.within.map(Duration::from_secs),
         twice: args.twice,
@@ -337,15 +341,7 @@ impl CampaignTotals {
     }
 
     fn print(&self, elapsed: Duration, jobs: usize) {
-        let hours = self.simulated_us as f64 / 3.6e9;
-        let seconds = elapsed.as_secs_f64().max(0.001);
-        println!(
-            "{} seeds, {hours:.1} simulated hours in {seconds:.1} s on {jobs} threads: {:.2} hours per second, \
-             {:.0} times real time per thread",
-            self.seeds,
-            hours / seconds,
-            hours * 3600.0 / seconds / jobs as f64
-        );
+        print_speed(self.seeds, self.simulated_us, elapsed, jobs);
         let RunCounts { operations, acks, events, incarnations } = self.counts;
         println!(
             "{operations} operations, {acks} appends acknowledged, {events} events, {incarnations} process starts"

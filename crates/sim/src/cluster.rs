@@ -89,7 +89,8 @@ pub(crate) mod trace;
 mod worker;
 mod writers;
 
-pub(crate) use self::seeds::{SeedRange, run_seeds};
+pub(crate) use self::oracle::CheckInterval;
+pub(crate) use self::seeds::{SeedOutcome, SeedRange, run_seeds};
 
 /// A scheduled event of the cluster simulation.
 enum ClusterEvent {
@@ -245,6 +246,9 @@ struct Cluster {
     streams: Vec<StreamOutcomes>,
 
     oracle: ClusterOracle,
+    check_interval: CheckInterval,
+    /// A violation that was found just before a crash, and that ends the run after the current event.
+    violation: Option<ScenarioViolation>,
     counts: ClusterCounts,
     /// The latest faults, commands and membership changes, for the report of a violation.
     notes: VecDeque<String>,
@@ -252,7 +256,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(seed: u64, scenario: Scenario, trace: Option<TraceFile>) -> Self {
+    fn new(seed: u64, scenario: Scenario, check_interval: CheckInterval, trace: Option<TraceFile>) -> Self {
         let mut rng = Rng::new(seed ^ 0x0c1a_5713);
         let (nodes, initial_members, map) = node::provision(&scenario, &mut rng);
         Self {
@@ -295,6 +299,8 @@ impl Cluster {
             followed_streams: Vec::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
             oracle: ClusterOracle::new(&initial_members, map),
+            check_interval,
+            violation: None,
             counts: ClusterCounts::default(),
             notes: VecDeque::new(),
             nodes,
@@ -365,6 +371,7 @@ impl Cluster {
                 ClusterEvent::Node { node, incarnation, .. } if incarnation != self.nodes[node].incarnation => {}
                 ClusterEvent::Node { node, event, .. } => self.on_node_event(node, event)?,
             }
+            self.violation.take().map_or(Ok(()), Err)?;
         }
         self.now_us = until_us;
         Ok(())

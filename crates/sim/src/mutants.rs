@@ -16,6 +16,7 @@ use anyhow::{Context as _, bail};
 use clap::Args;
 use model::planted_bugs::{Mutation, choose};
 
+use crate::cluster::CheckInterval;
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
@@ -220,7 +221,7 @@ impl MutantRunner {
                 (simulated_us, violation.map(|(violation, _)| violation))
             }
             MutantScenario::Cluster(scenario) => {
-                let result = scenario.run(seed, None);
+                let result = scenario.run(seed, CheckInterval::SAMPLED, None);
                 let rule = if scenario.has_kafka { Rule::Kafka } else { Rule::Replicated };
                 let rule = if scenario.has_consumers { Rule::Subscriptions } else { rule };
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(rule)))

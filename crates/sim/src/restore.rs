@@ -36,7 +36,7 @@ use self::kafka::RestoreProducer;
 use self::node::RestoreNode;
 use self::transactions::RestoreTransactions;
 use crate::bucket::{Bucket, RestoreView};
-use crate::cluster::{SEGMENT_BYTES, SeedRange, small_shard};
+use crate::cluster::{SEGMENT_BYTES, SeedOutcome, SeedRange, small_shard};
 use crate::disk::Disk;
 use crate::kafka::transactions::TransactionCounts;
 use crate::payload::{self, Attempt, RecordSpec};
@@ -123,13 +123,12 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
             println!("\nto reproduce:\n  millrace-sim --restore --seed {seed} --minutes {minutes}{kafka}{consumers}\n");
         }
         outcomes.lock().expect("the lock is not poisoned").push(outcome.counts);
-        violation.is_none()
+        SeedOutcome { simulated_us: outcome.simulated_us, has_violation: violation.is_some() }
     });
     let counts = outcomes.into_inner().expect("the lock is not poisoned");
     let sum = |field: fn(&RestoreCounts) -> u64| counts.iter().map(field).sum::<u64>();
     println!(
-        "{} seeds: {} restores, {} with lost objects; {} streams ended at an unfinished upload; {} records checked",
-        counts.len(),
+        "{} restores, {} with lost objects; {} streams ended at an unfinished upload; {} records checked",
         sum(|counts| counts.restores),
         sum(|counts| counts.losses),
         sum(|counts| counts.unfinished),

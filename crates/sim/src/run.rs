@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
+use std::time::Duration;
 
 use history::History;
 
@@ -56,6 +57,17 @@ pub(crate) fn catch(run: impl FnOnce() -> Result<(), ScenarioViolation>) -> Resu
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     let panic_message = PANIC.with(|panic| panic.borrow_mut().take()).unwrap_or_default();
     result.unwrap_or(Err(ScenarioViolation(panic_message)))
+}
+
+/// Prints the first line of the summary of any scenario. `scripts/testing/campaign.py` reads it.
+pub(crate) fn print_speed(seeds_count: u64, simulated_us: u64, elapsed: Duration, jobs: usize) {
+    let simulated_s = simulated_us / 1_000_000;
+    let real_s = elapsed.as_secs_f64().max(0.001);
+    let speed = simulated_s as f64 / real_s / jobs as f64;
+    let seeds = if seeds_count == 1 { "seed" } else { "seeds" };
+    println!(
+        "{seeds_count} {seeds}, {simulated_s} simulated seconds in {real_s:.1} s: {speed:.0} times real time per thread"
+    );
 }
 
 /// Runs a plan. `sink` receives every trace entry.

@@ -88,6 +88,7 @@ impl Cluster {
         self.note(node, format_args!("loses {id:?}, which keeps these sectors in flight: {tear:?}"));
         self.counts.drives_failed += 1;
         for shard in self.nodes[node].directory.drives.shards_on(id) {
+            self.check_before_crash(node, shard);
             let Process { shards, statuses, .. } = self.process(node);
             let drive = ShardDrive { state: DriveState::Failed, ..shards[shard].drive };
             shards[shard].machine = None;

@@ -92,8 +92,7 @@ impl Cluster {
                 workload.set_phase(WorkloadPhase::Stopped);
             }
             WorkloadPhase::Stopped if !self.pending.values().any(is_open) => {
-                // The oracle has a digest of each applied entry.
-                self.kafka_end = self.oracle.digests.keys().copied().collect();
+                self.kafka_end = self.groups().map(|group| (group, self.oracle.applied_index(group))).collect();
             }
             WorkloadPhase::Running | WorkloadPhase::Settling | WorkloadPhase::Stopped => {}
         }

@@ -261,6 +261,8 @@ impl Cluster {
 
     /// Ends a node's process, if it has one, and schedules the next start.
     pub(super) fn kill(&mut self, node: usize) {
+        let shards_count = self.nodes[node].process.as_ref().map_or(0, |process| process.shards.len());
+        (0..shards_count).for_each(|shard| self.check_before_crash(node, shard));
         let Some(process) = self.nodes[node].process.take() else { return };
         let tear = self.rng.pick(&TearMode::ALL);
         self.note(node, format_args!("dies, and keeps these sectors in flight: {tear:?}"));
@@ -312,11 +314,10 @@ impl Cluster {
         let Process { shards, statuses, .. } = self.process(node);
         let Some(machine) = &mut shards[shard].machine else { return self.close_shard(node, shard) };
         machine.start(now, &mut effects);
-        machine.check_invariants();
         statuses[shard] = machine.replicas(now);
         self.publish_replicas(node, shard)?;
         self.execute(node, shard, effects)?;
-        self.check_applied_state(node, shard)
+        self.check_shard(node, shard)
     }
 
     /// Recovers as a server does: after corruption, it moves to a new epoch and tries again.

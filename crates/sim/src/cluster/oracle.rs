@@ -3,16 +3,16 @@
 //! It decodes the entries on every disk, records each group's committed configurations, and counts quorums itself. The
 //! rules in this file:
 //!
-//! - a term has one leader, and replicas that have applied the same entry have the same state;
 //! - an acknowledged append is on a quorum of the configuration that committed it;
 //! - a configuration is applied only when it is on a quorum of its predecessor, and is a safe step from it.
 //!
-//! [`replicas`], [`messages`], [`drives`], [`map`] and [`tables`] have the others.
+//! [`replicas`], [`messages`], [`drives`], [`map`], [`tables`] and [`samples`] have the others.
 
 mod drives;
 mod map;
 mod messages;
 mod replicas;
+mod samples;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,10 @@ use model::{GroupId, NodeId};
 use replication::control::ClusterMap;
 use replication::membership::{Configuration, Member, MemberId, Role, Store};
 
+pub(crate) use self::samples::CheckInterval;
 use super::durable_log::{DurableLog, StoredAppend};
 use super::layout::LogId;
 use super::move_steps::{Change, MoveStep};
-use super::process::RunningShard;
 use super::report::Members;
 use super::{Cluster, PendingClusterRequest};
 use crate::payload::Attempt;
@@ -37,7 +37,7 @@ pub(super) struct ClusterOracle {
     groups: Vec<GroupHistory>,
     /// The node that has led each term of each group.
     pub(super) leaders: BTreeMap<(GroupId, u64), usize>,
-    /// Digest of each group's state after each applied entry.
+    /// Digest of each group's state after the sampled entries.
     pub(super) digests: BTreeMap<(GroupId, u64), u32>,
     /// The logs of directories that are gone. They counted towards quorums until then.
     pub(super) lost_logs: Vec<(NodeId, DurableLog)>,
@@ -53,6 +53,10 @@ pub(super) struct ClusterOracle {
 
 #[derive(Default)]
 struct GroupHistory {
+    /// The term and the node of the leader that was verified last.
+    leader: Option<(u64, usize)>,
+    /// The highest index that a replica has applied.
+    applied_index: u64,
     /// The committed configurations, by index. It is never empty.
     configurations: BTreeMap<u64, Configuration>,
     /// Every replica that the group has had.
@@ -87,6 +91,11 @@ impl ClusterOracle {
         self.history(group).configurations.values().next_back().expect("every group starts with its initial members")
     }
 
+    /// Returns the highest index that any replica of a group has applied.
+    pub(super) fn applied_index(&self, group: GroupId) -> u64 {
+        self.history(group).applied_index
+    }
+
     fn history(&self, group: GroupId) -> &GroupHistory {
         &self.groups[group.0 as usize]
     }
@@ -119,33 +128,6 @@ pub(super) fn is_quorum(configuration: &Configuration, counts: impl Fn(NodeId) -
 }
 
 impl Cluster {
-    /// Verifies that each term has one leader, and that replicas have the same state after the same entry.
-    pub(super) fn check_applied_state(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
-        let Self { nodes, oracle, .. } = self;
-        let Some(process) = &mut nodes[node].process else { return Ok(()) };
-        let RunningShard { machine: Some(machine), applied, .. } = &mut process.shards[shard] else { return Ok(()) };
-        for replica in machine.replica_reports() {
-            let group = replica.group;
-            let term = replica.term;
-            let index = replica.applied_index;
-            let leader = if replica.is_leader { *oracle.leaders.entry((group, term)).or_insert(node) } else { node };
-            if leader != node {
-                return Err(violation!("nodes {leader} and {node} both lead {group:?} in term {term}"));
-            }
-            let is_comparable = replica.is_exact && index >= oracle.history(group).forced_index;
-            if !is_comparable || applied.insert(group, index) == Some(index) {
-                continue;
-            }
-            let digest = machine.digest(group);
-            if *oracle.digests.entry((group, index)).or_insert(digest) != digest {
-                return Err(violation!(
-                    "node {node} diverges from the other replicas of {group:?} after entry {index}"
-                ));
-            }
-        }
-        Ok(())
-    }
-
     /// Verifies that an append is durable on a quorum at the moment at which a shard acknowledges it.
     pub(super) fn check_acknowledgement(
         &mut self,

@@ -50,8 +50,9 @@ pub(super) struct RunningShard {
     pub(super) is_burst_scheduled: bool,
     pub(super) timer_us: Option<u64>,
     pub(super) paused_until_us: u64,
-    /// Applied index of each group at the last check.
-    pub(super) applied: BTreeMap<GroupId, u64>,
+    pub(super) steps_count: u64,
+    /// The applied index at which each replica was last compared with the others.
+    pub(super) compared: BTreeMap<GroupId, u64>,
     pub(super) snapshots_installed: u64,
     /// The earliest time at which the shard renews its allowance.
     pub(super) renewal_us: u64,
@@ -84,7 +85,8 @@ impl RunningShard {
             is_burst_scheduled: false,
             timer_us: None,
             paused_until_us: 0,
-            applied: BTreeMap::new(),
+            steps_count: 0,
+            compared: BTreeMap::new(),
             snapshots_installed: 0,
             renewal_us: 0,
             published_us: 0,

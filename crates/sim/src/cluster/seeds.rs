@@ -12,10 +12,10 @@ use model::GroupId;
 
 use super::move_steps::MoveStep;
 use super::scenario::{Scenario, ScenarioKind};
-use super::{Cluster, lasting, races, stalled_group};
+use super::{CheckInterval, Cluster, lasting, races, stalled_group};
 use crate::bucket::TierCounts;
 use crate::kafka::{KafkaCounts, KafkaWorkload};
-use crate::run::catch;
+use crate::run::{catch, print_speed};
 use crate::violation::{ScenarioViolation, violation};
 
 /// The result of one seed.
@@ -26,7 +26,7 @@ pub(crate) struct ClusterRunResult {
     /// The recent history and the state of the cluster, if there is a violation.
     report: String,
     counts: ClusterCounts,
-    /// Digest of each group's state after each applied entry.
+    /// Digest of each group's state after the sampled entries.
     digests: BTreeMap<(GroupId, u64), u32>,
 }
 
@@ -123,17 +123,20 @@ counts! {
 
 impl Scenario {
     /// Runs one seed. Call [`crate::run::catch_panics`] first.
-    pub(crate) fn run(self, seed: u64, trace: Option<File>) -> ClusterRunResult {
+    pub(crate) fn run(self, seed: u64, check_interval: CheckInterval, trace: Option<File>) -> ClusterRunResult {
         let scenario = self.resolve(seed);
-        let mut cluster = Cluster::new(seed, scenario, trace.map(BufWriter::new));
+        let mut cluster = Cluster::new(seed, scenario, check_interval, trace.map(BufWriter::new));
         if scenario.fills_logs(seed) {
             cluster.start_log_filler();
         }
-        let violation = catch(|| match scenario.kind {
-            ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) => cluster.run(seed),
-            ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
-            ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
-            ScenarioKind::Races => races::run(&mut cluster),
+        let violation = catch(|| {
+            match scenario.kind {
+                ScenarioKind::Faults | ScenarioKind::Operator(_) | ScenarioKind::Swarm(_) => cluster.run(seed),
+                ScenarioKind::Lasting => lasting::run(&mut cluster, seed),
+                ScenarioKind::StalledGroup => stalled_group::run(&mut cluster),
+                ScenarioKind::Races => races::run(&mut cluster),
+            }?;
+            cluster.check_all_shards()
         })
         .err();
         let mut report = String::new();
@@ -157,6 +160,7 @@ pub(crate) struct SeedRange {
     /// Half-open range of seeds.
     pub(crate) seeds: (u64, u64),
     pub(crate) scenario: Scenario,
+    pub(crate) check_interval: CheckInterval,
     /// Number of threads.
     pub(crate) jobs: usize,
     /// Wall-clock time after which no new seed starts.
@@ -167,18 +171,26 @@ pub(crate) struct SeedRange {
     pub(crate) needs_coverage: bool,
 }
 
+/// The part of a seed's result that all scenarios have.
+pub(crate) struct SeedOutcome {
+    pub(crate) simulated_us: u64,
+    pub(crate) has_violation: bool,
+}
+
 impl SeedRange {
-    /// Calls `run` for each seed until it returns false. The first seed receives the trace file. `init_thread` is
-    /// called on each thread first.
+    /// Calls `run` for each seed until one has a violation, and prints the speed. The first seed receives the trace
+    /// file. `init_thread` is called on each thread first.
     pub(crate) fn for_each(
         &self,
         trace: Option<File>,
         init_thread: impl Fn() + Sync,
-        run: impl Fn(u64, Option<File>) -> bool + Sync,
+        run: impl Fn(u64, Option<File>) -> SeedOutcome + Sync,
     ) -> ExitCode {
         let started = Instant::now();
         let next = AtomicU64::new(self.seeds.0);
         let has_failed = AtomicBool::new(false);
+        let seeds_count = AtomicU64::new(0);
+        let simulated_us = AtomicU64::new(0);
         let trace = Mutex::new(trace);
         let work = || {
             init_thread();
@@ -188,10 +200,14 @@ impl SeedRange {
                     break;
                 }
                 let trace = trace.lock().expect("lock is not poisoned").take();
-                has_failed.fetch_or(!run(seed, trace), Ordering::Relaxed);
+                let outcome = run(seed, trace);
+                has_failed.fetch_or(outcome.has_violation, Ordering::Relaxed);
+                seeds_count.fetch_add(1, Ordering::Relaxed);
+                simulated_us.fetch_add(outcome.simulated_us, Ordering::Relaxed);
             }
         };
         std::thread::scope(|scope| (0..self.jobs).for_each(|_| drop(scope.spawn(work))));
+        print_speed(seeds_count.into_inner(), simulated_us.into_inner(), started.elapsed(), self.jobs);
         if has_failed.into_inner() { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }
@@ -199,11 +215,10 @@ impl SeedRange {
 /// Runs the cluster simulation for each seed; see [`SeedRange::for_each`].
 pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl Fn() + Sync) -> ExitCode {
     let scenario = all.scenario;
-    let started = Instant::now();
-    let total = Mutex::new((0, ClusterCounts::default()));
+    let total = Mutex::new(ClusterCounts::default());
     let code = all.for_each(trace, init_thread, |seed, trace| {
-        let result = scenario.run(seed, trace);
-        let differs = || all.twice && scenario.run(seed, None).digests != result.digests;
+        let result = scenario.run(seed, all.check_interval, trace);
+        let differs = || all.twice && scenario.run(seed, all.check_interval, None).digests != result.digests;
         let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             let report = &result.report;
@@ -213,16 +228,10 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
                  millrace-sim --seed {seed} {scenario}\n"
             );
         }
-        let mut total = total.lock().expect("lock is not poisoned");
-        total.0 += result.simulated_us;
-        total.1.add(&result.counts);
-        violation.is_none()
+        total.lock().expect("lock is not poisoned").add(&result.counts);
+        SeedOutcome { simulated_us: result.simulated_us, has_violation: violation.is_some() }
     });
-    let (simulated_us, counts) = total.into_inner().expect("lock is not poisoned");
-    let hours = simulated_us as f64 / 3.6e9;
-    let seconds = started.elapsed().as_secs_f64().max(0.001);
-    let speed = hours * 3600.0 / seconds / all.jobs as f64;
-    println!("{hours:.1} simulated hours in {seconds:.1} s: {speed:.0} times real time per thread");
+    let counts = total.into_inner().expect("lock is not poisoned");
     counts.print_workload(&scenario);
     counts.print_faults();
     if all.needs_coverage && !counts.has_coverage(&scenario) { ExitCode::FAILURE } else { code }

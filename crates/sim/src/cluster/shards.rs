@@ -11,7 +11,7 @@ use super::process::{Process, RunningShard};
 use super::{Cluster, NodeEvent};
 use crate::bucket::slow_down_error;
 use crate::disk::{DiskJob, DiskJobId};
-use crate::violation::{ScenarioViolation, violation};
+use crate::violation::ScenarioViolation;
 
 pub(super) enum ShardEvent {
     Deliver(Box<Event>),
@@ -105,34 +105,13 @@ impl Cluster {
         }
         let running = &mut self.process(node).shards[shard];
         running.machine().step(now, event, &mut effects);
-        // Check only at the end of a burst. One follows every event, and the check costs more than most events.
-        if is_end {
-            running.machine().check_invariants();
-        }
         let needs_burst = !is_end && !std::mem::replace(&mut running.is_burst_scheduled, true);
-        self.check_stats(node, shard)?;
         self.execute(node, shard, effects)?;
-        self.check_applied_state(node, shard)?;
+        self.check_step(node, shard)?;
         if needs_burst {
             self.schedule_on(node, 5, NodeEvent::Shard(shard, ShardEvent::Burst));
         }
         if is_end { self.renew_allowance(node, shard) } else { Ok(()) }
-    }
-
-    fn check_stats(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
-        let running = &mut self.process(node).shards[shard];
-        let stats = running.machine().stats();
-        let before = std::mem::replace(&mut running.snapshots_installed, stats.snapshots_installed_total);
-        self.counts.snapshots += stats.snapshots_installed_total - before;
-        if self.nodes[node].directory.is_stale() {
-            Ok(())
-        } else if stats.invalid_peer_messages_total > 0 {
-            Err(violation!("node {node} rejected a valid peer message"))
-        } else if stats.groups.has_lost_state {
-            Err(violation!("node {node} detects lost state, but was not started from a backup"))
-        } else {
-            Ok(())
-        }
     }
 
     pub(super) fn execute(&mut self, node: usize, shard: usize, mut effects: Effects) -> Result<(), ScenarioViolation> {
