@@ -595,7 +595,10 @@ impl Replica {
             messages.append(&mut immediate);
         } else {
             // A heartbeat response acknowledges no entry, so it need not wait for a slow disk.
-            let is_heartbeat_response = |it: &mut RaftMessage| it.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            let is_heartbeat_response = |it: &mut RaftMessage| {
+                planted!(it.get_msg_type() == MessageType::MsgHeartbeatResponse, FollowerAcksEarly =>
+                    matches!(it.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse))
+            };
             immediate.extend(messages.extract_if(.., is_heartbeat_response));
         }
         for state in ready.take_read_states() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::GroupId;
 use model::lineage::{awaits_confirmation, restores_between};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use table::Row;
 
 use crate::chunk::{Chunk, ChunkId};
@@ -133,14 +133,11 @@ pub async fn load(store: &impl InventoryStore, summarize: Summarize) -> Result<V
     let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
     let mut groups = Vec::new();
     for id in (0..=groups_count).map(GroupId) {
-        let mut group = match loaded.remove(&id) {
+        let group = match loaded.remove(&id) {
             Some(group) => group,
-            None => load_group(store, id, summarize).await?,
+            None => planted!(load_group(store, id, summarize).await?, GroupListingTrusted =>
+                TieredGroup { catalog: None, chunks: Vec::new(), ..load_group(store, id, summarize).await? }),
         };
-        if Mutation::GroupListingTrusted.is_on() && !listed.contains(&id) {
-            group.catalog = None;
-            group.chunks = Vec::new();
-        }
         groups.push(group);
     }
     // A group whose objects were not found must still move past the terms that it may have used.

@@ -1,16 +1,30 @@
 //! Planted bugs for mutation testing of the simulator.
 //!
-//! Each bug is a single condition in the code that it breaks, and the simulator must detect every one. See
-//! docs/contributors/verification.md.
+//! Each bug is one wrong expression beside the correct one, and the simulator must detect every one. A bug that needs
+//! more than that belongs in a `tampering` module of the simulator. See docs/contributors/verification.md.
 //!
-//! Only the `mutations` feature can enable a bug, and no server binary is built with that feature. Without it,
-//! [`Mutation::is_on`] is a constant and the compiler removes the bugs.
+//! Only the `mutations` feature compiles the wrong expressions, and no released binary is built with that feature.
+//! Without it, the compiler reports any variable, import or function that only a bug uses.
 
 /// Evaluates the correct expression, or the faulty one if the planted bug is enabled: `planted!(right, Bug => wrong)`.
+#[cfg(feature = "mutations")]
 #[macro_export]
 macro_rules! planted {
-    ($right:expr, $bug:ident => $wrong:expr) => {
-        if $crate::planted_bugs::Mutation::$bug.is_on() { $wrong } else { $right }
+    ($right:expr, $($bug:ident)|+ => $wrong:expr) => {
+        if matches!($crate::planted_bugs::chosen(), Some($($crate::planted_bugs::Mutation::$bug)|+)) {
+            $wrong
+        } else {
+            $right
+        }
+    };
+}
+
+/// Evaluates the correct expression of `planted!(right, Bug => wrong)`.
+#[cfg(not(feature = "mutations"))]
+#[macro_export]
+macro_rules! planted {
+    ($right:expr, $($bug:ident)|+ => $wrong:expr) => {
+        $right
     };
 }
 pub use planted;
@@ -157,7 +171,7 @@ macro_rules! mutations {
             pub const fn needs_restore(self) -> bool {
                 matches!(
                     self,
-                    Self::UploadGapTakenForTrim
+                    Self::UploadGapIgnored
                         | Self::FailedUploadSkipped
                         | Self::GroupListingTrusted
                         | Self::ChunkListingTrusted
@@ -250,8 +264,8 @@ macro_rules! mutations {
 }
 
 mutations! {
-    AckBeforeDurable, "ack-before-durable", "engine/src/shard/dispatch/seal.rs", "An append is acknowledged when its extent is submitted to the device, before it is durable";
-    AckNonContiguous, "ack-non-contiguous", "engine/src/log/writer.rs", "An extent is acknowledged while an earlier extent is still in flight";
+    AckBeforeDurable, "ack-before-durable", "crates/sim/src/single_node/tampering.rs", "An append is acknowledged when its extent is submitted to the device, before it is durable";
+    AckNonContiguous, "ack-non-contiguous", "engine/src/log/writer.rs", "An extent in flight is acknowledged as soon as a later extent is durable";
     DurableLsnAhead, "durable-lsn-ahead", "engine/src/log/writer.rs", "An extent header marks earlier extents as durable while they are still in flight";
     DurableLsnBehind, "durable-lsn-behind", "engine/src/log/writer.rs", "Extent headers never mark earlier extents as durable";
     IdleExtentMissing, "idle-extent-missing", "engine/src/shard/dispatch/timer.rs", "No idle extent follows the last append, so corruption of that append looks like a torn write";
@@ -262,7 +276,7 @@ mutations! {
     ConfigReturnedEarly, "config-returned-early", "engine/src/shard/groups/lookup.rs", "A configuration is returned before it is durable";
     CreateRepeatedEarly, "create-repeated-early", "engine/src/shard/dispatch/control.rs", "A retried create is acknowledged before the original is durable";
     DeleteRepeatedEarly, "delete-repeated-early", "engine/src/shard/dispatch/control.rs", "A retried delete is acknowledged before the original is durable";
-    ReplyTwice, "reply-twice", "engine/src/shard/groups/group.rs", "A held reply is sent twice";
+    ReplyTwice, "reply-twice", "crates/sim/src/single_node/tampering.rs", "A held reply is sent twice";
     ReadUncommitted, "read-uncommitted", "engine/src/shard/read/scan.rs", "A read returns records that are not yet durable";
     TailUncommitted, "tail-uncommitted", "engine/src/shard/dispatch/read.rs", "Check-tail returns a tail that is not yet durable";
     TrimGraceSkipped, "trim-grace-skipped", "engine/src/shard/read/tailing.rs", "A trim removes records that active readers have not yet received";
@@ -279,13 +293,13 @@ mutations! {
     ReadersNotClosed, "readers-not-closed", "engine/src/shard/read/tailing.rs", "Readers of a deleted stream are left waiting";
     SeqNumAgainstCommitted, "seq-num-against-committed", "engine/src/stream/admit.rs", "`match_seq_num` is checked against the durable tail instead of the pending tail";
     FenceOnceDurable, "fence-once-durable", "engine/src/stream/admit.rs", "A fence takes effect only after it is durable";
-    SeqNumReused, "seq-num-reused", "engine/src/shard/dispatch/append.rs", "A rejected append releases the sequence numbers of in-flight appends for reuse";
+    SeqNumReused, "seq-num-reused", "engine/src/stream/admit.rs", "An append continues at the durable tail, so it reuses the sequence numbers of in-flight appends";
     TimestampsDecrease, "timestamps-decrease", "engine/src/stream/admit.rs", "Timestamps within a batch may decrease";
     TimestampsUncapped, "timestamps-uncapped", "engine/src/stream/admit.rs", "Future timestamps are accepted on streams that should cap them";
     WritersOnLeaderOnly, "writers-on-leader-only", "engine/src/shard/groups.rs", "Only the leader records idempotent writers, so a retry after a failover is stored again";
     EvictionLeavesNoTrace, "eviction-leaves-no-trace", "engine/src/stream/writers.rs", "A stream forgets that it has evicted a writer, so a late retry is stored again";
     ConditionsBeforeRetry, "conditions-before-retry", "engine/src/shard/dispatch/writers.rs", "`match_seq_num` is checked before a retry is recognized, so a stored batch is reported as rejected";
-    SessionNotPoisoned, "session-not-poisoned", "engine/src/shard/dispatch/append.rs", "A session continues after one of its inputs has failed";
+    SessionNotPoisoned, "session-not-poisoned", "crates/sim/src/single_node/tampering.rs", "A session continues after one of its inputs has failed";
     DeferredOvertaken, "deferred-overtaken", "engine/src/shard/dispatch/events.rs", "An append that fits overtakes appends that are waiting for space";
     SessionEndOvertakes, "session-end-overtakes", "engine/src/shard/dispatch/events.rs", "The end of a session overtakes its appends that are waiting for space";
     PendingStreamExposedByDelete, "pending-stream-exposed-by-delete", "engine/src/stream/pending.rs", "A stream that is deleted while its creation is pending becomes visible (found by seed 45)";
@@ -302,24 +316,24 @@ mutations! {
     NeverExpires, "never-expires", "engine/src/shard/groups.rs", "Expiry is not rescheduled after a client trim changes the deadline";
     TrimTooFar, "trim-too-far", "engine/src/stream/state.rs", "A trim removes one record too many";
     RecycledIndexed, "recycled-indexed", "engine/src/log/segments.rs", "A segment is recycled while an index entry still points into it";
-    ReplayFromTooSoon, "replay-from-too-soon", "engine/src/shard/checkpoint.rs", "Segments are freed when a checkpoint starts instead of when it is durable";
+    ReplayFromTooSoon, "replay-from-too-soon", "crates/sim/src/single_node/tampering.rs", "Segments are freed although the checkpoint that replaces them was never committed";
     ReleasedTwice, "released-twice", "engine/src/shard/index/entries.rs", "A removed index entry is released twice";
     IndexEntryLost, "index-entry-lost", "engine/src/stream/index.rs", "The first frame of a stream in a new segment gets no index entry";
-    TableOmitsLastRow, "table-omits-last-row", "engine/src/shard/index/tables.rs", "The table of a segment omits its last row";
+    TableOmitsLastRow, "table-omits-last-row", "crates/sim/src/single_node/tampering.rs", "The table of a segment omits the last row of each batch of rows";
     LivenessScanMissesRow, "liveness-scan-misses-row", "engine/src/shard/index/tables/liveness.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
     TableTooSoon, "table-too-soon", "engine/src/shard/index/tables.rs", "A table is built for a segment that the log may still append to after a crash";
     RelocatedFramesNotSearched, "relocated-frames-not-searched", "engine/src/shard/index/tables/liveness.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
     ClaimNotUploaded, "claim-not-uploaded", "engine/src/shard/tier/claim_notes.rs", "A claim is acknowledged before it reaches the tier";
     ZombieChunkCounted, "zombie-chunk-counted", "engine/src/shard/tier.rs", "A leader that was deposed during a chunk upload still counts the chunk as stored";
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/gc.rs", "Orphans are identified from a chunk list that omits the newest chunk";
-    MergeDropsLast, "merge-drops-last", "engine/src/shard/tier/merge.rs", "A merged chunk omits the last of the chunks that it replaces";
+    MergeDropsLast, "merge-drops-last", "crates/sim/src/single_node/tampering.rs", "A merged chunk omits the last of the chunks that it replaces";
     ExpiredFromTier, "expired-from-tier", "engine/src/shard/index/retention.rs", "Expired records are served from the tier";
     LiveRowDropped, "live-row-dropped", "engine/src/log/index_job/dead_rows.rs", "A merge drops an index row whose last record is still readable";
     JoinedRowExpiresEarly, "joined-row-expires-early", "engine/src/log/index_job/coalesce.rs", "A coalesced index row has the arrival time of its oldest records";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/groups/uploads.rs", "The log releases records that have not been uploaded to the tier";
     ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/chunk_writer.rs", "A chunk omits the first frame of a row";
-    FailedSegmentUsed, "failed-segment-used", "engine/src/log/segments.rs", "A segment that could not be created is written to";
+    FailedSegmentUsed, "failed-segment-used", "crates/sim/src/single_node/tampering.rs", "A segment that could not be created is written to";
     FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/segments.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";
     SegmentsUnbounded, "segments-unbounded", "engine/src/log/segments.rs", "The number of segments exceeds its limit";
     GrantIgnoresHeld, "grant-ignores-held", "engine/src/allowances.rs", "A shard is granted log space that another shard still holds";
@@ -348,11 +362,11 @@ mutations! {
     CheckpointDurableIgnored, "checkpoint-durable-ignored", "engine/src/log/recovery.rs", "Recovery ignores the durable position recorded in the checkpoint";
     LookAheadShort, "look-ahead-short", "engine/src/log/recovery.rs", "Recovery looks for evidence of corruption only directly after the end of the log";
     ForeignGroupsAccepted, "foreign-groups-accepted", "engine/src/shard/recovery/replay.rs", "Recovery accepts a log written with a different shard count (found by seed 1)";
-    DropBeforeDurable, "drop-before-durable", "engine/src/shard/groups/stage.rs", "The streams of a basin are removed before its deletion is durable (found by code review)";
+    DropBeforeDurable, "drop-before-durable", "crates/sim/src/single_node/tampering.rs", "The streams of a basin are removed before its deletion is durable (found by code review)";
     OldOperationsReplayed, "old-operations-replayed", "engine/src/shard/groups/reapply.rs", "An operation is replayed on a row that already includes it";
     DeletedStreamFailsReplay, "deleted-stream-fails-replay", "engine/src/shard/groups/reapply.rs", "Recovery fails on an operation for a stream that was deleted before its row was checkpointed";
     OpenedEarly, "opened-early", "engine/src/shard/groups/lookup.rs", "A session is opened on a stream before the stream's creation is durable";
-    LeaseAckedEarly, "lease-acked-early", "engine/src/shard/groups/stage.rs", "A lease grant or renewal is acknowledged before it is durable";
+    LeaseAckedEarly, "lease-acked-early", "crates/sim/src/single_node/tampering.rs", "A lease grant is acknowledged before it is durable";
     LeaseHeldEarly, "lease-held-early", "engine/src/shard/dispatch/lease.rs", "A lease request is rejected because of another lease that is not yet durable";
     LeaseWithoutItsFence, "lease-without-its-fence", "engine/src/shard/dispatch/lease.rs", "A lease is granted without a fence, so the previous holder's token stays valid";
     LeaseGrantedTwice, "lease-granted-twice", "engine/src/shard/dispatch/lease.rs", "A lease is granted while another client holds it";
@@ -366,15 +380,15 @@ mutations! {
     LeaseEndedBySameFence, "lease-ended-by-same-fence", "engine/src/stream/pending.rs", "Setting the same fencing token again ends a lease";
     LeaseNotInCheckpoint, "lease-not-in-checkpoint", "engine/src/stream/checkpoint_row.rs", "A checkpoint omits leases";
     LeaseGenerationReused, "lease-generation-reused", "engine/src/shard/dispatch/lease.rs", "A new lease reuses the generation of the previous lease";
-    TokenAckedEarly, "token-acked-early", "engine/src/shard/groups/stage.rs", "Issuing or revoking an access token is acknowledged before it is durable";
-    TokenPublishedEarly, "token-published-early", "engine/src/shard/groups/stage.rs", "Workers see an access token before it is durable";
+    TokenAckedEarly, "token-acked-early", "crates/sim/src/single_node/tampering.rs", "Issuing an access token is acknowledged before it is durable";
+    TokenPublishedEarly, "token-published-early", "crates/sim/src/single_node/tampering.rs", "Workers see an access token before it is durable";
     TokenConflictEarly, "token-conflict-early", "engine/src/shard/dispatch/tokens.rs", "An access token ID is reported as taken before the token is durable";
     TokenReplaced, "token-replaced", "engine/src/shard/dispatch/tokens.rs", "Issuing a token with an existing ID replaces the existing token";
     TokenOutlivesExpiry, "token-outlives-expiry", "engine/src/shard/dispatch/tokens.rs", "The ID of an expired access token cannot be reused";
     TokenNotInCheckpoint, "token-not-in-checkpoint", "engine/src/shard/checkpoint/rows.rs", "A checkpoint omits access tokens";
     SuffixCommittedByRecovery, "suffix-committed-by-recovery", "engine/src/shard/recovery/replay.rs", "Recovery applies entries that are not known to be committed";
     DeadFrameServed, "dead-frame-served", "engine/src/shard/groups.rs", "An index entry covers frames whose Raft entry was overwritten by a later leader";
-    FollowerAcksEarly, "follower-acks-early", "engine/src/shard/raft/replicate.rs", "A follower acknowledges entries before they are durable";
+    FollowerAcksEarly, "follower-acks-early", "replication/src/replica.rs", "A follower acknowledges entries before they are durable";
     VoteNotPersisted, "vote-not-persisted", "engine/src/shard/raft/replicate.rs", "A replica grants a vote without persisting it";
     TableBeforeApplied, "table-before-applied", "engine/src/shard/groups.rs", "The table of a segment is built while the segment has unapplied entries (found by seed 3)";
     SnapshotNotCheckpointed, "snapshot-not-checkpointed", "engine/src/shard/raft/snapshot.rs", "A replica resumes replication from a snapshot that is not yet in a checkpoint";
@@ -418,7 +432,7 @@ mutations! {
     BalancingIgnoresHealth, "balancing-ignores-health", "engine/src/shard/raft/health.rs", "A group returns to its preferred node although that node is unhealthy";
     SharedOutageMovesLeaders, "shared-outage-moves-leaders", "engine/src/shard/raft/health.rs", "The first node to notice a shared bucket outage transfers its groups";
     ReadBeforeQuorum, "read-before-quorum", "engine/src/shard/read/scan.rs", "A read returns records that no quorum has persisted";
-    UploadGapTakenForTrim, "upload-gap-taken-for-trim", "engine/src/shard/recovery/restore/adopt.rs", "Restore treats the gap of an unfinished upload as a trim";
+    UploadGapIgnored, "upload-gap-ignored", "engine/src/shard/recovery/restore/adopt.rs", "Restore adopts the records beyond the gap of an unfinished upload";
     FailedUploadSkipped, "failed-upload-skipped", "engine/src/log/tier_job.rs", "Chunks after a failed upload are added to the chunk list";
     GroupListingTrusted, "group-listing-trusted", "tiering/src/inventory.rs", "Restore skips groups that a listing omits";
     ChunkListingTrusted, "chunk-listing-trusted", "tiering/src/inventory.rs", "Restore treats chunks that a listing omits as lost";
@@ -441,9 +455,9 @@ mutations! {
     CommittedOffsetRegresses, "committed-offset-regresses", "crates/kafka-coordinators/src/consumer_groups/classic/session.rs", "A member of an earlier generation can commit, which moves the offsets of its successor back";
     CoordinatorRespondsEarly, "coordinator-responds-early", "engine/src/shard/groups/coordinator_host.rs", "A coordinator's response is sent before its writes are committed";
     KeyedRowsNotInCheckpoint, "keyed-rows-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits keyed rows";
-    ConfigurationNotInCheckpoint, "configuration-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint stores the initial members as the configuration of every group";
-    RemovalDeletesChunks, "removal-deletes-chunks", "engine/src/shard/dispatch/replicas.rs", "The removal of a replica deletes the chunks of its group";
-    DroppedBasinsInherited, "dropped-basins-inherited", "engine/src/shard/dispatch/replicas.rs", "A new replica inherits the basins that the other groups of its shard have dropped";
+    ConfigurationNotInCheckpoint, "configuration-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint omits the configurations of its groups, so they return to their initial members";
+    RemovalDeletesChunks, "removal-deletes-chunks", "crates/sim/src/cluster/tampering.rs", "The removal of a replica deletes the chunks of its group";
+    DroppedBasinsInherited, "dropped-basins-inherited", "engine/src/shard/raft/snapshot/source.rs", "A new replica inherits the basins that the other groups of its snapshot's source have dropped";
     EarlierReplicaRowsLive, "earlier-replica-rows-live", "engine/src/log/index_job/first_segments.rs", "The index rows of a removed replica count as live when its group returns";
     LateRelocationReachesSuccessor, "late-relocation-reaches-successor", "engine/src/shard/index/tables/liveness.rs", "Rows that the cleaner has relocated for a removed replica reach the next replica of its group";
     KeyedRowsNotInSnapshot, "keyed-rows-not-in-snapshot", "engine/src/shard/raft/snapshot.rs", "A snapshot install ignores the keyed rows that it receives";
@@ -505,21 +519,10 @@ pub fn choose(mutation: Option<Mutation>) {
     ENABLED.set(mutation);
 }
 
-impl Mutation {
-    /// Returns true if this bug is enabled.
-    #[cfg(feature = "mutations")]
-    #[inline]
-    #[must_use]
-    pub fn is_on(self) -> bool {
-        ENABLED.get() == Some(self)
-    }
-
-    /// Returns false, because bugs cannot be enabled without the `mutations` feature.
-    #[cfg(not(feature = "mutations"))]
-    #[inline(always)]
-    #[must_use]
-    pub const fn is_on(self) -> bool {
-        let _ = self;
-        false
-    }
+/// Returns the enabled bug. Product code must use [`planted!`] instead.
+#[cfg(feature = "mutations")]
+#[inline]
+#[must_use]
+pub fn chosen() -> Option<Mutation> {
+    ENABLED.get()
 }

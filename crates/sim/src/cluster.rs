@@ -84,6 +84,8 @@ mod seeds;
 mod sessions;
 mod shards;
 mod stalled_group;
+#[cfg(feature = "mutations")]
+mod tampering;
 mod tokens;
 pub(crate) mod trace;
 mod worker;

@@ -30,6 +30,8 @@ mod in_flight;
 mod leases;
 mod liveness;
 mod overwrite;
+#[cfg(feature = "mutations")]
+mod tampering;
 mod tokens;
 
 use std::cmp::Reverse;

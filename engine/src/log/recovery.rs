@@ -8,7 +8,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use table::TableInfo;
 
@@ -174,13 +174,13 @@ pub fn scan<'a>(
     } else {
         None
     };
-    if let Some(evidence) = evidence.filter(|_| !Mutation::CorruptionTruncated.is_on()) {
+    if let Some(evidence) = planted!(evidence, CorruptionTruncated => None) {
         return Err(scanner.describe_corruption(&at, &lookahead, evidence));
     }
     // The new epoch must exceed every epoch that may still exist beyond the end. It can saturate only through
     // corruption that the CRC missed, and then the CRC chain still identifies stale extents.
-    let increment = u32::from(!Mutation::EpochNotIncremented.is_on());
-    end.log = LogEnd { epoch: at.epoch.max(lookahead.epoch_max).saturating_add(increment), ..at };
+    let epoch = at.epoch.max(lookahead.epoch_max).saturating_add(planted!(1, EpochNotIncremented => 0));
+    end.log = LogEnd { epoch, ..at };
     Ok(end)
 }
 
@@ -249,10 +249,8 @@ impl<'a> Scanner<'a> {
 
     fn continuation(&self, at: &LogEnd, lsn: Lsn) -> Option<(VerifiedExtent<'a>, u32)> {
         let (header, crc) = ExtentHeader::decode(self.bytes_at(lsn, BLOCK_BYTES))?;
-        let chained =
-            header.lsn == lsn && header.prev_lsn == at.prev_lsn && header.prev_header_crc == at.prev_header_crc;
-        let chained = chained || (header.lsn == lsn && Mutation::ChainNotChecked.is_on());
-        if !chained || header.epoch < at.epoch {
+        let chained = header.prev_lsn == at.prev_lsn && header.prev_header_crc == at.prev_header_crc;
+        if header.lsn != lsn || planted!(!chained, ChainNotChecked => false) || header.epoch < at.epoch {
             return None;
         }
         let frames = verify_frames(&header, self.bytes_at(lsn, header.extent_bytes())).ok()?;

@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 
 use crate::log::{Geometry, Lsn, SegmentNo};
 
@@ -566,8 +566,8 @@ impl SegmentManager {
             assert!(![self.current, self.pinned].contains(&Some(*old)), "a recycled segment is not in use");
             assert!(*old < self.replay_from, "recovery does not replay a recycled segment");
         }
-        let indexed = || self.live.keys().copied().find(|s| *s < self.replay_from && Some(*s) != self.current);
-        let old = planted!(self.free.first().copied(), RecycledIndexed => indexed())?;
+        let old = planted!(self.free.first().copied(), RecycledIndexed =>
+            self.live.keys().copied().find(|s| *s < self.replay_from && Some(*s) != self.current))?;
         self.free.remove(&old);
         self.live.remove(&old);
         Some(old)
@@ -595,12 +595,9 @@ impl SegmentManager {
     /// dropped.
     pub fn on_prepare_failed(&mut self, segment: SegmentNo, failure: PrepareFailure, now_us: u64) {
         let prepare = self.take_prepared(segment);
-        if Mutation::FailedSegmentUsed.is_on() {
-            self.ready.push_back(segment);
-        }
         *self.failure_slot(prepare) = Some(failure);
         let file_exists = match failure {
-            PrepareFailure::NoSpace | PrepareFailure::Transient => !Mutation::FailedSegmentForgotten.is_on(),
+            PrepareFailure::NoSpace | PrepareFailure::Transient => planted!(true, FailedSegmentForgotten => false),
             PrepareFailure::Broken => false,
         };
         self.retry = prepare.recycled.filter(|_| file_exists).map(|_| prepare);

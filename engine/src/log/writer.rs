@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 
 use crate::format::entry::{ENTRY_BYTES, HARD_STATE_BYTES};
 use crate::format::extent::ExtentHeader;
@@ -200,13 +200,7 @@ impl LogWriter {
 
     /// Removes and returns the next extent of the contiguous durable prefix.
     pub fn pop_durable(&mut self) -> Option<Lsn> {
-        if Mutation::AckNonContiguous.is_on() {
-            let at = self.in_flight.iter().position(|e| e.durable)?;
-            let extent = self.in_flight.remove(at)?;
-            self.durable_end = self.durable_end.max(extent.end);
-            return Some(extent.lsn);
-        }
-        if !self.in_flight.front()?.durable {
+        if !planted!(self.in_flight.front()?.durable, AckNonContiguous => self.in_flight.iter().any(|e| e.durable)) {
             return None;
         }
         let extent = self.in_flight.pop_front()?;
@@ -229,7 +223,7 @@ impl LogWriter {
     /// Returns the position at which recovery must start in order to replay everything that is not yet applied.
     #[must_use]
     pub fn replay_from(&self) -> LogEnd {
-        self.in_flight.front().filter(|_| !Mutation::ReplayTooLate.is_on()).map_or(self.at, |e| e.before)
+        planted!(self.in_flight.front().map_or(self.at, |e| e.before), ReplayTooLate => self.at)
     }
 
     /// Returns the bytes in the open extent and in flight.

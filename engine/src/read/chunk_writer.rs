@@ -166,9 +166,9 @@ impl UploadJob {
                 }
             }
         };
-        let frames = planted!(&frames[..], ChunkOmitsFrame => &frames[usize::from(frames.len() > 1)..]);
         // Skip placeholders, whose records are already in the tier.
-        for (header, payload) in frames.iter().filter(|(header, _)| !header.is_tiered()) {
+        let frames = planted!(frames.iter(), ChunkOmitsFrame => frames[usize::from(frames.len() > 1)..].iter());
+        for (header, payload) in frames.filter(|(header, _)| !header.is_tiered()) {
             chunk.push(&row_for_frame(header, payload), &[&header.encode(), payload])?;
         }
         Ok(outcome)

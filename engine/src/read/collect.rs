@@ -10,7 +10,7 @@
 use bytes::Bytes;
 use model::Position;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, FRAME_PAYLOAD_BYTES_MAX};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::stored::StoredRecords;
 use records::S2Reader;
 use smallvec::SmallVec;
@@ -255,9 +255,9 @@ impl Collector {
             && self.seek.is_none()
             && frame.first_seq_num >= self.next
             && frame.end_seq_num() <= self.end_seq_num
-            && (count <= self.count_left || Mutation::CountIgnored.is_on())
+            && planted!(count <= self.count_left, CountIgnored => true)
             && metered <= self.bytes_left
-            && (self.until.is_none_or(|until| frame.last_timestamp < until) || Mutation::UntilIgnored.is_on())
+            && planted!(self.until.is_none_or(|until| frame.last_timestamp < until), UntilIgnored => true)
             && payload.len() <= STORED_BYTES_MAX;
         if !whole {
             return self.offer_records(frame, payload);

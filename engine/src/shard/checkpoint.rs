@@ -14,7 +14,7 @@ pub(crate) mod page;
 pub(crate) mod rows;
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinName, GroupId, TokenId};
 use replication::HardState;
 
@@ -191,9 +191,7 @@ impl Checkpointer {
 
     /// Requests a checkpoint before shutdown.
     pub(crate) fn request_final_checkpoint(&mut self, now: Now) {
-        if !Mutation::StopWithoutCheckpoint.is_on() {
-            self.final_deadline_us = Some(now.mono_us + FINAL_CHECKPOINT_US_MAX);
-        }
+        self.final_deadline_us = planted!(Some(now.mono_us + FINAL_CHECKPOINT_US_MAX), StopWithoutCheckpoint => None);
     }
 
     /// Returns true if the final checkpoint should start now. Abandons it if it is late or unnecessary.
@@ -240,18 +238,13 @@ impl Checkpointer {
     pub(crate) fn write_next_part(&mut self, step: &mut Step<'_>, indexer: &Indexer, uploaded_through: SegmentNo) {
         let part = match std::mem::replace(&mut self.phase, CheckpointPhase::Idle) {
             CheckpointPhase::Idle => unreachable!("a checkpoint part was written while no checkpoint is in progress"),
-            CheckpointPhase::Started => {
-                if Mutation::ReplayFromTooSoon.is_on() {
-                    self.advance_replay_start(step.log);
-                }
-                CheckpointPart::Bytes(self.encode_checkpoint_head(
-                    step.cx,
-                    step.log,
-                    step.groups,
-                    indexer,
-                    uploaded_through,
-                ))
-            }
+            CheckpointPhase::Started => CheckpointPart::Bytes(self.encode_checkpoint_head(
+                step.cx,
+                step.log,
+                step.groups,
+                indexer,
+                uploaded_through,
+            )),
             CheckpointPhase::Chunks => CheckpointPart::Bytes(self.encode_chunk_page(step.cx, step.groups).into()),
             CheckpointPhase::Basins(after) => {
                 CheckpointPart::Bytes(self.encode_basin_page(step.cx, step.groups, after.as_ref()))
@@ -325,12 +318,7 @@ impl Checkpointer {
         }
         for group in groups.iter().filter(|group| !groups.is_removed(group)) {
             let uploads = cx.config.has_tier.then(|| group.uploads.row().clone());
-            let member = group.member_row(&cx.config.membership).map(|mut row| {
-                if Mutation::ConfigurationNotInCheckpoint.is_on() {
-                    row.state.configuration = cx.config.membership.initial_member_state().configuration;
-                }
-                row
-            });
+            let member = planted!(group.member_row(&cx.config.membership), ConfigurationNotInCheckpoint => None);
             file.push(PieceKind::Group, GroupRow { uploads, member, ..self.full_group_row(group) }.encode());
             self.chunks.push(group.id, group.applied.tiered.up_to, group.applied.tiered.chunks.snapshot());
         }
@@ -369,13 +357,14 @@ impl Checkpointer {
         // Record only the applied index as committed: later committed entries may not be in the log yet, which may
         // still hold conflicting ones.
         let HardState { term, vote, .. } = group.replica.hard_state();
-        let term = planted!(term, HardStateNotInCheckpoint => 0);
-        let omits_generation = Mutation::GenerationNotInCheckpoint.is_on();
         GroupRow {
             applied_index: group.applied_index,
             applied_term: group.applied_term,
-            hard_state: HardState { term, vote, commit: group.applied_index },
-            generation: if omits_generation { 0 } else { group.applied.streams.generation() },
+            hard_state: planted!(
+                HardState { term, vote, commit: group.applied_index },
+                HardStateNotInCheckpoint => HardState { term: 0, vote, commit: group.applied_index }
+            ),
+            generation: planted!(group.applied.streams.generation(), GenerationNotInCheckpoint => 0),
             dropped: group.applied.streams.recently_dropped(),
             end_index: group.applied_index,
             is_partial: group.is_partial,
@@ -405,8 +394,7 @@ impl Checkpointer {
     /// Encodes the end piece.
     fn encode_end(&mut self, cx: &mut Context, log: &Log, groups: &Groups) -> Bytes {
         let mut file = PieceWriter::default();
-        let overstates_durable = Mutation::CheckpointDurableAhead.is_on();
-        let durable_lsn = if overstates_durable { log.writer().end() } else { log.writer().durable_lsn() };
+        let durable_lsn = planted!(log.writer().durable_lsn(), CheckpointDurableAhead => log.writer().end());
         let saved = groups.iter().filter(|group| !groups.is_removed(group));
         let applied = saved.map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
         file.push(PieceKind::End, CheckpointEnd { durable_lsn, applied }.encode());

@@ -457,11 +457,11 @@ impl Groups {
         sizes.add_batch(op);
         let streams = &mut applied.streams;
         if let Some(event) =
-            op.producer.as_ref().filter(|_| planted!(true, DuplicateAfterFailover => leader_state.is_some()))
+            planted!(op.producer.as_ref(), DuplicateAfterFailover => leader_state.as_ref().and(op.producer.as_ref()))
         {
             streams.record_produced(op.stream, event, op.arrived_s);
         }
-        if let Some(tag) = op.writer.filter(|_| planted!(true, WritersOnLeaderOnly => leader_state.is_some())) {
+        if let Some(tag) = planted!(op.writer, WritersOnLeaderOnly => leader_state.as_ref().and(op.writer)) {
             streams.record_written(tag, op);
         }
         let stream = streams.get_mut(op.stream).expect("records are committed only to existing streams");
@@ -496,9 +496,9 @@ impl Groups {
             streams.set_deadline(op.stream, deadline_s);
         }
         parts.into_iter().for_each(|part| streams.refresh_deadline(part));
-        if planted!(true, FollowersDoNotMark => leader_state.is_some()) {
-            streams.track_append(op.stream, op.first.seq_num, applied.keyed_rows.consumers());
-        }
+        let consumers = applied.keyed_rows.consumers();
+        planted!(streams.track_append(op.stream, op.first.seq_num, consumers), FollowersDoNotMark =>
+            if leader_state.is_some() { streams.track_append(op.stream, op.first.seq_num, consumers) });
         streams.usage.add(basin, u64::from(op.metered_bytes));
         streams.usage.subtract(basin, dropped.metered_bytes);
         change.released = dropped.entries;
@@ -594,8 +594,7 @@ impl Groups {
         let Group { applied, leader_state, .. } = &self.groups[slot];
         let dropping =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.pending.streams.is_dropping(basin));
-        let dropping = planted!(dropping, CreateInDroppingBasin => false);
-        dropping || applied.streams.is_dropped(basin)
+        planted!(dropping, CreateInDroppingBasin => false) || applied.streams.is_dropped(basin)
     }
 
     /// Panics if an invariant that holds between steps is violated.

@@ -20,7 +20,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
 use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::context::Context;
-use crate::shard::log::stage::{InFlightExtent, PersistId, StagingArea};
+use crate::shard::log::stage::{InFlightExtent, StagingArea};
 
 /// The log that all groups of a shard share.
 #[derive(Debug)]
@@ -151,11 +151,6 @@ impl Log {
         let extent = self.sealed.remove(at).expect("the position was just found");
         self.applied_end = Lsn(lsn.0 + extent.bytes);
         Some((before, extent))
-    }
-
-    /// Takes the persist requests of the last sealed extent before it is durable. Only a planted bug does this.
-    pub(crate) fn take_last_persists(&mut self) -> Option<(Lsn, Vec<PersistId>)> {
-        self.sealed.back_mut().map(|extent| (extent.lsn, std::mem::take(&mut extent.persists)))
     }
 
     /// Records that a segment could not be prepared. A recycled file that still exists is retried. Any other request is

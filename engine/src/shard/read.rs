@@ -328,7 +328,7 @@ impl Reader {
                     }
                 }
             }
-            let progress = scan_log(step, indexer, &mut read, stream, buffers.take(), &mut scan_budget);
+            let progress = scan_log(step, indexer, &mut read, stream.applied, buffers.take(), &mut scan_budget);
             match progress {
                 ReadProgress::Done(reply) => {
                     let Some(reply) = owner_reply(&mut read, owner, stream.applied, reply) else { continue };

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::GroupId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
@@ -530,10 +530,8 @@ impl Tier {
         let stored = all[0];
         if !step.groups.leads_in(step.cx, slot, id.term) {
             // The current leader uploads the data again. These objects are orphans.
-            if Mutation::ZombieChunkCounted.is_on() && entry_index.is_none() {
-                step.groups[slot].change_chunks(stored.chunk, 0, &[]);
-            }
-            self.needs_check = true;
+            planted!(self.needs_check = true, ZombieChunkCounted =>
+                step.groups[slot].change_chunks(stored.chunk.filter(|_| entry_index.is_none()), 0, &[]));
             return None;
         }
         let group = &step.groups[slot];

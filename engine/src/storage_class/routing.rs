@@ -86,9 +86,13 @@ impl ClassRouter {
                 Ok(_) | Err(Failure::Redirect(_) | Failure::Rejected(Rejected::StreamExists(..))),
             ) => RoutingStep::Send(self.op.clone()),
             // The claim may already be deleted, and the name may belong to a new stream.
-            (RoutingStage::Hinted(_), Err(Failure::Rejected(Rejected::StreamDeleting(..)))) if planted!(true, HintOutlivesStream => false) => {
-                RoutingStep::Send(self.op.clone())
-            }
+            (RoutingStage::Hinted(_), Err(Failure::Rejected(Rejected::StreamDeleting(..)))) => planted!(
+                RoutingStep::Send(self.op.clone()),
+                HintOutlivesStream => RoutingStep::Done(
+                    Err(Rejected::StreamDeleting(self.target().basin.clone(), self.target().stream.clone()).into()),
+                    None,
+                )
+            ),
             (RoutingStage::Hinted(group), result) => finish_with_class_result(group, result),
             (RoutingStage::NameOwner, Err(Failure::Redirect(Redirect::Claimed(claim)))) => {
                 self.stage = RoutingStage::Class(claim);
@@ -147,9 +151,8 @@ impl ClassRouter {
         let target = self.target();
         let not_found = || Rejected::StreamNotFound(target.basin.clone(), target.stream.clone()).into();
         let is_vacant = |failure: &Failure| {
-            planted!(matches!(failure, Failure::Redirect(Redirect::Vacant)), ClaimReleasedEarly => {
-                matches!(failure, Failure::Redirect(_) | Failure::Rejected(Rejected::StreamNotFound(..)))
-            })
+            planted!(matches!(failure, Failure::Redirect(Redirect::Vacant)), ClaimReleasedEarly =>
+                matches!(failure, Failure::Redirect(_) | Failure::Rejected(Rejected::StreamNotFound(..))))
         };
         let next_step = match result {
             // As for any deleted stream, the name becomes available once the claim is deleted.

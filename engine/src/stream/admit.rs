@@ -3,7 +3,7 @@
 
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
 use model::limits::BATCH_RECORDS_MAX;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::writer::WriterTag;
 use model::{Batch, Command, FencingToken, Position, Rejected};
 
@@ -50,9 +50,10 @@ pub fn admit(
             return Err(Rejected::FencingTokenMismatch(stream.token().cloned().unwrap_or_else(FencingToken::empty)));
         }
     }
-    let Position { seq_num: next, timestamp: last } = stream.next();
-    let actual = planted!(next, SeqNumAgainstCommitted => stream.applied.tail.seq_num);
-    if conditions.match_seq_num.is_some_and(|expected| expected != actual) {
+    let Position { seq_num: next, timestamp: last } = planted!(stream.next(), SeqNumReused => stream.applied.tail);
+    if let Some(expected) = conditions.match_seq_num
+        && expected != planted!(next, SeqNumAgainstCommitted => stream.applied.tail.seq_num)
+    {
         return Err(Rejected::SeqNumMismatch(next));
     }
     let last_timestamp = assign_timestamps(stream.config(), last, batch, now_ms, timestamps)?;
@@ -91,7 +92,7 @@ fn assign_timestamps(
     if mode == TimestampingMode::ClientRequire && batch.has_missing_timestamp() {
         return Err(Rejected::Invalid("record timestamp was required but was missing".into()));
     }
-    let cap = if config.timestamping_uncapped || Mutation::TimestampsUncapped.is_on() { u64::MAX } else { now_ms };
+    let cap = if planted!(config.timestamping_uncapped, TimestampsUncapped => true) { u64::MAX } else { now_ms };
     for (slot, record) in timestamps.iter_mut().zip(batch.records()) {
         let given = match mode {
             TimestampingMode::ClientPrefer | TimestampingMode::ClientRequire => record.timestamp.unwrap_or(now_ms),

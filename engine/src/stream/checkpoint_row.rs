@@ -12,7 +12,7 @@
 //! ```
 
 use coordinators::producers::Producers;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinId, FencingToken, Position, StreamId, StreamName};
 
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -39,26 +39,22 @@ pub(crate) fn put_row_without_index(w: &mut Writer, stream: &Stream) {
 fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     w.u64(stream.id.0).u64(stream.basin.0).bytes(stream.name.as_str().as_bytes()).u64(stream.created_ms);
     w.option_u64(stream.request_key);
-    w.u64(if stream.lifecycle == Lifecycle::Deleting && !Mutation::DeletionNotInCheckpoint.is_on() {
-        stream.deleted_ms.max(1)
-    } else {
-        0
-    });
-    let trim_point = planted!(stream.trim_point, TrimNotInCheckpoint => 0);
-    w.u64(stream.tail.seq_num).u64(stream.tail.timestamp).u64(trim_point);
-    let token = stream.token.as_ref().filter(|_| !Mutation::FenceNotInCheckpoint.is_on());
-    let written_s = planted!(stream.written_s, AgeNotInCheckpoint => 0);
-    w.bytes(token.map_or("", FencingToken::as_str).as_bytes()).u32(written_s);
-    if let Some(positions) = stream.positions.as_ref().filter(|_| !Mutation::PositionsNotInCheckpoint.is_on()) {
+    let is_deleted = planted!(stream.lifecycle == Lifecycle::Deleting, DeletionNotInCheckpoint => false);
+    w.u64(if is_deleted { stream.deleted_ms.max(1) } else { 0 });
+    w.u64(stream.tail.seq_num).u64(stream.tail.timestamp).u64(planted!(stream.trim_point, TrimNotInCheckpoint => 0));
+    let token = planted!(stream.token.as_ref(), FenceNotInCheckpoint => None);
+    w.bytes(token.map_or("", FencingToken::as_str).as_bytes());
+    w.u32(planted!(stream.written_s, AgeNotInCheckpoint => 0));
+    if let Some(positions) = planted!(&stream.positions, PositionsNotInCheckpoint => &None) {
         positions.encode(w.u8(HAS_POSITIONS));
     }
     if let Some(link) = &stream.base {
         link.encode(w.u8(if link.is_divided() { HAS_DIVIDED_BASE } else { HAS_BASE }));
     }
-    if let Some(producers) = stream.producers.as_ref().filter(|_| !Mutation::ProducersNotInCheckpoint.is_on()) {
+    if let Some(producers) = planted!(&stream.producers, ProducersNotInCheckpoint => &None) {
         w.u8(HAS_PRODUCERS).bytes(&producers.encode());
     }
-    if let Some(lease) = stream.lease.as_ref().filter(|_| !Mutation::LeaseNotInCheckpoint.is_on()) {
+    if let Some(lease) = planted!(&stream.lease, LeaseNotInCheckpoint => &None) {
         w.u8(HAS_LEASE);
         lease.encode(w);
     }
@@ -67,19 +63,19 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     }
     put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
     put_holder(w, stream.holder);
-    put_cipher(w, stream.cipher.filter(|_| !Mutation::CipherNotInCheckpoint.is_on()));
+    put_cipher(w, planted!(stream.cipher, CipherNotInCheckpoint => None));
     put_resolved_config(w, &stream.config);
     w.u32(u32::try_from(index.entries().len()).expect("an index is bounded by memory"));
     for entry in index.entries() {
         w.u64(entry.first_seq_num).u64(entry.first_timestamp).u64(entry.lsn.0);
-        let metered_bytes = planted!(entry.metered_bytes, StorageNotInCheckpoint => 0);
-        w.u32(entry.span_bytes).u32(entry.last_arrived_s).u32(metered_bytes);
+        w.u32(entry.span_bytes)
+            .u32(entry.last_arrived_s)
+            .u32(planted!(entry.metered_bytes, StorageNotInCheckpoint => 0));
         w.u32(entry.frames_bytes).u32(entry.frames_count);
     }
     w.u8(u8::from(index.cold().is_some()));
     if let Some(ColdSummary { first, last, metered_bytes, arrived_s }) = index.cold() {
-        let metered_bytes = planted!(*metered_bytes, StorageNotInCheckpoint => 0);
-        w.u64(first.0).u64(last.0).u64(metered_bytes).u32(*arrived_s);
+        w.u64(first.0).u64(last.0).u64(planted!(*metered_bytes, StorageNotInCheckpoint => 0)).u32(*arrived_s);
     }
 }
 

@@ -7,7 +7,7 @@
 //! Once a segment's table has been built, its entries are evicted from memory. For these *cold* records, a stream keeps
 //! only their range of segments and their size.
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
 use table::{FileId, FileOffset, Key, Row};
@@ -166,10 +166,7 @@ impl StreamIndex {
     pub fn push(&mut self, op: &BatchOp, lsn: Lsn, window_bytes: u32, geometry: Geometry) -> bool {
         let needs_entry = self.needs_entry(op, lsn, window_bytes, geometry);
         let hot = self.hot.get_or_insert_default();
-        if needs_entry {
-            if Mutation::IndexEntryLost.is_on() && !hot.entries.is_empty() {
-                return false;
-            }
+        if planted!(needs_entry, IndexEntryLost => hot.entries.is_empty()) {
             hot.newest = NewestFrame::default();
             hot.entries.push(IndexEntry {
                 first_seq_num: op.first.seq_num,
@@ -193,8 +190,7 @@ impl StreamIndex {
             hot.newest = NewestFrame { records, bytes: last.span_bytes - op.frame_bytes };
         }
         // A backward jump of the wall clock must not make earlier frames expire early.
-        let before_s = planted!(last.last_arrived_s, ClockBackExpires => 0);
-        last.last_arrived_s = before_s.max(op.arrived_s);
+        last.last_arrived_s = planted!(last.last_arrived_s.max(op.arrived_s), ClockBackExpires => op.arrived_s);
         last.metered_bytes += op.metered_bytes;
         false
     }
@@ -337,8 +333,8 @@ impl StreamIndex {
     #[must_use]
     pub fn entry_of_timestamp(&self, timestamp: u64) -> usize {
         // The previous entry may also contain records that reach the timestamp.
-        let back = usize::from(!Mutation::TimestampEntryLate.is_on());
-        self.entries().partition_point(|e| e.first_timestamp < timestamp).saturating_sub(back)
+        let reaching = self.entries().partition_point(|e| e.first_timestamp < timestamp);
+        planted!(reaching.saturating_sub(1), TimestampEntryLate => reaching)
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use model::StreamId;
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 
 use crate::event::LeaseInfo;
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -49,11 +49,12 @@ impl LeaseDeadlines {
 
     /// Records that a lease was granted or renewed at `now_us`.
     pub(crate) fn put(&mut self, id: StreamId, generation: u64, duration: LeaseDuration, now_us: u64) {
-        let keeps_old_deadline =
-            Mutation::LeaseNotExtended.is_on() && self.deadlines.get(&id).is_some_and(|end| end.0 == generation);
-        if !keeps_old_deadline {
-            self.deadlines.insert(id, (generation, now_us + us(duration)));
-        }
+        let deadline = (generation, now_us + us(duration));
+        self.deadlines.insert(
+            id,
+            planted!(deadline, LeaseNotExtended =>
+            self.deadlines.get(&id).copied().filter(|old| old.0 == generation).unwrap_or(deadline)),
+        );
     }
 
     /// Forgets the lease of a deleted stream.
@@ -64,12 +65,12 @@ impl LeaseDeadlines {
     /// Returns the lease if it is active at `now_us`.
     pub(crate) fn active_lease(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
         let held = lease.held.as_ref()?;
-        let grace_us = planted!(GRACE_US, LeaseWithoutGrace => 0);
-        let restarted_duration_us = planted!(us(held.duration) + grace_us, LeaseExpiresOnRestart => 0);
+        let restarted_duration_us = us(held.duration) + planted!(GRACE_US, LeaseWithoutGrace => 0);
         let known = self.deadlines.get(&id).filter(|end| end.0 == lease.generation);
-        let deadline_us = known.map_or(self.since_us + restarted_duration_us, |end| end.1);
-        let now_us = planted!(now_us, LeaseNeverExpires => now_us.min(deadline_us - 1));
-        let left_us = deadline_us.checked_sub(now_us).filter(|left| *left > 0)?;
+        let restarted_deadline_us = self.since_us + planted!(restarted_duration_us, LeaseExpiresOnRestart => 0);
+        let deadline_us = known.map_or(restarted_deadline_us, |end| end.1);
+        let left_us = planted!(deadline_us.checked_sub(now_us).filter(|left| *left > 0)?, LeaseNeverExpires =>
+            deadline_us.saturating_sub(now_us).max(1));
         Some(LeaseInfo {
             holder: held.holder.clone(),
             duration: held.duration,

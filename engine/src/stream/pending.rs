@@ -15,7 +15,7 @@ use std::sync::Arc;
 use coordinators::producers::ProducerEvent;
 use hashbrown::HashMap;
 use model::config::ResolvedStreamConfig;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
 use crate::stream::lease::{Lease, LeaseGrant};
@@ -158,7 +158,7 @@ impl<'a> StreamView<'a> {
     #[must_use]
     pub(crate) fn is_visible(&self) -> bool {
         let is_created = self.pending.is_some_and(|pending| pending.created_stream.is_some());
-        !is_created || (self.is_deleted() && Mutation::PendingStreamExposedByDelete.is_on())
+        planted!(!is_created, PendingStreamExposedByDelete => !is_created || self.is_deleted())
     }
 
     /// Returns whether the deletion of the stream or its basin is pending.
@@ -176,10 +176,8 @@ impl<'a> StreamView<'a> {
             Lifecycle::Active if !self.is_visible() => PendingStatus::Creating,
             Lifecycle::Active => PendingStatus::Active,
             // A stream whose deletion has been applied stays deleted while its basin is dropped.
-            Lifecycle::Deleting if is_deleted && Mutation::DeletedStreamReappears.is_on() => {
-                PendingStatus::DeletePending
-            }
-            Lifecycle::Deleting => PendingStatus::Deleting,
+            Lifecycle::Deleting => planted!(PendingStatus::Deleting, DeletedStreamReappears =>
+                if is_deleted { PendingStatus::DeletePending } else { PendingStatus::Deleting }),
         }
     }
 
@@ -309,14 +307,6 @@ impl PendingStreams {
         let pending = self.streams.get_mut(&id).expect("the caller has added the stream to the overlay");
         pending.token = Some(token);
         pending.lease = ended.or_else(|| pending.lease.take());
-    }
-
-    /// Implements the planted bug [`Mutation::SeqNumReused`].
-    pub(crate) fn rewind(&mut self, streams: &StreamTable, id: StreamId) {
-        let tail = streams.get(id).map_or(Position::ZERO, |stream| stream.tail);
-        if let Some(pending) = self.streams.get_mut(&id) {
-            pending.next = tail;
-        }
     }
 
     /// Stages a configuration change.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use coordinators::producers::{AbortedList, Producers};
 use model::config::{Cipher, ResolvedStreamConfig, StreamCipher};
 use model::consumer::ConsumerId;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinId, Command, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
@@ -291,8 +291,7 @@ impl Stream {
                     self.token = token;
                 }
                 Command::Trim(up_to) => {
-                    let up_to = up_to + u64::from(Mutation::TrimTooFar.is_on());
-                    self.trim(up_to.min(seq_num + 1));
+                    self.trim(planted!(*up_to, TrimTooFar => up_to + 1).min(seq_num + 1));
                 }
             }
         }
@@ -370,8 +369,7 @@ impl Stream {
     pub fn expiry_cutoff_s(config: &ResolvedStreamConfig, now_s: u32) -> Option<u32> {
         let cutoff = u64::from(now_s).checked_sub(config.retention_age_secs?)?;
         // A record that arrived at second s is older than `age_secs` from second s + age_secs + 1 on.
-        let early = u32::from(!Mutation::ExpiresEarly.is_on());
-        Some(u32::try_from(cutoff).unwrap_or(u32::MAX).saturating_sub(early))
+        Some(u32::try_from(cutoff).unwrap_or(u32::MAX).saturating_sub(planted!(1, ExpiresEarly => 0)))
     }
 
     /// Returns the sequence number below which records have expired at `now_s` under `config`. It considers only

@@ -10,7 +10,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::pool::Usage;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
@@ -324,9 +324,7 @@ impl StreamTable {
     /// Removes a stream, and frees its name and slot.
     pub fn remove(&mut self, id: StreamId) -> Option<Stream> {
         self.get(id)?;
-        if !Mutation::DeadlineNotCleared.is_on() {
-            self.set_deadline(id, 0);
-        }
+        planted!(self.set_deadline(id, 0), DeadlineNotCleared => ());
         let stream = self.slots[slot_of(id) as usize].take()?;
         let names = self.names.get_mut(&stream.basin).expect("every stream is listed under its basin");
         names.remove(&stream.name);
@@ -416,8 +414,8 @@ impl StreamTable {
 
     /// Returns the next stream to remove from a dropped basin. If there is none, ends the purge.
     pub fn next_to_purge(&mut self, basin: BasinId) -> Option<StreamId> {
-        let left = usize::from(Mutation::DropLeavesAStream.is_on());
-        let slot = self.names.get(&basin).filter(|names| names.len() > left).and_then(|names| names.values().next());
+        let names = self.names.get(&basin);
+        let slot = names.and_then(|names| planted!(names.values().next(), DropLeavesAStream => names.values().nth(1)));
         let next = slot.and_then(|slot| self.slots[*slot as usize].as_ref()).map(|stream| stream.id);
         if next.is_none() {
             self.purging.remove(&basin);

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use coordinators::CoordinatorResponse;
 use model::consumer::{ConsumerKey, ConsumerLag, ConsumerStart};
 use model::lineage::restores_between;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{Failure, GroupId};
 use registry::{
     Consumer, ConsumerChange, ConsumerOutcome, ConsumerState, RegistryRequest, RegistryResponse, RegistryView,
@@ -233,8 +233,7 @@ impl GroupLane {
         for key in installed.values().filter(|it| it.state != InstallState::Removing).map(|it| it.key) {
             match view.consumer(key) {
                 Some(consumer) => self.steps.extend(consumer.is_deleting().then_some(Step::Uninstall(key))),
-                None if Mutation::LateInstallationKept.is_on() => {}
-                None => self.steps.push_back(Step::Retire(key)),
+                None => planted!(self.steps.push_back(Step::Retire(key)), LateInstallationKept => ()),
             }
         }
         let wanted = view.all_consumers().filter(|consumer| !consumer.is_deleting()).map(|consumer| consumer.key());

@@ -93,7 +93,7 @@ impl MemberState {
             if entry.is_configuration() {
                 let previous = last_change.replace(entry.index);
                 commit = commit.max(planted!(previous, RecoveryTwoConfigurationsBehind => None));
-                is_quorum &= planted!(false, SoleVoterCommitsPastChange => true);
+                planted!(is_quorum = false, SoleVoterCommitsPastChange => ());
             }
         }
         commit.filter(|_| store.covers(self.store))

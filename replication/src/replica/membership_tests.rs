@@ -113,21 +113,20 @@ fn a_replica_does_not_campaign_before_it_has_applied_a_committed_change() {
 }
 
 /// Returns whether a voter that has acknowledged entry 5 and then installed a snapshot of entry 3 votes for a
-/// candidate.
-fn votes_after_snapshot(candidate_index: u64) -> bool {
+/// candidate, and whether it votes for itself.
+fn votes_after_snapshot(candidate_index: u64) -> (bool, bool) {
     let mut voter = replica("VVV", (2..=5).map(|index| entry(1, index, false)).collect());
     voter.begin_snapshot(configuration(1, "VVV"));
     let mut voter = voter.after_snapshot(3, 1);
     let request = Message { index: candidate_index, index_term: 1, ..Message::new(MessageKind::RequestVote, 2) };
     let has_voted = deliver(&mut voter, 2, request).iter().any(|(_, response)| !response.is_rejected);
-    assert_eq!(campaigns(&mut voter), Mutation::SnapshotLowersVote.is_on(), "it does not vote for itself either");
-    has_voted
+    (has_voted, campaigns(&mut voter))
 }
 
 #[test]
 fn a_snapshot_does_not_lower_the_vote() {
-    assert_eq!([4, 5].map(votes_after_snapshot), [false, true]);
-    assert!(with_bug(Mutation::SnapshotLowersVote, || votes_after_snapshot(4)));
+    assert_eq!([4, 5].map(votes_after_snapshot), [(false, false), (true, false)]);
+    assert_eq!(with_bug(Mutation::SnapshotLowersVote, || votes_after_snapshot(4)), (true, true));
 }
 
 #[test]

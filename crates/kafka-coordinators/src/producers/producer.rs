@@ -120,9 +120,7 @@ impl Producer {
         if epoch != self.epoch {
             self.epoch = epoch;
             self.next_sequence = 0;
-            if planted!(true, SequencesSurviveEpoch => false) {
-                (self.batches, self.batches_count) = Default::default();
-            }
+            planted!((self.batches, self.batches_count) = Default::default(), SequencesSurviveEpoch => ());
         }
     }
 }

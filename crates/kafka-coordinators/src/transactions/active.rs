@@ -65,14 +65,13 @@ impl ActiveTransactions {
         if restores_between(transaction.term, now.term) > 0 {
             transaction.retire(now);
         }
-        match self.phase(key) {
+        let phase = planted!(self.phase(key), PreparedTransactionForgotten =>
+            self.phase(key).or(transaction.state.is_completing().then_some(Phase::Delivered(0))));
+        match phase {
             Some(Phase::Open(deadline_ms)) if deadline_ms <= now.mono_ms => {
                 transaction.abort(now, AbortReason::Timeout)
             }
             Some(Phase::Delivered(_)) => transaction.complete(now),
-            None if planted!(false, PreparedTransactionForgotten => transaction.state.is_completing()) => {
-                transaction.complete(now);
-            }
             Some(Phase::Open(_) | Phase::Delivering) | None => {}
         }
         Ok(Some(transaction))

@@ -11,7 +11,6 @@ use registry::store::{RowKind, RowStore};
 use super::active::ActiveTransactions;
 use super::key::TransactionKey;
 use super::limits::{STEP_ITEMS_MAX, TransactionConfig};
-use super::message::TransactionState;
 use super::rows;
 
 /// The cost of examining an ID, in items.
@@ -97,8 +96,9 @@ fn visit(
 ) -> usize {
     let Ok(stored) = rows::read(store, key) else { return 0 };
     if let Some(stored) = stored.as_ref().filter(|stored| stored.state.is_unfinished()) {
-        let is_resumed = planted!(true, TransactionTimeoutIgnored => stored.state != TransactionState::Ongoing);
-        if is_resumed && let Ok(Some(transaction)) = active.load(store, now, key) {
+        let loaded = planted!(active.load(store, now, key), TransactionTimeoutIgnored =>
+            active.load(store, now, key).map(|it| it.filter(|_| stored.state.is_completing())));
+        if let Ok(Some(transaction)) = loaded {
             active.save(store, now, key, transaction);
         }
         return stored.participants.len();

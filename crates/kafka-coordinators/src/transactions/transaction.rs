@@ -166,10 +166,8 @@ impl Transaction {
         if self.is_repeated_end(producer, outcome, version) {
             return self.repeat_end(cx, outcome);
         }
-        let is_same_id = producer.id == self.producer.id;
-        self.check_producer(
-            planted!(producer, StaleEndTxnAccepted => if is_same_id { self.producer } else { producer }),
-        )?;
+        planted!(self.check_producer(producer), StaleEndTxnAccepted =>
+            self.check_producer(if producer.id == self.producer.id { self.producer } else { producer }))?;
         if self.state != TransactionState::Ongoing {
             // With version 2, a producer whose writes failed cannot know whether they started a transaction.
             if (version, outcome) != (TransactionVersion::V2, TransactionOutcome::Abort) {

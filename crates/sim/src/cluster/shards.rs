@@ -116,6 +116,8 @@ impl Cluster {
 
     pub(super) fn execute(&mut self, node: usize, shard: usize, mut effects: Effects) -> Result<(), ScenarioViolation> {
         for effect in effects.drain() {
+            #[cfg(feature = "mutations")]
+            let effect = self.tamper_with_effect(node, shard, effect);
             self.trace(node, shard, "emits", &effect);
             match DiskJob::from_effect(effect) {
                 Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => {

@@ -18,6 +18,8 @@ use crate::violation::{Rule, Violation, violated};
 impl SingleNodeSim {
     /// Adds an event to a shard's inbox and schedules a burst.
     pub(super) fn enqueue_event(&mut self, node: usize, shard: ShardId, event: Event) {
+        #[cfg(feature = "mutations")]
+        let Some(event) = self.tamper_with_event(node, shard, event) else { return };
         let delay_us = self.rng.below(60);
         let sim_shard = &mut self.nodes[node].shards[usize::from(shard.0)];
         sim_shard.inbox.push_back(event);
@@ -182,6 +184,8 @@ impl SingleNodeSim {
     }
 
     pub(super) fn execute(&mut self, node: usize, shard: ShardId, effect: Effect) -> Result<(), Violation> {
+        #[cfg(feature = "mutations")]
+        let effect = self.tamper_with_effect(node, shard, effect)?;
         match effect {
             Effect::Reply { to, reply } => self.on_reply(node, shard, to, reply),
             Effect::PublishBasin(change) => self.publish(node, shard, change),

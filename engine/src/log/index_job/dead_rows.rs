@@ -1,6 +1,6 @@
 //! The index rows that a liveness scan has found dead, in a form that a merge on another thread can use.
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use table::Row;
 
 use crate::stream::StreamKey;
@@ -30,7 +30,7 @@ impl DeadRows {
         let stream_key = (row.key.group, row.key.stream);
         let Some(page) = self.0[..self.0.partition_point(|page| page[0].0 <= stream_key)].last() else { return false };
         let (_, live_from) = page[page.partition_point(|(first, _)| *first <= stream_key) - 1];
-        row.end_seq_num - u64::from(Mutation::LiveRowDropped.is_on()) <= live_from
+        planted!(row.end_seq_num, LiveRowDropped => row.end_seq_num - 1) <= live_from
     }
 }
 

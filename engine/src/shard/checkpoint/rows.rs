@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinName, GroupId, TokenId};
 use tiering::Chunk;
 
@@ -123,7 +123,7 @@ pub(super) fn put_tokens(
     let mut count = 0u32;
     let mut next = None;
     let tokens = groups.metadata().applied.tokens.after(after);
-    for token in tokens.filter(|_| !Mutation::TokenNotInCheckpoint.is_on()) {
+    for token in tokens {
         put_token(&mut rows, token);
         count += 1;
         if rows.len() >= PIECE_BYTES {
@@ -131,7 +131,7 @@ pub(super) fn put_tokens(
             break;
         }
     }
-    if count > 0 {
+    if planted!(count > 0, TokenNotInCheckpoint => false) {
         let mut w = Writer::new();
         w.u32(count).raw(&rows.finish());
         file.push(PieceKind::Tokens, w);
@@ -164,7 +164,7 @@ pub(super) fn put_rows(
     };
     for (at, stream) in group.applied.streams.streams_in_slots(slots) {
         if planted!(bytes + rows.len() >= PIECE_BYTES, CheckpointInOnePiece => false) {
-            next = Some(at + usize::from(Mutation::RowLostBetweenPieces.is_on()));
+            next = Some(planted!(at, RowLostBetweenPieces => at + 1));
             break;
         }
         // The stream's basin is deleted; the stream just has not been removed yet.

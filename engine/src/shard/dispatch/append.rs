@@ -3,7 +3,7 @@
 //!
 //! This module also stages stream creation, which an append can trigger.
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{Failure, FencingToken, GroupId, Rejected, Unavailable};
 
 use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
@@ -25,7 +25,6 @@ impl Dispatcher {
             return;
         }
         let session = append.session;
-        let target = Mutation::SeqNumReused.is_on().then(|| append.target.clone());
         let result = self.try_append(step, to, arrived_us, append);
         if let Ok(Some(stream_ref)) = result {
             if let Some(session) = session {
@@ -35,13 +34,7 @@ impl Dispatcher {
             step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
         }
         if let Err(failure) = result {
-            if let Some(Ok(Some(StreamRef { slot, id }))) =
-                target.map(|target| step.groups.find_stream(step.cx, &target))
-            {
-                let (pending, applied) = step.groups[slot].pending_and_applied();
-                pending.streams.rewind(&applied.streams, id);
-            }
-            if let Some(session) = session.filter(|_| !Mutation::SessionNotPoisoned.is_on()) {
+            if let Some(session) = session {
                 self.poisoned.insert(session);
             }
             step.fail(to, failure);
@@ -77,7 +70,9 @@ impl Dispatcher {
         }
         let stream_ref = self.resolve_to_write(step, &target, create)?;
         let stream = step.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
-        let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index: stream.last_index() };
+        let index =
+            planted!(stream.last_index(), TokenMismatchEarly => match_seq_num.map_or(0, |_| stream.last_index()));
+        let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index };
         let cipher = stream.applied.cipher;
         if planted!(batch.cipher() != cipher, CipherIgnored => false) {
             return Ok(Some(stream_ref));
@@ -86,9 +81,7 @@ impl Dispatcher {
         let conditions = AppendConditions { match_seq_num, fencing_token };
         let admitted = admit(stream, &batch, conditions, step.now.wall_ms, step.log.timestamps_mut());
         let admitted = admitted.map_err(|rejected| {
-            let early = (Mutation::SeqNumMismatchEarly.is_on() && matches!(rejected, Rejected::SeqNumMismatch(_)))
-                || (Mutation::TokenMismatchEarly.is_on() && matches!(rejected, Rejected::FencingTokenMismatch(_)));
-            (Failure::Rejected(rejected), if early { ApplyPoint::Immediate } else { apply_point })
+            (Failure::Rejected(rejected), planted!(apply_point, SeqNumMismatchEarly => ApplyPoint::Immediate))
         })?;
         let admitted = AdmittedBatch { writer: writer.map(|writer| writer.tag), ..admitted };
         step.stage_batch(stream_ref, &batch, admitted, BatchReply::Ack(to), arrived_us);

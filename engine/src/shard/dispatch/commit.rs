@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
 use crate::event::{Appended, Effect};
@@ -77,14 +77,6 @@ impl Dispatcher {
             || self.subscriptions.has_woken()
             || self.reader.can_dequeue(&step.cx.config)
             || self.replicator.has_snapshot_reads_to_start()
-    }
-
-    /// The planted bug [`Mutation::AckBeforeDurable`].
-    pub(super) fn acknowledge_early(&mut self, step: &mut Step<'_>) {
-        let Some((lsn, persists)) = step.log.take_last_persists() else { return };
-        for persist in persists {
-            self.on_persisted(step, persist, lsn, &mut WokenStreams::new());
-        }
     }
 
     /// Reports to a group's replica that the log is durable through the extent at `lsn`, and applies the entries that
@@ -263,15 +255,15 @@ impl Dispatcher {
         }
         let kept_trim = change.trim.filter(|trim| self.reader.should_retain_trimmed(step, (group, trim.stream)));
         self.indexer.release_trimmed(step.log, group, &mut change, kept_trim, step.now.mono_us);
-        for stream in change.closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
-            self.reader.close_readers((group, stream), step.effects);
+        for stream in change.closed {
+            planted!(self.reader.close_readers((group, stream), step.effects), ReadersNotClosed => ());
         }
         if let Some(change) = change.published {
             step.effects.push(Effect::PublishBasin(change));
         }
-        let is_published =
-            || planted!(true, TokenPublishedOnLeaderOnly => step.groups.metadata().leader_state.is_some());
-        if let Some(change) = change.published_token.filter(|_| is_published()) {
+        if let Some(change) = planted!(change.published_token, TokenPublishedOnLeaderOnly =>
+            change.published_token.filter(|_| step.groups.metadata().leader_state.is_some()))
+        {
             step.effects.push(Effect::PublishToken(change));
         }
     }

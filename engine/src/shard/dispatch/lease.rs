@@ -6,11 +6,10 @@
 //! Expiry is checked lazily, on each request, so an idle lease needs no timer. See `docs/guides/leases.md`.
 
 use model::FencingToken;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 
 use crate::event::{LeaseInfo, LeaseRequest, Reply, ReplyTo, Target};
 use crate::shard::Dispatcher;
-use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::PendingFailure;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
@@ -37,33 +36,32 @@ impl Dispatcher {
         let apply_point = step.groups.apply_point(stream_ref);
         let current_token = stream.token().cloned();
         let is_ours = |token: &FencingToken| {
-            held.is_some() && (current_token.as_ref() == Some(token) || Mutation::LeaseTokenNotChecked.is_on())
+            held.is_some() && planted!(current_token.as_ref() == Some(token), LeaseTokenNotChecked => true)
         };
         let immediate_reply = match &request {
             LeaseRequest::Inspect => Some(Reply::Lease(held.clone())),
             LeaseRequest::Acquire { .. } => {
-                held.clone().filter(|_| !Mutation::LeaseGrantedTwice.is_on()).map(Reply::LeaseHeld)
+                planted!(held.clone().map(Reply::LeaseHeld), LeaseGrantedTwice => None)
             }
             LeaseRequest::Renew { token, .. } | LeaseRequest::Release { token } => {
                 (!is_ours(token)).then_some(Reply::LeaseLost)
             }
         };
         if let Some(reply) = immediate_reply {
-            step.reply_after(planted!(apply_point, LeaseHeldEarly => ApplyPoint::Immediate), to, reply);
+            planted!(step.reply_after(apply_point, to, reply), LeaseHeldEarly => step.effects.reply(to, reply));
             return Ok(());
         }
         self.check_space(step, target.group, WritePurpose::Control)?;
         match (request, held) {
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
-                let generation = step.groups.stream(stream_ref).lease().map_or(1, Lease::next_generation);
-                let generation = generation - u64::from(Mutation::LeaseGenerationReused.is_on());
-                if !Mutation::LeaseWithoutItsFence.is_on() {
-                    step.stage_fence(stream_ref, &token, BatchReply::NoReply)?;
-                }
+                let previous = step.groups.stream(stream_ref).lease();
+                let generation = planted!(previous.map_or(1, Lease::next_generation), LeaseGenerationReused =>
+                    previous.map_or(1, |lease| lease.generation));
+                planted!(step.stage_fence(stream_ref, &token, BatchReply::NoReply)?, LeaseWithoutItsFence => ());
                 step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
             }
             (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
-                let duration = duration.filter(|_| !Mutation::LeaseRenewalUnwritten.is_on()).unwrap_or(before);
+                let duration = planted!(duration.unwrap_or(before), LeaseRenewalUnwritten => before);
                 step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
             }
             (LeaseRequest::Release { .. }, _) => {

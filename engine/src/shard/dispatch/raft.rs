@@ -1,7 +1,7 @@
 //! Handles peer messages, ticks and role changes, and writes replicated entries as space in the log allows.
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, NodeId};
 use replication::{Message, MessageKind, RenewalKind, RenewalOutcome};
 
@@ -171,7 +171,7 @@ impl Dispatcher {
             }
             self.replicator.write_next_entry(step, next);
         }
-        finish_persist(step.log, step.groups, next);
+        finish_persist(step.log, next);
         true
     }
 
@@ -236,9 +236,7 @@ impl Dispatcher {
         self.replicator.abort_read_index(slot, step.effects);
         self.reader.redirect_readers(step.groups[slot].id);
         self.subscriptions.detach_group(slot, step.effects);
-        if !Mutation::SessionOutlivesLeader.is_on() {
-            self.poisoned.extend(leader_state.sessions);
-        }
+        planted!(self.poisoned.extend(leader_state.sessions), SessionOutlivesLeader => ());
         let staged = step.log.withdraw_ops(slot);
         staged
             .into_iter()
@@ -273,7 +271,7 @@ impl Dispatcher {
             return leader_state.early_acks.defer_if_ahead(request, group.applied_index);
         }
         // Later appends of the session must fail too, even if this node is the leader again by then.
-        self.poisoned.extend(session.filter(|_| !Mutation::SessionOutlivesLeader.is_on()));
+        planted!(self.poisoned.extend(session), SessionOutlivesLeader => ());
         step.effects.reply(request.reply_to, not_leader_reply());
         true
     }

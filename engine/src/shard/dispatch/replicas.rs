@@ -13,18 +13,19 @@
 //! it back.
 
 use model::GroupId;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use replication::HardState;
 use replication::control::{ClusterMap, Recovery, ReplicaCommand};
 use replication::membership::{Member, MemberId, MemberState, Role};
 
-use crate::event::{Effect, Reply, ReplyTo, TierJob};
+use crate::event::{Effect, Reply, ReplyTo};
 use crate::shard::Dispatcher;
 use crate::shard::config::GROUPS_MAX;
 use crate::shard::dispatch::commit::WokenStreams;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::step::Step;
+use crate::shard::groups::tiered::TieredState;
 use crate::shard::recovery::restore::{BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED};
 use crate::shard::replica_changes::{AdoptionStep, Change};
 
@@ -149,15 +150,12 @@ impl Dispatcher {
         if let Some(slot) = step.groups.slot(id) {
             return slot;
         }
-        let others = step.groups.iter().filter(|_| Mutation::DroppedBasinsInherited.is_on());
-        let inherited: Vec<_> = others.flat_map(|group| group.applied.streams.dropped_ranges()).collect();
         // After a crash, the log continues no earlier than this.
         let created_at = step.log.applied_end();
         let slot = step.groups.insert(id, self.indexer.tables().indexed_through());
         let group = &mut step.groups[slot];
         group.created_at = created_at;
         group.overwritten_to = created_at;
-        group.applied.streams.merge_dropped(&[], &inherited);
         self.indexer.add_group(id, step.log.geometry().segment(created_at));
         self.replicator.add_group(slot);
         self.tier.add_group(slot);
@@ -216,10 +214,7 @@ impl Dispatcher {
     /// Forgets a purged replica. Its I/O in flight is ignored when it completes. Its chunks belong to the group.
     fn drop_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let id = step.groups[slot].id;
-        let tiered = std::mem::take(&mut step.groups[slot].applied.tiered);
-        if Mutation::RemovalDeletesChunks.is_on() && step.cx.config.has_tier {
-            step.effects.push(Effect::Tier(TierJob::Delete(id, tiered.chunks.iter().map(|chunk| chunk.id).collect())));
-        }
+        step.groups[slot].applied.tiered = TieredState::default();
         step.groups.publish_chunks(&step.cx.config, slot, step.effects);
         self.replicator.remove_group(step.now, &step.groups[slot], step.effects);
         let mut group = step.groups.remove(slot);

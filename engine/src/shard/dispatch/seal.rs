@@ -3,8 +3,6 @@
 //!
 //! See ADR 0003.
 
-use model::planted_bugs::Mutation;
-
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
 
@@ -66,10 +64,6 @@ impl Dispatcher {
             if let Some(group) = step.groups.get_mut(slot) {
                 group.overwritten_to = lsn.plus(bytes.len() as u64);
             }
-        }
-
-        if Mutation::AckBeforeDurable.is_on() {
-            self.acknowledge_early(step);
         }
 
         self.indexer.assign_moved_frames(step.log, step.now, lsn);

@@ -1,7 +1,7 @@
 //! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
 
 use model::BasinId;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 
 use crate::event::{Effect, Now};
 use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
@@ -162,7 +162,10 @@ impl Dispatcher {
                 step.stage_control(slot, ControlOp::TrimStream { id, up_to: expired }, None);
             }
             PendingStatus::Active
-                if stream.is_empty_too_long(now_s(step.now)) || Mutation::StaleDeadlineDeletes.is_on() =>
+                if planted!(
+                    stream.is_empty_too_long(now_s(step.now)),
+                    StaleDeadlineDeletes => true
+                ) =>
             {
                 step.stage_delete(stream_ref, None);
             }

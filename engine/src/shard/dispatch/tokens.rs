@@ -43,8 +43,8 @@ impl Dispatcher {
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let (existing, index) = pending.tokens.get(&applied.tokens, &token.id);
         // An expired token does not block its ID.
-        let expires = |t: &AccessToken| planted!(t.is_expired(step.now.wall_ms), TokenOutlivesExpiry => false);
-        if planted!(existing.is_some_and(|existing| !expires(existing)), TokenReplaced => false) {
+        let active = existing.filter(|it| planted!(!it.is_expired(step.now.wall_ms), TokenOutlivesExpiry => true));
+        if planted!(active.is_some(), TokenReplaced => false) {
             let apply_point =
                 planted!(step.groups.metadata_apply_point(index), TokenConflictEarly => ApplyPoint::Immediate);
             return step.fail(to, (Rejected::TokenExists(token.id.clone()).into(), apply_point));

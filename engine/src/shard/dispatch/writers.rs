@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::writer::AppendWriter;
 
 use crate::event::{Append, AppendTimes, Appended, Reply, ReplyTo};
@@ -31,11 +31,10 @@ impl Dispatcher {
             return Ok(None);
         }
         let tail = stream.next().seq_num;
-        if Mutation::ConditionsBeforeRetry.is_on() && append.match_seq_num.is_some_and(|expected| expected != tail) {
-            return Ok(None);
-        }
         match stream.applied.writers().check(stream.staged_batches(), tail, writer) {
-            Ok(original) => Ok(original.map(|original| (stream_ref, original))),
+            Ok(original) => Ok(planted!(original, ConditionsBeforeRetry =>
+                original.filter(|_| append.match_seq_num.is_none_or(|expected| expected == tail)))
+            .map(|original| (stream_ref, original))),
             Err(rejected) => Err((rejected.into(), step.groups.apply_point(stream_ref))),
         }
     }

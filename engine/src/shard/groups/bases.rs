@@ -8,7 +8,7 @@
 //! due until it is linked and trimmed as far as the link demands, and again whenever the owner's link changes.
 
 use model::StreamId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use crate::event::Now;
 use crate::shard::context::Context;
@@ -72,9 +72,8 @@ impl Step<'_> {
         let config = group.compaction_config(id).cloned();
         let progress = group.progress(id);
         progress.pass.take_if(|pass| config.as_ref() != Some(&pass.plan.config));
-        let is_writing = progress.pass.as_ref().is_some_and(|pass| pass.active_us.is_some());
-        let durable_index =
-            if Mutation::PartSwitchedEarly.is_on() && is_writing { u64::MAX } else { tier.restorable_index };
+        let durable_index = planted!(tier.restorable_index, PartSwitchedEarly =>
+            progress.pass.as_ref().and_then(|pass| pass.active_us).map_or(tier.restorable_index, |_| u64::MAX));
         let Some((link, removed_count)) = progress.link_parts(self.now, durable_index) else { return };
         progress.switch_index = index;
         self.cx.stats.compaction_passes_total += u64::from(link.unfinished.is_none());

@@ -1,7 +1,7 @@
 //! Applies and stages the changes to the consumers of a group, and checks commits. See ADR 0085.
 
 use model::consumer::{ConsumerId, ConsumerKey};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinId, StreamId};
 
 use crate::consumers::{Installation, installation_row};
@@ -212,8 +212,8 @@ impl Group {
     pub(crate) fn check_commit(&self, consumer: ConsumerKey, positions: &[StreamPosition]) -> Option<CheckedCommit> {
         let mut checked = CheckedCommit::default();
         for (at, position) in (0u32..).zip(positions) {
-            let recreated = || self.applied.streams.in_slot_of(position.stream).map_or(position.stream, |it| it.id);
-            let view = self.view(planted!(position.stream, CursorReachesRecreatedStream => recreated()));
+            let view = planted!(self.view(position.stream), CursorReachesRecreatedStream =>
+                self.view(self.applied.streams.in_slot_of(position.stream).map_or(position.stream, |it| it.id)));
             let Some(view) =
                 view.filter(|view| view.applied.basin == consumer.basin && view.applied.lifecycle == Lifecycle::Active)
             else {
@@ -227,9 +227,8 @@ impl Group {
             if view.applied.position_of(consumer.id).is_some_and(|it| it.invalidates(position.generation)) {
                 checked.stale.push(at);
             } else if position.seq_num > view.applied.committed_by(consumer.id) {
-                let removes =
-                    Mutation::RemovalDecidedWhenStaging.is_on() && position.seq_num >= view.applied.tail.seq_num;
-                let seq_num = if removes { u64::MAX } else { position.seq_num };
+                let seq_num = planted!(position.seq_num, RemovalDecidedWhenStaging =>
+                    if position.seq_num < view.applied.tail.seq_num { position.seq_num } else { u64::MAX });
                 checked.advancing.push(StreamPosition { stream: view.applied.id, seq_num, ..*position });
             }
         }

@@ -12,7 +12,7 @@ mod relocation;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{BasinId, BasinName, GroupId, NodeId, StreamId, StreamName, Unavailable};
 use replication::{Descriptor, EntryHeader, HardState, RecoveredRaftState, Replica};
 use table::Key;
@@ -651,8 +651,8 @@ impl Group {
     pub(crate) fn sync_leader_state(&mut self, now_us: u64) -> Option<LeaderState> {
         let leads = self.replica.is_leader() && !self.is_partial && self.applied_term == self.replica.term();
         if leads && self.leader_state.is_none() {
-            let now_us = planted!(now_us, LeaseEndsWithLeader => 0);
-            self.leader_state = Some(LeaderState::new(&self.applied, self.applied_index, now_us));
+            self.leader_state =
+                Some(LeaderState::new(&self.applied, self.applied_index, planted!(now_us, LeaseEndsWithLeader => 0)));
         }
         self.leader_state.take_if(|_| !leads)
     }
@@ -669,7 +669,7 @@ impl Group {
     /// Sends the replies whose entries are now applied. Returns the number of held replies sent.
     pub(crate) fn release_replies(&mut self, effects: &mut Effects) -> u64 {
         let mut replies_count = 0;
-        let up_to = self.applied_index + u64::from(Mutation::RepliesOneExtentEarly.is_on());
+        let up_to = planted!(self.applied_index, RepliesOneExtentEarly => self.applied_index + 1);
         while let Some(awaited) = self.awaited.first_entry().filter(|awaited| *awaited.key() <= self.applied_index) {
             awaited.remove().into_iter().for_each(|(to, _)| effects.reply(to, Reply::Done));
         }
@@ -677,9 +677,6 @@ impl Group {
         while let Some(held) = leader_state.held_replies.first_entry().filter(|held| *held.key() <= up_to) {
             for (to, reply) in held.remove() {
                 replies_count += 1;
-                if Mutation::ReplyTwice.is_on() {
-                    effects.reply(to, reply.clone());
-                }
                 effects.reply(to, reply);
             }
         }

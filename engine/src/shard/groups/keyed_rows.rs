@@ -59,9 +59,9 @@ impl Group {
 
     /// Publishes the rows of the cluster map, which [`publish_rows`] has withheld during a snapshot install.
     pub(crate) fn publish_map(&self, effects: &mut Effects) {
-        let rows =
-            self.applied.keyed_rows.with_prefix(&MAP_PREFIX).filter(|_| planted!(true, MapSkipsSnapshot => false));
-        publish_rows(self, rows.map(|(key, value)| (key.clone(), Some(value.clone()))), effects);
+        let rows = self.applied.keyed_rows.with_prefix(&MAP_PREFIX);
+        let changes = rows.map(|(key, value)| (key.clone(), Some(value.clone())));
+        planted!(publish_rows(self, changes, effects), MapSkipsSnapshot => ());
     }
 
     fn members_usage(&self) -> Option<&Usage> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::record::Command;
 use model::{BasinName, Batch, Failure, Rejected, StreamId, Unavailable};
 
@@ -47,8 +47,8 @@ impl Step<'_> {
             Ok(stream_ref) => {
                 let stream = self.groups.stream(stream_ref);
                 let config = Arc::clone(stream.config());
-                let apply_point = self.groups.apply_point(stream_ref);
-                let apply_point = planted!(apply_point, ConfigReturnedEarly => ApplyPoint::Immediate);
+                let apply_point =
+                    planted!(self.groups.apply_point(stream_ref), ConfigReturnedEarly => ApplyPoint::Immediate);
                 self.reply_after(apply_point, to, Reply::StreamConfig(config));
             }
         }
@@ -194,9 +194,8 @@ impl Groups {
     /// wait: until it is durable, its ID may still be assigned to another stream.
     pub(crate) fn creation_apply_point(&self, stream_ref: StreamRef) -> ApplyPoint {
         match self.stream(stream_ref).status() {
-            PendingStatus::Creating if !Mutation::OpenedEarly.is_on() => self.apply_point(stream_ref),
-            PendingStatus::Creating
-            | PendingStatus::Active
+            PendingStatus::Creating => planted!(self.apply_point(stream_ref), OpenedEarly => ApplyPoint::Immediate),
+            PendingStatus::Active
             | PendingStatus::DeletePending
             | PendingStatus::CreateAndDeletePending
             | PendingStatus::Deleting => ApplyPoint::Immediate,

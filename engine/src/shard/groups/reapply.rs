@@ -3,7 +3,7 @@
 //! Both are *fuzzy*: they are written while entries are being applied, so a stream's state may already reflect the
 //! entry.
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
 use crate::shard::groups::group::Group;
@@ -46,7 +46,7 @@ impl Group {
         match streams.in_slot_of(id).filter(|stream| stream.id == id || !streams.is_purging(stream.basin)) {
             Some(stream) if stream.id == id => {
                 let next = stream.tail.seq_num;
-                let applies = (index > stream.as_of || Mutation::OldOperationsReplayed.is_on()) && !creates;
+                let applies = planted!(index > stream.as_of, OldOperationsReplayed => true) && !creates;
                 match op {
                     StagedOp::Batch(op, ..) if applies && op.first.seq_num != next => {
                         let name = &stream.name;
@@ -60,7 +60,7 @@ impl Group {
             None if self.is_superseded(id, op) => Ok(false),
             // The slot is free, or was given to a later stream before that stream's row was written.
             None if creates => Ok(true),
-            Some(_) | None if index <= self.rows_as_of && !Mutation::DeletedStreamFailsReplay.is_on() => Ok(false),
+            Some(_) | None if planted!(index <= self.rows_as_of, DeletedStreamFailsReplay => false) => Ok(false),
             Some(_) | None => {
                 Err(format!("Raft group {} has an operation on stream {}, which does not exist", self.id.0, id.0))
             }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use coordinators::producers::{IndexChange, ProducedBatch, ProducerEvent, WrittenMarker};
 use model::config::ResolvedStreamConfig;
 use model::kafka::{KafkaBatch, Marker, TransactionOutcome};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::record::{BatchBuilder, Span};
 use model::stored::PayloadKind;
 use model::{Batch, FencingToken, Position};
 use replication::{EntryHeader, Output, Persist, Replica};
 
-use crate::event::{AppendTimes, BasinInfo, Effect, Now, Produce, Provision, Reply, ReplyTo, Target, TokenChange};
+use crate::event::{AppendTimes, BasinInfo, Now, Produce, Provision, Reply, ReplyTo, Target, TokenChange};
 use crate::format::entry::{EntryPayload, encode_hard_state};
 use crate::format::frame::{FLAG_COMMANDS, FLAG_WRITER, FrameHeader, FrameKind};
 use crate::log::Lsn;
@@ -63,9 +63,6 @@ impl Step<'_> {
         let slot = self.groups.metadata_slot();
         let group = &mut self.groups[slot];
         let index = group.next_index();
-        if Mutation::DropBeforeDurable.is_on() {
-            group.leader_state().basin_deletions.add(&basin);
-        }
         let (pending, applied) = group.pending_and_applied();
         pending.basins.put(&applied.metadata, basin, index);
         self.stage_control(slot, op, reply);
@@ -99,24 +96,15 @@ impl Step<'_> {
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.put_lease(&applied.streams, id, held.clone(), generation, index);
         self.groups[slot].leader_state().leases.put(id, generation, held.duration, self.now.mono_us);
-        let mut reply = Some((to, Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }))));
-        if let Some((to, reply)) = reply.take_if(|_| Mutation::LeaseAckedEarly.is_on()) {
-            self.effects.reply(to, reply);
-        }
-        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, reply);
+        let reply = Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }));
+        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, Some((to, reply)));
     }
 
-    pub(crate) fn stage_token(&mut self, change: TokenChange, mut reply: Option<(ReplyTo, Reply)>) {
+    pub(crate) fn stage_token(&mut self, change: TokenChange, reply: Option<(ReplyTo, Reply)>) {
         let slot = self.groups.metadata_slot();
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.tokens.stage(&applied.tokens, &change, index);
-        if Mutation::TokenPublishedEarly.is_on() {
-            self.effects.push(Effect::PublishToken(change.clone()));
-        }
-        if let Some((to, reply)) = reply.take_if(|_| Mutation::TokenAckedEarly.is_on()) {
-            self.effects.reply(to, reply);
-        }
         self.stage_control(slot, ControlOp::ChangeToken(change), reply);
     }
 

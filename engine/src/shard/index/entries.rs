@@ -3,7 +3,7 @@
 //! After a trim, entries may stay for the *trim grace* period, so that read sessions in progress can finish.
 
 use model::GroupId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use crate::read::trim_grace::Trim;
 use crate::shard::config::ShardConfig;
@@ -95,10 +95,8 @@ impl Indexer {
         for entry in entries {
             let segment = log.geometry().segment(entry.lsn);
             self.tables.on_entry_released(segment, log.segments().is_pinned(segment), entry.metered_bytes);
-            log.release_segment(entry.lsn);
-            if Mutation::ReleasedTwice.is_on() {
-                log.release_segment(entry.lsn);
-            }
+            planted!(log.release_segment(entry.lsn), ReleasedTwice =>
+                (0..2).for_each(|_| log.release_segment(entry.lsn)));
         }
     }
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
@@ -37,10 +37,7 @@ impl Indexer {
             return;
         }
         let stream = step.groups.applied_stream(stream_key.0, stream_key.1).expect("a due stream exists");
-        let Some(cold) = stream.index.cold() else { return };
-        if Mutation::ExpiredFromTier.is_on() && step.cx.config.has_tier {
-            return;
-        }
+        let Some(cold) = planted!(stream.index.cold(), ExpiredFromTier => None) else { return };
         let goal = SeekGoal::ArrivedAfter(cutoff_s);
         let seek = Seek { group: stream_key.0, stream: stream_key.1, from_seq_num: stream.trim_point, goal };
         let lookup = self.tables.lookup(seek, cold.first..=cold.last);

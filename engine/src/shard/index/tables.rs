@@ -20,7 +20,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use table::{
     Block, BlockCache, BlockId, CursorStep, FileId, Lookup, Manifest, ManifestEdit, Row, Seek, Table, TableId,
     TableInfo, TableSet,
@@ -393,7 +393,7 @@ impl Indexer {
         let next = *self.tables.unflushed.first_key_value()?.0;
         // A later extent must be durable. Otherwise the log could resume in this segment after a crash, and the table
         // would miss the new entries.
-        let is_closed = planted!(log.geometry().end(next) < groups.applied_to(config, log, ), TableTooSoon => true);
+        let is_closed = planted!(log.geometry().end(next) < groups.applied_to(config, log), TableTooSoon => true);
         (log.segments().current() != Some(next) && is_closed).then_some(next)
     }
 
@@ -440,7 +440,6 @@ impl Indexer {
         let streams = self.tables.unflushed.get(&segment);
         let listed_count = streams.map_or(0, StreamList::len);
         let moved = self.cleaner.moved_to(segment);
-        let all_count = listed_count + moved.len();
         let mut rows = Vec::new();
         let mut next = at;
         for (group, id) in streams.into_iter().flat_map(|streams| streams.iter_from(at)) {
@@ -465,12 +464,8 @@ impl Indexer {
             .iter()
             .map(|row| (row.key.group, row.key.stream))
             .collect();
-        let is_last = next == all_count;
         for (group, id) in moved_now {
             step.groups.widen_cold(group, id, segment);
-        }
-        if is_last && Mutation::TableOmitsLastRow.is_on() {
-            rows.pop();
         }
         if next > at {
             self.tables.job = TableJobState::Rows(segment, next);

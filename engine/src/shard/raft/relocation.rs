@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use crate::event::{Effect, LogReadId, ReadFailure};
 use crate::format::entry::ENTRY_BYTES;
@@ -151,7 +151,7 @@ impl Replicator {
 
 /// Returns the group with the oldest unapplied entry, and that entry's extent, if its relocation is due.
 fn group_to_relocate(step: &Step<'_>) -> Option<(GroupSlot, Lsn)> {
-    if step.cx.is_draining || Mutation::EntriesNotRelocated.is_on() {
+    if planted!(step.cx.is_draining, EntriesNotRelocated => true) {
         return None;
     }
     let settled = step.groups.iter().filter(|group| !group.log.is_relocating());

@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, NodeId};
 use replication::{Descriptor, EntryHeader, HardState, Message, Output, Persist};
 
@@ -260,12 +260,8 @@ pub(crate) fn write_hard_state(log: &mut Log, groups: &mut Groups, next: &Persis
 }
 
 /// Makes the open extent complete a request whose entries are all written.
-pub(crate) fn finish_persist(log: &mut Log, groups: &mut Groups, next: &PersistRequest) {
-    let slot = next.slot;
-    if Mutation::FollowerAcksEarly.is_on() {
-        groups[slot].replica.on_persisted(next.number);
-    }
-    log.add_replicated_persist(slot, next.number);
+pub(crate) fn finish_persist(log: &mut Log, next: &PersistRequest) {
+    log.add_replicated_persist(next.slot, next.number);
     log.request_seal();
 }
 

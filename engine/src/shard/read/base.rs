@@ -4,7 +4,7 @@
 //! A read is routed again whenever it resumes, so it follows a switch to new parts. One reply has records of only one
 //! of these streams, and always describes the compacted stream.
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use crate::event::{ReadReply, Reply};
 use crate::read::collect::CollectedRecords;
@@ -25,10 +25,8 @@ pub(super) fn route_read<'a>(
 ) -> Result<&'a Stream, String> {
     // Another replica copies each part as a stream of its own.
     let link = owner.base.as_deref().filter(|_| !is_peer_read(read.to));
-    let part = link.and_then(|link| link.ranges().find(|(_, numbers)| read.next_seq_num < numbers.end));
-    if Mutation::ReaderMissesSwitch.is_on() && read.base.is_none() && read.entry_seq_num > 0 {
-        return Ok(owner);
-    }
+    let part = planted!(link, ReaderMissesSwitch => link.filter(|_| read.base.is_some() || read.entry_seq_num == 0))
+        .and_then(|link| link.ranges().find(|(_, numbers)| read.next_seq_num < numbers.end));
     let id = part.as_ref().map(|(id, _)| *id);
     if id != read.base {
         read.base = id;

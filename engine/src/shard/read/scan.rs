@@ -1,7 +1,7 @@
 //! Finds a read's records in the frames that its index entries point to.
 
 use bytes::Bytes;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use crate::event::Reply;
 use crate::format::batch::UnsupportedBatch;
@@ -15,8 +15,6 @@ use crate::shard::index::Indexer;
 use crate::shard::read::disk::{LogRanges, plan_log_read};
 use crate::shard::read::reply::{read_reply, reply_at_tail};
 use crate::shard::read::{PendingRead, TableRows, is_peer_read};
-use crate::stream::index::IndexEntry;
-use crate::stream::pending::StreamView;
 use crate::stream::state::Stream;
 
 pub(crate) enum ReadProgress {
@@ -44,12 +42,12 @@ pub(super) fn scan_log(
     step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
-    view: StreamView<'_>,
+    stream: &Stream,
     buffers: Option<Vec<(Lsn, Bytes)>>,
     scan_budget: &mut u32,
 ) -> ReadProgress {
     let found = read.table_rows.take();
-    let progress = scan_entries(step, indexer, read, view, found.as_deref(), buffers, scan_budget);
+    let progress = scan_entries(step, indexer, read, stream, found.as_deref(), buffers, scan_budget);
     read.table_rows = found;
     progress
 }
@@ -58,12 +56,11 @@ fn scan_entries(
     step: &Step<'_>,
     indexer: &Indexer,
     read: &mut PendingRead,
-    view: StreamView<'_>,
+    stream: &Stream,
     found: Option<&TableRows>,
     buffers: Option<Vec<(Lsn, Bytes)>>,
     scan_budget: &mut u32,
 ) -> ReadProgress {
-    let stream = view.applied;
     let retained = trim_grace_for(indexer, read, stream).filter(|_| found.is_none());
     let entries = found.map_or_else(|| stream.index.entries(), |found| &found.entries);
     let at = match (found, read.seek) {
@@ -79,7 +76,7 @@ fn scan_entries(
     // Flushed entries may lie between the two.
     let follows = retained.as_ref().is_none_or(|(_, end)| entries.first().is_none_or(|e| e.first_seq_num == *end));
     let following = if follows { &entries[at.min(entries.len())..] } else { &[] };
-    let spans = retained.into_iter().flat_map(|(retained, _)| retained).chain(following);
+    let mut spans = retained.into_iter().flat_map(|(retained, _)| retained).chain(following);
     let Some(entry) = spans.clone().next().filter(|_| read.next_seq_num < stream.tail.seq_num) else {
         return ReadProgress::Done(all_trimmed_reply(stream, read));
     };
@@ -105,22 +102,23 @@ fn scan_entries(
         read.resume_at = from;
         return ReadProgress::Fetch(plan_log_read(step.log, spans, from, read));
     };
-    let reads_uncommitted = Mutation::ReadUncommitted.is_on() || Mutation::ReadBeforeQuorum.is_on();
-    let tail = if reads_uncommitted { view.next() } else { stream.tail };
     let mut limits = read.limits;
     if limits.keeps_fetched && matches!(source, LogSource::Disk(_)) {
         limits.batches = usize::MAX;
     }
-    let mut collector = Collector::new(read.next_seq_num, read.seek, tail.seq_num, limits);
+    let end_seq_num = planted!(stream.tail.seq_num, ReadUncommitted | ReadBeforeQuorum => u64::MAX);
+    let mut collector = Collector::new(read.next_seq_num, read.seek, end_seq_num, limits);
     let stream_key = (read.target.group, stream.id);
-    // Uncommitted frames are in no span, so the planted bug has to scan beyond the last one.
-    let beyond = entries
-        .last()
-        .filter(|_| reads_uncommitted && found.is_none())
-        .map(|last| IndexEntry { span_bytes: BEYOND_BYTES, ..*last });
     let started_in = entry.first_seq_num;
-    let mut spans = spans.chain(&beyond);
-    let (ended, ended_in) = gather(spans.clone(), from, &source, stream_key, scan_budget, &mut collector);
+    let (ended, ended_in) = planted!(
+        gather(spans.clone(), from, &source, stream_key, scan_budget, &mut collector),
+        ReadUncommitted | ReadBeforeQuorum => gather(
+            &spans.clone().copied().chain(entries.last().filter(|_| found.is_none()).map(|last| {
+                crate::stream::index::IndexEntry { span_bytes: 1 << 20, ..*last }
+            })).collect::<Vec<_>>(),
+            from, &source, stream_key, scan_budget, &mut collector,
+        )
+    );
     if matches!(ended, ScanOutcome::Unsupported(..))
         && let Some(placeholder) = spans.find(|entry| entry.first_seq_num == ended_in)
     {
@@ -230,6 +228,3 @@ fn on_unreadable_frame(
 fn all_trimmed_reply(stream: &Stream, read: &PendingRead) -> Reply {
     reply_at_tail(stream, read.may_follow || read.seek.is_none())
 }
-
-/// The distance that the planted bugs scan beyond the last span.
-const BEYOND_BYTES: u32 = 1 << 20;

@@ -1,7 +1,7 @@
 //! Tailing reads. A read session that has reached the tail sends a *follow* request, which waits here until records
 //! arrive, the stream is deleted, or leadership changes.
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::pool::Occupancy;
 use model::{BasinId, GroupId, Holder, Pool, StreamId};
 
@@ -76,11 +76,9 @@ impl Reader {
 
     /// Cancels a follow, whether it is still waiting or its records are already being fetched.
     pub(crate) fn cancel_read(&mut self, cx: &mut Context, log: &Log, to: ReplyTo) {
-        if !Mutation::FollowNotCancelled.is_on() {
-            self.waiters.cancel(to);
-            self.woken.retain(|waiter| waiter.to != to);
-            self.queued.cancel(to);
-        }
+        planted!(self.waiters.cancel(to), FollowNotCancelled => ());
+        self.woken.retain(|waiter| waiter.to != to);
+        self.queued.cancel(to);
 
         self.cancel_watch(cx, to);
         cx.work.add(log.reads_count());
@@ -94,8 +92,8 @@ impl Reader {
 
     /// Queues the readers of a stream that has received records.
     pub(crate) fn wake_readers(&mut self, stream: (GroupId, StreamId), stable_seq_num: u64) {
-        let woken_max = planted!(usize::MAX, FollowerNotWoken => 1);
-        self.woken.extend(self.waiters.take(stream).into_iter().take(woken_max));
+        let waiters = self.waiters.take(stream);
+        planted!(self.woken.extend(waiters), FollowerNotWoken => self.woken.extend(waiters.into_iter().take(1)));
         self.watches.wake_appended(stream, stable_seq_num);
     }
 
@@ -141,9 +139,9 @@ impl Reader {
         let streams = &step.groups[slot].applied.streams;
         let waited_on = self.waiters.streams_of(group);
         let closed: Vec<_> = waited_on.filter(|id| streams.get(*id).is_some_and(|s| s.basin == basin)).collect();
-        for id in closed.into_iter().filter(|_| !Mutation::ReadersNotClosed.is_on()) {
+        for id in closed {
             step.cx.work.add(1);
-            self.close_readers((group, id), step.effects);
+            planted!(self.close_readers((group, id), step.effects), ReadersNotClosed => ());
         }
     }
 
@@ -159,11 +157,8 @@ impl Reader {
 
     /// Returns true if a reader is waiting on the stream or has recently continued a read of it.
     fn has_active_reader(&self, groups: &Groups, stream_key: (GroupId, StreamId), now_us: u64) -> bool {
-        if Mutation::TrimGraceSkipped.is_on() {
-            return false;
-        }
         let last_read_s = groups.applied_stream(stream_key.0, stream_key.1).map_or(0, |stream| stream.last_tailed_s);
         let recently = last_read_s != 0 && u64::from(last_read_s) * 1_000_000 + GRACE_US > now_us;
-        recently || self.waiters.has_waiters(stream_key)
+        planted!(recently || self.waiters.has_waiters(stream_key), TrimGraceSkipped => false)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::GroupId;
 use model::config::MeteredClass;
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
 use crate::format::checkpoint::TieredSegments;
@@ -302,16 +302,16 @@ fn load_checkpoint(
     for copy in [copy, copy.other()] {
         let Some(bytes) = image.checkpoint(copy) else { continue };
         match load(bytes, expected) {
-            Ok(mut loaded) => {
-                if Mutation::CheckpointGenerationsMixed.is_on()
-                    && let Some(Ok(other)) = image.checkpoint(copy.other()).map(|bytes| load(bytes, expected))
-                {
-                    loaded.streams = other.streams;
-                }
+            Ok(loaded) => {
                 let checkpoint_corruption = checkpoint_corruption.map(|problem| {
                     format!("shard {shard}: {problem}; recovered from the {} copy and rewrote the other", copy.name())
                 });
-                return Ok(CheckpointLoad { loaded: Some(loaded), used: Some(copy), checkpoint_corruption });
+                let loaded = planted!(Some(loaded), CheckpointGenerationsMixed =>
+                match image.checkpoint(copy.other()).map(|bytes| load(bytes, expected)) {
+                    Some(Ok(other)) => Some(LoadedCheckpoint { streams: other.streams, ..loaded }),
+                    Some(Err(_)) | None => Some(loaded),
+                });
+                return Ok(CheckpointLoad { loaded, used: Some(copy), checkpoint_corruption });
             }
             Err(problem) => drop(checkpoint_corruption.get_or_insert(problem)),
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 use replication::membership::MemberState;
 use replication::{Descriptor, HardState, RecoveredRaftState, Replica};
@@ -174,7 +174,7 @@ impl Replayer {
         let is_missing =
             |id: &GroupId| self.state.slot(*id).is_none_or(|slot| has_terms && self.groups[slot].hard_state.term == 0);
         let missing = config.routes.initial_groups_of(config.shard).find(is_missing);
-        if let Some(GroupId(id)) = missing.filter(|_| !Mutation::ForeignGroupsAccepted.is_on()) {
+        if let Some(GroupId(id)) = planted!(missing, ForeignGroupsAccepted => None) {
             self.record_inconsistency(format!(
                 "the log contains nothing for Raft group {id}: it was written with a different number of shards"
             ));
@@ -413,7 +413,10 @@ impl Replayer {
             group.log.reset_retained_unless_at((applied_index, applied_term));
             let entries = group.log.retained().chain(group.log.iter().map(LogEntry::head)).collect();
             let hard_state = HardState { commit: applied_index, ..replayed.hard_state };
-            let restored = RecoveredRaftState { hard_state, applied_index, applied_term, entries, is_partial };
+            let restored = planted!(
+                RecoveredRaftState { hard_state, applied_index, applied_term, entries, is_partial },
+                HardStateForgotten => RecoveredRaftState { applied_index, ..RecoveredRaftState::default() }
+            );
             let mut replica = Replica::new(&self.membership.replica_config(), replayed.member.clone(), restored);
             replica.on_applied(applied_index);
             group.written_hard_state = replayed.hard_state;
@@ -511,10 +514,6 @@ impl Replayer {
     }
 
     pub(crate) fn finish(mut self) -> Groups {
-        for group in self.state.iter_mut().filter(|_| Mutation::HardStateForgotten.is_on()) {
-            let restored = RecoveredRaftState { applied_index: group.applied_index, ..RecoveredRaftState::default() };
-            group.replica = Replica::single_node(restored);
-        }
         for group in self.state.iter_mut() {
             // Forget the rows' indexes, because nothing is replayed again and entry indexes may be reused after a
             // truncation. Keep them if peers may still send entries that a snapshot row already reflects.

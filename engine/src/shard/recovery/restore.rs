@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::lineage::{RESTORE_TERM_STEP, restores_between};
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::{BasinInfo, GroupId, Position, StreamId, StreamName};
 use replication::HardState;
 use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
@@ -241,9 +241,7 @@ pub fn restore(
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             stream.forget_writers(catalog_tail);
             restore_positions(&mut stream, &consumers, catalog_tail);
-            if !Mutation::ProducersNotRebuilt.is_on() {
-                recent.rebuild(&mut stream, (first, catalog_tail), &kept);
-            }
+            planted!(recent.rebuild(&mut stream, (first, catalog_tail), &kept), ProducersNotRebuilt => ());
             for row in &kept {
                 table.push(row).map_err(|error| error.to_string())?;
                 *evicted.entry(SegmentNo(row.location.file.0)).or_default() += 1;
@@ -302,7 +300,7 @@ pub fn restore(
 /// The row may be newer than `consumers`, and have positions of others. Nothing would ever remove those.
 pub(crate) fn restore_positions(stream: &mut Stream, consumers: &Installations, row_tail: u64) {
     let matching: Vec<_> = consumers.matching(stream.basin, &stream.name).collect();
-    let marks = stream.lifecycle == Lifecycle::Active && !Mutation::RestoreAddsRecordsWithoutPosition.is_on();
+    let marks = planted!(stream.lifecycle == Lifecycle::Active, RestoreAddsRecordsWithoutPosition => false);
     let since_s = stream.retained_since_s();
     stream.change_positions(|positions| {
         positions.retain(|consumer| matching.contains(&consumer));

@@ -279,7 +279,7 @@ impl Tier {
         let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return None };
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
-        orphans.retain(|id| planted!(!is_held(id), UnadoptedChunksDeleted => true));
+        planted!(orphans.retain(|id| !is_held(id)), UnadoptedChunksDeleted => ());
         // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0024). They are kept until the
         // listed chunks have all records of earlier leaders.
         let Group { leader_state, applied, uploads, .. } = &step.groups[slot];
@@ -326,8 +326,12 @@ impl Tier {
     /// Retains only the objects that are neither in the chunk list nor otherwise in use.
     fn retain_orphans(&self, groups: &Groups, slot: GroupSlot, objects: &mut Vec<ChunkId>) {
         let chunks = &groups[slot].applied.tiered.chunks;
-        let overlooked = planted!(None, StaleListTrusted => chunks.iter().next_back().map(|chunk| chunk.id));
-        let is_listed = |id: ChunkId| chunks.contains(id) && Some(id) != overlooked;
+        let is_listed = |id: ChunkId| {
+            planted!(
+                chunks.contains(id),
+                StaleListTrusted => chunks.iter().rev().skip(1).any(|chunk| chunk.id == id)
+            )
+        };
         let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.merger.in_flight_chunk(slot));
         let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
         let known = in_flight.chain(dropped);

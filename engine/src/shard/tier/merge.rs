@@ -10,7 +10,6 @@
 use std::ops::Range;
 
 use model::StreamId;
-use model::planted_bugs::Mutation;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{ChunkMergeJob, Effect, TierJob};
@@ -144,11 +143,7 @@ impl Tier {
             }
             let id = group.allocate_chunk_id().expect("this node leads the group");
             let merge = ChunkMergeJob { group: group.id, id, chunks, live_streams: kept };
-            let mut job = merge.clone();
-            if Mutation::MergeDropsLast.is_on() {
-                job.chunks.truncate(MERGE_CHUNKS_MAX - 1);
-            }
-            step.effects.push(Effect::Tier(TierJob::Merge(job)));
+            step.effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
             merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
             merger.pending_rewrite = pending_rewrite;
             return;

@@ -1,7 +1,7 @@
 //! Sessions of members: heartbeats and commits extend them, and LeaveGroup and timeouts end them.
 
 use model::kafka::ErrorCode;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use super::member::Member;
 use super::{ClassicGroup, Phase};
@@ -26,12 +26,14 @@ impl<W: Copy> ClassicGroup<W> {
             Phase::Dead => Err(ErrorCode::CoordinatorNotAvailable),
             // The sender is a tool, or a consumer that assigns partitions to itself.
             Phase::Empty if claim.generation < 0 => Ok(()),
-            Phase::Preparing { .. } | Phase::Stable if Mutation::CommittedOffsetRegresses.is_on() => Ok(()),
             Phase::Empty if !self.is_stored => Err(ErrorCode::GroupIdNotFound),
             Phase::Completing => self.current_member(claim).and(Err(ErrorCode::RebalanceInProgress)),
             // During the join phase, members commit the partitions that they are about to give up.
             Phase::Empty | Phase::Preparing { .. } | Phase::Stable => {
-                self.current_member(claim).map(|member| member.renew_session(now_ms))
+                planted!(
+                    self.current_member(claim).map(|member| member.renew_session(now_ms)),
+                    CommittedOffsetRegresses => Ok(())
+                )
             }
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::GroupId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use table::{Block, BlockId, CursorStep, MergingCursor, Row, TableId};
 
 use crate::event::{Effects, Now, ReadFailure};
@@ -131,9 +131,7 @@ impl Indexer {
     /// Records that a replica was created in `segment`, which has no table yet.
     pub(crate) fn add_group(&mut self, group: GroupId, segment: SegmentNo) {
         self.tables.first_segments.insert(group, segment);
-        if !Mutation::LateRelocationReachesSuccessor.is_on() {
-            self.cleaner.forget_relocated(group, segment);
-        }
+        planted!(self.cleaner.forget_relocated(group, segment), LateRelocationReachesSuccessor => ());
     }
 
     pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
@@ -231,7 +229,7 @@ impl Indexer {
         let segment = SegmentNo(row.location.file.0);
         let is_live = current.live_from.is_some_and(|live_from| row.end_seq_num > live_from)
             && is_usable(log, &self.tables.first_segments, row);
-        if is_live && (!Mutation::LivenessScanMissesRow.is_on() || scan.live.contains_key(&segment)) {
+        if planted!(is_live, LivenessScanMissesRow => is_live && scan.live.contains_key(&segment)) {
             let live = scan.live.entry(segment).or_default();
             live.rows_count += 1;
             live.bytes += u64::from(row.frames_bytes);
@@ -338,9 +336,7 @@ fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     }
     let Some(stream) = streams.get_mut(stream_key.1) else { return };
     // A checkpoint older than a table does not know about the rows relocated to that table's segment.
-    if !Mutation::RelocatedFramesNotSearched.is_on() {
-        stream.index.widen_cold(last);
-    }
+    planted!(stream.index.widen_cold(last), RelocatedFramesNotSearched => ());
     // Recount only if the scanned tables cover all of the stream's flushed entries.
     if scan.skipped_tables.is_empty() && stream.index.cold().is_some_and(|cold| cold.last <= scan.through) {
         let basin = stream.basin;

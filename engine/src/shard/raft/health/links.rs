@@ -66,8 +66,7 @@ impl PeerConnections {
     /// Records whether `peer` receives the messages of this node.
     pub(super) fn record_echo(&mut self, now_us: u64, peer: NodeId, is_received: bool) {
         if let Some(link) = self.links.get_mut(&peer) {
-            let is_received = planted!(is_received, OneWayLinkTrusted => true);
-            link.one_way_until_us = if is_received { 0 } else { now_us + TIMEOUT_US };
+            link.one_way_until_us = if is_received { 0 } else { planted!(now_us + TIMEOUT_US, OneWayLinkTrusted => 0) };
         }
     }
 

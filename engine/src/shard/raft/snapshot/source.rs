@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use model::planted_bugs::planted;
 use model::{BasinName, Holder, NodeId};
 use tiering::{Chunk, ChunkList};
 
@@ -140,11 +141,12 @@ impl Replicator {
         let id = group.id;
         let tiered = &group.applied.tiered;
         if position == 0 {
+            let row = planted!(checkpointer.full_group_row(group), DroppedBasinsInherited => GroupRow {
+                dropped_ranges: step.groups.iter().flat_map(|it| it.applied.streams.dropped_ranges()).collect(),
+                ..checkpointer.group_row(group)
+            });
             let head = SnapshotHead {
-                row: GroupRow {
-                    member: group.member_row(&step.cx.config.membership),
-                    ..checkpointer.full_group_row(group)
-                },
+                row: GroupRow { member: group.member_row(&step.cx.config.membership), ..row },
                 tiered_up_to: tiered.up_to,
                 chunks: tiered.chunks.snapshot(),
                 has_keyed_rows: !group.applied.keyed_rows.is_empty(),

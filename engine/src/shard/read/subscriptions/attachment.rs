@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use model::StreamId;
 use model::consumer::ConsumerId;
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 
 use super::assignment::{Assignment, Tenure};
 use crate::event::{AttachmentId, ReplyTo, Turn, TurnPoll, TurnProgress};
@@ -96,13 +96,9 @@ impl Attachment {
             }
             return;
         }
-        if Mutation::TurnsOverlap.is_on() && self.state_of(stream.id) == Some(TurnState::Open) {
-            self.set_state(stream.id, TurnState::Idle);
-        }
         if self.is_deliverable(stream, assignment) {
             self.set_state(stream.id, TurnState::Queued);
-            let keeps_turn = Mutation::BusyStreamKeepsTurn.is_on();
-            if keeps_turn { self.queue.push_front(stream.id) } else { self.queue.push_back(stream.id) }
+            planted!(self.queue.push_back(stream.id), BusyStreamKeepsTurn => self.queue.push_front(stream.id));
         }
     }
 
@@ -136,8 +132,8 @@ impl Attachment {
         if !self.tenure.is_some_and(|tenure| assignment.is_holder(tenure, turn.stream)) {
             self.streams.remove(&turn.stream);
         }
-        let misses_appends = Mutation::AppendDuringTurnMissed.is_on() && end_seq_num >= turn.tail_seq_num;
-        streams.get(turn.stream).filter(|_| !misses_appends)
+        planted!(streams.get(turn.stream), AppendDuringTurnMissed =>
+            streams.get(turn.stream).filter(|_| end_seq_num < turn.tail_seq_num))
     }
 
     /// Ends the open turns of an attachment that is being replaced, and returns their streams. Each turn may have
@@ -223,7 +219,9 @@ impl Attachment {
     fn is_deliverable(&mut self, stream: &Stream, assignment: &Assignment) -> bool {
         let Some(tenure) = self.tenure else { return false };
         let mut tracked = self.streams.get(&stream.id).copied().unwrap_or_default();
-        if matches!(tracked.state, TurnState::Queued | TurnState::Open) {
+        if planted!(matches!(tracked.state, TurnState::Queued | TurnState::Open), TurnsOverlap =>
+            tracked.state == TurnState::Queued)
+        {
             return false;
         }
         if let Some(position) = stream.position_of(self.consumer).filter(|it| it.invalidates(tracked.generation)) {

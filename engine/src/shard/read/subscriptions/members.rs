@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus};
-use model::planted_bugs::{Mutation, planted};
+use model::planted_bugs::planted;
 use model::{Holder, StreamId};
 use smallvec::SmallVec;
 
@@ -286,7 +286,7 @@ impl Members {
         for (_, member) in self.by_id.extract_if(.., is_gone) {
             member.attachment.tenure.into_iter().for_each(|tenure| self.assignment.remove(tenure));
             notices.gone.push(member.holder);
-            has_freed_streams |= !Mutation::HandoverLosesStream.is_on();
+            has_freed_streams = planted!(true, HandoverLosesStream => false);
         }
         let has_others = self.by_id.len() > 1;
         let mut recovered = Vec::new();

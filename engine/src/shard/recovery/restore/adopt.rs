@@ -9,7 +9,7 @@
 
 use std::cmp::Reverse;
 
-use model::planted_bugs::Mutation;
+use model::planted_bugs::planted;
 use model::{GroupId, Position, StreamId};
 use table::{FileOffset, Row};
 
@@ -96,14 +96,11 @@ pub(super) fn adopt(
         if row.end_seq_num <= end.seq_num {
             continue;
         }
-        if first > end.seq_num {
+        if planted!(first > end.seq_num, UploadGapIgnored => first > end.seq_num && first < listed_end) {
             let is_loss = first < listed_end || losses.has_lost_catalog;
             let missing = losses.chunk_between(arrived_s, row.arrived_s);
             if let Some((lost_s, place)) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
                 adopted.add_lost(group, stream.id, end, first, lost_s, place);
-            } else if Mutation::UploadGapTakenForTrim.is_on() {
-                stream.trim_point = first;
-                adopted = AdoptedRows::default();
             } else {
                 adopted.abandoned.push(row);
                 continue;
