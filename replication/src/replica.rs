@@ -12,6 +12,7 @@ mod heartbeat;
 mod learners;
 mod peers;
 mod reconfigure;
+mod rejection;
 mod renewal;
 mod retention;
 mod snapshot;
@@ -415,6 +416,7 @@ impl Replica {
                 }
                 None => self.fall_silent(),
             },
+            MessageKind::AppendEntriesResponse if self.is_stale_rejection(sender, &message) => {}
             MessageKind::AppendEntriesResponse | MessageKind::HeartbeatResponse => {
                 let term = message.term;
                 self.step_raft(sender, message);
