@@ -293,6 +293,8 @@ impl Groups {
                 log.put_frame(FrameHeader::new(FrameKind::Entry, group.id), &payload);
                 let part = parts.iter().position(|p| p.slot == slot).filter(|_| descriptor.is_some());
                 let part = part.map(|part| parts.swap_remove(part));
+                let staged = part.as_ref().map(|part| part.frames);
+                assert_eq!(descriptor, staged, "an entry describes exactly the frames that were staged for it");
                 let (ops, spans) = part.map_or_else(Default::default, |part| (part.ops, part.spans));
                 let submitted_us = now.mono_us;
                 group.log.push(LogEntry { index, term, descriptor, lsn, spans, is_durable: false, submitted_us, ops });

@@ -711,6 +711,7 @@ impl Replicator {
         if group.replica.term() < install.snapshot_point.1 || awaits_log {
             return;
         }
+        assert!(group.log.is_empty(), "a group accepts no entries while it installs a snapshot");
         assert!(group.is_partial, "only a snapshot whose first page has arrived can complete");
         install.state = planted!(InstallPhase::Complete, SnapshotNotCheckpointed => InstallPhase::Durable);
         group.applied_index = install.snapshot_point.0;
