@@ -30,6 +30,8 @@ use peers::Peer;
 use raft::prelude::{Message as RaftMessage, MessageType};
 use raft::{Config, RawNode, StateRole};
 pub use reconfigure::MembershipStep;
+#[cfg(test)]
+pub(crate) use reconfigure::{Leader, MemberProgress};
 pub use renewal::{HEARTBEAT_US, Renewal, RenewalKind, RenewalOutcome};
 
 use crate::entry::{Descriptor, EntryHeader, HardState, RecoveredRaftState};

@@ -3,7 +3,6 @@
 mod agent;
 mod controller;
 mod drives;
-mod leader;
 mod map;
 mod moves;
 mod node;

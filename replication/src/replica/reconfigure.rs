@@ -26,6 +26,48 @@ pub enum MembershipStep {
     TransferLeadership(NodeId),
 }
 
+/// A leader that may change the configuration. It is apart from [`Replica`] so that the controller's tests can run it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Leader {
+    pub(crate) id: MemberId,
+    pub(crate) node: NodeId,
+    /// The index of the leader's next entry.
+    pub(crate) next_index: u64,
+}
+
+/// The replication progress of a member, as far as its leader knows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemberProgress {
+    /// True if the member is reachable and has recently had all committed entries.
+    pub(crate) is_caught_up: bool,
+    /// The index of the last entry that the member has acknowledged.
+    pub(crate) matched: u64,
+    /// The highest commit index that the member has reported.
+    pub(crate) committed: u64,
+}
+
+impl Leader {
+    /// Returns the next step from `configuration` towards `target`, or `None` if none is necessary or possible now.
+    pub(crate) fn next_step(
+        self,
+        configuration: &Configuration,
+        target: &Target,
+        progress: impl Fn(&Member) -> MemberProgress,
+    ) -> Option<MembershipStep> {
+        let next = configuration.step_towards(target, self.next_index, self.id, |it| progress(it).is_caught_up)?;
+        if planted!(next.voters().any(|node| node == self.node), DemotedLeaderStays => true) {
+            return Some(MembershipStep::Propose(next));
+        }
+        // An incoming voter ignores TimeoutNow until it has applied the joint configuration.
+        let can_lead = |it: MemberProgress| it.is_caught_up && it.matched.min(it.committed) >= configuration.index;
+        let successors = next.members.iter().filter(|it| it.role == Role::Voter && can_lead(progress(it)));
+        let successor = successors.max_by_key(|it| {
+            (target.voters.contains(&it.store), it.store.node == target.leader, progress(it).matched)
+        })?;
+        Some(MembershipStep::TransferLeadership(successor.store.node))
+    }
+}
+
 impl Replica {
     /// Returns the next step towards `target`. Returns `None` if there is none, if the group has to wait for an entry
     /// or a replica, or if this replica is not the leader.
@@ -34,21 +76,16 @@ impl Replica {
         if !self.may_change_configuration() {
             return None;
         }
-        let is_caught_up = |member: &Member| self.is_within(member.id, now_us, CAUGHT_UP_US);
-        let next = self.configuration().step_towards(target, self.last_index() + 1, self.state.id, is_caught_up)?;
-        if planted!(next.voters().any(|node| node == self.config.store.node), DemotedLeaderStays => true) {
-            return Some(MembershipStep::Propose(next));
+        let leader = Leader { id: self.state.id, node: self.config.store.node, next_index: self.last_index() + 1 };
+        leader.next_step(self.configuration(), target, |member| self.progress_of(member.id, now_us))
+    }
+
+    fn progress_of(&self, id: MemberId, now_us: u64) -> MemberProgress {
+        MemberProgress {
+            is_caught_up: self.is_within(id, now_us, CAUGHT_UP_US),
+            matched: self.matched(id),
+            committed: self.node.raft.prs().get(id.0).map_or(0, |progress| progress.committed_index),
         }
-        // An incoming voter ignores TimeoutNow until it has applied the joint configuration.
-        let is_informed = |member: &Member| {
-            let progress = self.node.raft.prs().get(member.id.0);
-            progress.is_some_and(|it| it.matched.min(it.committed_index) >= self.configuration().index)
-        };
-        let successors = next.members.iter().filter(|it| it.role == Role::Voter && is_caught_up(it) && is_informed(it));
-        let successor = successors.max_by_key(|it| {
-            (target.voters.contains(&it.store), it.store.node == target.leader, self.matched(it.id))
-        })?;
-        Some(MembershipStep::TransferLeadership(successor.store.node))
     }
 
     /// Proposes an entry with a frame that holds the configuration of a [`MembershipStep::Propose`]. The entry may

@@ -150,8 +150,6 @@ fn one_of_two_voters_is_not_replaced_after_its_drive_has_returned() {
     set_state(&mut world, 2, 1, DriveState::Failed);
     world.run(15);
     assert!(unsettled_count(&world) > 0, "repairs have started, but have no quorum");
-    // The data groups stay without a leader, so only the controller can settle them.
-    world.stop(&[3]);
     set_state(&mut world, 2, 1, DriveState::Online);
     world.run(15);
     assert_eq!(unsettled_count(&world), 0);

@@ -1,4 +1,4 @@
-//! A cluster without records or Raft messages, around the real controller and agents.
+//! A cluster without records or Raft messages, around the real controller, agents and membership steps.
 //!
 //! A group with a quorum elects a leader and commits one configuration in each step. Rows are committed at once, and
 //! reach each node through its replica of group 0 or from a peer. Each step checks the control plane's invariants.
@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 
 use model::{GroupId, NodeId};
 
-use super::leader::{Step, next_step};
 use super::node::{TestGroup, TestNode};
 use super::{GIB, at, facts, first_map};
 use crate::control::{
     AgentAction, ClusterMap, ClusterRequest, ClusterResponse, Controller, ControllerStatus, Group, NodeFacts, Reason,
     Refusal, Removal, Setting,
 };
-use crate::membership::{Configuration, Member, Role};
+use crate::membership::{Configuration, Member, Role, Target};
+use crate::replica::{Leader, MemberProgress, MembershipStep};
 
 pub(super) struct World {
     pub(super) now_ms: u64,
@@ -219,14 +219,15 @@ impl World {
         group.written_bytes += group.write_bytes_per_sec * percent / 100 * STEP_MS / 1000;
         let is_caught_up = |it: &Member| runs(it) && (it.role != Role::Learner || group.learner_lag_entries == 0);
         let step = match group.leader.filter(|leader| group.in_sync.contains(leader)) {
-            None => Some(Step::Transfer(group.in_sync[id.0 as usize % group.in_sync.len()])),
-            Some(leader) => nodes[&leader].shard_of(id).and_then(|shard| shard.map.group(id)).and_then(|seen| {
-                next_step(&group.configuration, seen.target(), leader, group.last_index, &is_caught_up)
-            }),
+            None => Some(MembershipStep::TransferLeadership(group.in_sync[id.0 as usize % group.in_sync.len()])),
+            Some(leader) => nodes[&leader]
+                .shard_of(id)
+                .and_then(|shard| shard.map.group(id))
+                .and_then(|seen| next_step(group, leader, seen.target(), is_caught_up)),
         };
         match step {
-            Some(Step::Configure(configuration)) => group.configuration = configuration,
-            Some(Step::Transfer(to)) => {
+            Some(MembershipStep::Propose(configuration)) => group.configuration = configuration,
+            Some(MembershipStep::TransferLeadership(to)) => {
                 group.leader = Some(to);
                 group.term += 1;
             }
@@ -339,6 +340,25 @@ const STEP_MS: u64 = 250;
 const QUIET_MS: u64 = 13_000;
 const SETTLE_MS_MAX: u64 = 1_800_000;
 const COPY_BYTES_PER_SEC: u64 = GIB;
+
+/// Returns the step that the real leader takes. If there is none, the target's leader takes over, as in the engine.
+fn next_step(
+    group: &TestGroup,
+    node: NodeId,
+    target: &Target,
+    is_caught_up: impl Fn(&Member) -> bool,
+) -> Option<MembershipStep> {
+    let leader = Leader { id: group.configuration.member(node)?.id, node, next_index: group.last_index };
+    let progress = |member: &Member| {
+        let is_caught_up = is_caught_up(member);
+        let matched = if is_caught_up { group.last_index - 1 } else { 0 };
+        MemberProgress { is_caught_up, matched, committed: matched }
+    };
+    leader.next_step(&group.configuration, target, progress).or_else(|| {
+        let preferred = group.configuration.member(target.leader).filter(|it| it.role == Role::Voter)?;
+        (target.leader != node && is_caught_up(preferred)).then_some(MembershipStep::TransferLeadership(target.leader))
+    })
+}
 
 /// Returns true if the members that `counts` accepts are a majority of each half of the configuration.
 ///
