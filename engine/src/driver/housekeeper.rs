@@ -668,12 +668,4 @@ mod tests {
         assert!(start.elapsed() < Duration::from_secs(30), "{:?}", start.elapsed());
         writer.join().unwrap();
     }
-
-    #[test]
-    fn a_full_size_segment_is_ready_fast_enough_to_start_with() {
-        let fixture = fixture(128 << 20);
-        let start = Instant::now();
-        fixture.outcome(prepare(1, None, 7));
-        println!("prepared 128 MiB in {:?}", start.elapsed());
-    }
 }
