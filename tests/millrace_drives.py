@@ -159,12 +159,13 @@ class DriveServer(Millrace):
 
 
 class DriveCluster(Cluster):
-    """Three nodes, each of which has every group. All have `drives_count` labelled drives."""
+    """By default three nodes, each of which has every group. All have `drives_count` labelled drives."""
 
-    def __init__(self, folder, driver="auto", arguments=SMALL, groups_count=6, drives_count=2):
+    def __init__(self, folder, driver="auto", arguments=SMALL, groups_count=6, drives_count=2, **options):
         self.groups_count, self.drives_count = groups_count, drives_count
         # `drive add` creates the data directories, so `start` would not take them for new and set the groups.
-        super().__init__(folder, driver, [*arguments, *(["--groups", str(groups_count)] if drives_count else [])])
+        groups = ["--groups", str(groups_count)] if drives_count else []
+        super().__init__(folder, driver, [*arguments, *groups], **options)
 
     def new_server(self, name, host, arguments):
         server = DriveServer(self.folder / name, self.driver, arguments, self.drives_count)

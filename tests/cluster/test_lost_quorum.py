@@ -1,5 +1,6 @@
 """Groups without a quorum: the other groups keep serving, and `cluster recover` resumes the affected ones."""
 
+import concurrent.futures
 import itertools
 import shutil
 import signal
@@ -8,6 +9,7 @@ import pytest
 
 from acknowledged import Acknowledged
 from millrace_cluster import Cluster, RetryingBasin
+from millrace_drives import DriveCluster
 from millrace_process import wait_until
 from raw_subscription import Subscription, commit, create_consumer
 
@@ -194,6 +196,39 @@ def test_a_group_without_a_survivor_restarts_empty_only_on_request(tmp_path, dri
             acknowledged.create(survivor, names[group])
         acknowledged.append_to_all(survivor)
         acknowledged.check(survivor)
+    finally:
+        cluster.__exit__()
+
+
+@pytest.mark.full
+def test_a_recovery_completes_although_the_node_that_restarts_a_group_restarts_first(tmp_path, driver):
+    """A node with drives moves to a new epoch at each start, and then cannot execute an order for its old one."""
+    cluster = DriveCluster(tmp_path, driver, groups_count=3, drives_count=1, nodes=9, zones=3)
+    try:
+        groups = cluster.start_with_fixed_placement().data_groups()
+        members = {node: cluster.member(node) for node in cluster.nodes}
+        holders = [[node for node in cluster.nodes if group in groups[node]] for group in (1, 2, 3)]
+        # Group 0 must keep three of its five voters, also without the host.
+        lost = min(holders, key=lambda nodes: sum(0 in members[node]["replicas"] for node in nodes))
+        host, *others = sorted(set(cluster.nodes) - set(lost), key=lambda node: members[node]["id"])
+        cluster.nodes = [*others, host, *lost]
+        for node in lost:
+            node.kill()
+        recover = ("recover", "--yes", "--allow-empty-raft-groups", *(node.peer for node in lost))
+        wait_until(lambda: cluster.try_manage(*recover, "--dry-run").returncode == 0, "a plan", 120)
+
+        host.process.send_signal(signal.SIGSTOP)
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            command = pool.submit(cluster.try_manage, *recover)
+            wait_until(lambda: command.done() or len(cluster.status()["nodes"]) == 6, "the order", 120)
+            host.kill()
+            host.spawn()
+            result = command.result()
+        # A slow machine can mark the host as down first. The command then refuses to start.
+        assert result.returncode == 0 or host.peer in result.stderr, result
+        if result.returncode == 0:
+            cluster.forget(*lost)
+            cluster.wait_until_healthy()
     finally:
         cluster.__exit__()
 

@@ -137,10 +137,14 @@ impl Cluster {
     }
 
     /// Repeats the command for as long as it is needed. Returns true once no group has a member on a lost machine.
+    ///
+    /// Like `millrace cluster recover`, it continues until each order has been executed. An order becomes void if its
+    /// node moves to a new epoch first.
     fn recover(&mut self, lost: &[usize]) -> bool {
         let ids: Vec<NodeId> = lost.iter().map(|node| self.nodes[*node].id()).collect();
         let lacks_quorum = |group| !is_quorum(self.oracle.configuration(group), |id| !ids.contains(&id));
-        if self.groups().any(lacks_quorum) || !lost.iter().all(|node| self.is_removed(*node)) {
+        let has_orders = self.oracle.map.groups().any(|group| group.pending_recovery().is_some());
+        if has_orders || self.groups().any(lacks_quorum) || !lost.iter().all(|node| self.is_removed(*node)) {
             self.command(ClusterRequest::Recover { lost: ids, mode: RecoveryMode::ExecuteWithEmptyGroups });
             return false;
         }
