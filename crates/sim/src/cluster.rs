@@ -189,7 +189,8 @@ struct Cluster {
     scenario: Scenario,
     rng: Rng,
     now_us: u64,
-    queue: BTreeMap<(u64, u64), ClusterEvent>,
+    /// The events by time and ID. They are boxed, because the map moves its values often.
+    queue: BTreeMap<(u64, u64), Box<ClusterEvent>>,
     last_event_id: u64,
     last_token: u64,
     routes: Routes,
@@ -347,7 +348,7 @@ impl Cluster {
 
     fn schedule(&mut self, after_us: u64, event: ClusterEvent) {
         self.last_event_id += 1;
-        self.queue.insert((self.now_us + after_us, self.last_event_id), event);
+        self.queue.insert((self.now_us + after_us, self.last_event_id), Box::new(event));
     }
 
     fn schedule_actor(&mut self, actor: Actor, after_us: u64) {
@@ -365,7 +366,7 @@ impl Cluster {
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= until_us) {
             let ((at_us, _), event) = first.remove_entry();
             self.now_us = at_us;
-            match event {
+            match *event {
                 ClusterEvent::Act(actor) => self.act(actor),
                 ClusterEvent::ConsumerTick => self.tick_consumers()?,
                 ClusterEvent::Start(node) => self.start(node)?,

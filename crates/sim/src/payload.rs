@@ -136,7 +136,9 @@ fn identify_body(body: &[u8]) -> Option<(Attempt, u32)> {
     let index = u32::from_le_bytes(*index);
     let is_whole = u32::from_le_bytes(*bytes) as usize == body.len();
     let byte = fill(attempt, index);
-    (is_whole && rest.iter().all(|b| *b == byte)).then_some((attempt, index))
+    // Without an early exit, the compiler vectorises the comparison.
+    let differences = rest.iter().fold(0, |differences, other| differences | (other ^ byte));
+    (is_whole && differences == 0).then_some((attempt, index))
 }
 
 #[cfg(test)]

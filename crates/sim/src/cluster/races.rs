@@ -81,7 +81,7 @@ impl Cluster {
         };
         if self.run_until(20_000_000, |cluster| cluster.groups().any(|group| is_growing(cluster, group)))? {
             self.partition(0, 2_000_000);
-            self.queue.retain(|_, event| !matches!(event, ClusterEvent::Peer(_)));
+            self.queue.retain(|_, event| !matches!(**event, ClusterEvent::Peer(_)));
             self.run_for(5_000)?;
             self.kill(0);
         }

@@ -55,6 +55,7 @@ impl SingleNodeSim {
 
     /// Crashes one shard, so that its in-flight writes are partly applied.
     fn crash_shard(&mut self, node: usize, at: usize, phases: &[Phase]) -> Result<(), Violation> {
+        self.nodes[node].shards[at].shard.iter().for_each(Shard::check_invariants);
         self.check_idle_extent(node, ShardId(u16::try_from(at).expect("few shards")))?;
         let tear = self.rng.pick(&TearMode::ALL);
         let Self { nodes, rng, .. } = self;
