@@ -12,9 +12,6 @@ HERE = pathlib.Path(__file__).resolve().parent
 
 # The tests marked `full` go to the first slice with a pattern that matches their ID.
 SLICES = {
-    "planted-bugs": ["sim/*::test_planted_bugs_are_caught"],
-    "sweeps": ["sim/*::test_a_sweep_*"],
-    "new-seeds": ["sim/*::test_new_seeds_*"],
     "simulation": ["sim/*"],
     "containers": ["deploy/test_kubernetes.py*", "deploy/test_docker_guide.py*"],
     "storage": [

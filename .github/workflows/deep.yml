@@ -19,7 +19,6 @@ jobs:
       matrix:
         slice:
           - simulation
-          - sweeps
           - new-seeds
           - planted-bugs
           - fuzz

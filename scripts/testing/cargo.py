@@ -58,6 +58,13 @@ def build_release():
     return {"MILLRACE_BIN": str(target_directory() / "release/millrace")}
 
 
+def build_simulator():
+    """Builds the simulator for long runs, and returns its path. `SIMULATOR_BIN` names one to use instead."""
+    if "SIMULATOR_BIN" not in os.environ:
+        build("--profile=simulation", "--package=millrace-sim", "--features=mutations")
+    return binaries("simulation")["SIMULATOR_BIN"]
+
+
 def binaries(profile):
     folder = target_directory() / ("debug" if profile == "dev" else profile)
     defaults = {
