@@ -97,6 +97,9 @@ pub struct PassId {
     /// The compacted stream.
     pub stream: StreamId,
     pub(crate) term: u64,
+    /// The time at which the leader took office, on the monotonic clock. The term does not suffice: a Standard or
+    /// Express shard that reopens before its term is durable uses that term again, and its compactors keep running.
+    pub(crate) leader_since_us: u64,
     pub(crate) number: u64,
 }
 

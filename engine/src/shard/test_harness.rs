@@ -257,11 +257,18 @@ impl Rig {
 
     pub(crate) fn recover_with(
         config: ShardConfig,
+        disk: MemoryDisk,
+    ) -> Result<(Self, RecoverySummary), RecoveryError> {
+        Self::recover_at(config, disk, Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 })
+    }
+
+    pub(crate) fn recover_at(
+        config: ShardConfig,
         mut disk: MemoryDisk,
+        now: Now,
     ) -> Result<(Self, RecoverySummary), RecoveryError> {
         let (shard, recovered) = Shard::recover(config, &disk)?;
         disk.list = recovered.new_table_list.clone().or(disk.list);
-        let now = Now { mono_us: 1_000_000, wall_ms: 1_700_000_000_000 };
         let mut rig = Self {
             shard,
             disk,

@@ -24,7 +24,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::group::Group;
+use crate::shard::groups::group::{Group, LeaderState};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::passes::Pass;
 use crate::shard::groups::step::Step;
@@ -205,7 +205,7 @@ impl Group {
     fn begin_pass_if_due(&mut self, now: Now, id: StreamId, filter: PassFilter, urgency: Urgency) -> Option<PassPlan> {
         let config = Arc::clone(self.compaction_config(id)?);
         let streams = &self.applied.streams;
-        let passes = &mut self.leader_state.as_mut()?.passes;
+        let LeaderState { passes, since_us: leader_since_us, .. } = self.leader_state.as_mut()?;
         let stream = streams.get(id)?;
         let progress = passes.progress(id);
         // A compactor runs one pass at a time, so it has abandoned one that is still writing.
@@ -231,7 +231,13 @@ impl Group {
         {
             return None;
         }
-        let pass_id = PassId { group: self.id, stream: id, term: self.replica.term(), number: passes.next_number() };
+        let pass_id = PassId {
+            group: self.id,
+            stream: id,
+            term: self.replica.term(),
+            leader_since_us: *leader_since_us,
+            number: passes.next_number(),
+        };
         let active = dirty
             .filter(|_| !needs_space)
             .map_or(ActiveSegment::EMPTY, |dirty| active_segment(&config, dirty, now.wall_ms));

@@ -91,9 +91,7 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
         format!("recovered {count}; now add nodes in place of the lost ones, and follow `millrace cluster status`")
     } else {
         // An earlier run may have been interrupted.
-        if !await_recovery(&mut client, &ClusterMap::default(), &[]).await?.is_empty() {
-            bail!(CHANGED_MESSAGE);
-        }
+        await_recovery(&mut client, &ClusterMap::default(), &[]).await?;
         NO_WORK_MESSAGE.to_owned()
     };
     let is_executed = has_work && !args.dry_run;
@@ -147,24 +145,9 @@ async fn confirm_and_execute(
     }
     output::confirm("Recover the cluster?", args.yes)?;
     // The operator may have taken long to confirm.
-    let mut due = plan(client, lost).await?;
-    loop {
-        if !due.iter().all(|group| groups.contains(group)) {
-            bail!(CHANGED_MESSAGE);
-        }
-        due = execute(client, lost, args).await?;
-        if due.is_empty() {
-            return Ok(());
-        }
+    if !plan(client, lost).await?.iter().all(|group| groups.contains(group)) {
+        bail!("the state of the cluster has changed, so nothing was recovered. Run this command again");
     }
-}
-
-/// Orders the recovery and waits for it. Returns the result of [`await_recovery`].
-async fn execute(
-    client: &mut ControlClient,
-    lost: &[NodeId],
-    args: &RecoverArgs,
-) -> anyhow::Result<Vec<GroupRecovery>> {
     let before = client.map().clone();
     let mode = if args.allow_empty_groups { RecoveryMode::ExecuteWithEmptyGroups } else { RecoveryMode::Execute };
     let mut started = Vec::new();
@@ -178,14 +161,11 @@ async fn execute(
 }
 
 /// Waits until every order to recover a group has been executed. `before` is a map without the orders for `started`.
-///
-/// An order becomes void if its node moves to a new epoch first, as a node with drives does at each start. The wait
-/// then ends early, and returns the groups that need a new order.
 async fn await_recovery(
     client: &mut ControlClient,
     before: &ClusterMap,
     started: &[GroupRecovery],
-) -> anyhow::Result<Vec<GroupRecovery>> {
+) -> anyhow::Result<()> {
     let is_pending = |group: &&Group| {
         let has_same_order =
             before.group(group.id).is_some_and(|old| old.assignment.recovery == group.assignment.recovery);
@@ -193,15 +173,9 @@ async fn await_recovery(
     };
     let mut watch = Watch::new();
     while let count @ 1.. = client.map().groups().filter(is_pending).count() {
-        let mut line = format!("waiting for {} to serve again", format_count(count as u64, "Raft group"));
-        match request(client, &[], RecoveryMode::DryRun).await {
-            Ok(plan) if !plan.groups.is_empty() => return Ok(plan.groups),
-            Ok(_) => {}
-            Err(error) => line += &format!(": {error}"),
-        }
-        watch.poll(client, line).await?;
+        watch.poll(client, format!("waiting for {} to serve again", format_count(count as u64, "Raft group"))).await?;
     }
-    Ok(Vec::new())
+    Ok(())
 }
 
 /// Waits until the cluster has ended the transactions that its latest recovery has left open.
@@ -299,8 +273,6 @@ rejects requests for streams: delete it again.
 ";
 const METADATA_HINT: &str = "if `millrace cluster status` shows that Raft group 0 has no quorum, recover it first: \
                              stop one surviving node, and run this command with --metadata on its data directory";
-const CHANGED_MESSAGE: &str =
-    "the state of the cluster has changed, so the plan is out of date. Run this command again";
 const DRY_RUN_MESSAGE: &str = "this was a dry run; nothing was changed";
 const NO_WORK_MESSAGE: &str = "no Raft group needs a recovery";
 /// Longer than the silence after which the controller marks a node as down.

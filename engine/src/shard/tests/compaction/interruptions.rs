@@ -1,7 +1,8 @@
 //! Tests of passes that meet a crash, a trim, new settings, a lagging tier or a restore.
 
 use super::*;
-use crate::event::{CompactionRequest, PassOutcome};
+use crate::event::{CompactionRequest, Now, PassOutcome};
+use crate::shard::test_harness::config;
 use crate::shard::tests::tier;
 
 /// Writes `a` and `b` to a base, and then `a` and `c` to the stream. A pass leaves the records 1, 2 and 3.
@@ -39,6 +40,26 @@ fn a_crash_leaves_the_old_or_the_new_base_and_no_other() {
         compact(&mut rig);
         assert_eq!(numbers(&mut rig), [1, 2, 3]);
     });
+}
+
+#[test]
+fn a_compactor_cannot_join_the_pass_of_a_shard_that_has_reopened_in_the_same_term() {
+    let Rig { disk, now, .. } = half_compacted(Rig::new());
+    // Both starts see the same disk, as if the first had ended before its term was durable.
+    let begin_pass = |after_us| {
+        let now = Now { mono_us: now.mono_us + after_us, ..now };
+        let mut rig = Rig::recover_at(config(), disk.clone(), now).unwrap().0;
+        let mut compactor = new_compactor(1 << 10);
+        assert!(step(&mut rig, &mut compactor) && compactor.plan().is_some());
+        (rig, compactor)
+    };
+    let (_, mut earlier) = begin_pass(0);
+    let (mut rig, compactor) = begin_pass(1_000);
+
+    let reply = rig.request(earlier.request());
+    assert!(matches!(reply, Reply::Failed(Failure::Unavailable(_))), "{reply:?}");
+    assert_eq!(run_round(&mut rig, compactor), 1);
+    assert_eq!(numbers(&mut rig), [1, 2, 3]);
 }
 
 #[test]
