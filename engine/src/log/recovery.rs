@@ -261,8 +261,7 @@ impl<'a> Scanner<'a> {
     /// at the start of every later segment, because a missing segment may hide later data.
     fn look_ahead(&self, at: &LogEnd) -> Lookahead {
         let mut lookahead = Lookahead { epoch_max: at.epoch, ..Lookahead::default() };
-        let ahead_bytes = planted!(LOOK_AHEAD_BYTES, LookAheadShort => BLOCK_BYTES as u64);
-        for lsn in self.candidate_lsns(at.end, ahead_bytes) {
+        for lsn in self.candidate_lsns(at.end, planted!(LOOK_AHEAD_BYTES, LookAheadShort => BLOCK_BYTES as u64)) {
             let Some((header, _)) = ExtentHeader::decode(self.bytes_at(lsn, BLOCK_BYTES)) else { continue };
             // An extent from an earlier use of the file has a different LSN.
             if header.lsn != lsn {

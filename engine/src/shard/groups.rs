@@ -690,10 +690,18 @@ impl Groups {
         let producers = stream.producers.take();
         let index = std::mem::take(&mut stream.index);
         let writers = stream.writers.take();
-        let as_of = planted!(row_index, SnapshotRowReapplied => 0);
         let deadline_s = stream.deadline_s;
         let last_tailed_s = stream.last_tailed_s;
-        *stream = Stream { index, config, producers, writers, deadline_s, last_tailed_s, as_of, ..row };
+        *stream = Stream {
+            index,
+            config,
+            producers,
+            writers,
+            deadline_s,
+            last_tailed_s,
+            as_of: planted!(row_index, SnapshotRowReapplied => 0),
+            ..row
+        };
         let id = stream.id;
         group.applied.streams.refresh_deadline(id);
         group.rows_as_of = group.rows_as_of.max(row_index);

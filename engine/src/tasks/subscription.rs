@@ -282,8 +282,11 @@ impl Subscription {
     pub fn on_read_failed(&mut self, now_us: u64, read: &TurnRead, failure: &Failure) -> bool {
         match failure {
             Failure::Unavailable(_) | Failure::Redirect(_) => {
-                let seq_num = planted!(read.seq_num, FailedTurnSkipped => read.tail_seq_num);
-                self.end_turn(now_us + READ_RETRY_US, read, Some(seq_num));
+                self.end_turn(
+                    now_us + READ_RETRY_US,
+                    read,
+                    Some(planted!(read.seq_num, FailedTurnSkipped => read.tail_seq_num)),
+                );
                 false
             }
             Failure::Rejected(

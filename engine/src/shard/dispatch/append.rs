@@ -81,7 +81,11 @@ impl Dispatcher {
         let conditions = AppendConditions { match_seq_num, fencing_token };
         let admitted = admit(stream, &batch, conditions, step.now.wall_ms, step.log.timestamps_mut());
         let admitted = admitted.map_err(|rejected| {
-            (Failure::Rejected(rejected), planted!(apply_point, SeqNumMismatchEarly => ApplyPoint::Immediate))
+            (
+                Failure::Rejected(rejected),
+                planted!(apply_point, SeqNumMismatchEarly =>
+                match_seq_num.map_or(apply_point, |_| ApplyPoint::Immediate)),
+            )
         })?;
         let admitted = AdmittedBatch { writer: writer.map(|writer| writer.tag), ..admitted };
         step.stage_batch(stream_ref, &batch, admitted, BatchReply::Ack(to), arrived_us);
