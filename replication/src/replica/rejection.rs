@@ -13,16 +13,17 @@ use crate::membership::MemberId;
 use crate::message::Message;
 
 impl Replica {
-    /// Returns whether a response rejects an entry that its sender has acknowledged, and cannot have discarded.
+    /// Returns whether a response rejects a committed entry that its sender has acknowledged, and cannot have discarded.
     ///
-    /// A follower that has lost the entry in another way learns that from a heartbeat, and becomes silent.
+    /// A follower that has lost such an entry in another way learns that from a heartbeat, and becomes silent. No
+    /// heartbeat reveals the loss of an uncommitted entry, so the leader must send that one again.
     pub(super) fn is_stale_rejection(&self, sender: MemberId, response: &Message) -> bool {
-        let may_have_discarded = || self.peers.get(&sender).is_some_and(|peer| peer.snapshot_index > 0);
+        let heartbeat_commit = || self.matched(sender).min(self.node.raft.raft_log.committed);
         response.is_rejected
             && self.is_leader()
             && response.term == self.term()
-            && response.index <= self.matched(sender)
-            && !may_have_discarded()
+            && response.index <= heartbeat_commit()
+            && self.heartbeat_commit_term(sender, heartbeat_commit()) > 0
     }
 }
 
@@ -76,8 +77,14 @@ mod tests {
     #[test]
     fn a_delayed_rejection_does_not_make_the_leader_resend_acknowledged_entries() {
         let mut leader = probing_leader();
+        respond(&mut leader, OTHER, acknowledgement(7));
         assert_eq!(respond(&mut leader, FOLLOWER, rejection(4)), [0; 0]);
         assert_eq!(respond(&mut leader, FOLLOWER, Message::new(MessageKind::HeartbeatResponse, TERM)), [5]);
+    }
+
+    #[test]
+    fn a_follower_that_has_lost_uncommitted_entries_receives_them_again() {
+        assert_eq!(respond(&mut probing_leader(), FOLLOWER, rejection(4)), [3]);
     }
 
     #[test]
