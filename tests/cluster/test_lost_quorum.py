@@ -201,7 +201,7 @@ def test_a_group_without_a_survivor_restarts_empty_only_on_request(tmp_path, dri
 
 
 @pytest.mark.full
-def test_a_recovery_completes_although_the_node_that_restarts_a_group_restarts_first(tmp_path, driver):
+def test_a_recovery_whose_order_has_become_void_fails_and_can_be_repeated(tmp_path, driver):
     """A node with drives moves to a new epoch at each start, and then cannot execute an order for its old one."""
     cluster = DriveCluster(tmp_path, driver, groups_count=3, drives_count=1, nodes=9, zones=3)
     try:
@@ -224,11 +224,12 @@ def test_a_recovery_completes_although_the_node_that_restarts_a_group_restarts_f
             host.kill()
             host.spawn()
             result = command.result()
-        # A slow machine can mark the host as down first. The command then refuses to start.
-        assert result.returncode == 0 or host.peer in result.stderr, result
-        if result.returncode == 0:
-            cluster.forget(*lost)
-            cluster.wait_until_healthy()
+        if host.peer in result.stderr and "incomplete" not in result.stderr:
+            pytest.skip("the controller has marked the host as down before the command could send its order")
+        assert result.returncode == 2 and "run this command again" in result.stderr, result
+        wait_until(lambda: cluster.try_manage(*recover).returncode == 0, "the recovery", 120)
+        cluster.forget(*lost)
+        cluster.wait_until_healthy()
     finally:
         cluster.__exit__()
 

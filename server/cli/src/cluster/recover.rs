@@ -161,6 +161,11 @@ async fn confirm_and_execute(
 }
 
 /// Waits until every order to recover a group has been executed. `before` is a map without the orders for `started`.
+///
+/// # Errors
+///
+/// If an order has become void, because its node has moved to a new epoch, as a node with drives does at each start. A
+/// new order can lose other writes than the confirmed one, so the operator must confirm it.
 async fn await_recovery(
     client: &mut ControlClient,
     before: &ClusterMap,
@@ -173,7 +178,18 @@ async fn await_recovery(
     };
     let mut watch = Watch::new();
     while let count @ 1.. = client.map().groups().filter(is_pending).count() {
-        watch.poll(client, format!("waiting for {} to serve again", format_count(count as u64, "Raft group"))).await?;
+        let mut line = format!("waiting for {} to serve again", format_count(count as u64, "Raft group"));
+        let had_order = |it: &GroupRecovery| client.map().group(it.group).is_some_and(|group| is_pending(&group));
+        match request(client, &[], RecoveryMode::DryRun).await {
+            Ok(plan) if plan.groups.iter().any(had_order) => {
+                let message =
+                    "the recovery is incomplete, because a node has restarted or failed before doing its part";
+                return Err(CommandError::new(message).hint("run this command again").into());
+            }
+            Ok(_) => {}
+            Err(error) => line += &format!(": {error}"),
+        }
+        watch.poll(client, line).await?;
     }
     Ok(())
 }
