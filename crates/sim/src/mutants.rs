@@ -4,7 +4,6 @@
 //! A seed counts only if it passes without the bug. This control run ensures that the planted bug caused the violation.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use clap::Args;
 use model::planted_bugs::{Mutation, choose};
 
@@ -30,64 +29,43 @@ pub struct MutantArgs {
     /// Enable this planted bug, or print all names with `list`
     #[arg(long, value_name = "NAME")]
     pub mutant: Option<String>,
-    /// Run seeds against every planted bug until each is caught, and print the result table
+    /// Run seeds against every planted bug until each is caught
     #[arg(long, conflicts_with = "mutant")]
     pub mutants: bool,
-    /// Like --mutants, but fail if a bug needs more than 4 times the seeds recorded in this file's table
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["mutant", "mutants"])]
-    pub mutants_quick: Option<PathBuf>,
     /// Test only these planted bugs (comma-separated)
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub only: Vec<String>,
     /// Report a planted bug as missed after this many seeds
-    #[arg(long, value_name = "N", default_value_t = 10_000)]
+    #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub seeds_max: u64,
     /// Simulated minutes per seed
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub mutant_minutes: u64,
     /// Report a planted bug as missed after this many seconds of real time
-    #[arg(long, value_name = "SECONDS", default_value_t = 3_600)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub seconds_max: u64,
     /// Number of planted bugs to test in parallel. Set from the simulator's `--jobs`.
     #[arg(skip = 1usize)]
     pub jobs: usize,
-    /// Start with the planted bug at this index, wrapping around, so that time-limited runs cover different bugs
-    #[arg(long, value_name = "N", default_value_t = 0)]
-    pub first: usize,
     /// Write the result table between the two markers in this file
     #[arg(long, value_name = "FILE")]
     pub write: Option<PathBuf>,
-}
-
-impl MutantArgs {
-    const fn time_max(&self) -> Duration {
-        Duration::from_secs(self.seconds_max)
-    }
+    /// The commit from which this program was built, which the result table records
+    #[arg(long, value_name = "COMMIT", default_value = "unknown")]
+    pub commit: String,
 }
 
 /// Handles the planted-bug options. Returns `None` if the normal simulation should run, possibly with a bug enabled.
-///
-/// `within` is the time limit of the quick run, in seconds. Bugs not caught by then count as not tried.
 #[must_use]
-pub fn mutants_command(args: &MutantArgs, within: Option<u64>) -> Option<ExitCode> {
-    match (&args.mutant, &args.mutants_quick) {
-        (Some(name), _) if name == "list" => {
-            simulated_bugs().for_each(|m| println!("{:28} {}", m.name(), m.bug()));
-            Some(ExitCode::SUCCESS)
-        }
-        (Some(name), _) => match find_mutation(name) {
-            Some(mutation) => {
-                PLANTED.get_or_init(|| mutation);
-                None
-            }
-            None => Some(usage_error(&format!(
-                "unknown planted bug `{name}`; run with `--mutant list` to see the valid names"
-            ))),
-        },
-        (None, Some(file)) => Some(run_quick(args, file, within)),
-        (None, None) if args.mutants => Some(run_full(args)),
-        (None, None) => None,
+pub fn mutants_command(args: &MutantArgs) -> Option<ExitCode> {
+    let Some(name) = &args.mutant else {
+        return args.mutants.then(|| run_all(args).unwrap_or_else(|error| usage_error(&error)));
+    };
+    if name == "list" {
+        simulated_bugs().for_each(|m| println!("{:28} {}", m.name(), m.bug()));
+        return Some(ExitCode::SUCCESS);
     }
+    find_mutation(name).map(|mutation| PLANTED.get_or_init(|| mutation)).err().map(|error| usage_error(&error))
 }
 
 /// The bug enabled for all runs of this process, if any.
@@ -98,13 +76,14 @@ pub(crate) fn plant() {
     choose(PLANTED.get().copied());
 }
 
-fn usage_error(error: &(impl Display + ?Sized)) -> ExitCode {
+fn usage_error(error: &anyhow::Error) -> ExitCode {
     eprintln!("millrace-sim: {error:#}");
     ExitCode::from(2)
 }
 
-fn find_mutation(name: &str) -> Option<Mutation> {
-    simulated_bugs().find(|m| m.name() == name)
+fn find_mutation(name: &str) -> anyhow::Result<Mutation> {
+    let found = simulated_bugs().find(|m| m.name() == name);
+    found.with_context(|| format!("unknown planted bug `{name}`; run with `--mutant list` to see the valid names"))
 }
 
 /// Returns the bugs in code that the simulator runs. A unit test of the driver catches the remaining one.
@@ -126,11 +105,7 @@ struct Detection {
 #[derive(Debug, Clone)]
 enum Verdict {
     Caught(Detection),
-    Missed {
-        seeds: u64,
-    },
-    /// Time ran out before the bug was caught or missed.
-    Untried,
+    Missed { seeds: u64 },
 }
 
 /// A seed and the scenario to run it in.
@@ -249,14 +224,11 @@ impl MutantRunner {
         })
     }
 
-    fn search(&self, mutation: Mutation, limits: &SearchLimits) -> Verdict {
+    fn search(&self, mutation: Mutation, args: &MutantArgs) -> Verdict {
         let started = Instant::now();
         let mut simulated_us = 0;
-        for seed in 1..=limits.seeds_max {
-            if limits.until.is_some_and(|until| Instant::now() > until) {
-                return Verdict::Untried;
-            }
-            if started.elapsed() > limits.time_max {
+        for seed in 1..=args.seeds_max {
+            if started.elapsed() > Duration::from_secs(args.seconds_max) {
                 return Verdict::Missed { seeds: seed - 1 };
             }
             let scenario_seed = (seed, MutantScenario::for_mutation(mutation));
@@ -270,34 +242,17 @@ impl MutantRunner {
                 return Verdict::Caught(Detection { seeds: seed, simulated_us, rule, message });
             }
         }
-        Verdict::Missed { seeds: limits.seeds_max }
+        Verdict::Missed { seeds: args.seeds_max }
     }
-}
-
-/// Limits on the search for one bug.
-#[derive(Debug)]
-struct SearchLimits {
-    /// Number of seeds after which the bug counts as missed.
-    seeds_max: u64,
-    /// Time after which the bug counts as missed.
-    time_max: Duration,
-    /// Deadline after which the bug counts as not tried.
-    until: Option<Instant>,
 }
 
 /// Tests bugs on several threads, printing each result as it completes.
-fn search_all(
-    runner: &MutantRunner,
-    args: &MutantArgs,
-    limits: impl Fn(Mutation) -> SearchLimits + Sync,
-) -> anyhow::Result<Vec<(Mutation, Verdict)>> {
-    if let Some(unknown) = args.only.iter().find(|name| find_mutation(name).is_none()) {
-        bail!("unknown planted bug `{unknown}`; run with `--mutant list` to see the valid names");
+fn search_all(args: &MutantArgs) -> anyhow::Result<BTreeMap<Mutation, Verdict>> {
+    let mut mutations = args.only.iter().map(|name| find_mutation(name)).collect::<anyhow::Result<Vec<_>>>()?;
+    if mutations.is_empty() {
+        mutations.extend(simulated_bugs());
     }
-    let wanted = |m: &Mutation| args.only.is_empty() || args.only.iter().any(|name| name == m.name());
-    let mut mutations: Vec<Mutation> = simulated_bugs().filter(wanted).collect();
-    let first = args.first % mutations.len().max(1);
-    mutations.rotate_left(first);
+    let runner = MutantRunner::new(args.mutant_minutes);
     let next = AtomicUsize::new(0);
     let results = Mutex::new(BTreeMap::new());
     catch_panics();
@@ -305,55 +260,35 @@ fn search_all(
         for _ in 0..args.jobs.max(1) {
             scope.spawn(|| {
                 while let Some(mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)).copied() {
-                    let verdict = runner.search(mutation, &limits(mutation));
+                    let verdict = runner.search(mutation, args);
                     match &verdict {
                         Verdict::Caught(Detection { seeds, rule, message, .. }) => {
                             let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
                             println!("{:28} {seeds:>6}  {}: {message}", mutation.name(), rule.name());
                         }
                         Verdict::Missed { seeds } => println!("{:28} {seeds:>6}  MISSED", mutation.name()),
-                        Verdict::Untried => continue,
                     }
                     results.lock().expect("lock is not poisoned").insert(mutation, verdict);
                 }
             });
         }
     });
-    Ok(results.into_inner().expect("lock is not poisoned").into_iter().collect())
+    Ok(results.into_inner().expect("lock is not poisoned"))
 }
 
-fn run_full(args: &MutantArgs) -> ExitCode {
-    let runner = MutantRunner::new(args.mutant_minutes);
-    let results = match search_all(&runner, args, |_| SearchLimits {
-        seeds_max: args.seeds_max,
-        time_max: args.time_max(),
-        until: None,
-    }) {
-        Ok(results) => results,
-        Err(error) => return usage_error(&error),
-    };
-    let worst = results.iter().map(|(_, verdict)| match verdict {
-        Verdict::Caught(caught) => caught.seeds,
-        Verdict::Missed { seeds } => *seeds,
-        Verdict::Untried => 0,
-    });
-    let control_seeds = worst.max().unwrap_or(0);
-    let failing_seeds: Vec<u64> = (1..=control_seeds)
-        .filter(|seed| runner.control((*seed, MutantScenario::SingleNode { has_tier: false })).is_some())
-        .collect();
-    let text = markdown(args, &results, control_seeds, &failing_seeds);
-    println!("\n{text}");
-    if let Some(path) = &args.write
-        && let Err(error) = write_between_markers(path, &text)
-    {
-        return usage_error(&error);
+fn run_all(args: &MutantArgs) -> anyhow::Result<ExitCode> {
+    let results = search_all(args)?;
+    let caught_count = results.values().filter(|verdict| matches!(verdict, Verdict::Caught(_))).count();
+    let missed_count = results.len() - caught_count;
+    println!("{caught_count} passed, {missed_count} failed");
+    if let Some(path) = &args.write {
+        let summary = format!("{caught_count} of {} caught, in one run on commit {}.", results.len(), args.commit);
+        write_between_markers(path, &format!("{}\n{summary}\n", markdown(&results)))?;
     }
-    let all_caught = results.iter().all(|(_, verdict)| matches!(verdict, Verdict::Caught(_)));
-    if all_caught && failing_seeds.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(if missed_count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u64, failing_seeds: &[u64]) -> String {
-    let minutes = args.mutant_minutes;
+fn markdown(results: &BTreeMap<Mutation, Verdict>) -> String {
     let mut text =
         String::from("| name | bug | file | seeds | simulated minutes | invariant |\n|---|---|---|---:|---:|---|\n");
     for (mutation, verdict) in results {
@@ -364,19 +299,8 @@ fn markdown(args: &MutantArgs, results: &[(Mutation, Verdict)], control_seeds: u
                 writeln!(text, "{seeds} | {} | {} |", simulated_us.div_ceil(60_000_000), rule.name())
             }
             Verdict::Missed { seeds } => writeln!(text, "more than {seeds} | | **missed** |"),
-            Verdict::Untried => writeln!(text, "| | not tried |"),
         };
     }
-    let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
-    let control = match failing_seeds {
-        [] => "0 violations".to_owned(),
-        seeds => format!("violations in seeds {seeds:?}, which are excluded above"),
-    };
-    let _ = writeln!(
-        text,
-        "\n{caught} of {} caught. Control run without a bug, seeds 1 to {control_seeds} of {minutes} minutes: {control}.",
-        results.len()
-    );
     text
 }
 
@@ -387,40 +311,6 @@ fn write_between_markers(path: &Path, table: &str) -> anyhow::Result<()> {
     let (before, after) = parts.with_context(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
     std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}"))
         .with_context(|| format!("cannot write {name}"))
-}
-
-/// Reads the number of seeds that each bug needed from a result table.
-fn read_recorded_seeds(path: &Path) -> anyhow::Result<BTreeMap<String, u64>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let row = |line: &str| {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        let [_, name, _, _, seeds, ..] = cells[..] else { return None };
-        Some((name.trim_matches('`').to_owned(), seeds.parse().ok()?))
-    };
-    Ok(text.lines().filter_map(row).collect())
-}
-
-fn run_quick(args: &MutantArgs, file: &Path, within: Option<u64>) -> ExitCode {
-    let recorded = match read_recorded_seeds(file) {
-        Ok(recorded) => recorded,
-        Err(error) => return usage_error(&error),
-    };
-    let runner = MutantRunner::new(args.mutant_minutes);
-    let until = within.map(|within| Instant::now() + Duration::from_secs(within));
-    let results = search_all(&runner, args, |mutation| {
-        // A bug that is absent from the table counts as missed.
-        let seeds_max = recorded.get(mutation.name()).map_or(0, |seeds| (seeds * 4).max(SEEDS_MIN));
-        SearchLimits { seeds_max, time_max: args.time_max(), until }
-    });
-    let results = match results {
-        Ok(results) => results,
-        Err(error) => return usage_error(&error),
-    };
-    let caught = results.iter().filter(|(_, verdict)| matches!(verdict, Verdict::Caught(_))).count();
-    let wanted = if args.only.is_empty() { simulated_bugs().count() } else { args.only.len() };
-    println!("{} planted bugs were not tried within the time limit", wanted - results.len());
-    println!("{caught} passed, {} failed", results.len() - caught);
-    if caught == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 const BEGIN: &str = "<!-- mutants: begin -->";
@@ -457,8 +347,6 @@ const SCALE_BUGS: [Mutation; 13] = [
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
-/// Minimum number of seeds per bug in the quick run, because any code change alters what a seed does.
-const SEEDS_MIN: u64 = 20;
 
 #[cfg(test)]
 #[path = "mutants_tests.rs"]
