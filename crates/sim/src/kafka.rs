@@ -89,7 +89,7 @@ pub(crate) enum Connection {
 }
 
 /// Statistics of one run.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct KafkaCounts {
     pub(crate) batches: u64,
     /// Acknowledgements of batches whose offsets were already known.

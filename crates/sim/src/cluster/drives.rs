@@ -87,8 +87,8 @@ impl Cluster {
         let tear = self.rng.pick(&TearMode::ALL);
         self.note(node, format_args!("loses {id:?}, which keeps these sectors in flight: {tear:?}"));
         self.counts.drives_failed += 1;
+        self.check_before_crash();
         for shard in self.nodes[node].directory.drives.shards_on(id) {
-            self.check_before_crash(node, shard);
             let Process { shards, statuses, .. } = self.process(node);
             let drive = ShardDrive { state: DriveState::Failed, ..shards[shard].drive };
             shards[shard].machine = None;

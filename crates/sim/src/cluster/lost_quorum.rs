@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use model::{GroupId, NodeId};
-use replication::control::{ClusterRequest, Group, RecoveryMode};
+use replication::control::{ClusterRequest, Group, Recovery, RecoveryMode};
 use replication::membership::Role;
 
-use super::Cluster;
 use super::clients::LONG_STREAM;
 use super::oracle::is_quorum;
 use super::stalled_group::Isolation;
+use super::{Cluster, NodeEvent};
 use crate::payload::Attempt;
 
 /// The progress of one loss. The lists of numbers are the lost machines.
@@ -138,8 +138,8 @@ impl Cluster {
 
     /// Repeats the command for as long as it is needed. Returns true once no group has a member on a lost machine.
     ///
-    /// Like `millrace cluster recover`, it continues until each order has been executed. An order becomes void if its
-    /// node moves to a new epoch first.
+    /// An order becomes void if its node moves to a new epoch before executing it. `millrace cluster recover` then
+    /// tells the operator to repeat it.
     fn recover(&mut self, lost: &[usize]) -> bool {
         let ids: Vec<NodeId> = lost.iter().map(|node| self.nodes[*node].id()).collect();
         let lacks_quorum = |group| !is_quorum(self.oracle.configuration(group), |id| !ids.contains(&id));
@@ -149,6 +149,14 @@ impl Cluster {
             return false;
         }
         self.groups().all(|group| self.member_nodes(group).iter().all(|node| !lost.contains(node)))
+    }
+
+    /// Sometimes kills a node before it can restart a group without a survivor. With drives, the order is then void.
+    pub(super) fn threaten_recovery(&mut self, recovery: &Recovery) {
+        let node = self.find_node(recovery.store.node).filter(|_| self.has_faults && recovery.survivor.is_none());
+        if let Some(node) = node.filter(|_| self.rng.one_in(2)) {
+            self.schedule_on(node, 0, NodeEvent::Stop);
+        }
     }
 
     /// Releases a group from the appends after an entry. Its clients start again, because sequence numbers may repeat.

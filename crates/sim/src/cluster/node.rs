@@ -261,8 +261,9 @@ impl Cluster {
 
     /// Ends a node's process, if it has one, and schedules the next start.
     pub(super) fn kill(&mut self, node: usize) {
-        let shards_count = self.nodes[node].process.as_ref().map_or(0, |process| process.shards.len());
-        (0..shards_count).for_each(|shard| self.check_before_crash(node, shard));
+        if self.is_running(node) {
+            self.check_before_crash();
+        }
         let Some(process) = self.nodes[node].process.take() else { return };
         let tear = self.rng.pick(&TearMode::ALL);
         self.note(node, format_args!("dies, and keeps these sectors in flight: {tear:?}"));
@@ -305,6 +306,7 @@ impl Cluster {
             let after_us = self.rng.between(100_000, 2_000_000);
             self.schedule_on(node, after_us, NodeEvent::LostState);
         }
+        self.check_all_shards()?;
         self.check_recovered_replicas(node)
     }
 
@@ -316,8 +318,7 @@ impl Cluster {
         machine.start(now, &mut effects);
         statuses[shard] = machine.replicas(now);
         self.publish_replicas(node, shard)?;
-        self.execute(node, shard, effects)?;
-        self.check_shard(node, shard)
+        self.execute(node, shard, effects)
     }
 
     /// Recovers as a server does: after corruption, it moves to a new epoch and tries again.

@@ -51,13 +51,19 @@ pub(super) struct RunningShard {
     pub(super) timer_us: Option<u64>,
     pub(super) paused_until_us: u64,
     pub(super) steps_count: u64,
-    /// The applied index at which each replica was last compared with the others.
-    pub(super) compared: BTreeMap<GroupId, u64>,
+    pub(super) checked: BTreeMap<GroupId, CheckedIndexes>,
     pub(super) snapshots_installed: u64,
     /// The earliest time at which the shard renews its allowance.
     pub(super) renewal_us: u64,
     /// The time at which it published its status.
     pub(super) published_us: u64,
+}
+
+/// The applied indexes at which the oracle has last seen a replica, and last compared it with the others.
+#[derive(Default)]
+pub(super) struct CheckedIndexes {
+    pub(super) seen: u64,
+    pub(super) compared: Option<u64>,
 }
 
 /// The agent, and the state of the task that runs it.
@@ -86,7 +92,7 @@ impl RunningShard {
             timer_us: None,
             paused_until_us: 0,
             steps_count: 0,
-            compared: BTreeMap::new(),
+            checked: BTreeMap::new(),
             snapshots_installed: 0,
             renewal_us: 0,
             published_us: 0,

@@ -19,7 +19,7 @@ use crate::run::{catch, print_speed};
 use crate::violation::{ScenarioViolation, violation};
 
 /// The result of one seed.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ClusterRunResult {
     pub(crate) simulated_us: u64,
     pub(crate) violation: Option<ScenarioViolation>,
@@ -33,7 +33,7 @@ pub(crate) struct ClusterRunResult {
 macro_rules! counts {
     ($($(#[$doc:meta])* $field:ident,)*) => {
         /// Statistics of one or more runs.
-        #[derive(Debug, Clone, Copy, Default)]
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
         pub(super) struct ClusterCounts {
             $($(#[$doc])* pub(super) $field: u64,)*
             /// The crashes that each of [`MoveStep::ALL`] has triggered.
@@ -100,6 +100,8 @@ counts! {
     removals,
     /// Groups that were recovered from a lost quorum.
     recoveries,
+    /// Orders for a recovery that were replaced before their node had executed them.
+    void_orders,
     kills,
     partitions,
     pauses,
@@ -218,7 +220,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     let total = Mutex::new(ClusterCounts::default());
     let code = all.for_each(trace, init_thread, |seed, trace| {
         let result = scenario.run(seed, all.check_interval, trace);
-        let differs = || all.twice && scenario.run(seed, all.check_interval, None).digests != result.digests;
+        let differs = || all.twice && scenario.run(seed, all.check_interval, None) != result;
         let violation = result.violation.clone().or_else(|| differs().then(|| violation!("two runs differ")));
         if let Some(message) = &violation {
             let report = &result.report;
@@ -270,6 +272,9 @@ impl ClusterCounts {
         let Self { forwarded, outcome_queries, follower_reads, configurations, joins, removals, recoveries, .. } = self;
         println!("{forwarded} requests forwarded, {outcome_queries} outcome queries, {follower_reads} follower reads");
         println!("{configurations} configurations, {joins} nodes joined, {removals} removed, {recoveries} recoveries");
+        if *recoveries > 0 {
+            println!("{} orders for a recovery were repeated", self.void_orders);
+        }
         let is_swarm = matches!(scenario.kind, ScenarioKind::Swarm(_));
         if scenario.has_tier || is_swarm {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;

@@ -68,6 +68,7 @@ impl Cluster {
         let leader = new.target().leader.0;
         self.note(node, format_args!("applies the target {voters:?} of {group:?}, led by {leader}: {reason:?}"));
         if let Some(recovery) = new.assignment.recovery.filter(|order| Some(*order) != old.assignment.recovery) {
+            self.counts.void_orders += u64::from(old.pending_recovery().is_some());
             self.observe_recovery(group, &recovery)?;
         }
         let mut replaced = old.target().voters.iter().filter(|it| !voters.contains(&it.node.0));
@@ -95,6 +96,7 @@ impl Cluster {
         history.forced_index = recovery.index;
         history.record(recovery.configuration());
         self.counts.recoveries += 1;
+        self.threaten_recovery(recovery);
         if recovery.survivor.is_none() {
             self.forget_appends_after(group, 0);
         }

@@ -4,8 +4,8 @@
 //! - it has rejected no valid peer message, and detects lost state only on an old backup;
 //! - replicas that have applied the same entry have the same state.
 //!
-//! All of them also run after each start, before each crash and at the end of the run. They draw no random number and
-//! change no shard, so the [`CheckInterval`] does not affect the history.
+//! All of them also run on all shards after each start, before each crash and at the end of the run. They draw no
+//! random number and change no shard, so the [`CheckInterval`] does not affect the history.
 
 use engine::shard::ReplicaReport;
 
@@ -41,24 +41,20 @@ impl Cluster {
         self.check_replica_reports(node, shard, interval.entries)
     }
 
-    /// Runs all checks on a shard, if it runs.
-    pub(in crate::cluster) fn check_shard(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
-        self.check_internals(node, shard)?;
-        self.check_replica_reports(node, shard, 1)
-    }
-
-    /// Runs all checks on a shard that is about to lose its memory. A violation ends the run after the current event.
-    pub(in crate::cluster) fn check_before_crash(&mut self, node: usize, shard: usize) {
-        let result = self.check_shard(node, shard);
-        self.violation = self.violation.take().or(result.err());
-    }
-
-    /// Runs all checks on all shards, at the end of a run.
+    /// Runs all checks on all shards. A replica is compared with those at its index, and those that reach it later.
     pub(in crate::cluster) fn check_all_shards(&mut self) -> Result<(), ScenarioViolation> {
         for node in self.running_nodes() {
-            (0..self.process(node).shards.len()).try_for_each(|shard| self.check_shard(node, shard))?;
+            for shard in 0..self.process(node).shards.len() {
+                self.check_internals(node, shard)?;
+                self.check_replica_reports(node, shard, 1)?;
+            }
         }
         self.violation.take().map_or(Ok(()), Err)
+    }
+
+    /// Runs all checks before a shard loses its memory. A violation ends the run after the current event.
+    pub(in crate::cluster) fn check_before_crash(&mut self) {
+        self.violation = self.check_all_shards().err();
     }
 
     fn check_internals(&mut self, node: usize, shard: usize) -> Result<(), ScenarioViolation> {
@@ -81,11 +77,12 @@ impl Cluster {
         }
     }
 
-    /// Verifies that each term has one leader. Compares the replicas whose applied index is a multiple of `entries`.
+    /// Verifies that each term has one leader. Compares a replica if its applied index is a multiple of `entries`, or
+    /// if another replica has left its digest there.
     fn check_replica_reports(&mut self, node: usize, shard: usize, entries: u64) -> Result<(), ScenarioViolation> {
         let Self { nodes, oracle, .. } = self;
         let Some(process) = &mut nodes[node].process else { return Ok(()) };
-        let RunningShard { machine: Some(machine), compared, .. } = &mut process.shards[shard] else { return Ok(()) };
+        let RunningShard { machine: Some(machine), checked, .. } = &mut process.shards[shard] else { return Ok(()) };
         for replica in machine.replica_reports() {
             let ReplicaReport { group, term, applied_index: index, .. } = replica;
             let history = &mut oracle.groups[group.0 as usize];
@@ -99,7 +96,11 @@ impl Cluster {
                 continue;
             }
             history.applied_index = history.applied_index.max(index);
-            if !index.is_multiple_of(entries) || compared.insert(group, index) == Some(index) {
+            let checked = checked.entry(group).or_default();
+            let has_advanced = std::mem::replace(&mut checked.seen, index) != index;
+            let is_due =
+                index.is_multiple_of(entries) || (has_advanced && oracle.digests.contains_key(&(group, index)));
+            if !is_due || checked.compared.replace(index) == Some(index) {
                 continue;
             }
             let digest = machine.digest(group);
