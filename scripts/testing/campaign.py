@@ -10,7 +10,6 @@ import dataclasses
 import itertools
 import os
 import re
-import resource
 import shlex
 import subprocess
 import threading
@@ -62,8 +61,8 @@ MODES = [
 MINUTES_DEFAULT = 20
 # A mode keeps its turn until its seeds have used this much CPU time, so the cheap modes get more seeds.
 TURN_CPU_SECONDS = 2
-# The kernel kills a seed that uses more, and the campaign reports it as a violation.
-SEED_CPU_SECONDS_MAX = 600
+# A seed that takes longer is killed, and reported as a violation.
+SEED_SECONDS_MAX = 900
 # A seed is short, so the allocator need not return memory to the kernel. That saves a tenth of the CPU time.
 ENVIRONMENT = os.environ | {"MIMALLOC_PURGE_DELAY": "-1"}
 
@@ -143,8 +142,10 @@ def run_seed(command):
     # In a process group of its own, a seed does not receive the terminal's Ctrl-C.
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, env=ENVIRONMENT, text=True, errors="replace", process_group=0, **streams) as process:
-        resource.prlimit(process.pid, resource.RLIMIT_CPU, (SEED_CPU_SECONDS_MAX, SEED_CPU_SECONDS_MAX))
+        timeout = threading.Timer(SEED_SECONDS_MAX, process.kill)
+        timeout.start()
         output = process.stdout.read()
+        timeout.cancel()
         _, status, usage = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
     cpu_seconds = usage.ru_utime + usage.ru_stime

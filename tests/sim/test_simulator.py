@@ -58,6 +58,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--consumers --kafka --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--consumers --restore --minutes 1", 1, 2, 5),
         "--kafka --seeds 1..2 --minutes 1 --twice",
+        # A shard starts twice in one term, and a compactor from the first start continues its pass.
+        "--kafka --seed 1798730425033 --minutes 1",
         pytest.param("--kafka --nodes 3 --tier --seeds 2..3 --minutes 1", marks=pytest.mark.full),
         *split_seeds("--kafka --restore --minutes 1", 2, 3, 4),
         "--kafka --restore --seed 103 --minutes 1",
