@@ -226,8 +226,9 @@ def test_a_recovery_whose_order_has_become_void_fails_and_can_be_repeated(tmp_pa
             result = command.result()
         if host.peer in result.stderr and "incomplete" not in result.stderr:
             pytest.skip("the controller has marked the host as down before the command could send its order")
-        assert result.returncode == 2 and "run this command again" in result.stderr, result
-        wait_until(lambda: cluster.try_manage(*recover).returncode == 0, "the recovery", 120)
+        assert result.returncode == 2 and "again, but without the lost nodes" in result.stderr, result
+        repeated = cluster.manage("recover", "--yes", "--allow-empty-raft-groups")
+        assert [group["survivor"] for group in repeated["groups"]] == [None]
         cluster.forget(*lost)
         cluster.wait_until_healthy()
     finally:

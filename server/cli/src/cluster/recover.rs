@@ -184,7 +184,8 @@ async fn await_recovery(
             Ok(plan) if plan.groups.iter().any(had_order) => {
                 let message =
                     "the recovery is incomplete, because a node has restarted or failed before doing its part";
-                return Err(CommandError::new(message).hint("run this command again").into());
+                let hint = "run this command again, but without the lost nodes, which it has already removed";
+                return Err(CommandError::new(message).hint(hint).into());
             }
             Ok(_) => {}
             Err(error) => line += &format!(": {error}"),
