@@ -217,18 +217,22 @@ impl History {
 
     /// Describes an acknowledged record that a subscriber has yet to receive, if there is one.
     pub(super) fn find_undelivered(&self) -> Option<String> {
-        self.subscribers.iter().find_map(|(number, subscriber)| {
-            if let Some(key) = subscriber.sharing.pending_replays().find(|key| !self.streams[key].may_be_deleted) {
-                return Some(format!("subscriber {number} has not received {key:?} again after a seek"));
-            }
-            let delivered = |key: &StreamKey| subscriber.delivered.get(key).copied().unwrap_or(0);
-            let (key, stream) = self.streams.iter().find(|(key, stream)| {
-                let is_owed = subscriber.start == ConsumerStart::Earliest || subscriber.is_owed_below(stream, u64::MAX);
-                subscriber.follows(stream) && is_owed && !stream.may_be_deleted && delivered(key) < stream.acked_end
-            })?;
-            let StreamHistory { name, acked_end, .. } = stream;
-            Some(format!("subscriber {number} stays at {} of {acked_end} in `{name}` {key:?}", delivered(key)))
-        })
+        self.subscribers.keys().find_map(|number| self.find_undelivered_to(*number))
+    }
+
+    /// Describes a record that one subscriber has yet to receive, if there is one.
+    pub(super) fn find_undelivered_to(&self, number: u64) -> Option<String> {
+        let subscriber = self.subscribers.get(&number)?;
+        if let Some(key) = subscriber.sharing.pending_replays().find(|key| !self.streams[key].may_be_deleted) {
+            return Some(format!("subscriber {number} has not received {key:?} again after a seek"));
+        }
+        let delivered = |key: &StreamKey| subscriber.delivered.get(key).copied().unwrap_or(0);
+        let (key, stream) = self.streams.iter().find(|(key, stream)| {
+            let is_owed = subscriber.start == ConsumerStart::Earliest || subscriber.is_owed_below(stream, u64::MAX);
+            subscriber.follows(stream) && is_owed && !stream.may_be_deleted && delivered(key) < stream.acked_end
+        })?;
+        let StreamHistory { name, acked_end, .. } = stream;
+        Some(format!("subscriber {number} stays at {} of {acked_end} in `{name}` {key:?}", delivered(key)))
     }
 }
 

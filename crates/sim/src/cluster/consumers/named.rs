@@ -22,6 +22,8 @@ pub(super) struct NamedConsumer {
     is_permanent: bool,
     /// The ID of each of its processes. A consumer with one process always has the same member.
     members: Vec<MemberId>,
+    /// True if it has had only one process from the start, so no stream ever waits for its commit.
+    is_single: bool,
     /// True if it starts sessions before it is active.
     is_eager: bool,
     is_active: bool,
@@ -65,6 +67,7 @@ impl ConsumerWorkload {
             id: None,
             is_permanent,
             members: (0..members_count).map(|_| MemberId(self.rng.below(u64::MAX))).collect(),
+            is_single: members_count == 1,
             is_eager: !self.rng.one_in(3),
             is_active: false,
             has_shrunk: members_count == 1,
@@ -101,6 +104,10 @@ impl ConsumerWorkload {
         }
         consumer.is_active |= is_active_anywhere(cluster, key);
         let is_active = consumer.is_active;
+        // A commit reminds a group of its stream, and would hide that the group has missed the last append.
+        let delays_commits = consumer.is_single
+            && !cluster.has_faults
+            && (cluster.now_us < self.writes_until_us || self.history.find_undelivered_to(number).is_some());
         let group = self.rng.pick(cluster.routes.data_groups());
         let Some(node) = self.pick_node(cluster) else { return };
         if is_active {
@@ -115,7 +122,9 @@ impl ConsumerWorkload {
             }
         }
         // Through the same node, a commit often reaches the group while the seek is still being written.
-        self.commit(cluster, node, number, key, group);
+        if !delays_commits {
+            self.commit(cluster, node, number, key, group);
+        }
     }
 
     /// Starts a session for one process, if that has none. During the faults, it sometimes replaces one.

@@ -7,7 +7,7 @@ use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::claim::CreateToken;
 use model::{GroupId, Holder, Slot, StreamName};
 
-use super::{Caller, ConsumerWorkload};
+use super::{Caller, ConsumerWorkload, TICK_US};
 use crate::cluster::Cluster;
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
 use crate::violation::ScenarioViolation;
@@ -36,7 +36,11 @@ impl ConsumerWorkload {
         if cluster.has_faults {
             self.writes_until_us = cluster.now_us + LAST_WRITES_US;
         }
-        if cluster.now_us >= self.writes_until_us || !self.rng.one_in(4) {
+        if cluster.now_us >= self.writes_until_us {
+            return;
+        } else if cluster.now_us + TICK_US >= self.writes_until_us {
+            return self.write_last_appends(cluster);
+        } else if !self.rng.one_in(4) {
             return;
         }
         let stream = self.rng.skewed(IDLE.start, 1);
@@ -47,6 +51,15 @@ impl ConsumerWorkload {
                 cluster.submit_and_forget(node, Op::DeleteStream { target });
             }
         } else {
+            let (call, op) = self.next_append(cluster, stream);
+            self.submit(cluster, Caller::Writer(call), op);
+        }
+    }
+
+    /// Appends to each stream a few times at once, so that the last append often arrives during a turn. No later append
+    /// then reminds the group of that stream.
+    fn write_last_appends(&mut self, cluster: &mut Cluster) {
+        for stream in (0..IDLE.start).cycle().take(3 * IDLE.start) {
             let (call, op) = self.next_append(cluster, stream);
             self.submit(cluster, Caller::Writer(call), op);
         }
