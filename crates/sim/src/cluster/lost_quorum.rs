@@ -139,7 +139,7 @@ impl Cluster {
     /// Repeats the command for as long as it is needed. Returns true once no group has a member on a lost machine.
     ///
     /// An order becomes void if its node moves to a new epoch before executing it. `millrace cluster recover` then
-    /// tells the operator to repeat it.
+    /// fails, and the operator must repeat it.
     fn recover(&mut self, lost: &[usize]) -> bool {
         let ids: Vec<NodeId> = lost.iter().map(|node| self.nodes[*node].id()).collect();
         let lacks_quorum = |group| !is_quorum(self.oracle.configuration(group), |id| !ids.contains(&id));

@@ -118,7 +118,7 @@ pub(crate) fn join_rows(row: &Row, next: &Row, now_s: u32) -> Option<Row> {
         frames_count: row.frames_count.saturating_add(next.frames_count),
         records_count: row.records_count + next.records_count,
         metered_bytes,
-        arrived_s: planted!(arrived_s, JoinedRowExpiresEarly => row.arrived_s),
+        arrived_s: planted!(row.arrived_s.max(next.arrived_s), JoinedRowExpiresEarly => row.arrived_s),
         ..*row
     })
 }

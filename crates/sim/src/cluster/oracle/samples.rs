@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::cluster::process::RunningShard;
 use crate::violation::{ScenarioViolation, violation};
 
-/// How often the sampled checks run.
+/// The intervals of the sampled checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CheckInterval {
     /// The steps of a shard between two checks of its invariants and statistics.

@@ -53,7 +53,7 @@ fn a_compactor_cannot_join_the_pass_of_a_shard_that_has_reopened_in_the_same_ter
         assert!(step(&mut rig, &mut compactor) && compactor.plan().is_some());
         (rig, compactor)
     };
-    let (_, mut earlier) = begin_pass(0);
+    let (_, earlier) = begin_pass(0);
     let (mut rig, compactor) = begin_pass(1_000);
 
     let reply = rig.request(earlier.request());
