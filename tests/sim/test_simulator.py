@@ -5,6 +5,7 @@
 """
 
 import os
+import re
 
 import pytest
 
@@ -38,7 +39,7 @@ def split_seeds(mode, first, default_end, end):
         *split_seeds("--operator recover --minutes 1", 1, 2, 3),
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
-        # A node with drives restarts before it has executed the order to restart a group.
+        # It found a void order for a recovery, but its history has changed since; see the next test.
         pytest.param("--swarm --consumers --seed 650001002 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
         pytest.param("--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice", marks=pytest.mark.full),
@@ -68,6 +69,12 @@ def split_seeds(mode, first, default_end, end):
 )
 def test_a_few_seeds_violate_no_invariant(arguments):
     simulate(arguments)
+
+
+@pytest.mark.full
+def test_a_group_recovers_although_its_order_becomes_void():
+    """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
+    assert re.search(r"^[1-9]\d* orders for a recovery were repeated", simulate("--swarm --seed 850 --minutes 1"), re.M)
 
 
 @pytest.mark.full
