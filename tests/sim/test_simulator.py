@@ -49,6 +49,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--classes --minutes 1 --twice", 1, 2, 3),
         *split_seeds("--lasting", 1, 2, 4),
+        # An append waits on an isolated leader until its timeout.
+        pytest.param("--lasting --seed 1798741488005", marks=pytest.mark.full),
         *split_seeds("--stalled-group", 1, 2, 4),
         *split_seeds("--stalled-group --tier", 1, 2, 4),
         pytest.param("--races --seeds 1..2 --minutes 1", marks=pytest.mark.full),

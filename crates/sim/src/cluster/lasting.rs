@@ -57,8 +57,8 @@ struct StreamWriter {
     /// The append in flight.
     attempt: Option<u64>,
     acked_end: u64,
-    /// The time of the last acknowledgement.
-    acked_us: u64,
+    /// The time of the first attempt since the last acknowledgement. The writer retries until it gets the next one.
+    waiting_since_us: Option<u64>,
 }
 
 /// One run.
@@ -138,8 +138,8 @@ impl LastingScenario<'_> {
                 let stream = numbers.find(|at| self.cluster.target(*at).group == group).expect("names hash evenly");
                 let count = self.cluster.streams.len().max(stream + 1);
                 self.cluster.streams.resize_with(count, StreamOutcomes::default);
-                let acked_us = self.cluster.now_us;
-                self.writers.push(StreamWriter { stream, body_bytes, attempt: None, acked_end: 0, acked_us });
+                let writer = StreamWriter { stream, body_bytes, attempt: None, acked_end: 0, waiting_since_us: None };
+                self.writers.push(writer);
             }
         }
     }
@@ -234,9 +234,9 @@ impl LastingScenario<'_> {
                 let end = self.cluster.streams[writer.stream].acked_end;
                 let now_us = self.cluster.now_us;
                 if std::mem::replace(&mut writer.acked_end, end) < end {
-                    writer.acked_us = now_us;
+                    writer.waiting_since_us = None;
                 }
-                if now_us - writer.acked_us > STALL_US_MAX {
+                if writer.waiting_since_us.is_some_and(|since_us| now_us - since_us > STALL_US_MAX) {
                     return Err(violation!(
                         "s{} had no acknowledgement for {} s",
                         writer.stream,
@@ -253,9 +253,10 @@ impl LastingScenario<'_> {
         let writer = &mut self.writers[at];
         let is_waiting = writer.attempt.is_some_and(|attempt| cluster.pending.contains_key(&attempt));
         let is_bulk = load == Load::Bulk && writer.body_bytes > SMALL_BYTES;
-        if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS)) {
+        if is_waiting || !(is_bulk || cluster.rng.one_in(LIGHT_ROUNDS) || writer.waiting_since_us.is_some()) {
             return;
         }
+        writer.waiting_since_us.get_or_insert(cluster.now_us);
         let Some(leader) = cluster.leader_of(cluster.target(writer.stream).group) else { return };
         let attempt = cluster.next_token(leader);
         let context = cluster.request_context(0, writer.stream);
@@ -309,5 +310,6 @@ const LIGHT_ROUNDS: u64 = 6;
 const DETECTION_US: u64 = 30_000_000;
 const SETTLING_US: u64 = 10_000_000;
 const STEADY_US: u64 = 25_000_000;
-const STALL_US_MAX: u64 = 12_000_000;
+/// An isolated leader reports an unknown outcome after 10 s. The retry must then succeed within one more second.
+const STALL_US_MAX: u64 = 11_000_000;
 const RECOVERY_US_MAX: u64 = 120_000_000;
