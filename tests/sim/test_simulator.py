@@ -41,6 +41,8 @@ def split_seeds(mode, first, default_end, end):
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         # It found a void order for a recovery, but its history has changed since; see the next test.
         pytest.param("--swarm --consumers --seed 650001002 --minutes 2", marks=pytest.mark.full),
+        # A recovery leaves four nodes for five replicas.
+        pytest.param("--swarm --kafka --tier --seed 1798741488008 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
         pytest.param("--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--operator drives --minutes 1", 1, 2, 4),

@@ -136,7 +136,7 @@ impl Cluster {
         (lost_count > tolerated_count).then(|| replicas.map(|replica| replica.applied_index).max().unwrap_or(0))
     }
 
-    /// Repeats the command for as long as it is needed. Returns true once no group has a member on a lost machine.
+    /// Repeats the command for as long as it is needed. Returns true once only new nodes can replace lost members.
     ///
     /// An order becomes void if its node moves to a new epoch before executing it. `millrace cluster recover` then
     /// fails, and the operator must repeat it.
@@ -148,7 +148,12 @@ impl Cluster {
             self.command(ClusterRequest::Recover { lost: ids, mode: RecoveryMode::ExecuteWithEmptyGroups });
             return false;
         }
-        self.groups().all(|group| self.member_nodes(group).iter().all(|node| !lost.contains(node)))
+        self.groups().all(|group| {
+            let members = self.member_nodes(group);
+            // With fewer nodes than its replication factor, a group keeps a lost voter until the operator adds a node.
+            let mut remaining = self.oracle.map.nodes().filter_map(|node| self.find_node(node.facts.id));
+            members.iter().all(|node| !lost.contains(node)) || remaining.all(|node| members.contains(&node))
+        })
     }
 
     /// Sometimes kills a node before it can restart a group without a survivor. With drives, the order is then void.
