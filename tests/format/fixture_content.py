@@ -1,4 +1,4 @@
-"""The content of the fixtures: how 0.5.0 writes it, and how its clients continue with a later version.
+"""The content of the fixtures: how a release writes it, and how its clients continue with a later version.
 
 Each kind of content is written in two *eras*, under names that start with the era. A checkpoint or a full backup
 separates the eras, so that each kind is both in a checkpoint and in the log, or in both backups.
@@ -7,11 +7,12 @@ The `write` functions describe committed archives, so changing them has no effec
 """
 
 import contextlib
+import re
 
 import grpc
 
 import raw_http
-from fixture_servers import ROOT_TOKEN, Client, as_principal, succeed
+from fixture_servers import GROUPS_COUNT, ROOT_TOKEN, Client, as_principal, succeed
 from fixture_state import KEY_HEADER, VARYING, read_partition, read_stream
 from grpc_client import ReflectionClient, detail, plain
 from millrace_process import wait_until
@@ -25,16 +26,19 @@ FOREVER = {"retention_policy": {"infinite": {}}}
 TOPIC_FOREVER = {"retention.ms": -1}
 CENTURY_MS = 100 * 365 * 86_400_000
 BULK_RECORD_BYTES = 1_000_000
+# So many streams fall into every data group.
+SPREAD_STREAMS_COUNT = 12 * GROUPS_COUNT
 
 
 def write_era(server, era):
-    """Writes every kind of content. Returns what its clients remember: their tokens and the writer's last batch."""
+    """Writes every kind of content. Returns what its clients remember: tokens, the writer's last batch and cursors."""
     basin = create_basin(server, f"{era}-basin")
     write_streams(server, basin, era)
     write_consumers(basin)
     write_topics(server, era)
     write_transactions(server, era)
-    return {"tokens": write_access(basin, era), "writer": write_idempotently(server, basin)}
+    memory = {"tokens": write_access(basin, era), "writer": write_idempotently(server, basin)}
+    return memory | {"cursors": write_seek(create_team(server, era))}
 
 
 def change_early_era(server):
@@ -110,6 +114,34 @@ def write_consumers(basin):
     succeed(basin.stream("rooms/a").append("pending"))
     create_consumer(basin, "from-now", prefix="rooms/")
     succeed(basin.create_stream(name="rooms/c").append("pending"))
+
+
+def create_team(server, era):
+    """Creates a basin, streams and a consumer whose holder is a principal. Returns the root's client of that basin."""
+    basin = Client(server, f"{era}-team")
+    scope = {"basins": {"exact": basin.name}, "streams": {"prefix": ""}, "consumers": {"prefix": ""}}
+    scope["ops"] = ["create-basin", "create-stream", "read", "list-streams", "manage-consumers"]
+    secret = basin.call("POST", "/access-tokens", {"id": basin.name, "scope": scope})["access_token"]
+    team = Client(server, basin.name, secret)
+    team.create_basin({"default_stream_config": FOREVER}, basin.name)
+    create_consumer(team, "replayer", start="earliest")
+    for name in ("replayed", "unread"):
+        team.create_stream(name=name)
+    return basin
+
+
+def write_seek(basin):
+    """Moves `replayer` back, and deletes a record that it has not read. Returns its cursors from before the seek."""
+    succeed(basin.stream("replayed").append("first", "second"))
+    with Subscription(basin, consumer="replayer") as session:
+        session.take(2)
+        succeed(commit(basin, session.cursors(), "replayer"))
+    basin.call("POST", "/consumers/replayer/seek", {"to": "earliest"})
+    succeed(basin.stream("replayed").append("after the seek"))
+    succeed(basin.stream("unread").append("lost"))
+    basin.call("DELETE", "/streams/unread")
+    wait_until(lambda: lag(basin, "replayer")["records_behind"] == 3, "the deleted record is no longer pending")
+    return session.cursors()
 
 
 def write_access(basin, era):
@@ -231,6 +263,23 @@ def write_transactions(server, era):
     TransactionClient(server, transactional_id=f"{era}-open", timeout_ms=900_000).start().write(topic, [b"open"])
 
 
+def renew_catalogs(server, folder, name):
+    """Changes every Raft group, and waits until each has a new catalog in `folder/bucket`. Returns the new streams."""
+
+    def catalogs(group):
+        paths = folder.glob(f"bucket/catalog/{group:08x}/*")
+        return {path.name for path in paths if re.fullmatch(r"[0-9a-f]{16}-[0-9a-f]{16}", path.name)}
+
+    before = {group: catalogs(group) for group in range(1 + GROUPS_COUNT)}
+    basin = create_basin(server, f"{name}{VARYING}")
+    streams = [basin.create_stream(name=f"stream-{number}") for number in range(SPREAD_STREAMS_COUNT)]
+    for stream in streams:
+        succeed(stream.append("first"))
+    for group, names in before.items():
+        wait_until(lambda: catalogs(group) - names, f"Raft group {group} has a new catalog", 60, 0.2)
+    return streams
+
+
 # ---------------------------------------------------------------- after the upgrade
 
 
@@ -241,6 +290,9 @@ def continue_era(server, era, memory):
     retry_idempotent_append(server, basin, memory["writer"])
     continue_streams(server, basin, era)
     continue_consumer(basin)
+    # Version 0.5.0 has no seek.
+    if "cursors" in memory:
+        continue_after_seek(Client(server, f"{era}-team"), memory["cursors"])
     continue_topics(server, era)
 
 
@@ -307,6 +359,16 @@ def continue_consumer(basin):
     wait_until(lambda: lag(basin, "indexer")["records_behind"] == 0, "the consumer has caught up")
 
 
+def continue_after_seek(basin, earlier_cursors):
+    """The generation of the position makes the earlier cursors stale, so their commit must not undo the seek."""
+    commit(basin, earlier_cursors, "replayer")
+    assert lag(basin, "replayer")["records_behind"] == 3
+    with Subscription(basin, consumer="replayer") as session:
+        assert session.take(3) == {"replayed": ["first", "second", "after the seek"]}
+        succeed(commit(basin, session.cursors(), "replayer"))
+    wait_until(lambda: lag(basin, "replayer")["records_behind"] == 0, "the consumer has caught up")
+
+
 def continue_topics(server, era):
     orders, ledger, open_topic = f"{era}-orders", f"{era}-ledger", f"{era}{VARYING}"
     end = read_partition(server, orders, 0)["end"]
@@ -325,5 +387,5 @@ def continue_topics(server, era):
 
 
 def wait_for_compaction(server, era):
-    """Waits until the record of `continue_topics` has replaced one that 0.5.0 had compacted."""
+    """Waits until the record of `continue_topics` has replaced one that the earlier version had compacted."""
     wait_for_offsets(server, f"{era}-compacted", [8, 9, 10, 11])

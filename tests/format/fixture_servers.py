@@ -15,6 +15,8 @@ from millrace_process import wait_until  # noqa: E402
 
 ROOT_TOKEN = "the-root-token-of-the-fixtures"
 JOIN_SECRET = "the-join-secret-of-the-fixture-clusters"
+# The number of data groups in every fixture.
+GROUPS_COUNT = 4
 CENTURY_SECS = 100 * 365 * 86_400
 # Offsets and transactional IDs expire by the settings of the server that opens a fixture.
 ARGUMENTS = [
@@ -23,7 +25,13 @@ ARGUMENTS = [
 ]
 # The peer addresses are in a cluster's data, and only one can change at a time. Each cluster therefore has a fixed
 # loopback network, and a port outside the range of `free_port`.
-PEER_NETWORKS = {"cluster-init": "127.50.1", "cluster-join": "127.50.2", "cluster-grown": "127.50.3"}
+PEER_NETWORKS = {
+    "cluster-init": "127.50.1",
+    "cluster-join": "127.50.2",
+    "cluster-grown": "127.50.3",
+    "cluster": "127.50.4",
+    "recovered": "127.50.5",
+}
 PEER_PORT = 9050
 
 

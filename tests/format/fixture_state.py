@@ -1,6 +1,6 @@
 """Reads the state of a server through its APIs, as JSON that does not change with time.
 
-The generator stores what 0.5.0 has returned, and the tests compare a later version with that.
+The generator stores what a release has returned, and the tests compare a later version with that.
 """
 
 import base64
@@ -77,10 +77,13 @@ def read_stream(stream, headers=None):
     while seq_num < tail["seq_num"]:
         response = stream.read({"accept": "application/protobuf", **(headers or {})}, seq_num=seq_num)
         assert response.status == 200, response
-        for record in raw_http.read_batch(response.body)["records"]:
+        # A stream can end with numbers that a restore has skipped.
+        if not (batch := raw_http.read_batch(response.body)["records"]):
+            break
+        for record in batch:
             pairs = [[text(name), text(value)] for name, value in record["headers"]]
             records.append(record | {"headers": pairs, "body": text(record["body"])})
-        assert records and records[-1]["seq_num"] >= seq_num, f"{stream.name} ends at {seq_num}, before {tail}"
+        assert records[-1]["seq_num"] >= seq_num, f"{stream.name} returns earlier records from {seq_num}"
         seq_num = records[-1]["seq_num"] + 1
     return {"config": stream.basin.call("GET", stream.path), "tail": tail, "records": records}
 

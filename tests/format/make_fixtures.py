@@ -1,16 +1,15 @@
-"""Creates the archives in `0.5.0/`: `make_fixtures.py BINARY [NAME...]`, with the Python of `target/venv`.
+"""Creates the archives of a release: `make_fixtures.py BINARY [NAME...]`, with the Python of `target/venv`.
 
-BINARY must be version 0.5.0 (commit 475e487f). The script also uses that commit's commands and APIs, so run it from the
-commit that added an archive. Never replace an archive to make a test pass.
+The archives go into the folder that is named after the version of BINARY. The script uses the commands and APIs of the
+latest such version, so run it from the commit that added an archive. Never replace an archive to make a test pass.
 
-Each archive has the files of its servers, and `expected.json` with the state that 0.5.0 reported. Its tokens and keys
+Each archive has the files of its servers, and `expected.json` with the state that they reported. Its tokens and keys
 protect nothing else.
 """
 
 import json
 import os
 import pathlib
-import re
 import shutil
 import subprocess
 import sys
@@ -21,31 +20,35 @@ sys.path.insert(0, str(HERE.parent))
 
 import backups  # noqa: E402
 from fixture_servers import (  # noqa: E402
+    GROUPS_COUNT,
     ROOT_TOKEN,
     Client,
     FixtureCluster,
     FixtureNode,
-    drives_arguments,
+    express_urls,
     succeed,
     tier_arguments,
 )
+from millrace_process import wait_until  # noqa: E402
 
 import fixture_content as content  # noqa: E402
+from fixture_rewind import BASIN, write_after_rewind, write_before_rewind  # noqa: E402
 from fixture_state import VARYING, read_state  # noqa: E402
 
-VERSION = "0.5.0"
-# A data directory records the paths of its drives, so the path must not reveal anything about this machine.
+VERSION = "0.6.0"
+# The archives can contain this path, so it must not reveal anything about this machine.
 WORK_FOLDER = pathlib.Path("/tmp/millrace-fixtures")
-SMALL = ["--groups", "4", "--log-bytes-max", "256MiB"]
+SMALL = ["--raft-groups", GROUPS_COUNT, "--log-bytes-max", "256MiB"]
 # More than a segment of 16 MiB, so that the log has an index table.
 BULK_COUNT = 17
 # The records that remain are in both segments.
 BULK_TRIMMED_COUNT = 14
 CLASSES = ["standard", "express"]
+SKIPPED_COUNT = 1_000_000
 
 
 def main(binary, *names):
-    os.environ["MILLRACE_BIN"] = binary
+    os.environ["MILLRACE_BIN"] = os.path.abspath(binary)
     version = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
     assert version.split()[1] == VERSION, version
     for name in names or MAKERS:
@@ -86,68 +89,35 @@ def write_late_era(server):
     return {"late": content.write_era(server, "late")}
 
 
-def assert_checkpoint_and_table(folder):
-    assert list(folder.rglob("checkpoint")) and list(folder.rglob("*.tbl")), list(folder.rglob("*"))
-
-
-def make_single(folder, arguments=()):
-    with FixtureNode(folder, arguments=[*SMALL, *arguments]) as server:
+def make_single(folder):
+    with FixtureNode(folder, arguments=SMALL) as server:
         memory = write_early_era(server)
         stop(server)
         memory |= write_late_era(server.start())
         state = read_state(server)
-    assert_checkpoint_and_table(folder)
+    assert list(folder.rglob("checkpoint")) and list(folder.rglob("*.tbl")), list(folder.rglob("*"))
     return {"memory": memory, "state": state}
 
 
-def make_drives(folder):
-    for number in range(2):
-        (folder / f"drive-{number}").mkdir()
-    result = backups.finish(backups.spawn("drive", "add", "--data", folder / "data", *drives_arguments(folder)))
-    assert result.returncode == 0, result
-    return make_single(folder, drives_arguments(folder))
-
-
-def finish_cluster(cluster, memory):
-    """Restarts all nodes, writes the late era, and returns the expectations. The caller then kills the nodes."""
-    stop(*cluster.nodes)
-    memory |= write_late_era(cluster.start_nodes())
-    cluster.wait_until_healthy()
+def new_cluster(folder, name):
+    """Returns three nodes with a tier and the same `--join`, which are not started yet."""
+    cluster = FixtureCluster(folder, name, arguments=[*SMALL, *tier_arguments(folder)])
     for node in cluster.nodes:
-        assert list(node.data.rglob("checkpoint"))
-    return {"memory": memory, "state": read_state(cluster)}
+        node.arguments += ["--join", ",".join(each.peer for each in cluster.nodes)]
+    return cluster
 
 
-def make_cluster_init(folder):
-    """Uses `cluster init` with join codes, which later versions do not have."""
-    with FixtureCluster(folder, "cluster-init", arguments=SMALL, has_join_secret=False) as cluster:
+def make_cluster(folder):
+    with new_cluster(folder, "cluster") as cluster:
+        memory = write_early_era(cluster.start_nodes())
+        write_classes(cluster, "early")
+        stop(*cluster.nodes)
+        memory |= write_late_era(cluster.start_nodes())
+        content.renew_catalogs(cluster, folder, "uploaded")
+        cluster.wait_until_healthy()
         for node in cluster.nodes:
-            node.environment["MILLRACE_GROUPS"] = str(cluster.groups_count)
-            cluster.spawn_new(node)
-        arguments = [re.findall(r"cluster init (\S+) ", node.log())[-1] for node in cluster.nodes]
-        cluster.command("init", *arguments).check_returncode()
-        return finish_cluster(cluster, write_early_era(cluster.wait()))
-
-
-def make_cluster_join(folder):
-    """Uses the same `--join` on all nodes."""
-    with FixtureCluster(folder, "cluster-join", arguments=SMALL) as cluster:
-        for node in cluster.nodes:
-            node.arguments += ["--join", ",".join(each.peer for each in cluster.nodes)]
-        return finish_cluster(cluster, write_early_era(cluster.start_nodes()))
-
-
-def make_cluster_grown(folder):
-    """Turns a single server into a cluster, so that two nodes have received the early era from the first."""
-    with FixtureCluster(folder, "cluster-grown", arguments=SMALL) as cluster:
-        first, *others = cluster.nodes
-        cluster.nodes = [first]
-        with FixtureNode(folder, arguments=[*SMALL, "--shards", "1"], name=first.data.name) as server:
-            memory = write_early_era(server)
-            stop(server)
-        cluster.start_nodes().join(*others)
-        cluster.wait_until_settled()
-        return finish_cluster(cluster, memory)
+            assert list(node.data.rglob("checkpoint"))
+        return {"memory": memory, "state": read_state(cluster)}
 
 
 def write_classes(server, era):
@@ -181,14 +151,10 @@ def make_backups(folder):
 
 
 def make_tier(folder):
-    """Leaves the early era only in the tier, and the last records of each class only in its own kind of object."""
-    arguments = ["--groups", "4", "--shards", "1", "--log-bytes-max", "128MiB"]
-    with FixtureNode(folder, arguments=arguments) as server:
-        memory = {"early": content.write_era(server, "early")}
-        # These streams are older than their buckets, so they stay in the local log and are written through.
-        write_classes(server, "early")
-        stop(server)
+    """Leaves the early era only in the tier, the last class records only in journals, and two claims only in notes."""
+    arguments = ["--raft-groups", GROUPS_COUNT, "--shards", "1", "--log-bytes-max", "128MiB"]
     with FixtureNode(folder, arguments=[*arguments, *tier_arguments(folder)]) as server:
+        memory = {"early": content.write_era(server, "early")}
         evict_early_era(server)
         memory |= write_late_era(server)
         write_classes(server, "late")
@@ -196,13 +162,13 @@ def make_tier(folder):
         time.sleep(15)
         stop(server)
     with FixtureNode(folder, arguments=[*arguments, *tier_arguments(folder, flush_secs=3600)]) as server:
-        append_to_classes(server, ["early-classes", "late-classes"], "before the last")
+        append_to_classes(server, ["late-classes"], "before the last")
         time.sleep(2)
         for name in CLASSES:
             stream = Client(server, "late-classes").create_stream({"storage_class": name}, f"{name}-in-no-catalog")
             succeed(stream.append("first"))
-        append_to_classes(server, ["early-classes", "late-classes"], "last")
-        assert server.metric("millrace_shard_tier_write_through_total") > 0
+        append_to_classes(server, ["late-classes"], "last")
+        assert server.metric("millrace_shard_tier_notes_total") > 0
         succeed(Client(server, f"tier{VARYING}").create_stream(name="not-uploaded").append("only on disk"))
         return {"memory": memory, "state": read_state(server)}
 
@@ -210,20 +176,78 @@ def make_tier(folder):
 def evict_early_era(server):
     basin = content.create_basin(server, f"tier{VARYING}")
     content.write_bulk(basin, "filler", 160)
-    for name in ("plain", "rooms%2Fa"):
+
+    def is_evicted(name):
         description = Client(server, "early-basin").call("GET", f"/streams/{name}/description")
-        assert description["in_tier"] and not description["on_disk"], description
+        return description["in_tier"] and not description["on_disk"]
+
+    wait_until(lambda: is_evicted("plain") and is_evicted("rooms%2Fa"), "the early era is only in the tier", 60, 0.5)
     basin.call("DELETE", "/streams/filler")
+
+
+def upload_before_rewind(server, folder):
+    write_before_rewind(server)
+    write_classes(server, "rewound")
+    content.renew_catalogs(server, folder, "before")
+    # A new catalog may have been started before the last change.
+    time.sleep(5)
+
+
+def finish_rewind(server, folder):
+    """Leaves the rewind unconfirmed, so that the bucket keeps the objects from before it."""
+    append_to_classes(server, ["rewound-classes"], "after")
+    state = write_after_rewind(server)
+    content.renew_catalogs(server, folder, "after")
+    time.sleep(5)
+    return {"memory": {}, "state": state}
+
+
+def make_restored(folder):
+    """Restores a server from its tier with skipped sequence numbers."""
+    arguments = [*SMALL, *tier_arguments(folder)]
+    with FixtureNode(folder, arguments=arguments, name="lost") as lost:
+        upload_before_rewind(lost, folder)
+    shutil.rmtree(lost.data)
+    options = ["--force", "--yes", "--skip-seq-nums", SKIPPED_COUNT, "--from-express", express_urls(folder)]
+    backups.succeeded(backups.restore(f"file:{folder}/bucket", folder / "data", *options))
+    with FixtureNode(folder, arguments=arguments) as server:
+        assert Client(server, BASIN).stream("idle").tail()["seq_num"] == 1 + SKIPPED_COUNT
+        return finish_rewind(server, folder)
+
+
+def make_recovered(folder):
+    """Recovers all Raft groups from a node that was behind, so that the bucket has a history that the logs lack."""
+    with new_cluster(folder, "recovered") as cluster:
+        # The two new nodes then get the zones of the lost ones.
+        *lost, survivor = cluster.start_nodes().nodes
+        upload_before_rewind(cluster, folder)
+        wait_until(lambda: "map = " in (survivor.data / "cluster.toml").read_text(), "the node has stored the map")
+        cluster.wait([survivor])
+        survivor.kill_running()
+        succeed(Client(cluster, BASIN).stream("plain").append("lost"))
+        content.renew_catalogs(cluster, folder, "abandoned")
+        for node in lost:
+            node.kill_running()
+
+        recovered = cluster.command("recover", "--metadata", "--yes", "--data", survivor.data)
+        assert recovered.returncode == 0, recovered
+        survivor.spawn()
+        assert len(cluster.manage("recover", "--yes", *(node.peer for node in lost))["groups"]) == GROUPS_COUNT
+        cluster.forget(*lost)
+        for node in lost:
+            shutil.rmtree(node.data)
+        cluster.grow(2)
+        cluster.wait_until_healthy()
+        return finish_rewind(cluster, folder) | {"nodes": [node.number for node in cluster.nodes]}
 
 
 MAKERS = {
     "single": make_single,
-    "drives": make_drives,
-    "cluster-init": make_cluster_init,
-    "cluster-join": make_cluster_join,
-    "cluster-grown": make_cluster_grown,
+    "cluster": make_cluster,
     "backups": make_backups,
     "tier": make_tier,
+    "restored": make_restored,
+    "recovered": make_recovered,
 }
 
 if __name__ == "__main__":

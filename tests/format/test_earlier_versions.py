@@ -1,4 +1,4 @@
-"""Data directories, clusters, backups and tiers that version 0.5.0 created keep working. See `make_fixtures.py`."""
+"""Data directories, clusters, backups and tiers that earlier versions created keep working. See `make_fixtures.py`."""
 
 import json
 import pathlib
@@ -19,16 +19,22 @@ from fixture_servers import (
 )
 from millrace_process import wait_until
 
-from fixture_content import append_and_read, continue_era, create_basin, wait_for_compaction
+from fixture_content import append_and_read, continue_era, create_basin, renew_catalogs, wait_for_compaction
+from fixture_rewind import continue_after_rewind
 from fixture_state import ENCRYPTION_KEY, KEY_HEADER, VARYING, assert_state, read_partition, read_state, read_stream
 
-ARCHIVES = pathlib.Path(__file__).parent / "0.5.0"
-CLUSTERS = ["cluster-init", "cluster-join", "cluster-grown"]
+HERE = pathlib.Path(__file__).parent
+VERSIONS = ["0.5.0", pytest.param("0.6.0", marks=pytest.mark.full)]
+CLUSTERS = [
+    *(("0.5.0", name) for name in ("cluster-init", "cluster-join", "cluster-grown")),
+    pytest.param("0.6.0", "cluster", marks=pytest.mark.full),
+]
+KEEP_TAILS = ["--skip-seq-nums", 0]
 
 
-def unpack(name, folder):
+def unpack(version, name, folder):
     """Extracts an archive, and returns its expectations."""
-    with tarfile.open(ARCHIVES / f"{name}.tar.xz") as archive:
+    with tarfile.open(HERE / version / f"{name}.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return json.loads((folder / "expected.json").read_text())
 
@@ -78,24 +84,40 @@ def check_single_server(server, expected):
     assert_state(read_state(server.start()), state)
 
 
-@pytest.mark.smoke
-def test_a_killed_server_keeps_everything(tmp_path, driver):
-    expected = unpack("single", tmp_path)
+def check_tier_continues(server, folder):
+    """An upgrade must never halt a deployment, so appends still succeed after each leader has written to the bucket."""
+    for stream in renew_catalogs(server, folder, "upgraded"):
+        append_and_read(stream, "after the catalog")
+
+
+def restore_tier(folder, needs_confirmation=False):
+    # `--force` makes the test independent of the age of the objects.
+    options = ["--force", *KEEP_TAILS, "--from-express", express_urls(folder)]
+    arguments = [f"file:{folder}/bucket", folder / "restored", *options]
+    if needs_confirmation:
+        return restore_after_confirmation(*arguments)
+    return backups.succeeded(backups.restore(*arguments, stdin=subprocess.DEVNULL))
+
+
+@pytest.mark.parametrize("version", [pytest.param("0.5.0", marks=pytest.mark.smoke), "0.6.0"])
+def test_a_killed_server_keeps_everything(tmp_path, driver, version):
+    expected = unpack(version, "single", tmp_path)
     run("inspect", tmp_path / "data")
     with FixtureNode(tmp_path, driver) as server:
         check_single_server(server, expected)
 
 
 def test_a_server_with_drives_keeps_everything(tmp_path, driver):
-    expected = unpack("drives", tmp_path)
+    expected = unpack("0.5.0", "drives", tmp_path)
     with FixtureNode(tmp_path, driver, ["--shards", "0", *drives_arguments(tmp_path)]) as server:
         check_single_server(server, expected)
 
 
-@pytest.mark.parametrize("name", CLUSTERS)
-def test_a_cluster_keeps_everything_survives_a_failover_and_grows(tmp_path, driver, name):
-    expected = unpack(name, tmp_path)
-    with FixtureCluster(tmp_path, name, driver) as cluster:
+@pytest.mark.parametrize(("version", "name"), CLUSTERS)
+def test_a_cluster_keeps_everything_survives_a_failover_and_grows(tmp_path, driver, version, name):
+    expected = unpack(version, name, tmp_path)
+    has_tier = (tmp_path / "bucket").exists()
+    with FixtureCluster(tmp_path, name, driver, tier_arguments(tmp_path) if has_tier else []) as cluster:
         state = check_and_continue(cluster.start_nodes(), expected)
 
         leader = cluster.leader("early-orders")
@@ -107,11 +129,13 @@ def test_a_cluster_keeps_everything_survives_a_failover_and_grows(tmp_path, driv
         (added,) = cluster.start_nodes().grow(1)
         assert_state(read_state(added), state)
         append_and_read(Client(added, f"failover{VARYING}").stream("new"), "through the new node")
+        if has_tier:
+            check_tier_continues(cluster, tmp_path)
 
 
 @pytest.mark.ci
 def test_a_cluster_from_cluster_init_adds_a_node_once_one_member_has_a_join_secret(tmp_path, driver):
-    state = unpack("cluster-init", tmp_path)["state"]
+    state = unpack("0.5.0", "cluster-init", tmp_path)["state"]
     with FixtureCluster(tmp_path, "cluster-init", driver, has_join_secret=False) as cluster:
         member = cluster.start_nodes().nodes[1]
         added = cluster.node(4)
@@ -129,16 +153,18 @@ def test_a_cluster_from_cluster_init_adds_a_node_once_one_member_has_a_join_secr
         assert_state(read_state(added), state)
 
 
+@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("kind", ["full", "incremental"])
-def test_a_backup_is_restored(tmp_path, driver, kind):
-    expected = unpack("backups", tmp_path)[kind]
-    restore_after_confirmation(tmp_path / "backups", tmp_path / "data", "--backup", expected["name"])
+def test_a_backup_is_restored(tmp_path, driver, version, kind):
+    expected = unpack(version, "backups", tmp_path)[kind]
+    restore_after_confirmation(tmp_path / "backups", tmp_path / "data", *KEEP_TAILS, "--backup", expected["name"])
     with FixtureNode(tmp_path, driver) as server:
         check_single_server(server, expected)
 
 
-def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path, driver):
-    state = unpack("backups", tmp_path)["incremental"]["state"]
+@pytest.mark.parametrize("version", VERSIONS)
+def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path, driver, version):
+    state = unpack(version, "backups", tmp_path)["incremental"]["state"]
     with FixtureNode(tmp_path, driver) as server:
         source = ["--from", tmp_path / "backups", "--endpoint", server.target]
         for name, stream, headers in [("early-basin", "trimmed", None), ("early-aegis-256", "secret", KEY_HEADER)]:
@@ -153,21 +179,57 @@ def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path,
         assert_state(read_partition(server, "copy", 0), state["topics"]["early-compacted"]["partitions"][0])
 
 
-def test_a_server_with_a_tier_keeps_everything(tmp_path, driver):
-    expected = unpack("tier", tmp_path)
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_server_with_a_tier_keeps_everything(tmp_path, driver, version):
+    expected = unpack(version, "tier", tmp_path)
     with FixtureNode(tmp_path, driver, ["--shards", "1", *tier_arguments(tmp_path)]) as server:
-        check_write_through_streams(server)
+        if version == "0.5.0":
+            check_write_through_streams(server)
         check_single_server(server, expected)
         records = read_stream(Client(server, f"tier{VARYING}").stream("not-uploaded"))["records"]
         assert [record["body"] for record in records] == ["only on disk"]
+        check_tier_continues(server, tmp_path)
 
 
-def test_a_tier_is_restored_from_its_buckets_alone(tmp_path, driver):
-    expected = unpack("tier", tmp_path)
-    # `--force` makes the test independent of the age of the objects.
-    options = ["--force", "--from-express", express_urls(tmp_path)]
-    report = restore_after_confirmation(f"file:{tmp_path}/bucket", tmp_path / "restored", *options)
-    assert report["restored_as_native_count"] == 2
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_tier_is_restored_from_its_buckets_alone(tmp_path, driver, version):
+    expected = unpack(version, "tier", tmp_path)
+    has_write_through = version == "0.5.0"
+    report = restore_tier(tmp_path, needs_confirmation=has_write_through)
+    assert report["restored_as_native_count"] == (2 if has_write_through else 0)
     with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), "restored") as server:
-        check_write_through_streams(server)
+        if has_write_through:
+            check_write_through_streams(server)
         check_single_server(server, expected)
+        check_tier_continues(server, tmp_path)
+
+
+def check_rewound(server, expected, folder):
+    """The bucket still has the objects from before the rewind, which are no reason to halt."""
+    check_and_continue(server, expected)
+    check_tier_continues(server, folder)
+    continue_after_rewind(server)
+
+
+def test_a_server_that_was_restored_with_skipped_numbers_keeps_everything(tmp_path, driver):
+    expected = unpack("0.6.0", "restored", tmp_path)
+    with FixtureNode(tmp_path, driver, tier_arguments(tmp_path)) as server:
+        check_rewound(server, expected, tmp_path)
+
+
+@pytest.mark.full
+def test_a_recovered_cluster_keeps_everything(tmp_path, driver):
+    expected = unpack("0.6.0", "recovered", tmp_path)
+    with FixtureCluster(tmp_path, "recovered", driver, tier_arguments(tmp_path)) as cluster:
+        cluster.nodes = [cluster.node(number) for number in expected["nodes"]]
+        check_rewound(cluster.start_nodes(), expected, tmp_path)
+        cluster.wait_until_healthy()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["restored", "recovered"])
+def test_the_tier_of_a_rewound_deployment_is_restored_with_its_latest_history(tmp_path, driver, name):
+    expected = unpack("0.6.0", name, tmp_path)
+    restore_tier(tmp_path)
+    with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), "restored") as server:
+        check_rewound(server, expected, tmp_path)
