@@ -76,7 +76,7 @@ pub use crate::shard::recovery::inspect::{
 };
 pub use crate::shard::recovery::recover::RecoverySummary;
 pub use crate::shard::recovery::restore::{
-    RestoredLog, RestoredStream, SKIPPED_MAX, TieredGroup, load_recent_batches, noted_basins, restore, tiered_streams,
+    RestoredLog, RestoredStream, Skip, TieredGroup, load_recent_batches, noted_basins, restore, tiered_streams,
 };
 use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};

@@ -17,6 +17,7 @@ pub mod positions;
 pub(crate) mod produce;
 pub mod retention_pace;
 pub(crate) mod size_limit;
+pub mod skipped;
 pub mod state;
 pub mod table;
 pub(crate) mod token_codec;

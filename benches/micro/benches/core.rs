@@ -201,6 +201,7 @@ fn index(criterion: &mut Criterion) {
         commands: Vec::new(),
         producer: None,
         writer: None,
+        is_gap: false,
     };
     let lsn = |seq_num: u64| geometry.start(SegmentNo(1)).plus(seq_num * 4096);
     let mut index = StreamIndex::default();

@@ -208,20 +208,12 @@ pub struct StreamLag {
     pub name: StreamName,
     /// The first sequence number that the consumer has not committed.
     pub position: u64,
-    /// The sequence number of the stream's tail.
-    pub tail: u64,
+    /// The count of sequence numbers between the position and the tail, without the skipped ones.
+    pub records_behind: u64,
     /// An upper bound for the age of the record at `position`, in seconds.
     pub age_s: u32,
     /// The member that has the stream, if the consumer has any.
     pub member: Option<MemberId>,
-}
-
-impl StreamLag {
-    /// Returns the number of sequence numbers between the position and the tail.
-    #[must_use]
-    pub const fn records_behind(&self) -> u64 {
-        self.tail.saturating_sub(self.position)
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,15 @@
 /// The number of terms that a restore skips.
 pub const RESTORE_TERM_STEP: u64 = 1 << 20;
 
+/// The sequence numbers that a stream skips by default when it may have lost its end.
+///
+/// Clients may have seen the numbers of the lost records, so the skip must exceed them. This many last for a day at
+/// 20,000 records per second, or for half an hour at a million. A round number is easy to recognize in a position.
+pub const SKIPPED_DEFAULT: u32 = 2_000_000_000;
+
+/// The most sequence numbers that an operator can choose to skip at once.
+pub const SKIPPED_MAX: u32 = 1 << 31;
+
 /// Returns the number of restores between two terms of a group, or 0 if `later_term` is not later.
 #[must_use]
 pub const fn restores_between(term: u64, later_term: u64) -> u64 {

@@ -22,7 +22,7 @@ use std::sync::Mutex;
 
 use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply, StreamPosition, StreamSpec, Target};
 use engine::format::catalog;
-use engine::shard::{ShardConfig, TieredGroup, load_recent_batches, noted_basins, restore};
+use engine::shard::{ShardConfig, Skip, TieredGroup, load_recent_batches, noted_basins, restore};
 use model::claim::CreateToken;
 use model::config::BasinConfig;
 use model::placement::Placement;
@@ -301,7 +301,7 @@ impl RestoreScenario {
         }
         let losses = groups.iter().flat_map(TieredGroup::losses).collect();
         let basins = noted_basins(&groups).map_err(ScenarioViolation)?;
-        let (log, streams) = restore(&config(), groups, &basins, 0).map_err(ScenarioViolation)?;
+        let (log, streams) = restore(&config(), groups, &basins, Skip::NONE).map_err(ScenarioViolation)?;
         self.counts.restores += 1;
         self.counts.unfinished += streams.iter().filter(|stream| stream.abandoned_end.is_some()).count() as u64;
         let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);

@@ -49,7 +49,7 @@ fields!(InstalledConsumer { key, state, lag, is_over_budget });
 fields!(MemberKey { consumer, id });
 fields!(MemberSession { key, session, name, home, commit_timeout_s });
 fields!(MemberStatus { id, name, uncommitted_streams, is_stalled });
-fields!(StreamLag { name, position, tail, age_s, member });
+fields!(StreamLag { name, position, records_behind, age_s, member });
 fields!(StreamPosition { stream, seq_num, generation, since_s });
 fields!(StreamRange { stream, name, first_seq_num, tail, is_behind });
 fields!(TurnPoll { member, attachment, received, progress, turns_max });

@@ -150,6 +150,19 @@ pub(crate) fn gap_frames(
     })
 }
 
+/// Returns the gap frames of a log entry that makes a stream skip `count` sequence numbers after its `tail`.
+/// `arrived_s` is the time of the skip in Unix seconds. The gaps expire like records of that time.
+pub(crate) fn skip_frames(
+    group: GroupId,
+    stream: StreamId,
+    tail: Position,
+    count: u64,
+    arrived_s: u32,
+) -> impl Iterator<Item = FrameHeader> {
+    let end = Position { seq_num: tail.seq_num.saturating_add(count), ..tail };
+    gap_frames(group, stream, tail, end).map(move |gap| FrameHeader { kind: FrameKind::Batch, arrived_s, ..gap })
+}
+
 fn batch_to_frame(group: GroupId, stream: StreamId, batch: &ReadBatch) -> Option<(FrameHeader, &[Bytes])> {
     let first = StoredRecords::new(batch.runs.first()?).next()?.ok()?.position;
     let payload_bytes = batch.runs.iter().map(Bytes::len).sum::<usize>();

@@ -5,7 +5,9 @@ use model::{Position, StreamId};
 use proptest::prelude::*;
 
 use super::*;
+use crate::read::start_position::resolve_start;
 use crate::read::test_frames::{Frame, body_of, kafka, plain, sparse, timestamp_of};
+use crate::stream::skipped::SkippedRanges;
 
 const BODY_BYTES: usize = 12;
 const METERED_BYTES: u64 = 8 + BODY_BYTES as u64;
@@ -28,7 +30,7 @@ fn stream() -> (Vec<Frame>, Vec<u64>) {
 /// Returns the reply of a shard that has these frames.
 fn shard_reply(frames: &[Frame], start: ReadStart, limits: ReadLimits) -> ReadReply {
     let tail = Position { seq_num: frames.last().expect("a frame").0.end_seq_num(), timestamp: u64::MAX };
-    let (next, seek) = crate::read::start_position::resolve_start(start, tail, true).expect("the start is clamped");
+    let (next, seek) = resolve_start(start, tail, &SkippedRanges::default(), true).expect("the start is clamped");
     let mut collector = Collector::new(next, seek, tail.seq_num, limits);
     assert!(collector.offer_all(frames));
     let collected = collector.finish();

@@ -680,6 +680,10 @@ impl Groups {
     pub(crate) fn install_snapshot_row(&mut self, slot: GroupSlot, row_index: u64, row: Stream) {
         let group = &mut self.groups[slot];
         group.applied.streams.configure(row.id, Arc::clone(&row.config));
+        if let Some(stream) = group.applied.streams.get_mut(row.id) {
+            // The lag of the positions depends on these.
+            stream.skipped.clone_from(&row.skipped);
+        }
         let positions = row.positions.as_deref().cloned().unwrap_or_default();
         group.applied.streams.change_positions(row.id, |_, local| *local = positions);
         group.applied.streams.replace_producers(row.id, row.producers);

@@ -410,7 +410,7 @@ pub(crate) fn position_read(
         step.reply_after(apply_point, to, with_trim_point(Reply::Read(nothing), stream, limits));
         return None;
     }
-    let (next, seek) = match resolve_start(start, tail, clamp) {
+    let (next, seek) = match resolve_start(start, tail, &stream.skipped, clamp) {
         Ok(begin) => begin,
         Err(rejected) => {
             step.fail(to, (rejected.into(), apply_point));

@@ -30,6 +30,7 @@ mod replicas;
 mod replication;
 mod restored_transactions;
 mod size_retention;
+mod skips;
 mod slow_follower;
 mod snapshot;
 mod stalled_group;

@@ -61,7 +61,7 @@ pub fn admit(
     let Some(end) = next.checked_add(count) else {
         return Err(Rejected::Invalid("the stream has no sequence numbers left".into()));
     };
-    if stream.applied.cipher == Some(Cipher::Aes256Gcm) && end > GCM_SEQ_NUM_END {
+    if stream.applied.cipher == Some(Cipher::Aes256Gcm) && stream.applied.skipped.records_in(0..end) > GCM_RECORDS_MAX {
         return Err(Rejected::Invalid("a stream with cipher 'aes-256-gcm' holds at most 2^32 records".into()));
     }
     Ok(AdmittedBatch {
@@ -104,8 +104,9 @@ fn assign_timestamps(
     Ok(last)
 }
 
-/// Maximum number of random 96-bit nonces that may be used with one key. S2 has the same limit.
-const GCM_SEQ_NUM_END: u64 = 1 << 32;
+/// Maximum number of random 96-bit nonces that may be used with one key. S2 has the same limit. Skipped sequence
+/// numbers use no nonce.
+const GCM_RECORDS_MAX: u64 = 1 << 32;
 
 #[cfg(test)]
 #[path = "admit_tests.rs"]

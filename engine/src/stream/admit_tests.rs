@@ -97,15 +97,18 @@ fn the_fencing_token_is_checked_before_the_sequence_number() {
 #[test]
 fn a_stream_under_gcm_ends_before_its_nonces_repeat() {
     let end = 1 << 32;
-    for (cipher, next, fits) in [
-        (Some(Cipher::Aes256Gcm), end - 2, true),
-        (Some(Cipher::Aes256Gcm), end - 1, false),
-        (Some(Cipher::Aegis256), end, true),
-        (None, end, true),
+    for (cipher, next, skipped_count, fits) in [
+        (Some(Cipher::Aes256Gcm), end - 2, 0, true),
+        (Some(Cipher::Aes256Gcm), end - 1, 0, false),
+        (Some(Cipher::Aes256Gcm), 3 * end - 2, 2 * end, true),
+        (Some(Cipher::Aes256Gcm), 3 * end - 1, 2 * end, false),
+        (Some(Cipher::Aegis256), end, 0, true),
+        (None, end, 0, true),
     ] {
         let mut stream = stream(StreamConfig::default());
         stream.cipher = cipher;
         stream.tail.seq_num = next;
+        stream.skipped.push(5..5 + skipped_count);
         let admitted = admit(
             StreamView::from_applied(&stream),
             &batch(&[None, None]),

@@ -3,6 +3,7 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
+//!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
 //!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
@@ -23,6 +24,7 @@ use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
 use crate::stream::op::{get_cipher, get_holder, get_original_id, put_cipher, put_holder, put_original_id};
 use crate::stream::positions::Positions;
+use crate::stream::skipped::SkippedRanges;
 use crate::stream::state::{Lifecycle, Stream, seconds};
 use crate::stream::writers::Writers;
 
@@ -45,6 +47,9 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     let token = planted!(stream.token.as_ref(), FenceNotInCheckpoint => None);
     w.bytes(token.map_or("", FencingToken::as_str).as_bytes());
     w.u32(planted!(stream.written_s, AgeNotInCheckpoint => 0));
+    if !stream.skipped.is_empty() {
+        stream.skipped.encode(w.u8(HAS_SKIPPED));
+    }
     if let Some(positions) = planted!(&stream.positions, PositionsNotInCheckpoint => &None) {
         positions.encode(w.u8(HAS_POSITIONS));
     }
@@ -92,7 +97,12 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let token = FencingToken::try_from(r.str()?).map_err(|_| Malformed)?;
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
-    let positions = get_positions(r, tail.seq_num, created_ms)?;
+    let mut skipped = SkippedRanges::default();
+    if r.rest().first() == Some(&HAS_SKIPPED) {
+        r.u8()?;
+        skipped = SkippedRanges::decode(r)?;
+    }
+    let positions = get_positions(r, created_ms)?.below(tail.seq_num, &skipped).map(Box::new);
     let mut base = None;
     if matches!(r.rest().first(), Some(&(HAS_BASE | HAS_DIVIDED_BASE))) {
         let is_divided = r.u8()? == HAS_DIVIDED_BASE;
@@ -146,6 +156,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     stream.cipher = cipher;
     stream.tail = tail;
     stream.trim_point = trim_point;
+    stream.skipped = skipped;
     stream.token = token;
     stream.written_s = written_s;
     stream.positions = positions;
@@ -159,15 +170,16 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     Ok(stream)
 }
 
-fn get_positions(r: &mut Reader<'_>, tail_seq_num: u64, created_ms: u64) -> Result<Option<Box<Positions>>, Malformed> {
+fn get_positions(r: &mut Reader<'_>, created_ms: u64) -> Result<Positions, Malformed> {
     if !matches!(r.rest().first(), Some(&(HAS_POSITIONS | HAS_UNTIMED_POSITIONS))) {
-        return Ok(None);
+        return Ok(Positions::default());
     }
     let is_timed = r.u8()? == HAS_POSITIONS;
-    let positions = if is_timed { Positions::decode(r) } else { Positions::decode_untimed(r, seconds(created_ms)) };
-    Ok(positions?.below(tail_seq_num).map(Box::new))
+    if is_timed { Positions::decode(r) } else { Positions::decode_untimed(r, seconds(created_ms)) }
 }
 
+/// The marker byte that precedes the skipped ranges, at the position of the cipher.
+const HAS_SKIPPED: u8 = 0xc8;
 /// The marker byte that precedes the positions of consumers, at the position of the cipher.
 const HAS_POSITIONS: u8 = 0xc0;
 /// The same for the positions of version 0.5.0.

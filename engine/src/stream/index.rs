@@ -379,6 +379,7 @@ mod tests {
             commands: vec![],
             producer: None,
             writer: None,
+            is_gap: false,
         }
     }
 

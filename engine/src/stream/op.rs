@@ -44,6 +44,8 @@ pub struct BatchOp {
     pub producer: Option<ProducerEvent>,
     /// The tag of the writer, if the append was idempotent.
     pub writer: Option<WriterTag>,
+    /// True if the frame is a gap in a log entry. The gaps of a snapshot can also stand for trimmed records.
+    pub is_gap: bool,
 }
 
 /// A change to a group's state other than an append.

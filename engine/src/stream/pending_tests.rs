@@ -37,6 +37,7 @@ fn batch(stream: StreamId, first: u64, end: u64, fence: Option<&str>) -> BatchOp
         commands: command.into_iter().collect(),
         producer: None,
         writer: None,
+        is_gap: false,
     }
 }
 

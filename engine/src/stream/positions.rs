@@ -1,7 +1,8 @@
 //! The positions of the consumers that are behind on a stream, and the operations that change consumers (ADR 0085).
 //!
 //! A consumer without a position has processed the whole stream. Applying an append gives it one, and the commit that
-//! reaches the tail removes it.
+//! reaches the tail removes it. A position moves past skipped sequence numbers by itself, so a skip alone leaves no
+//! consumer behind.
 //!
 //! A seek gives a position a new *generation*, and only commits of that generation can raise it. The generation need
 //! not outlive the position: once that has reached the tail, an older commit is below every later position.
@@ -13,12 +14,15 @@ use smallvec::SmallVec;
 
 use crate::consumers::Installation;
 use crate::format::codec::{Malformed, Reader, Writer};
+use crate::stream::skipped::SkippedRanges;
 
 /// The positions of one stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Positions {
     /// The tail against which the lag is counted. A snapshot or a restore may move the stream's own tail first.
     tail_seq_num: u64,
+    /// The stream's skipped numbers at that tail.
+    skipped: SkippedRanges,
     /// Ordered by consumer.
     list: SmallVec<[ConsumerPosition; 1]>,
 }
@@ -55,9 +59,9 @@ impl Positions {
         self.find(consumer).ok().map(|at| self.list[at])
     }
 
-    /// Returns the number of sequence numbers that a position is behind.
-    pub(crate) const fn lag_of(&self, position: ConsumerPosition) -> u64 {
-        self.tail_seq_num.saturating_sub(position.seq_num)
+    /// Returns the count of sequence numbers that a position is behind, without the skipped ones.
+    pub(crate) fn lag_of(&self, position: ConsumerPosition) -> u64 {
+        self.skipped.records_in(position.seq_num..self.tail_seq_num)
     }
 
     /// Gives a consumer this position, unless it has a lower one.
@@ -94,9 +98,14 @@ impl Positions {
         self.list.retain(|position| is_kept(position.consumer));
     }
 
-    /// Removes the positions that have reached the tail. Returns `None` if none is left.
-    pub(crate) fn below(mut self, tail_seq_num: u64) -> Option<Self> {
+    /// Moves the positions past skipped numbers, and removes those that have reached the tail. Returns `None` if none
+    /// is left.
+    pub(crate) fn below(mut self, tail_seq_num: u64, skipped: &SkippedRanges) -> Option<Self> {
         self.tail_seq_num = tail_seq_num;
+        self.skipped.clone_from(skipped);
+        for position in &mut self.list {
+            position.seq_num = skipped.next_unskipped(position.seq_num);
+        }
         self.list.retain(|position| position.seq_num < tail_seq_num);
         (!self.list.is_empty()).then_some(self)
     }

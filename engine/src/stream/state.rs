@@ -17,6 +17,7 @@ use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
 use crate::stream::positions::{ConsumerPosition, Positions};
 use crate::stream::retention_pace::RetentionPace;
+use crate::stream::skipped::SkippedRanges;
 use crate::stream::writers::Writers;
 
 /// The lifecycle state of a stream.
@@ -54,6 +55,8 @@ pub struct Stream {
     /// Records below this sequence number have been trimmed, or have moved to the base. Clients see
     /// [`Stream::first_seq_num`] instead.
     pub trim_point: u64,
+    /// The sequence numbers that were skipped. A base has none, because the row of its owner lists them.
+    pub skipped: SkippedRanges,
     /// The fencing token. `None` is the empty token.
     pub token: Option<FencingToken>,
     /// The state already includes the entries up to this index, although the group may still replay them. A checkpoint
@@ -113,6 +116,7 @@ impl Stream {
             index: StreamIndex::default(),
             tail: Position::ZERO,
             trim_point: 0,
+            skipped: SkippedRanges::default(),
             token: None,
             as_of: 0,
             written_s: seconds(created_ms),
@@ -166,11 +170,17 @@ impl Stream {
 
     /// Returns whether the stream has no readable records.
     #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.base.is_none() && !self.has_own_records()
+    pub fn is_empty(&self) -> bool {
+        self.records_from(self.first_seq_num()) == 0
     }
 
-    /// Returns whether the stream has readable records outside its base.
+    /// Returns the count of sequence numbers from `seq_num` to the tail, without the skipped ones.
+    #[must_use]
+    pub fn records_from(&self, seq_num: u64) -> u64 {
+        self.skipped.records_in(seq_num..self.tail.seq_num)
+    }
+
+    /// Returns whether the stream has readable records or gaps outside its base.
     #[must_use]
     pub const fn has_own_records(&self) -> bool {
         self.trim_point < self.tail.seq_num
@@ -204,7 +214,7 @@ impl Stream {
     pub(crate) fn change_positions(&mut self, change: impl FnOnce(&mut Positions)) {
         let mut positions = self.positions.take().map(|boxed| *boxed).unwrap_or_default();
         change(&mut positions);
-        self.positions = positions.below(self.tail.seq_num).map(Box::new);
+        self.positions = positions.below(self.tail.seq_num, &self.skipped).map(Box::new);
     }
 
     /// Returns the state of the stream's idempotent and transactional producers.
@@ -278,7 +288,11 @@ impl Stream {
         assert_eq!(op.first.seq_num, self.tail.seq_num, "sequence numbers are contiguous");
         assert!(op.end.timestamp >= self.tail.timestamp, "timestamps never decrease");
         self.tail = op.end;
-        self.written_s = self.written_s.max(op.arrived_s);
+        if op.is_gap && !self.is_base {
+            self.skipped.push(op.first.seq_num..op.end.seq_num);
+        } else {
+            self.written_s = self.written_s.max(op.arrived_s);
+        }
         let before = self.trim_point;
         for (seq_num, command) in &op.commands {
             match command {

@@ -6,7 +6,8 @@
 //!
 //! The records keep their sequence numbers and timestamps. They travel in sparse frames, like the survivors of key
 //! compaction, so that every number without a record becomes a gap: those of trimmed and compacted records, of
-//! transaction markers, and of transactions that were not committed.
+//! transaction markers, and of transactions that were not committed. Skipped numbers keep gap frames of their own, so
+//! that the restored stream lists them as skipped too.
 
 mod received;
 
@@ -68,6 +69,9 @@ impl StreamCopy {
             missing_pages: aborted.pages.iter().map(|page| page.offset).collect(),
         };
         copy.add_aborted(&aborted.ranges);
+        // Of the trimmed numbers, only the count of the skipped ones matters. The others used nonces of the cipher.
+        let first_seq_num = row.first_seq_num();
+        copy.writer.close(first_seq_num - row.skipped.records_in(0..first_seq_num));
         copy
     }
 
@@ -104,6 +108,12 @@ impl StreamCopy {
         }
         let numbers = numbers.start.max(self.next_seq_num)..numbers.end.min(frame.end_seq_num());
         if numbers.is_empty() {
+            return Ok(());
+        }
+        if frame.is_gap() {
+            self.writer.close(numbers.start);
+            self.writer.close_at(Position { seq_num: numbers.end, timestamp: frame.last_timestamp });
+            self.next_seq_num = numbers.end;
             return Ok(());
         }
         let BatchPayload { kind, records_offset, .. } =

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use engine::event::{LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
-use engine::shard::{NodeMembership, ShardConfig, noted_basins, restore};
+use engine::shard::{NodeMembership, ShardConfig, Skip, noted_basins, restore};
 use model::record::Command;
 use model::stored::StoredRecords;
 use model::{Failure, GroupId};
@@ -187,8 +187,9 @@ impl Cluster {
         self.run_for(3 * HEAL_US)?;
         let tier = self.tier.clone();
         let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
-        let (log, _) =
-            noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
+        let (log, _) = noted_basins(&groups)
+            .and_then(|basins| restore(&config, groups, &basins, Skip::NONE))
+            .map_err(ScenarioViolation)?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
         for stream in 0..self.streams.len() {

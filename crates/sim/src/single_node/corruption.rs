@@ -9,7 +9,7 @@
 
 use engine::event::{Now, Op, Reply};
 use engine::log::{Lsn, SegmentNo};
-use engine::shard::{CheckpointCopy, LogImage, noted_basins, restore};
+use engine::shard::{CheckpointCopy, LogImage, Skip, noted_basins, restore};
 use model::placement::Placement;
 use model::stored::StoredRecords;
 use model::{Failure, Routes, ShardId};
@@ -369,7 +369,7 @@ pub(super) fn check_restore(sim_shard: &crate::node::SimShard, now: Now) -> Resu
     let has_all_catalogs = ids.iter().all(|id| sim_shard.disk.tier.has_catalog(*id));
     let tier = sim_shard.disk.tier.clone();
     let groups: Vec<_> = ids.iter().map(|id| tier.group(*id)).collect();
-    let restored = noted_basins(&groups).and_then(|basins| restore(&sim_shard.config, groups, &basins, 0));
+    let restored = noted_basins(&groups).and_then(|basins| restore(&sim_shard.config, groups, &basins, Skip::NONE));
     let (log, _) = match restored {
         Ok(restored) => restored,
         Err(reason) => return violated(Rule::Recovery, format!("the tier cannot be restored: {reason}")),

@@ -7,6 +7,7 @@ use std::{fs, io};
 use bytes::Bytes;
 use model::ShardId;
 
+use crate::driver::cluster_clock;
 use crate::driver::config::NodeConfig;
 use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::clear::clear_directory;
@@ -16,7 +17,8 @@ use crate::driver::datadir::superblock::sync_dir;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;
-use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, TieredGroup, noted_basins, restore};
+use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, Skip, TieredGroup, noted_basins, restore};
+use crate::stream::state::seconds;
 
 /// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups. Each stream
 /// skips `skipped` sequence numbers after its last restored record. Returns the restored streams.
@@ -44,7 +46,7 @@ pub fn restore_directory(
     let mut streams = Vec::new();
     for (shard, groups) in (0..).map(ShardId).zip(by_shard) {
         let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
-        let (files, restored) = restore(&config, groups, &noted, skipped).map_err(reject)?;
+        let (files, restored) = restore(&config, groups, &noted, skip_now(skipped)).map_err(reject)?;
         let log = attachment.log_dir(shard);
         write_log(&log, &files, superblock.segment_bytes)
             .map_err(StartError::io("write the restored log to", log.path()))?;
@@ -52,6 +54,11 @@ pub fn restore_directory(
     }
     finish_restore(&directory).map_err(StartError::io("complete the restore in", &directory.dir))?;
     Ok(streams)
+}
+
+/// Returns a skip of `count` sequence numbers at the current time.
+pub(super) fn skip_now(count: u32) -> Skip {
+    Skip { count, at_s: seconds(cluster_clock::now_ms()) }
 }
 
 /// Deletes the logs that an interrupted restore has left in the data directory and on the drives of `config`. Does
@@ -131,7 +138,7 @@ pub fn restore_class(
 ) -> Result<(Vec<FileChange>, Vec<RestoredStream>), RestoreClassError> {
     let log = LogDir::at(dir.to_owned());
     let config = NodeConfig::new(dir.to_owned()).class_config(group.id);
-    let (files, streams) = restore(&config, vec![group], &[], skipped).map_err(RestoreClassError::Corrupt)?;
+    let (files, streams) = restore(&config, vec![group], &[], skip_now(skipped)).map_err(RestoreClassError::Corrupt)?;
     let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
     written.map_err(|error| RestoreClassError::Write(dir.to_owned(), error))?;
     let whole_files =

@@ -8,7 +8,7 @@ use replication::control::Part;
 use replication::membership::Store;
 
 use crate::driver::config::NodeConfig;
-use crate::driver::datadir::restore::{finish_restore, open_for_restore, write_file, write_log};
+use crate::driver::datadir::restore::{finish_restore, open_for_restore, skip_now, write_file, write_log};
 use crate::driver::io::segment_files::LogDir;
 use crate::driver::start_error::StartError;
 use crate::shard::NodeMembership;
@@ -52,7 +52,7 @@ pub fn restore_directory_from_backup(
             config.membership = NodeMembership::new(Store { node: superblock.replica_id(), epoch: 0 }, Vec::new());
         }
         let mut files = Files { read, log: attachment.log_dir(shard), segment_bytes: superblock.segment_bytes };
-        let rest = restore_backup(&config, &groups, skipped, &mut files)?;
+        let rest = restore_backup(&config, &groups, skip_now(skipped), &mut files)?;
         write_log(&files.log, &rest, superblock.segment_bytes).map_err(RestoreError::Write)?;
     }
     Ok(finish_restore(&directory).map_err(RestoreError::Write)?)

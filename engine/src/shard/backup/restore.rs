@@ -21,7 +21,7 @@ use crate::shard::backup::reader::{GroupContents, RecordReader, RestoreError};
 use crate::shard::config::ShardConfig;
 use crate::shard::recovery::restore::final_frames::FinalFrames;
 use crate::shard::recovery::restore::{
-    BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED, RestoredLog, RowEncoder, copy_unchanged_pieces, restore_positions,
+    BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED, RestoredLog, RowEncoder, Skip, copy_unchanged_pieces, restore_positions,
 };
 use crate::stream::base::NewBase;
 use crate::stream::index::StreamIndex;
@@ -30,7 +30,7 @@ use crate::stream::state::Stream;
 use crate::stream::table::{slot_of, stream_id};
 
 /// Writes the records of `groups`, which must be all groups of the shard in order, and returns the remaining files of
-/// the log. Each stream continues `skipped` sequence numbers after its tail.
+/// the log. Each stream continues `skip.count` sequence numbers after its tail.
 ///
 /// Unless the node is an initial member, the checkpoint records that it is the only voter of these groups.
 ///
@@ -40,7 +40,7 @@ use crate::stream::table::{slot_of, stream_id};
 pub fn restore_backup(
     config: &ShardConfig,
     groups: &[BackupGroup],
-    skipped: u32,
+    skip: Skip,
     io: &mut dyn RestoreIo,
 ) -> Result<RestoredLog, RestoreError> {
     let mut writer = RecordWriter::new(config);
@@ -52,7 +52,7 @@ pub fn restore_backup(
         let mut restoring = RestoringGroup::open(&mut |name| io.read(name), group, &mut pieces)?;
         copy_records(io, &mut writer, &mut restoring)?;
         let RestoringGroup { row, streams, .. } = restoring;
-        let final_frames = encode_streams(&row, streams, skipped, &mut pieces);
+        let final_frames = encode_streams(&row, streams, skip, &mut pieces);
         restored.push((GroupRow { member: member.clone(), ..row }, final_frames));
     }
     let WrittenLog { mut log, cold, tables } = writer.finish(io)?;
@@ -181,16 +181,16 @@ fn copy_records(
     Ok(())
 }
 
-/// Adds the rows of `streams` to `checkpoint`. Returns the frames that make them skip `skipped` sequence numbers, and
-/// that abort their open transactions.
-fn encode_streams(group: &GroupRow, streams: Streams, skipped: u32, checkpoint: &mut PieceWriter) -> FinalFrames {
+/// Adds the rows of `streams` to `checkpoint`. Returns the frames that make them skip sequence numbers, and that
+/// abort their open transactions.
+fn encode_streams(group: &GroupRow, streams: Streams, skip: Skip, checkpoint: &mut PieceWriter) -> FinalFrames {
     let mut encoder = RowEncoder::new(group.id, group.applied_index);
     let mut final_frames = FinalFrames::new(group.id);
     for Restoring { mut row, arrived_s } in streams.into_values() {
         let next = row.tail.seq_num;
         row.forget_writers(next);
-        if skipped > 0 && !row.is_base {
-            final_frames.skip_seq_nums(&mut row, next, skipped);
+        if skip.count > 0 && !row.is_base {
+            final_frames.skip_seq_nums(&mut row, next, skip);
         }
         final_frames.abort_transactions(&row, arrived_s);
         encoder.push(&row, checkpoint);

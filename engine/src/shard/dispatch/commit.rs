@@ -232,7 +232,7 @@ impl Dispatcher {
         let stream = step.groups[slot].applied.streams.get(op.stream);
         // Only the leader counts, so that the sum over all nodes has each append once.
         let is_leader = !step.cx.config.membership.has_peers || step.groups[slot].leader_state.is_some();
-        if is_leader && stream.is_none_or(|stream| !stream.is_base && !stream.config.is_restoring) {
+        if is_leader && !op.is_gap && stream.is_none_or(|stream| !stream.is_base && !stream.config.is_restoring) {
             step.cx.stats.appends_total += 1;
             step.cx.stats.records_total += op.end.seq_num - op.first.seq_num;
             step.cx.stats.append_metered_bytes_total += u64::from(op.metered_bytes);

@@ -319,6 +319,7 @@ fn staged_batch_op(StagedFrame { header, offset, .. }: &StagedFrame) -> BatchOp 
         commands: Vec::new(),
         producer: None,
         writer: None,
+        is_gap: header.is_gap(),
     }
 }
 

@@ -49,6 +49,7 @@ pub(crate) fn batch_op(frame: &FrameHeader, payload: &[u8], offset: usize) -> Op
         commands,
         producer: producer_event(frame, payload),
         writer: prefix.and_then(|prefix| prefix.writer),
+        is_gap: frame.kind == FrameKind::Batch && frame.is_gap(),
     })
 }
 

@@ -51,6 +51,17 @@ pub(super) fn with_trim_point(mut reply: Reply, stream: &Stream, limits: ReadLim
     reply
 }
 
+/// Returns the reply to a subscription whose next records were trimmed up to a skip or beyond. It ends at the skip, so
+/// that the skipped numbers are not reported as trimmed records.
+pub(super) fn reply_before_trimmed_skip(stream: &Stream, from_seq_num: u64, limits: ReadLimits) -> Option<Reply> {
+    let next_seq_num = stream.skipped.next_skip(from_seq_num).filter(|_| limits.reports_trim_point)?;
+    let trim_point = stream.first_seq_num();
+    if trim_point <= next_seq_num {
+        return None;
+    }
+    Some(Reply::Read(ReadReply { next_seq_num, trim_point, ..empty_read_reply(stream) }))
+}
+
 pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
     let id = stream.id;
     let cipher = stream.stream_cipher();

@@ -15,7 +15,7 @@ use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{not_found, stream_deleting};
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
-use crate::shard::read::reply::busy_reply;
+use crate::shard::read::reply::{busy_reply, reply_before_trimmed_skip};
 use crate::shard::read::{PendingRead, ReadConsumer, Reader};
 use crate::stream::pending::PendingStatus;
 
@@ -38,6 +38,10 @@ impl Reader {
         let stream = step.groups.stream(stream_ref).applied;
         if step.groups.stream(stream_ref).status() == PendingStatus::Deleting {
             step.fail(to, (stream_deleting(target), ApplyPoint::Immediate));
+            return None;
+        }
+        if let Some(reply) = reply_before_trimmed_skip(stream, *from_seq_num, *limits) {
+            step.effects.reply(to, reply);
             return None;
         }
         if *from_seq_num < stream.tail.seq_num {

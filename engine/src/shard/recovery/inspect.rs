@@ -151,6 +151,9 @@ impl Shard {
         for (_, s) in streams.streams_from_slot(0).filter(|(_, stream)| !streams.is_purging(stream.basin)) {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
+            if !s.skipped.is_empty() {
+                add(format!("{:?}", s.skipped));
+            }
             // Replicas may differ in the positions of a consumer that is being removed, until they all drop them.
             let state_of = |id| keyed_rows.consumers().state_of(ConsumerKey { basin: s.basin, id });
             for position in s.positions.iter().flat_map(|positions| positions.iter()) {

@@ -39,7 +39,7 @@ use crate::shard::checkpoint::rows::put_tiered;
 use crate::shard::config::ShardConfig;
 use crate::shard::recovery::restore::adopt::{AdoptedRows, Candidate, Losses, adopt};
 use crate::shard::recovery::restore::final_frames::FinalFrames;
-pub use crate::shard::recovery::restore::final_frames::SKIPPED_MAX;
+pub use crate::shard::recovery::restore::final_frames::Skip;
 use crate::shard::recovery::restore::log_builder::LogBuilder;
 use crate::shard::recovery::restore::producers::RecentBatches;
 pub use crate::shard::recovery::restore::producers::load_recent_batches;
@@ -70,8 +70,11 @@ pub struct RestoredStream {
     pub name: String,
     /// The end of the restored records.
     pub tail: Position,
-    /// The tail recorded in the catalog. Records between `tail` and this were not in the tier.
+    /// The tail recorded in the catalog.
     pub catalog_tail: u64,
+    /// The number of records between `tail` and `catalog_tail`, which were not in the tier. Like the other counts, it
+    /// excludes the numbers that an earlier restore has skipped.
+    pub missing_at_end: u64,
     /// The number of records before the tail whose chunk is missing or corrupt. They keep their sequence numbers, and
     /// reading them fails.
     pub lost: u64,
@@ -144,8 +147,8 @@ pub fn tiered_streams(group: &TieredGroup) -> Result<impl Iterator<Item = Box<St
 
 /// Builds the log of a shard from all of its groups, and reports on the restored streams.
 ///
-/// `noted` lists the basins from the notes of all groups. Each stream continues `skipped` sequence numbers after the
-/// last one that it is known to have used.
+/// `noted` lists the basins from the notes of all groups. Each stream continues `skip.count` sequence numbers after
+/// the last one that it is known to have used.
 ///
 /// # Errors
 /// Fails if a catalog is corrupt.
@@ -153,7 +156,7 @@ pub fn restore(
     config: &ShardConfig,
     groups: Vec<TieredGroup>,
     noted: &[BasinInfo],
-    skipped: u32,
+    skip: Skip,
 ) -> Result<(RestoredLog, Vec<RestoredStream>), String> {
     let geometry = Geometry { segment_bytes: config.segment_bytes };
     // Each chunk is represented as an evicted segment, numbered in time order.
@@ -237,8 +240,10 @@ pub fn restore(
         for (_, mut stream) in rows {
             let first = stream.trim_point;
             let catalog_tail = stream.tail.seq_num;
+            let catalog_skipped = stream.skipped.clone();
             let candidates = found.remove(&stream.id).unwrap_or_default();
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
+            recent.restore_skips(&mut stream, &kept);
             stream.forget_writers(catalog_tail);
             restore_positions(&mut stream, &consumers, catalog_tail);
             planted!(recent.rebuild(&mut stream, (first, catalog_tail), &kept), ProducersNotRebuilt => ());
@@ -250,23 +255,27 @@ pub fn restore(
                 name: stream.name.to_string(),
                 tail: stream.tail,
                 catalog_tail,
+                missing_at_end: catalog_skipped.records_in(stream.tail.seq_num..catalog_tail),
                 lost,
-                absent: if kept.is_empty() { catalog_tail - first } else { 0 },
+                absent: if kept.is_empty() { catalog_skipped.records_in(first..catalog_tail) } else { 0 },
                 abandoned_end: abandoned.iter().map(|row| row.end_seq_num).max(),
                 arrived_s: kept.iter().filter(|row| row.records_count > 0).map(|row| row.arrived_s).max().unwrap_or(0),
             };
-            streams.push((stream, report, abandoned));
+            let has_lost_all_frames = kept.is_empty() && first < catalog_tail;
+            streams.push((stream, report, abandoned, has_lost_all_frames));
         }
         let mut pieces = RowEncoder::new(id, index);
         let mut final_frames = FinalFrames::new(id);
-        for (mut stream, report, abandoned) in streams {
+        for (mut stream, report, abandoned, has_lost_all_frames) in streams {
             // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
             // could confuse them with new records, so their sequence numbers are not reissued.
             let shares_chunk = abandoned.iter().any(|row| evicted.contains_key(&SegmentNo(row.location.file.0)));
-            let takes_appends = stream.lifecycle == Lifecycle::Active && !stream.is_base;
-            if (skipped > 0 || shares_chunk || report.absent > 0) && takes_appends {
+            // The stream of a claim continues from the journal of its class, and loses nothing.
+            let is_claim = stream.config.claimed_by().is_some();
+            let takes_appends = stream.lifecycle == Lifecycle::Active && !stream.is_base && !is_claim;
+            if (skip.count > 0 || shares_chunk || has_lost_all_frames) && takes_appends {
                 let known_tail = report.catalog_tail.max(report.abandoned_end.unwrap_or(0));
-                final_frames.skip_seq_nums(&mut stream, known_tail, skipped);
+                final_frames.skip_seq_nums(&mut stream, known_tail, skip);
             }
             final_frames.abort_transactions(&stream, report.arrived_s);
             pieces.push(&stream, &mut rest);
@@ -310,7 +319,7 @@ pub(crate) fn restore_positions(stream: &mut Stream, consumers: &Installations, 
 
 /// Returns the report on a base, under the name of its owner, if the owner has lost records with it.
 fn base_report(report: RestoredStream, owner: Option<&StreamName>) -> Option<RestoredStream> {
-    let has_losses = report.lost > 0 || report.absent > 0 || report.tail.seq_num < report.catalog_tail;
+    let has_losses = report.lost > 0 || report.absent > 0 || report.missing_at_end > 0;
     owner.filter(|_| has_losses).map(|owner| RestoredStream { name: format!("{owner} (compacted records)"), ..report })
 }
 

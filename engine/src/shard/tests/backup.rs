@@ -142,7 +142,7 @@ impl Stored {
 
     fn disk_of(&self, config: &ShardConfig, groups: &[BackupGroup], skipped: u32) -> Result<MemoryDisk, RestoreError> {
         let mut destination = Destination(self, MemoryDisk::default());
-        let log = restore_backup(config, groups, skipped, &mut destination)?;
+        let log = restore_backup(config, groups, super::tier::skip(skipped), &mut destination)?;
         for (segment, bytes) in log.segments {
             destination.write(LogFile::Segment(segment), &bytes)?;
         }
@@ -476,7 +476,9 @@ fn skipped_sequence_numbers_survive_another_backup() {
     appended(rig.append("s", &[b"a"]));
     let mut restored = Rig::recover(back_up_idle(&mut rig).disk(100).unwrap()).unwrap().0;
     appended(restored.append("s", &[b"b"]));
-    let records = back_up_idle(&mut restored).restore().read_all("s", 0);
+    let mut restored = back_up_idle(&mut restored).restore();
+    assert_eq!(super::stream_restore::row_of(&restored, "s").skipped.total(), 100);
+    let records = restored.read_all("s", 0);
     assert!(records.iter().map(|(position, _)| position.seq_num).eq([0, 101]), "{records:?}");
 }
 

@@ -3,6 +3,7 @@
 mod durability;
 mod members;
 mod seeks;
+mod skips;
 mod temporary;
 
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, MemberId};

@@ -22,7 +22,7 @@ use crate::tasks::stream_restore::{CopyError, ReceivedFrames, StreamCopy, encode
 
 const ID: u64 = 7;
 
-fn row_of(rig: &Rig, stream: &str) -> Stream {
+pub(super) fn row_of(rig: &Rig, stream: &str) -> Stream {
     let target = target(stream);
     let streams = &rig.shard.groups[rig.slot(target.group.0)].applied.streams;
     streams.get(streams.find(target.basin_id, &target.stream).unwrap()).unwrap().clone()
@@ -41,7 +41,7 @@ fn frames_of(rig: &mut Rig, stream: &str) -> Vec<Frame> {
 }
 
 /// Returns the records that an S2 client reads from the start of a stream.
-fn records(rig: &mut Rig, stream: &str) -> Vec<(Position, Vec<u8>)> {
+pub(super) fn records(rig: &mut Rig, stream: &str) -> Vec<(Position, Vec<u8>)> {
     let mut records = Vec::new();
     let mut next = 0;
     while next < row_of(rig, stream).tail.seq_num {
@@ -95,7 +95,7 @@ fn finish(rig: &mut Rig, stream: StreamId, source: &Stream) -> Reply {
 }
 
 /// Restores a stream as `copy`, or continues to do so.
-fn copy_of(rig: &mut Rig, stream: &str) {
+pub(super) fn copy_of(rig: &mut Rig, stream: &str) {
     let source = row_of(rig, stream);
     let progress = begin(rig, &source);
     for frames in appends(rig, stream, progress.tail) {

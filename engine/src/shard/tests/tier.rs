@@ -16,7 +16,7 @@ use crate::shard::recovery::restore::producers::load_recent_batches_with;
 use crate::shard::test_harness::{
     MemoryDisk, Rig, append_op, basin, batch, command, config, find_body, records_of, target,
 };
-use crate::shard::{Dispatcher, RestoredStream, Shard, ShardConfig, TieredGroup, noted_basins, restore};
+use crate::shard::{Dispatcher, RestoredStream, Shard, ShardConfig, Skip, TieredGroup, noted_basins, restore};
 
 /// A stream in a different group from `bulk`.
 const SMALL: &str = "s";
@@ -63,6 +63,11 @@ fn stored(rig: &mut Rig, stream: &str) -> u64 {
     }
 }
 
+/// Returns a skip at the time at which a rig starts.
+pub(super) const fn skip(count: u32) -> Skip {
+    Skip { count, at_s: 1_700_000_000 }
+}
+
 /// Restores a disk from the tier alone, treating the chunks in `missing_chunks` as lost.
 pub(super) fn restored_without(
     missing_chunks: &[Chunk],
@@ -93,7 +98,7 @@ pub(super) fn restored_without(
     };
     let groups: Vec<_> = (0..=2).map(GroupId).map(of_group).collect();
     let basins = noted_basins(&groups).expect("the notes are intact");
-    let (log, streams) = restore(&tiered(), groups, &basins, skipped).expect("the restore succeeds");
+    let (log, streams) = restore(&tiered(), groups, &basins, skip(skipped)).expect("the restore succeeds");
     let segments = log.segments.iter().map(|(segment, begins)| {
         let mut bytes = vec![0; usize::try_from(config().segment_bytes).expect("small")];
         bytes[..begins.len()].copy_from_slice(begins);

@@ -21,7 +21,7 @@ pub(super) struct Backlogs {
 struct Backlog {
     /// The table slots of the streams in which the consumer has a position.
     slots: BTreeSet<u32>,
-    /// The sum of the distances from those positions to the tails, modulo 2^64.
+    /// The sum of the lags of those positions, modulo 2^64.
     records_count: u64,
     /// The number of positions with each `since_s`. No number is 0.
     counts_by_time: BTreeMap<u32, u32>,
@@ -98,7 +98,7 @@ impl StreamTable {
         let Some(stream) = stream.filter(|stream| stream.id == id) else { return };
         let mut new = stream.positions.as_deref().cloned().unwrap_or_default();
         change(stream, &mut new);
-        let new = new.below(stream.tail.seq_num);
+        let new = new.below(stream.tail.seq_num, &stream.skipped);
         self.backlogs.replace(slot_of(id), stream.positions.as_deref(), new.as_ref());
         match (&mut stream.positions, new) {
             (Some(old), Some(new)) => **old = new,
@@ -117,7 +117,7 @@ impl StreamTable {
         self.backlogs.by_consumer.get(&consumer).map_or(0, |backlog| backlog.slots.len() as u64)
     }
 
-    /// Returns the sequence numbers between a consumer's positions and the tails.
+    /// Returns the sequence numbers between a consumer's positions and the tails, without the skipped ones.
     pub(crate) fn records_behind(&self, consumer: ConsumerId) -> u64 {
         self.backlogs.by_consumer.get(&consumer).map_or(0, |backlog| backlog.records_count)
     }

@@ -195,6 +195,7 @@ mod tests {
             commands: Vec::new(),
             producer: None,
             writer: Some(tag),
+            is_gap: false,
         };
         streams.record_written(tag, &op);
         let row = streams.get_mut(stream).unwrap();

@@ -10,7 +10,7 @@ use model::stored::StoredRecords;
 
 use crate::event::{ReadBatch, ReadReply};
 
-/// An event of one stream. Together, the events of a stream cover its sequence numbers without a gap.
+/// An event of one stream. Together, the events of a stream cover all sequence numbers that it has not skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The next records.

@@ -34,10 +34,7 @@ pub(super) fn exit_with_start_error(error: &StartError) -> ExitCode {
 /// Describes the streams that lack records, for `--json`.
 pub(super) fn affected_streams(streams: &[RestoredStream]) -> Vec<Value> {
     let is_affected = |stream: &&RestoredStream| {
-        stream.tail.seq_num < stream.catalog_tail
-            || stream.lost > 0
-            || stream.absent > 0
-            || stream.abandoned_end.is_some()
+        stream.missing_at_end > 0 || stream.lost > 0 || stream.absent > 0 || stream.abandoned_end.is_some()
     };
     let describe = |stream: &RestoredStream| {
         json!({
@@ -73,8 +70,8 @@ pub(super) fn print_recovery_point(log: Log, streams: &[RestoredStream], catalog
 
 /// Prints how many records are missing and why. With `list_streams`, also prints a line for each affected stream.
 pub(super) fn print_streams(log: Log, streams: &[RestoredStream], list_streams: bool) {
-    let truncated: Vec<_> = streams.iter().filter(|stream| stream.tail.seq_num < stream.catalog_tail).collect();
-    let lost: u64 = truncated.iter().map(|stream| stream.catalog_tail - stream.tail.seq_num).sum();
+    let truncated: Vec<_> = streams.iter().filter(|stream| stream.missing_at_end > 0).collect();
+    let lost: u64 = truncated.iter().map(|stream| stream.missing_at_end).sum();
     if truncated.is_empty() {
         log.line("every stream reaches at least the tail that its catalog records");
     } else {

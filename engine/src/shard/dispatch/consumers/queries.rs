@@ -66,7 +66,7 @@ impl Dispatcher {
         if live_installation(group, consumer).is_none() {
             return NOT_INSTALLED;
         }
-        let records_behind = |stream: &Stream| stream.tail.seq_num - stream.committed_by(consumer.id);
+        let records_behind = |stream: &Stream| stream.records_from(stream.committed_by(consumer.id));
         let mut behind = group.applied.streams.behind_from(consumer.id, slice.from);
         let mut found: Vec<&Stream> = behind.by_ref().take(SLICE_STREAMS_MAX).collect();
         let next = behind.next().map(|stream| slot_of(stream.id));
@@ -78,7 +78,7 @@ impl Dispatcher {
             Some(StreamLag {
                 name: stream.name.clone(),
                 position: position.seq_num,
-                tail: stream.tail.seq_num,
+                records_behind: records_behind(stream),
                 age_s: seconds(step.now.wall_ms).saturating_sub(position.since_s),
                 member: self.subscriptions.member_with(slot, consumer, stream.id),
             })

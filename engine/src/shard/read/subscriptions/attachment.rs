@@ -234,7 +234,7 @@ impl Attachment {
         }
         tracked.state = TurnState::Idle;
         // The session may have read beyond the tail, from a replica that is further along.
-        tracked.next_seq_num = tracked.next_seq_num.max(committed);
+        tracked.next_seq_num = stream.skipped.next_unskipped(tracked.next_seq_num.max(committed));
         let is_deliverable = tracked.next_seq_num < stream.tail.seq_num
             && !stream.config.is_restoring
             && assignment.permits(tenure, stream.id, tracked.next_seq_num);

@@ -10,7 +10,7 @@
 use std::cmp::Reverse;
 
 use model::planted_bugs::planted;
-use model::{GroupId, Position, StreamId};
+use model::{GroupId, Position};
 use table::{FileOffset, Row};
 
 use crate::log::SegmentNo;
@@ -64,14 +64,14 @@ impl AdoptedRows {
     fn add_lost(
         &mut self,
         group: GroupId,
-        stream: StreamId,
+        stream: &Stream,
         from: Position,
         to: u64,
         arrived_s: u32,
         place: FileOffset,
     ) {
-        self.lost_count += to - from.seq_num;
-        let gaps = raw_frames::gap_frames(group, stream, from, Position { seq_num: to, ..from });
+        self.lost_count += stream.skipped.records_in(from.seq_num..to);
+        let gaps = raw_frames::gap_frames(group, stream.id, from, Position { seq_num: to, ..from });
         self.rows.extend(gaps.map(|gap| Row { location: place, arrived_s, ..row_for_frame(&gap, &[]) }));
     }
 }
@@ -100,7 +100,7 @@ pub(super) fn adopt(
             let is_loss = first < listed_end || losses.has_lost_catalog;
             let missing = losses.chunk_between(arrived_s, row.arrived_s);
             if let Some((lost_s, place)) = missing.or_else(|| is_loss.then_some((row.arrived_s, row.location))) {
-                adopted.add_lost(group, stream.id, end, first, lost_s, place);
+                adopted.add_lost(group, stream, end, first, lost_s, place);
             } else {
                 adopted.abandoned.push(row);
                 continue;
@@ -115,8 +115,11 @@ pub(super) fn adopt(
     adopted.abandoned.retain(|row| row.end_seq_num > end.seq_num);
     if !adopted.rows.is_empty() {
         stream.tail = end;
+    } else if stream.records_from(stream.trim_point) == 0 {
+        // At most a gap is missing, and the caller writes it again.
+        stream.tail.seq_num = stream.trim_point;
     } else if let Some((lost_s, place)) = losses.chunk_between(0, u32::MAX) {
-        adopted.add_lost(group, stream.id, end, stream.tail.seq_num, lost_s, place);
+        adopted.add_lost(group, stream, end, stream.tail.seq_num, lost_s, place);
     } else if stream.base.is_some() {
         // The stream's own records must continue where its base ends, so the caller fills the rest with a gap.
         stream.tail.seq_num = stream.trim_point;

@@ -4,15 +4,26 @@
 //! Skipped numbers may have been assigned to records that were lost with the old log, and clients may have seen them.
 //! The frames are in ordinary entries of the stream's group, so they need no special handling afterwards.
 
+use model::GroupId;
 use model::stored::PayloadKind;
-use model::{GroupId, Position};
 
 use crate::format::frame::{FrameHeader, FrameKind};
+use crate::read::raw_frames::skip_frames;
 use crate::stream::state::{Lifecycle, Stream};
 
-/// The maximum number of sequence numbers that a stream skips at once. The gap and the following records in the same
-/// row must fit a frame's count.
-pub const SKIPPED_MAX: u32 = 1 << 31;
+/// The sequence numbers that a restore skips in each stream.
+#[derive(Debug, Clone, Copy)]
+pub struct Skip {
+    /// The count of numbers after the last one that a stream is known to have used.
+    pub count: u32,
+    /// The time of the restore in Unix seconds. A gap expires like a record of that time.
+    pub at_s: u32,
+}
+
+impl Skip {
+    /// Keeps the sequence numbers dense.
+    pub const NONE: Self = Self { count: 0, at_s: 0 };
+}
 
 /// The frames for the streams of one group, each with its payload.
 pub(crate) struct FinalFrames {
@@ -25,20 +36,23 @@ impl FinalFrames {
         Self { group, frames: Vec::new() }
     }
 
-    /// Advances a stream `skipped` sequence numbers past the last one that it is known to have used. A stream without
-    /// records needs no frame for that.
-    pub(crate) fn skip_seq_nums(&mut self, stream: &mut Stream, catalog_tail: u64, skipped: u32) {
+    /// Advances a stream past `known_tail`, the end of the numbers that it is known to have used.
+    ///
+    /// A stream without records moves its trim point, and needs no frame. A partition does not, because a Kafka
+    /// consumer below the trim point resets its offset, and could miss new records.
+    pub(crate) fn skip_seq_nums(&mut self, stream: &mut Stream, known_tail: u64, skip: Skip) {
         if stream.config.is_restoring {
             // Its restore must not continue after the gap, as if it had copied those records.
             stream.request_key = None;
         }
-        let first = stream.tail;
-        let end = catalog_tail.max(first.seq_num).saturating_add(skipped.into());
-        let end = end.min(first.seq_num.saturating_add(SKIPPED_MAX.into()));
-        if stream.trim_point < first.seq_num || stream.base.is_some() {
-            let gap = self.header().gap(stream.id, first, Position { seq_num: end, ..first });
-            self.frames.push((gap, Vec::new()));
+        let tail = stream.tail;
+        let end = known_tail.max(tail.seq_num).saturating_add(skip.count.into());
+        let keeps_offsets_valid = stream.config.partition.is_some() && skip.count > 0;
+        if stream.has_own_records() || stream.base.is_some() || keeps_offsets_valid {
+            let gaps = skip_frames(self.group, stream.id, tail, end - tail.seq_num, skip.at_s);
+            self.frames.extend(gaps.map(|gap| (gap, Vec::new())));
         } else {
+            stream.skipped.push(tail.seq_num..end);
             stream.trim_point = end;
             stream.tail.seq_num = end;
         }

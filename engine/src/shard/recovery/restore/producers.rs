@@ -3,7 +3,7 @@
 //! A stream's row holds that state as of the row's tail, but the restored records may end before or after it. Batches
 //! that were not restored are removed from the state, or their retries would be acknowledged without being stored.
 //! Batches that are newer than the row are added from the headers in the chunks, or their retries would be duplicated.
-//! The same applies to markers, or aborted records would be visible.
+//! The same applies to markers, or aborted records would be visible. A stream's skipped ranges are corrected likewise.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,8 @@ use crate::shard::checkpoint::page::SnapshotPage;
 use crate::stream::state::Stream;
 
 /// Reads the chunks with records that are newer than their streams' rows, and keeps the batch headers of Kafka
-/// partitions in `group` for the restore. A corrupt chunk is skipped, because its records cannot be restored either.
+/// partitions and of streams with gaps in `group` for the restore. A corrupt chunk is skipped, because its records
+/// cannot be restored either.
 ///
 /// # Errors
 ///
@@ -41,7 +42,8 @@ pub(crate) async fn load_recent_batches_with(
     let (mut tails, unbound_tails) = stream_tails(group);
     // A topic may have adopted a stream since its row was written. The heads of the other streams would waste memory.
     visit_recent_spans(group, &unbound_tails, &read_frames, |_, stream, span| {
-        if batch_heads(span).any(|(_, event)| event.is_some_and(|event| event.is_transactional())) {
+        let is_gap = |head: &[u8]| FrameHeader::decode(head).is_ok_and(|frame| frame.is_gap());
+        if batch_heads(span).any(|(head, event)| is_gap(head) || event.is_some_and(|event| event.is_transactional())) {
             tails.insert(stream, unbound_tails[&stream]);
         }
     })
@@ -113,6 +115,27 @@ impl RecentBatches {
         Self(batches)
     }
 
+    /// Makes the skipped ranges of `stream` match its restored `rows` and its restored tail.
+    pub(super) fn restore_skips(&self, stream: &mut Stream, rows: &[Row]) {
+        if stream.is_base {
+            return;
+        }
+        for row in rows {
+            // An earlier restore without a skip may have reissued numbers that the catalog lists as skipped.
+            if u64::from(row.records_count) > stream.skipped.records_in(row.key.first_seq_num..row.end_seq_num) {
+                stream.skipped.truncate(row.key.first_seq_num);
+            }
+        }
+        let batches = self.0.get(&stream.id).into_iter().flatten();
+        let mut gaps: Vec<_> =
+            batches.filter(|it| it.frame.is_gap() && is_adopted(rows, &it.frame, it.location)).collect();
+        gaps.sort_by_key(|gap| gap.frame.first_seq_num);
+        for gap in gaps {
+            stream.skipped.push(gap.frame.first_seq_num..gap.frame.end_seq_num());
+        }
+        stream.skipped.truncate(stream.tail.seq_num);
+    }
+
     /// Makes the producer state of `stream` match its restored `rows`. `original` holds the trim point and the tail
     /// that the stream had in its catalog.
     pub(super) fn rebuild(&mut self, stream: &mut Stream, original: (u64, u64), rows: &[Row]) {
@@ -124,9 +147,7 @@ impl RecentBatches {
         batches.sort_by_key(|recent| recent.frame.first_seq_num);
         let mut has_loss = false;
         for RecentBatch { frame, mut event, location } in batches {
-            // Several chunks can cover an offset, and only the adopted one is certain to have the restored record.
-            let row = rows[..rows.partition_point(|row| row.key.first_seq_num <= frame.first_seq_num)].last();
-            if !row.is_some_and(|row| row.location == location && frame.first_seq_num < row.end_seq_num) {
+            if !is_adopted(rows, &frame, location) {
                 continue;
             }
             has_loss |= frame.first_seq_num > next;
@@ -143,6 +164,13 @@ impl RecentBatches {
             next = next.max(frame.end_seq_num());
         }
     }
+}
+
+/// Returns true if a frame of the chunk at `location` is in one of `rows`. Several chunks can cover an offset, and only
+/// the adopted one is certain to have the restored record.
+fn is_adopted(rows: &[Row], frame: &FrameHeader, location: FileOffset) -> bool {
+    let row = rows[..rows.partition_point(|row| row.key.first_seq_num <= frame.first_seq_num)].last();
+    row.is_some_and(|row| row.location == location && frame.first_seq_num < row.end_seq_num)
 }
 
 /// Aborts the transactions that are open where lost records begin. Those may have included an abort marker, and the

@@ -39,7 +39,7 @@ impl Caller<'_> {
         let describe = |stream: StreamLag| {
             Some(ConsumerStream {
                 position: stream.position,
-                records_behind: stream.records_behind(),
+                records_behind: stream.records_behind,
                 age_secs: stream.age_s,
                 member: stream.member.map(|id| id.to_string()),
                 name: self.access.strip_stream_prefix(stream.name)?.to_string(),
@@ -76,13 +76,13 @@ struct Ranking {
 impl Ranking {
     fn request(&self, consumer: ConsumerKey, from: u32) -> ConsumerAction {
         let last = self.streams.last().filter(|_| self.streams.len() >= self.limit as usize);
-        let records_min = last.map_or(0, |last| last.records_behind().saturating_add(1));
+        let records_min = last.map_or(0, |last| last.records_behind.saturating_add(1));
         ConsumerAction::Backlog { consumer, from, records_min, limit: self.limit }
     }
 
     fn add(&mut self, streams: Vec<StreamLag>) {
         self.streams.extend(streams);
-        self.streams.sort_by_key(|stream| (Reverse(stream.records_behind()), Reverse(stream.age_s)));
+        self.streams.sort_by_key(|stream| (Reverse(stream.records_behind), Reverse(stream.age_s)));
         self.streams.truncate(self.limit as usize);
     }
 }
