@@ -61,6 +61,7 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 			return
 		}
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
+		r.firstTail = newPosition(location.Tail).SeqNum
 		r.retries = s.route.client.newRetrier(readSilenceMax)
 		r.isEndless = options.Follow && options.Count == 0 && options.Until.IsZero()
 		for !r.isComplete {
@@ -79,7 +80,8 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 	}
 }
 
-// readRequest returns a request whose start does not depend on when it is sent.
+// readRequest returns a request whose start does not depend on when it is sent. The exception is most tail offsets,
+// which only the server can locate, because a stream may have skipped sequence numbers.
 func (s *Stream) readRequest(options ReadOptions, location *millracepb.LocateResponse) *millracepb.ReadRequest {
 	request := &millracepb.ReadRequest{Basin: s.basin, Stream: s.name, StreamId: location.StreamId}
 	request.WaitSecs = new(uint32)
@@ -87,8 +89,10 @@ func (s *Stream) readRequest(options ReadOptions, location *millracepb.LocateRes
 	switch {
 	case start.kind == startAtSeqNum:
 		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: start.value}
-	case start.kind == startBeforeTail:
+	case start.kind == startBeforeTail && (start.value == 0 || start.value >= tail.SeqNum):
 		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: tail.SeqNum - min(start.value, tail.SeqNum)}
+	case start.kind == startBeforeTail:
+		request.Start = &millracepb.ReadRequest_TailOffset{TailOffset: start.value}
 	case start.value > tail.Timestamp:
 		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: tail.SeqNum}
 	default:
@@ -112,6 +116,8 @@ type reader struct {
 	request *millracepb.ReadRequest
 	yield   func(Record, error) bool
 	retries *retrier
+	// The sequence number of the tail when the read began.
+	firstTail uint64
 	// True if the server has no reason to end a session.
 	isEndless bool
 	// True if the read has reached a limit, or the caller has stopped iterating.
@@ -145,6 +151,10 @@ func (r *reader) runSession(ctx context.Context) *Error {
 		if isFirst {
 			a.recordLeader(response.leader)
 			isForwarded = response.leader != ""
+		}
+		if len(response.records) == 0 && r.request.GetTailOffset() > 0 {
+			// A heartbeat came first, so the read is at the tail. A retry must deliver every record from there on.
+			r.request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: r.firstTail}
 		}
 		r.isComplete = !r.deliver(response.records)
 		// Moving only after records prevents a busy loop between two nodes that each name the other as the leader.

@@ -74,13 +74,17 @@ impl ReadOptions {
     }
 
     /// Replaces a start that depends on the tail, because the tail moves between attempts.
+    ///
+    /// Only the server can locate other tail offsets, because a stream may have skipped sequence numbers. The first
+    /// response replaces those.
     fn fix_start(&mut self, location: Location) {
         let tail = location.tail;
         self.start = match self.start {
-            Start::TailOffset(offset) => Start::SeqNum(tail.seq_num.saturating_sub(offset)),
+            Start::TailOffset(0) => Start::SeqNum(tail.seq_num),
+            Start::TailOffset(offset) if offset >= tail.seq_num => Start::SeqNum(0),
             Start::SeqNum(seq_num) if self.clamp => Start::SeqNum(seq_num.min(tail.seq_num)),
             Start::Timestamp(timestamp) if self.clamp && timestamp > tail.timestamp => Start::SeqNum(tail.seq_num),
-            start @ (Start::SeqNum(_) | Start::Timestamp(_)) => start,
+            start @ (Start::SeqNum(_) | Start::Timestamp(_) | Start::TailOffset(_)) => start,
         };
     }
 
@@ -216,6 +220,10 @@ impl ReaderState {
             let error = match self.receive().await {
                 Ok(Some(response)) => {
                     self.remaining.advance(&response.records)?;
+                    if let (Start::TailOffset(_), Some(tail)) = (self.remaining.start, &response.tail) {
+                        // A heartbeat came first, so the stream has no record before its tail.
+                        self.remaining.start = Start::SeqNum(tail.seq_num);
+                    }
                     return Ok(Some(ReadBatch::from_proto(response)));
                 }
                 Ok(None) if self.remaining.is_endless() => Error::ended_early(),
@@ -282,7 +290,8 @@ mod tests {
             options.fix_start(Location { stream_id: 1, tail: Position { seq_num: 10, timestamp: 500 } });
             options.start
         };
-        assert_eq!(fixed(Start::TailOffset(3), false), Start::SeqNum(7));
+        assert_eq!(fixed(Start::TailOffset(0), false), Start::SeqNum(10));
+        assert_eq!(fixed(Start::TailOffset(3), false), Start::TailOffset(3));
         assert_eq!(fixed(Start::TailOffset(30), false), Start::SeqNum(0));
         assert_eq!(fixed(Start::SeqNum(30), true), Start::SeqNum(10));
         assert_eq!(fixed(Start::SeqNum(30), false), Start::SeqNum(30));

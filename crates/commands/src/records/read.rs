@@ -142,7 +142,7 @@ impl<'a> Source<'a> {
 
     /// Finds the start of the last `count` records.
     ///
-    /// `tail_offset` counts sequence numbers, but transaction markers and compacted records leave numbers without a
+    /// `tail_offset` also counts the sequence numbers of transaction markers and of compacted records, which have no
     /// record. The search therefore widens until it has enough records, or has reached the first one.
     async fn start_of_last(&self, count: u64) -> anyhow::Result<Start> {
         let mut offset = count;
