@@ -39,6 +39,8 @@ export interface Batch {
 }
 
 export const BATCH_RECORDS_MAX = 1000;
+/** A search for older records that has passed this many empty pages continues with `endOfRecords`. */
+export const EMPTY_PAGES_MAX = 64n;
 export const BASE64 = { "s2-format": "base64" };
 
 export function recordsRequest({ basin, stream, encryptionKey }: StreamRef, query?: Query): ApiRequest {
@@ -55,6 +57,23 @@ export async function readBatch(ref: StreamRef, query: Query, signal: AbortSigna
   const records = response.records.map(decodeRecord);
   const last = records.at(-1);
   return { records, next: last ? last.seqNum + 1n : response.tail && BigInt(response.tail.seq_num), isAtTail: !last };
+}
+
+/**
+ * Returns the sequence number after the last record from `first` up to `end`, or `first` if there is none.
+ *
+ * This is a binary search, because a restore skips billions of sequence numbers.
+ */
+export async function endOfRecords(ref: StreamRef, first: bigint, end: bigint, signal: AbortSignal): Promise<bigint> {
+  let low = first;
+  let high = end;
+  while (low < high) {
+    const middle: bigint = (low + high) / 2n;
+    const found: bigint | undefined = (await readBatch(ref, { seq_num: middle, count: 1 }, signal)).records[0]?.seqNum;
+    if (found !== undefined && found < high) low = found + 1n;
+    else high = middle;
+  }
+  return low;
 }
 
 /**

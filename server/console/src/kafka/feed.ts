@@ -4,7 +4,8 @@
 // takes those records that no unread record can precede. The offsets in the topic's description show which partitions
 // have records, so an idle partition costs no request.
 
-import { BATCH_RECORDS_MAX, readBatch, type StreamRecord, type StreamRef } from "../api/records";
+import { BATCH_RECORDS_MAX, EMPTY_PAGES_MAX, endOfRecords, readBatch } from "../api/records";
+import type { StreamRecord, StreamRef } from "../api/records";
 import { formatCount, formatNumber } from "../lib/format";
 import type { Query } from "../lib/router";
 import { forEachConcurrently } from "../lib/wait";
@@ -111,8 +112,8 @@ export class TopicFeed extends BaseFeed {
     const { kind, value } = this.start;
     if (!/^\d+$/.test(value)) throw new Error("The start position must be a whole number.");
     if (kind === "seq_num") return clamp(BigInt(value));
-    if (kind === "tail_offset" || start === end) return clamp(end - BigInt(value));
-    return clamp((await readBatch(source, { timestamp: value, count: 1 }, signal)).records[0]?.seqNum ?? end);
+    if (start === end) return end;
+    return clamp((await readBatch(source, { [kind]: value, count: 1 }, signal)).records[0]?.seqNum ?? end);
   }
 
   private async stepForward(signal: AbortSignal): Promise<Step> {
@@ -179,6 +180,10 @@ export class TopicFeed extends BaseFeed {
   /** Reads up to `count` records before the window. Compaction leaves gaps, so an empty range is widened. */
   private async readBefore(cursor: Cursor, count: number, signal: AbortSignal): Promise<Run> {
     for (let stride = BigInt(count); ; stride *= 4n) {
+      if (stride > EMPTY_PAGES_MAX * BigInt(count)) {
+        cursor.first = await endOfRecords(cursor.origin.source, cursor.start, cursor.first, signal);
+        stride = BigInt(count);
+      }
       const from = cursor.first - stride > cursor.start ? cursor.first - stride : cursor.start;
       let [records, seen] = [[] as StreamRecord[], 0];
       for (let next: bigint | undefined = from; next !== undefined && next < cursor.first;) {

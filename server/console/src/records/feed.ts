@@ -3,7 +3,7 @@
 // Following is a loop of short requests instead of one endless session. The page then never receives more than it can
 // process. It also holds none of the browser's six HTTP/1.1 connections for long, however many tabs are open.
 
-import { BATCH_RECORDS_MAX, readBatch, waitForRecord } from "../api/records";
+import { BATCH_RECORDS_MAX, EMPTY_PAGES_MAX, endOfRecords, readBatch, waitForRecord } from "../api/records";
 import type { Batch, StreamRecord, StreamRef } from "../api/records";
 import type { Query } from "../lib/router";
 import { BATCH_BYTES_MAX, BaseFeed, PAGE_RECORDS } from "./base_feed";
@@ -53,8 +53,12 @@ export class Feed extends BaseFeed {
     // Compaction leaves gaps in the sequence numbers, so the stride doubles while it finds nothing.
     let stride = 1n;
     this.loadPage(async (signal) => {
-      const end = this.state.first ?? 0n;
+      let end = this.state.first ?? 0n;
       oldest ??= (await readBatch(this.ref, { seq_num: 0, count: 1 }, signal)).records[0]?.seqNum ?? end;
+      if (stride > EMPTY_PAGES_MAX) {
+        end = await endOfRecords(this.ref, oldest, end, signal);
+        stride = 1n;
+      }
       const wanted = end - stride * BigInt(Math.min(this.recordsPerBatch, this.filter ? Infinity : PAGE_RECORDS));
       const { first, found, examined } = await this.readRange(wanted > oldest ? wanted : oldest, end, signal);
       stride = examined === 0 ? stride * 2n : 1n;
