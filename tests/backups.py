@@ -8,6 +8,11 @@ import subprocess
 import raw_http
 from millrace_process import binary, wait_until
 
+# The default of `--skip-seq-nums`.
+SKIPPED = 2_000_000_000
+# For tests that expect each stream to continue at its tail.
+DENSE = ["--skip-seq-nums", "0"]
+
 
 def spawn(*arguments, environment=None, **options):
     return subprocess.Popen(
@@ -54,7 +59,9 @@ def delete_backups(location, *backups, **options):
     return succeeded(finish(spawn("backup", "--json", "--yes", "--to", location, "--delete", *names, **options)))
 
 
-def restore(location, data, *arguments, shards=2, **options):
+def restore(location, data, *arguments, shards=2, dense=True, **options):
+    """Runs `millrace restore`. With `dense`, it skips no sequence numbers, which most checks of the records expect."""
+    arguments = [*arguments, *(DENSE if dense else [])]
     return finish(
         spawn("restore", "--json", "--from", location, "--data", data, "--shards", shards, *arguments, **options)
     )

@@ -237,7 +237,7 @@ def test_consumers_survive_a_crash_and_a_restore(tmp_path, driver):
         server.start()
         await_lag(Basin(server.target, basin.name), "c", 1, 2)
         backups.back_up(server, tmp_path / "backups")
-    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "restored"))
+    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "restored", dense=False))
     with Millrace(tmp_path / "restored", driver) as restored:
         basin = Basin(restored.target, basin.name)
         await_lag(basin, "c", 1, 2)

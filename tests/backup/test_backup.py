@@ -232,7 +232,7 @@ def test_concurrent_backups_are_separate_and_a_restore_selects_one(server, tmp_p
     assert len(list_backups(backups)) == 3
     assert succeeded(restore(backups, tmp_path / "latest"))["backup"] == latest
     assert succeeded(restore(backups / earlier[0]["name"], tmp_path / "by-folder"))["backup"] == earlier[0]
-    succeeded(restore(backups, tmp_path / "named", "--backup", earlier[1]["name"], "--skip-seq-nums", 10))
+    succeeded(restore(backups, tmp_path / "named", "--backup", earlier[1]["name"], "--skip-seq-nums", 10, dense=False))
     with Millrace(tmp_path / "named", driver) as restored:
         stream = raw_http.Basin(restored.target, stream.basin.name).stream(stream.name)
         assert stream.append("new").json()["start"]["seq_num"] == 11

@@ -254,6 +254,7 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
     first.kill()
     shutil.rmtree(first.data)
     restore = ["restore", "--from", tier, "--data", first.data, "--force", "--shards", "1", "--segment-bytes", "16MiB"]
+    restore += ["--skip-seq-nums", "0"]
     restored = subprocess.run([millrace_process.binary(), *restore], capture_output=True, text=True, check=False)
     assert restored.returncode == 0, restored
     first.spawn()

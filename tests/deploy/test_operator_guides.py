@@ -222,7 +222,8 @@ def test_a_lost_server_is_restored_from_its_tier(guide, host, new_host, s3):
     host.type(serve)
     host.write_record()
     wait_until(lambda: s3.bucket.keys(".chunk"), "the record is uploaded", 60)
-    inspect = f"millrace restore --force --from {TIER} --data probe && millrace inspect probe --streams"
+    probe = f"millrace restore --force --skip-seq-nums 0 --from {TIER} --data probe"
+    inspect = f"{probe} && millrace inspect probe --streams"
     host.repeat_until(f"rm -rf probe; {inspect}", '"app": records 0..1')
     host.type(list_contents, guide.script("Check the contents and the cost", "Rehearse a restore"))
     host.destroy()

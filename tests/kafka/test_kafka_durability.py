@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from backups import SKIPPED
 from kafka_clients import close_clients, poll
 from kafka_servers import KafkaNode
 from markers import full_except_first
@@ -136,7 +137,7 @@ def test_a_restore_from_the_bucket_keeps_topics_producers_and_offsets(request, s
     assert metadata.partitions[0].leader_epoch >= epoch
     assert restored.produce_batch(topic, batch) == 1000
     assert restored.new_producer_id() > last_producer_id
-    assert restored.produce(topic, [b"new"]) == [1001]
+    assert restored.produce(topic, [b"new"]) == [1001 + SKIPPED]
     consumer = restored.consumer("readers")
     consumer.subscribe([topic])
     assert [message.value() for message in poll(consumer, 552)] == [*values[450:], b"last", b"new"]

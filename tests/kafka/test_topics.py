@@ -430,7 +430,7 @@ def test_partitions_that_a_restore_lacks_are_created_again(start_node, tmp_path)
     shutil.rmtree(tmp_path / "tier")
     (tmp_path / "older").rename(tmp_path / "tier")
     restore = ["restore", "--from", f"file:{tmp_path / 'tier'}", "--data", tmp_path / "restored", "--shards", "2"]
-    subprocess.run([binary(), *restore, "--force"], check=True)
+    subprocess.run([binary(), *restore, "--force", "--skip-seq-nums", "0"], check=True)
     restored = start_node(tier=True, name="restored")
     assert restored.metadata("late").topics[0].partitions[0].leader_epoch > epoch
     wait_until(lambda: len(restored.basin().send("GET", "/streams?prefix=late").json()["streams"]) == 8, "they exist")

@@ -69,7 +69,7 @@ def test_a_restore_from_a_backup_aborts_open_transactions(request, start_node, t
     producer = write_history(original, topic, version)
     backups.back_up(original, tmp_path / "backups")
 
-    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "restored"))
+    backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / "restored", dense=False))
     check_open_transaction_is_aborted(start_node(name="restored"), topic, producer)
 
 

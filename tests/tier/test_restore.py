@@ -42,7 +42,7 @@ class TierFixture:
         return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
 
     def restore(self, name, *arguments):
-        options = ["--force", "--streams", "--shards", "1"]
+        options = ["--force", "--streams", "--shards", "1", "--skip-seq-nums", "0"]
         return self.run("restore", "--from", Bucket.URL, "--data", self.folder / name, *options, *arguments)
 
     def newest_catalogs(self):

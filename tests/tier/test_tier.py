@@ -111,7 +111,7 @@ def reopen(stream, server):
     return raw_http.Basin(server.target, stream.basin.name).stream(stream.name)
 
 
-def restore(bucket, data, *arguments, environment=None):
+def restore(bucket, data, *arguments, skipped=0, environment=None):
     return subprocess.run(
         [
             millrace_process.binary(),
@@ -124,6 +124,7 @@ def restore(bucket, data, *arguments, environment=None):
             "16MiB",
             "--shards",
             "1",
+            f"--skip-seq-nums={skipped}",
             *arguments,
         ],
         capture_output=True,
@@ -538,7 +539,7 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
         append(stream, range(count))
         wait_until_restorable(f"file:{tmp_path}/bucket", count)
     old, cluster = cluster.nodes[0], Cluster(tmp_path / "again", DRIVER, arguments)
-    restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", "--skip-seq-nums", "1000")
+    restored = restore(f"file:{tmp_path}/bucket", cluster.nodes[0].data, "--force", skipped=1000)
     assert restored.returncode == 0 and "skips 1000 sequence numbers" in restored.stdout, restored
     with cluster:
         wait_until(cluster.is_healthy, "the cluster has formed", 60)

@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
-use clap::value_parser;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::skip::SkipArgs;
 use cli::{drive, sizing};
 use commands::output::{self, OutputArgs};
 use commands::progress;
@@ -20,7 +20,6 @@ use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches, tiered_streams};
 use model::GroupId;
 use model::config::MeteredClass;
-use model::lineage::SKIPPED_MAX;
 use node::settings::DrivePaths;
 use peers::restored_part::RestoredPart;
 use replication::control::Part;
@@ -82,10 +81,8 @@ pub struct RestoreArgs {
     /// Restore a backup even if its records exceed the free space
     #[arg(long)]
     force: bool,
-    /// Number of sequence numbers that each stream skips after its restored records. To avoid reusing numbers that
-    /// clients have seen, choose more than any stream can have received since its last upload
-    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
-    skip_seq_nums: u32,
+    #[command(flatten)]
+    skip: SkipArgs,
     /// List every stream that has lost records
     #[arg(long)]
     streams: bool,
@@ -230,7 +227,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
     config.groups_default = u32::try_from(groups.len() - 1).ok();
     config.shards_default = sizing::default_shards_count(&config, url);
-    let streams = match restore_directory(&config, groups, args.skip_seq_nums) {
+    let streams = match restore_directory(&config, groups, args.skip.skip_seq_nums) {
         Ok(streams) => streams,
         Err(error) => return exit_with_start_error(&error),
     };
@@ -258,17 +255,14 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         None => report::print_recovery_point(log, &streams, &catalog_ages),
     }
     report::print_streams(log, &streams, args.streams);
-    if args.skip_seq_nums > 0 {
-        log.line(format!(
-            "each stream skips {} after its last known record",
-            pluralize(args.skip_seq_nums.into(), "sequence number")
-        ));
-    }
+    // An idle group has an old catalog and has lost nothing, so the newest catalog shows when the uploads ended.
+    let newest_catalog_age = catalog_ages.iter().flatten().min().copied();
+    log.line(args.skip.describe(backup.map_or(newest_catalog_age, |backup| backup.manifest.age())));
     let shards_count = GroupId::shards_count(classes.clone());
     if args.without_express {
         log.line("Express streams are unavailable until `millrace tier rebuild` has given them a new journal");
     } else if shards_count > 0 {
-        log.line("streams of the classes Standard and Express continue from their journals");
+        log.line("streams of the classes Standard and Express continue from their journals, without a skip");
     }
     let express_flag =
         if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
@@ -313,7 +307,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     let result = json!({
         "data": args.data.display().to_string(), "tier": url, "streams_count": streams.len(),
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
-        "skipped_seq_nums": args.skip_seq_nums, "is_verified": verified.is_ok() && !args.no_verify,
+        "skipped_seq_nums": args.skip.skip_seq_nums, "is_verified": verified.is_ok() && !args.no_verify,
         "error": verified.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
         "affected_streams": report::affected_streams(&streams), "restored_as_native_count": fallbacks.count,
         "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),

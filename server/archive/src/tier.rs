@@ -12,13 +12,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{anyhow, bail};
-use clap::value_parser;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::skip::SkipArgs;
 use commands::output::{self, OutputArgs};
 use engine::driver::pluralize;
 use engine::shard::RestoredStream;
 use model::GroupId;
-use model::lineage::{SKIPPED_MAX, restores_between};
+use model::lineage::restores_between;
 use serde_json::json;
 use tier::listing::GroupListing;
 use tier::open_express;
@@ -87,10 +87,8 @@ struct RebuildArgs {
     /// Comma-separated URLs of the Express buckets to use from now on, as given to `millrace serve --tier-express`
     #[arg(long, value_name = "URLS", default_value = "")]
     express: String,
-    /// Number of sequence numbers that each stream skips after its restored records, to avoid reusing numbers that
-    /// clients have seen
-    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
-    skip_seq_nums: u32,
+    #[command(flatten)]
+    skip: SkipArgs,
     /// Confirm that all records that are in the journal but not yet in the tier will be lost, even if the journal is
     /// intact. Required
     #[arg(long, required = true)]
@@ -219,7 +217,7 @@ fn check_adopted_chunks(
 }
 
 async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Result<Report> {
-    let (streams, losses) = rebuild(bucket, &open_express(&args.express)?, args.class, args.skip_seq_nums).await?;
+    let (streams, losses) = rebuild(bucket, &open_express(&args.express)?, args.class, args.skip.skip_seq_nums).await?;
     let streams_count = pluralize(streams.len() as u64, "stream");
     let mut text =
         format!("rebuilt the journal with {streams_count}; any acknowledged records beyond these tails are lost\n");
@@ -247,6 +245,7 @@ async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Re
             "has_unfinished_upload": is_cut_short,
         }));
     }
+    writeln!(text, "{}", args.skip.describe(None))?;
     text += "after checking the streams, run `millrace tier confirm-restore` to allow the deletion of old objects";
     losses.iter().for_each(|loss| output::note(loss));
     let objects = pluralize(losses.len() as u64, "object");

@@ -20,4 +20,5 @@ mod memory_limit;
 pub mod missing_volume;
 mod redact;
 pub mod sizing;
+pub mod skip;
 pub mod verify;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
+use api::json::parse_rfc3339;
 use engine::shard::backup::{Backup, BackupChunk, BackupGroup};
 use model::GroupId;
 use serde::{Deserialize, Serialize};
@@ -125,6 +127,12 @@ impl Manifest {
     /// Returns the start and the end of the backup, as an ISO 8601 interval.
     pub(crate) fn interval(&self) -> String {
         format!("{}/{}", self.started_at, self.finished_at)
+    }
+
+    /// Returns the time since the recovery point, or `None` if that is invalid or in the future.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        let (started_ms, _) = parse_rfc3339(&self.started_at)?;
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_millis(started_ms)).ok()
     }
 
     pub(crate) fn streams_count(&self) -> u64 {

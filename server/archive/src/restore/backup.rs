@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::skip::SkipArgs;
 use commands::output::{self, format_bytes, format_count};
 use commands::progress::{self, Progress};
 use engine::driver::{NodeConfig, RestoreBackupError, restore_directory_from_backup};
@@ -66,7 +67,7 @@ pub(super) fn restore_backup(
 ) -> ExitCode {
     let FoundBackup { name, manifest, .. } = backup;
     let part = args.part;
-    let skipped = args.skip_seq_nums;
+    let skipped = args.skip.skip_seq_nums;
     let groups = manifest.groups();
     let share = part.unwrap_or(Part::WHOLE);
     if let Some(reason) = lack_of_space(&config, manifest, &groups, share).filter(|_| !args.force) {
@@ -91,7 +92,7 @@ pub(super) fn restore_backup(
         "data": dir, "backup": manifest.summary(name), "part": label, "skipped_seq_nums": skipped,
         "restored_as_native_count": native_count,
     });
-    print_result(args.output, &result, describe(backup, part, &config), ExitCode::SUCCESS)
+    print_result(args.output, &result, describe(backup, part, &config, args.skip), ExitCode::SUCCESS)
 }
 
 fn native_fallbacks(reader: &BackupReader<'_>, part: Part) -> Result<NativeFallbacks, RestoreError> {
@@ -137,7 +138,12 @@ fn mark_as_part(dir: &Path, manifest: &Manifest, part: Part, skipped_seq_nums: u
     written.map_err(|error| exit_with_error(EXIT_SYSTEM, &format!("cannot write to {}: {error}", dir.display())))
 }
 
-fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>, config: &NodeConfig) -> String {
+fn describe(
+    FoundBackup { name, manifest, .. }: &FoundBackup,
+    part: Option<Part>,
+    config: &NodeConfig,
+    skip: SkipArgs,
+) -> String {
     let dir = config.dir.display();
     let drives = DrivePaths(config.drives.clone()).as_flag();
     let streams = format_count(manifest.streams_count(), "stream");
@@ -148,9 +154,10 @@ fn describe(FoundBackup { name, manifest, .. }: &FoundBackup, part: Option<Part>
     };
     format!(
         "restored {restored} from backup {name} into {dir}\nrecovery point: {}\nwarning: access tokens that were \
-         revoked after the recovery point are valid again; repeat recent revocations\n\
+         revoked after the recovery point are valid again; repeat recent revocations\n{}\n\
          start the server with `millrace serve --data {dir}{drives}{flags}`",
-        manifest.started_at
+        manifest.started_at,
+        skip.describe(manifest.age())
     )
 }
 
