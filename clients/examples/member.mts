@@ -19,8 +19,8 @@ let memberId: string | undefined;
 const cursors = new Map<string, string>();
 let isStopping = false;
 
-/** Put your work here. It must be idempotent, because records can arrive again after a failure. */
-async function processRecord(stream: string, record: { seq_num: number; body?: string }) {
+/** Put your work here. Records can arrive again, so detect duplicates by `streamId` and `seq_num`. */
+async function processRecord(stream: string, streamId: string, record: { seq_num: number; body?: string }) {
   console.log(`${stream} ${record.seq_num} ${record.body ?? ""}`);
 }
 
@@ -89,7 +89,7 @@ while (!isStopping) {
     }
     memberId = event.member_id ?? memberId;
     if ("code" in event || "start_seq_num" in event) console.error("an error or trimmed records:", event);
-    for (const record of event.records ?? []) await processRecord(event.stream, record);
+    for (const record of event.records ?? []) await processRecord(event.stream, event.stream_id, record);
     if (event.cursor) cursors.set(event.stream_id, event.cursor);
   }
   endpoints.push(endpoints.shift()!);

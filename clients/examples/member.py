@@ -32,8 +32,8 @@ cursors_lock = threading.Lock()
 stopping = threading.Event()
 
 
-def process(stream, record):
-    """Put your work here. It must be idempotent, because records can arrive again after a failure."""
+def process(stream, stream_id, record):
+    """Put your work here. Records can arrive again, so detect duplicates by `stream_id` and `seq_num`."""
     print(stream, record["seq_num"], record.get("body", ""), flush=True)
 
 
@@ -88,7 +88,7 @@ def follow(session):
         if "code" in event or "start_seq_num" in event:
             print("an error or trimmed records:", event, file=sys.stderr)
         for record in event.get("records", []):
-            process(event["stream"], record)
+            process(event["stream"], event["stream_id"], record)
         if "cursor" in event:
             with cursors_lock:
                 cursors[event["stream_id"]] = event["cursor"]

@@ -17,7 +17,8 @@ import (
 )
 
 const (
-	// The index has a directory for each word, and in it an empty file ROOM.SEQ_NUM for each message with that word.
+	// The index has a directory for each word, and in it an empty file ROOM.SEQ_NUM.STREAM_ID for each message with
+	// that word.
 	indexDirectory = "chat-index"
 	// Longer words are not indexed, because the length of a file name is limited.
 	wordBytesMax = 100
@@ -53,7 +54,7 @@ func indexEvents(ctx context.Context, subscription *millrace.Subscription) error
 		case event.Trimmed != nil:
 			log.Printf("%s lost %d messages before they were indexed", room, event.Trimmed.End-event.Trimmed.Start)
 		case validRoom.MatchString(room):
-			if err := addMessages(room, event.Records); err != nil {
+			if err := addMessages(room, event.StreamID, event.Records); err != nil {
 				return err
 			}
 		}
@@ -62,12 +63,12 @@ func indexEvents(ctx context.Context, subscription *millrace.Subscription) error
 }
 
 // addMessages durably adds messages to the index. Adding a message again changes nothing.
-func addMessages(room string, records []millrace.Record) error {
+func addMessages(room string, streamID uint64, records []millrace.Record) error {
 	changed := map[string]bool{}
 	for _, record := range records {
 		for _, word := range words(record) {
 			directory := filepath.Join(indexDirectory, word)
-			entry := filepath.Join(directory, fmt.Sprintf("%s.%020d", room, record.SeqNum))
+			entry := filepath.Join(directory, fmt.Sprintf("%s.%020d.%d", room, record.SeqNum, streamID))
 			if err := errors.Join(os.MkdirAll(directory, 0o755), os.WriteFile(entry, nil, 0o644)); err != nil {
 				return err
 			}
@@ -111,11 +112,16 @@ func search(ctx context.Context, client *millrace.Client, query string) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+	var positions []string
 	for _, entry := range entries {
-		room, digits, _ := strings.Cut(entry.Name(), ".")
+		positions = append(positions, strings.TrimSuffix(entry.Name(), filepath.Ext(entry.Name())))
+	}
+	// A room that was created again can have the same position under two stream IDs.
+	for _, position := range slices.Compact(positions) {
+		room, digits, _ := strings.Cut(position, ".")
 		seqNum, err := strconv.ParseUint(digits, 10, 64)
 		if err != nil {
-			return fmt.Errorf("the index has an unknown file %s", entry.Name())
+			return fmt.Errorf("the index has an unknown entry %s", position)
 		}
 		if err := printMatch(ctx, client.Stream(basin, roomPrefix+room), room, seqNum, word); err != nil {
 			return err
