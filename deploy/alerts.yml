@@ -462,6 +462,15 @@ groups:
             The records were corrupt on every replica, so the tier does not have them. Check the server log and the
             disks.
 
+      - alert: MillraceHalted
+        expr: millrace_halted{job="millrace"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is halted and rejects all writes"
+          description: >-
+            Another deployment has taken over the tier, or the tier has a history that this one lacks. /readyz names
+            the reason and the remedy.
+
       - alert: MillraceStorageClassUnavailable
         expr: millrace_class_shards_unavailable{job="millrace"} > 0
         for: 2m

@@ -28,9 +28,9 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::limits::BATCH_RECORDS_MAX;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, Holder, LeaseInfo, NamePrefix,
-    NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName, TimestampingMode,
-    TokenId, Unavailable,
+    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, Halt, Holder, LeaseInfo,
+    NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
+    TimestampingMode, TokenId, Unavailable,
 };
 use registry::{PartitionAction, SettingRevisions, StreamChange};
 use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
@@ -424,6 +424,11 @@ choices!(Unavailable {
     11 TokensStale;
     12 TierTimeout;
     13 TooManyChanges { retry_after_ms };
+    14 Halted(halt);
+});
+choices!(Halt {
+    1 Superseded;
+    2 Diverged;
 });
 numbers!(Holder(u32));
 

@@ -275,7 +275,12 @@ fn replies() -> Vec<Reply> {
         Rejected::Invalid("why".to_owned()),
         Rejected::Kafka(ErrorCode::UnknownServerError),
     ];
-    let unavailable = [Unavailable::Busy { retry_after_ms: 5 }, Unavailable::NotLeader, Unavailable::LeaderUnreachable];
+    let unavailable = [
+        Unavailable::Busy { retry_after_ms: 5 },
+        Unavailable::NotLeader,
+        Unavailable::LeaderUnreachable,
+        Unavailable::Halted(model::Halt::Diverged),
+    ];
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
     let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };
     let class = MeteredClass::Standard;

@@ -136,7 +136,9 @@ fn log_report(PassReport { basin, stream, result }: &PassReport) {
             let removed_records = summary.removed_count;
             tracing::debug!(basin_id, %stream, end_seq_num, removed_records, "compaction pass finished");
         }
-        Err(PassError::Shard(Failure::Unavailable(Unavailable::NotLeader | Unavailable::Draining))) => {
+        Err(PassError::Shard(Failure::Unavailable(
+            Unavailable::NotLeader | Unavailable::Draining | Unavailable::Halted(_),
+        ))) => {
             tracing::debug!(basin_id, %stream, "compaction pass abandoned after a change of leader or settings");
         }
         Err(error) => tracing::warn!(basin_id, %stream, %error, "compaction pass failed; will retry"),

@@ -176,6 +176,8 @@ tests:
         values: "100x200"
       - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="a",shard="0"}'
         values: "0x200"
+      - series: 'millrace_halted{job="millrace",instance="a"}'
+        values: "0x200"
       - series: 'millrace_class_shards_unavailable{job="millrace",instance="a"}'
         values: "0x100 1 0x100"
       - series: 'millrace_certificate_start_timestamp_seconds{job="millrace",instance="a",setting="tls-cert"}'
@@ -222,6 +224,8 @@ tests:
         values: "100x200"
       - series: 'millrace_shard_tier_lost_rows_total{job="millrace",instance="lost",shard="0"}'
         values: "0x170 1x30"
+      - series: 'millrace_halted{job="millrace",instance="halted"}'
+        values: "1x200"
       - series: 'millrace_class_shards_unavailable{job="millrace",instance="class"}'
         values: "1x200"
       - series: 'millrace_certificate_start_timestamp_seconds{job="millrace",instance="expiring",setting="tls-cert"}'
@@ -252,6 +256,7 @@ tests:
           - {labels: '{alertname="MillraceTierLagging", instance="lagging"}', value: 1}
           - {labels: '{alertname="MillraceTierBacklog", instance="backlog"}', value: 1}
           - {labels: '{alertname="MillraceTierLostRecords", instance="lost"}', value: 1}
+          - {labels: '{alertname="MillraceHalted", instance="halted"}', value: 1}
           - {labels: '{alertname="MillraceStorageClassUnavailable", instance="class"}', value: 1}
           - {labels: '{alertname="MillraceCertificateExpiring", instance="expiring"}', value: 1}
           - {labels: '{alertname="MillraceCertificateExpired", instance="expired"}', value: 1}

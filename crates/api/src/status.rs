@@ -303,7 +303,9 @@ impl From<Unavailable> for ApiError {
                 (Code::RateLimited, Some(retry_after_ms))
             }
             Unavailable::LogFull => (Code::HotServer, None),
-            Unavailable::TierBehind | Unavailable::TierUnreachable => (Code::HotServer, Some(TIER_RETRY_MS)),
+            Unavailable::TierBehind | Unavailable::TierUnreachable | Unavailable::Halted(_) => {
+                (Code::HotServer, Some(TIER_RETRY_MS))
+            }
             Unavailable::Draining => (Code::ServerDraining, None),
             // A poisoned session has already sent the original failure to its client, so this error is never sent. If
             // it were, the code that leaves the outcome unknown is the safe choice.

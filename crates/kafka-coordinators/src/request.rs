@@ -46,6 +46,19 @@ impl CoordinatorRequest {
         matches!(self, Self::Registry(request) if request.may_grow())
     }
 
+    /// Returns true if the request can store a client's change. A halted deployment rejects it.
+    #[must_use]
+    pub const fn is_client_write(&self) -> bool {
+        self.needs_log_space()
+            || match self {
+                Self::Registry(request) => request.reclaims_space(),
+                Self::Groups(request) => {
+                    matches!(request, GroupRequest::Group(_, GroupOp::Delete | GroupOp::DeleteOffsets(_)))
+                }
+                Self::Transactions(request) => request.op().is_some(),
+            }
+    }
+
     /// Returns true if clients can write without limit by repeating the request. It must then leave the end of a full
     /// log to the writes that free space.
     #[must_use]

@@ -125,6 +125,36 @@ pub enum Unavailable {
     TierTimeout,
     /// The request was forwarded to a node that never responded: 503 `unavailable`, outcome unknown.
     LeaderUnreachable,
+    /// The server or cluster accepts no writes until an operator acts: 502 `hot_server`, not applied. A retry succeeds
+    /// once the client's address leads to another deployment.
+    Halted(Halt),
+}
+
+/// The reason why a server or cluster has stopped writing, both to its streams and to its tier. It still serves reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Halt {
+    /// Another deployment has taken the tier over.
+    Superseded,
+    /// The tier has a history that this deployment's log lacks.
+    Diverged,
+}
+
+impl Halt {
+    /// Returns the cause and the remedy, for clients and operators.
+    #[must_use]
+    pub const fn message(self) -> &'static str {
+        match self {
+            Self::Superseded => {
+                "this deployment is halted, because a restored one has taken over its tier; send clients to that one. \
+                 If the takeover was a mistake, see `millrace tier hand-back --help`"
+            }
+            Self::Diverged => {
+                "this deployment is halted, because its tier has a history that its log lacks; keep the tier's history \
+                 with `millrace restore --take-over`, or the local one with `millrace tier abandon` (see \"Restore a \
+                 copied directory\" in the restore guide)"
+            }
+        }
+    }
 }
 
 impl Unavailable {
@@ -141,6 +171,7 @@ impl Unavailable {
             | Self::Draining
             | Self::SessionPoisoned
             | Self::Conflict
+            | Self::Halted(_)
             | Self::NotLeader => Outcome::NotApplied,
             Self::Storage | Self::TierTimeout | Self::LeaderUnreachable => Outcome::Unknown,
         }
@@ -256,6 +287,7 @@ impl fmt::Display for Unavailable {
             Self::TokensStale => {
                 "this node cannot reach its peers to check for revoked access tokens; retry, or use another node"
             }
+            Self::Halted(halt) => halt.message(),
             Self::Draining => "the server is draining, connect again",
             Self::Storage => {
                 "the log failed while the request was in flight; the request may or may not have been applied"

@@ -49,9 +49,9 @@ impl ErrorCode {
                 Self::for_rejection(rejected, Self::ClusterAuthorizationFailed, Self::NotController)
             }
             // Clients resend the request after this code, which is safe only if it had no effect.
-            Failure::Unavailable(Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale) => {
-                Self::NotController
-            }
+            Failure::Unavailable(
+                Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale | Unavailable::Halted(_),
+            ) => Self::NotController,
             Failure::Unavailable(Unavailable::LogFull | Unavailable::TierBehind | Unavailable::Storage)
             | Failure::Corrupt(_)
             | Failure::Redirect(_) => Self::KafkaStorageError,
@@ -91,9 +91,11 @@ impl ErrorCode {
 /// Returns true if the client must look up the leader again, because this node cannot serve the request.
 const fn needs_another_node(unavailable: &Unavailable) -> bool {
     match unavailable {
-        Unavailable::NotLeader | Unavailable::LeaderUnreachable | Unavailable::Draining | Unavailable::TokensStale => {
-            true
-        }
+        Unavailable::NotLeader
+        | Unavailable::LeaderUnreachable
+        | Unavailable::Draining
+        | Unavailable::TokensStale
+        | Unavailable::Halted(_) => true,
         Unavailable::Busy { .. }
         | Unavailable::TooManyChanges { .. }
         | Unavailable::LogFull

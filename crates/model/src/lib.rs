@@ -34,7 +34,7 @@ pub mod varint;
 pub mod writer;
 
 pub use config::{BasinConfig, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
-pub use error::{Failure, Outcome, Rejected, Unavailable};
+pub use error::{Failure, Halt, Outcome, Rejected, Unavailable};
 pub use grant::{Grant, Principal};
 pub use info::{BasinChange, BasinInfo, StreamInfo};
 pub use lease::LeaseInfo;

@@ -28,6 +28,7 @@ use super::context::ShardContext;
 use super::doorbell::{IndexSet, sleep_on};
 use super::journal::{ClassShardError, CreateJournal, JournalHandle};
 use super::mailbox::ShardResponse;
+use super::tier::TierHandle;
 use crate::event::{ClassRequest, ConsumerReply, Event, GroupEnvelope, GroupMessage, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::{ShardConfig, ShardStats};
 use crate::storage_class::{ClassResponse, InFlightRequests};
@@ -306,7 +307,10 @@ impl ClassShardOwner {
             return self.reject_waiting(|_| true, &self.not_owner_reason());
         }
         match self.state {
-            ClassShardState::Closed { .. } => self.reject_waiting(|_| true, &Unavailable::TierUnreachable),
+            ClassShardState::Closed { .. } => {
+                let halt = self.setup.context.shared.tier.as_ref().and_then(TierHandle::halt);
+                self.reject_waiting(|_| true, &halt.map_or(Unavailable::TierUnreachable, Unavailable::Halted));
+            }
             ClassShardState::Unused => {
                 for request in self.waiting.drain(..) {
                     if let Op::Class { request: ClassRequest::Storage(_), .. } = request.op {

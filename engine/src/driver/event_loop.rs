@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{GroupId, NodeId, ShardId};
+use model::{GroupId, Halt, NodeId, ShardId};
 use replication::control::ShardReplicas;
 
 use super::clock::Stopwatch;
@@ -163,6 +163,7 @@ pub(super) struct EventLoop<M, D> {
     /// See [`EventLoop::choose_write_mode`].
     blocking_write_requests_max: usize,
     is_drain_delivered: bool,
+    delivered_halt: Option<Halt>,
     stats_published_us: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
@@ -230,6 +231,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             requests_since_write: 0,
             blocking_write_requests_max: usize::MAX,
             is_drain_delivered: false,
+            delivered_halt: None,
             stats_published_us: 0,
             are_stats_current: false,
             renewed_usage: None,
@@ -412,6 +414,9 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             profiler.step(machine, now, event, effects);
         };
         inbox.heartbeats.drain().for_each(&mut step);
+        if let Some(event) = context.shared.tier.as_ref().and_then(|tier| tier.halt_event(&mut self.delivered_halt)) {
+            step(event);
+        }
         device.reap(completions);
         let tier_events = std::iter::from_fn(|| inbox.tier_events.pop()).map(Completion::Event);
         for completion in completions.drain(..).chain(std::iter::from_fn(|| inbox.completions.pop())).chain(tier_events)

@@ -73,6 +73,7 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::Group { .. }
         | Event::Peer { .. }
         | Event::Heartbeat { .. }
+        | Event::Halt(_)
         | Event::Drain => None,
     }
 }

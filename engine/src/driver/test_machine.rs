@@ -193,7 +193,7 @@ impl StateMachine for TestMachine {
                 unreachable!("the test machine emits no table or tier jobs")
             }
             Event::SegmentRemoved(_) => unreachable!("the test machine deletes no segments"),
-            Event::Allowance(_) => {}
+            Event::Allowance(_) | Event::Halt(_) => {}
             Event::CheckpointWritten => {
                 if let Some(part) = self.checkpoint_parts.pop() {
                     effects.push(Effect::Checkpoint(part));

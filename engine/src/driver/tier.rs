@@ -11,7 +11,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::ShardId;
+use model::{Halt, ShardId};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use table::{Block, BlockId, Table, TableId};
@@ -27,7 +27,10 @@ use crate::log::buffer::BufferPool;
 
 /// A handle that accepts tier requests from all shards.
 #[derive(Clone)]
-pub struct TierHandle(Arc<dyn Fn(TierRequest) + Send + Sync>);
+pub struct TierHandle {
+    submit: Arc<dyn Fn(TierRequest) + Send + Sync>,
+    halt: Arc<dyn Fn() -> Option<Halt> + Send + Sync>,
+}
 
 /// A shard's tier job, with the context needed to execute it. Dropping an unfinished request reports a failure to the
 /// shard.
@@ -47,14 +50,28 @@ pub struct TierRequest {
 }
 
 impl TierHandle {
-    /// Returns a handle that passes requests to `submit`. That function runs on shard threads and must not block.
+    /// Returns a handle that passes requests to `submit`. Each shard calls `halt` before each burst of events. Both
+    /// functions run on shard threads and must not block.
     #[must_use]
-    pub fn new(submit: impl Fn(TierRequest) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(submit))
+    pub fn new(
+        submit: impl Fn(TierRequest) + Send + Sync + 'static,
+        halt: impl Fn() -> Option<Halt> + Send + Sync + 'static,
+    ) -> Self {
+        Self { submit: Arc::new(submit), halt: Arc::new(halt) }
     }
 
     pub(super) fn submit(&self, request: TierRequest) {
-        (self.0)(request);
+        (self.submit)(request);
+    }
+
+    pub(super) fn halt(&self) -> Option<Halt> {
+        (self.halt)()
+    }
+
+    /// Returns the event for a shard whose last known halt is `delivered`, if that has changed, and updates it.
+    pub(super) fn halt_event(&self, delivered: &mut Option<Halt>) -> Option<Event> {
+        let halt = self.halt();
+        (std::mem::replace(delivered, halt) != halt).then_some(Event::Halt(halt))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::{BasinChange, BasinId, GroupId, NodeId, ShardId, TokenChange};
+use model::{BasinChange, BasinId, GroupId, Halt, NodeId, ShardId, TokenChange};
 use table::TableId;
 
 use super::reply::Reply;
@@ -121,6 +121,9 @@ pub enum Event {
         /// The heartbeat.
         heartbeat: ShardHeartbeat,
     },
+    /// The node has halted, or resumes. A halted shard rejects the writes of clients, changes nothing in the tier, and
+    /// neither expires nor evicts records. Raft, the controller and reads continue.
+    Halt(Option<Halt>),
     /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
     Drain,
 }

@@ -1,5 +1,6 @@
 //! The configuration and accounting that every component of a shard may use.
 
+use model::Halt;
 use replication::control::ClusterMap;
 
 use crate::shard::config::ShardConfig;
@@ -20,6 +21,8 @@ pub(crate) struct Context {
     pub(crate) work: StepBudget,
     /// True once the shard has started to shut down.
     pub(crate) is_draining: bool,
+    /// Set while the node is halted. See `Event::Halt`.
+    pub(crate) halt: Option<Halt>,
     /// True if the status of the replicas must be published at the end of the burst.
     pub(crate) has_replica_news: bool,
 }
@@ -34,6 +37,7 @@ impl Context {
             stats: ShardStats::default(),
             work: StepBudget::default(),
             is_draining: false,
+            halt: None,
             has_replica_news: false,
         }
     }

@@ -14,6 +14,7 @@ mod encryption;
 mod follower_reads;
 mod format;
 mod forwarded;
+mod halt;
 mod hosting;
 mod identity;
 mod indivisible;

@@ -384,6 +384,9 @@ impl Tier {
         if !step.cx.config.has_tier {
             return None;
         }
+        if step.cx.halt.is_some() {
+            return Some(step.now.mono_us + HALTED_POLL_US);
+        }
         earliest(&[self.next_us(step.groups, step.cx.is_draining), self.next_flush_us(step, indexer)])
     }
 
@@ -703,6 +706,8 @@ fn is_behind(log: &Log, uploaded_through: SegmentNo) -> bool {
     log.segments().current().is_some_and(|current| current.0.saturating_sub(uploaded_through.0) > BACKLOG_SEGMENTS)
 }
 
+/// The interval at which a halted shard wakes up, so that its driver notices the end of the halt.
+const HALTED_POLL_US: u64 = 1_000_000;
 /// The number of groups that upload concurrently. Object storage has high latency and high parallelism.
 const UPLOADS_MAX: usize = 4;
 /// The number of chunks that one job may upload concurrently. With one at a time, a busy stream would outpace its

@@ -64,7 +64,7 @@ impl Health {
     ) -> Self {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
-        let readiness = Arc::new(Readiness::new(node.leaders().is_some()));
+        let readiness = Arc::new(Readiness::new(node.leaders().is_some(), Arc::clone(&tier)));
         let free_space = Arc::new(FreeSpaceMonitor::new(&node.drives(), node.report().segment_bytes));
         let writes = Arc::default();
         Self {
@@ -168,6 +168,7 @@ impl Health {
     /// Writes the health metrics.
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
+        page.single(&catalog::HALTED, self.tier.halt().is_some())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
         drives::collect(page, &self.sample_drives())?;

@@ -2,7 +2,7 @@
 //!
 //! The format is S2's resource spec, which the S2 CLI's `apply` command also takes. Every start applies each basin and
 //! stream as a PUT request would. Applying the file is therefore idempotent, and resources that it does not list are
-//! left alone. If a resource cannot be created, the start fails.
+//! left alone. If a resource cannot be created, the start fails, unless the deployment is halted.
 
 use std::fmt;
 use std::io::Read;
@@ -89,8 +89,15 @@ impl InitFile {
         let router = &services.router;
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
-            if let Err((resource, error)) = apply_basin(client, router, basin, &mut summary).await {
-                bail!("cannot create or update {resource} from the init file {}: {error}", summary.path.display());
+            match apply_basin(client, router, basin, &mut summary).await {
+                Ok(()) => {}
+                Err((resource, Failure::Unavailable(Unavailable::Halted(_)))) => {
+                    tracing::warn!(%resource, "skipped the rest of the init file, because this deployment is halted");
+                    break;
+                }
+                Err((resource, error)) => {
+                    bail!("cannot create or update {resource} from the init file {}: {error}", summary.path.display());
+                }
             }
         }
         Ok(summary)

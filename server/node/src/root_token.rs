@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use engine::event::{LastAdministrator, Op};
-use model::{AccessToken, BasinId, Failure, GroupId, NamePrefix, Scope, SecretHash, TokenId};
+use model::{AccessToken, BasinId, Failure, GroupId, NamePrefix, Scope, SecretHash, TokenId, Unavailable};
 use telemetry::clock::now_ms;
 
 use super::root_token_output::{self, RootTokenOutput, SavedRootToken};
@@ -78,6 +78,11 @@ pub async fn reconcile(services: &Services, output: &RootTokenOutput) -> anyhow:
     let saved = output.save(secret)?;
     match client.request(Op::IssueToken { token, issuer: None }).await {
         Ok(_) => Ok(RootTokenOutcome::Generated(saved)),
+        Err(Failure::Unavailable(Unavailable::Halted(_))) => {
+            saved.discard();
+            tracing::warn!("generated no root token, because this deployment is halted; specify one in the settings");
+            Ok(RootTokenOutcome::Unchanged)
+        }
         Err(error) => {
             saved.discard();
             Err(anyhow!("cannot store a root token: {error}"))

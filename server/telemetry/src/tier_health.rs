@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use model::Halt;
 use tokio::sync::watch;
 
 /// The kind of a tier operation.
@@ -27,6 +28,8 @@ pub struct TierHealth {
     bucket_identity: OnceLock<String>,
     is_bucket_confirmed: watch::Sender<bool>,
     has_rejected_bucket: AtomicBool,
+    is_superseded: AtomicBool,
+    is_diverged: AtomicBool,
     /// Set while another node of the cluster has a different tier, or none.
     mismatch: Mutex<Option<TierMismatch>>,
 }
@@ -64,6 +67,36 @@ impl TierHealth {
     /// Records that a bucket failed a check and stays unused until the next restart.
     pub fn reject_bucket(&self) {
         self.has_rejected_bucket.store(true, Ordering::Relaxed);
+    }
+
+    /// Records whether another deployment has taken the tier over.
+    pub fn set_superseded(&self, is_superseded: bool) {
+        self.set_halt_flag(&self.is_superseded, Halt::Superseded, is_superseded);
+    }
+
+    /// Records whether the tier has a history that this deployment's log lacks.
+    pub fn set_diverged(&self, is_diverged: bool) {
+        self.set_halt_flag(&self.is_diverged, Halt::Diverged, is_diverged);
+    }
+
+    /// Returns the reason why this node is halted, if it is. Every shard reads this before each burst of events.
+    pub fn halt(&self) -> Option<Halt> {
+        if self.is_superseded.load(Ordering::Relaxed) {
+            Some(Halt::Superseded)
+        } else {
+            self.is_diverged.load(Ordering::Relaxed).then_some(Halt::Diverged)
+        }
+    }
+
+    fn set_halt_flag(&self, flag: &AtomicBool, halt: Halt, is_set: bool) {
+        if flag.swap(is_set, Ordering::Relaxed) == is_set {
+            return;
+        }
+        if is_set {
+            tracing::error!(reason = halt.message(), "halted; rejecting all writes");
+        } else if self.halt().is_none() {
+            tracing::info!("no longer halted; accepting writes again");
+        }
     }
 
     /// Records the result of comparing the nodes' tiers. Returns true if the result has changed.
@@ -122,5 +155,17 @@ mod tests {
         assert_eq!(reported(), "tier uploads are failing: see the server log for the error");
         health.record_result(TierOperation::Upload, &Ok::<_, ()>(()));
         assert_eq!(reported(), "");
+    }
+
+    #[test]
+    fn node_is_halted_while_either_reason_holds() {
+        let health = TierHealth::default();
+        health.set_diverged(true);
+        health.set_superseded(true);
+        assert_eq!(health.halt(), Some(Halt::Superseded));
+        health.set_superseded(false);
+        assert_eq!(health.halt(), Some(Halt::Diverged));
+        health.set_diverged(false);
+        assert_eq!(health.halt(), None);
     }
 }

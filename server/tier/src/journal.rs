@@ -134,7 +134,8 @@ impl JournalCommitter {
             if let Some(path) = apply(&mut self.journal, change) {
                 let name = file_name_of(&path);
                 let upload = self.journal.upload(path);
-                self.uploads.spawn(async move { (name, upload.await, done) });
+                let context = Arc::clone(&self.context);
+                self.uploads.spawn(async move { (name, context.guarded(upload).await, done) });
                 return;
             }
             self.has_changes = true;

@@ -227,7 +227,8 @@ impl Tier {
             let threads = Arc::clone(&threads);
             move |group, begin, dir| context.open_journal(threads.runtime(), group, begin, dir)
         });
-        let handle = TierHandle::new(move |request| {
+        let health = Arc::clone(&context.health);
+        let submit = move |request: TierRequest| {
             let context = Arc::clone(&context);
             match request.job.clone() {
                 TierJob::UpdateChunks(group, change) => {
@@ -255,8 +256,8 @@ impl Tier {
                 TierJob::Note(job) => threads.spawn(context.write_note(job, request)),
                 TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
             }
-        });
-        Ok((handle, journals))
+        };
+        Ok((TierHandle::new(submit, move || health.halt()), journals))
     }
 }
 
@@ -289,15 +290,23 @@ impl TierContext {
         if self.health.has_bucket_mismatch() {
             return Err(TierError::Unavailable("other nodes of the cluster use a different tier bucket".to_owned()));
         }
-        let stored = self.claim.guard_upload(self.read_cache.bucket(), store).await;
+        let stored = self.guarded(store).await;
         self.health.record_result(TierOperation::Upload, &stored);
         stored
+    }
+
+    /// Runs an operation that changes a bucket, if this node owns the tier and is not halted.
+    async fn guarded<T>(&self, change: impl Future<Output = Result<T, TierError>>) -> Result<T, TierError> {
+        if let Some(halt) = self.health.halt() {
+            return Err(TierError::Unavailable(halt.message().to_owned()));
+        }
+        self.claim.guard_upload(self.read_cache.bucket(), change).await
     }
 
     async fn merge(self: Arc<Self>, merge: ChunkMergeJob, request: TierRequest) {
         let _memory = self.chunk_memory.acquire_for_merge().await;
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
-        let merged = self.claim.guard_upload(self.read_cache.bucket(), self.merge_chunks(merge, &request)).await;
+        let merged = self.guarded(self.merge_chunks(merge, &request)).await;
         request.complete(TierDone::Merged(merged));
     }
 
@@ -328,7 +337,7 @@ impl TierContext {
             self.upload_limiter.run(self.uploader.create(name, object.into(), request.io_limit.clone()))
         };
         // The check of the owner keeps an unmounted directory from passing for a tier without a newer catalog.
-        let result = self.claim.guard_upload(&bucket, job.perform(&store, self.packing.compression, upload)).await;
+        let result = self.guarded(job.perform(&store, self.packing.compression, upload)).await;
         if let Err(error) = &result {
             tracing::warn!(raft_group = job.group.0, %error, "a quorum recovery is waiting for the tier; retrying");
         }
@@ -390,8 +399,7 @@ impl TierContext {
         request.complete(TierDone::CatalogWritten(written));
         if is_complete {
             // If this fails, the clean-up after the next catalog deletes the objects.
-            let _ =
-                self.claim.guard_upload(self.read_cache.bucket(), self.delete_old_catalogs(group, index, term)).await;
+            let _ = self.guarded(self.delete_old_catalogs(group, index, term)).await;
         }
     }
 
@@ -476,8 +484,7 @@ impl TierContext {
     /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
     async fn delete(self: Arc<Self>, group: GroupId, chunks: Vec<ChunkId>) {
         tokio::time::sleep(DELETE_DELAY).await;
-        let bucket = self.read_cache.bucket();
-        if let Err(failure) = self.claim.check(bucket).await {
+        if let Err(failure) = self.guarded(self.claim.check(self.read_cache.bucket())).await {
             return tracing::info!(error = %failure, "skipped deleting tier objects: ownership check failed");
         }
         // Delete in all buckets concurrently, so that a hanging zone does not block the others.

@@ -225,6 +225,7 @@ mod tests {
             Unavailable::LogFull,
             Unavailable::TierBehind,
             Unavailable::TokensStale,
+            Unavailable::Halted(model::Halt::Superseded),
             Unavailable::Draining,
             Unavailable::Storage,
             Unavailable::Conflict,

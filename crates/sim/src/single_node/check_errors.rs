@@ -82,6 +82,7 @@ impl SingleNodeSim {
             | Unavailable::TierBehind
             | Unavailable::TierUnreachable
             | Unavailable::TokensStale
+            | Unavailable::Halted(_)
             | Unavailable::TooManyChanges { .. }
             | Unavailable::TierTimeout
             | Unavailable::NotLeader

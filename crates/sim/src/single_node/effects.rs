@@ -131,6 +131,7 @@ impl SingleNodeSim {
             | Event::Group { .. }
             | Event::Peer { .. }
             | Event::Heartbeat { .. }
+            | Event::Halt(_)
             | Event::Drain => None,
         };
         let machine = sim_shard.shard.as_mut().expect("only a running node receives events");

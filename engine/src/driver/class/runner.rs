@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use model::ShardId;
+use model::{Halt, ShardId};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::ClassShardSetup;
@@ -46,6 +46,7 @@ pub(super) struct ClassRunner {
     /// A private inbox for table and tier results, so that a later incarnation never receives results of this one.
     inbox: Arc<Inbox>,
     tier: (TierHandle, ShardId),
+    delivered_halt: Option<Halt>,
     io_limit: IoLimit,
     files: SegmentFiles,
     read_buffers: ReadBuffers,
@@ -147,6 +148,7 @@ impl ClassRunner {
             journal,
             completions: Arc::default(),
             tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
+            delivered_halt: None,
             io_limit: setup.context.drive().io_limit.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
             read_buffers: ReadBuffers::new(setup.context.shared.idle_read_bytes_max),
@@ -197,6 +199,9 @@ impl ClassRunner {
 
     /// Delivers all completions to the shard, and fires its timer if that is due.
     pub(super) fn deliver_completions(&mut self, now: Now) {
+        if let Some(event) = self.tier.0.halt_event(&mut self.delivered_halt) {
+            self.step(now, event);
+        }
         while let Some(completion) = self.completions.pop() {
             match completion {
                 Ok(RunnerCompletion::Event(event)) => {

@@ -119,9 +119,22 @@ impl Dispatcher {
         has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, group, purpose))
     }
 
+    /// Rejects a client's write if the node is halted, or if [`Self::check_log_space`] fails.
+    pub(super) fn check_space(
+        &mut self,
+        step: &mut Step<'_>,
+        group: GroupId,
+        purpose: WritePurpose,
+    ) -> Result<(), PendingFailure> {
+        if let Some(halt) = step.cx.halt {
+            return Err((Unavailable::Halted(halt).into(), ApplyPoint::Immediate));
+        }
+        self.check_log_space(step, group, purpose)
+    }
+
     /// Rejects a write for which [`Self::find_space`] fails, or whose group does not commit its entries. The retries of
     /// that group's clients would fill the log for all groups.
-    pub(super) fn check_space(
+    pub(super) fn check_log_space(
         &mut self,
         step: &mut Step<'_>,
         group: GroupId,

@@ -103,6 +103,7 @@ impl Dispatcher {
                 self.on_peer_message(step, from, group, message, frames);
             }
             Event::Heartbeat { from, arrived_us, heartbeat } => self.on_heartbeat(step, from, arrived_us, &heartbeat),
+            Event::Halt(halt) => step.cx.halt = halt,
             Event::Drain => {
                 self.drain(step);
                 self.stop_coordinators(step);

@@ -73,8 +73,9 @@ impl Dispatcher {
         if step.cx.is_draining {
             return step.effects.reply(to, Reply::Failed(Unavailable::Draining.into()));
         }
-        if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
-            return;
+        // A halted cluster still needs its map, for example to restart.
+        if let Err(failure) = self.check_log_space(step, GroupId::METADATA, WritePurpose::Reclaim) {
+            return step.fail(to, failure);
         }
         let Some(map) = step.cx.map.as_ref().filter(|map| !map.initial_members().is_empty()) else {
             return step.effects.reply(to, Reply::Cluster(Box::new(ClusterResponse::Refused(Refusal::NotReady))));
@@ -148,6 +149,9 @@ impl Dispatcher {
         let invalid = |reason: &str| (Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate);
         if step.cx.is_draining {
             return Err((Unavailable::Draining.into(), ApplyPoint::Immediate));
+        }
+        if let Some(halt) = step.cx.halt.filter(|_| request.is_client_write()) {
+            return Err((Unavailable::Halted(halt).into(), ApplyPoint::Immediate));
         }
         let has_coordinator = match request {
             CoordinatorRequest::Registry(_) => group == GroupId::METADATA,

@@ -23,6 +23,9 @@ impl Dispatcher {
             self.tier.stop_maintenance();
             return;
         }
+        if step.cx.halt.is_some() {
+            return;
+        }
         self.close_segment_if_due(step);
         self.tier.poll_catalogs(step, &self.checkpointer);
         let orphans = self.tier.collect_garbage(step, &self.indexer);

@@ -73,6 +73,10 @@ impl Dispatcher {
     /// Handles streams whose deadline has passed. At most [`DUE_MAX`] are handled per call so that appends are not
     /// delayed, and groups take turns so that a busy one cannot starve the others.
     fn process_due_streams(&mut self, step: &mut Step<'_>) {
+        // The disks of a halted node may hold the only copy of its last records.
+        if step.cx.halt.is_some() {
+            return;
+        }
         let now_s = now_s(step.now);
         let groups = step.groups.len();
         let mut budget = DUE_MAX;
@@ -207,7 +211,7 @@ impl Dispatcher {
         let soonest_us = step.now.mono_us + DUE_PAUSE_MS * 1000;
         let is_sooner_anyway = self.timer.armed_us.is_some_and(|armed| armed <= soonest_us);
         let next_s = || step.groups.next_deadline_s().into_iter().chain(Self::next_idle_writer_s(step)).min();
-        let deadline_s = if is_sooner_anyway { None } else { next_s() };
+        let deadline_s = if is_sooner_anyway || step.cx.halt.is_some() { None } else { next_s() };
         let deadline_us = deadline_s.map(|at_s| {
             let wait_ms = (u64::from(at_s) * 1000).saturating_sub(step.now.wall_ms);
             step.now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000

@@ -171,6 +171,9 @@ impl GroupNotes {
     }
 
     fn start_upload(&mut self, step: &mut Step<'_>, replicator: &mut Replicator, slot: GroupSlot) {
+        if step.cx.halt.is_some() {
+            return;
+        }
         let claims = std::mem::take(&mut self.queued);
         let Some(id) = step.groups[slot].allocate_chunk_id() else {
             // Another node now leads, and it does not know about these requests.

@@ -367,6 +367,9 @@ impl Tier {
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
     fn delete_dropped(&mut self, step: &mut Step<'_>) {
+        if step.cx.halt.is_some() {
+            return;
+        }
         let is_cataloged = |(slot, index, _): &mut (GroupSlot, u64, _)| self.per_group[*slot].catalog_index() >= *index;
         for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.

@@ -4,16 +4,19 @@
 //! therefore probes the leader of the metadata group over the path that client requests take, and waits for its own
 //! replica. It is ready while a probe has passed within the time that a request waits for a leader.
 //!
+//! A halted node is never ready, so that a load balancer sends clients to another deployment.
+//!
 //! Data groups do not count. One without a quorum is unavailable through every node, and would remove all of them from
 //! their load balancer. See ADRs 0039 and 0071.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::event::{Op, Reply};
 use engine::metadata::token_lease::may_renew;
-use model::GroupId;
+use model::{GroupId, Halt};
 use peers::Peers;
+use telemetry::tier_health::TierHealth;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Access;
@@ -22,30 +25,40 @@ use crate::shard_client::{ELECTION_TIME_MAX, ShardClient};
 /// The result of the probes, shared by all workers.
 #[derive(Debug)]
 pub struct Readiness {
-    /// A node without peers is always ready.
+    /// A node without peers needs no probes.
     has_peers: bool,
+    tier: Arc<TierHealth>,
     /// Time of the last successful probe.
     passed_at: Mutex<Option<Instant>>,
 }
 
 /// The error of a node that is not ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the metadata Raft group is unavailable through this node")]
-pub struct NotReady;
+pub enum NotReady {
+    /// No probe has passed recently.
+    #[error("the metadata Raft group is unavailable through this node")]
+    NoMetadata,
+    /// The node rejects all writes.
+    #[error("{}", .0.message())]
+    Halted(Halt),
+}
 
 impl Readiness {
     /// Creates the state of a node that has not sent a probe yet.
-    pub(super) const fn new(has_peers: bool) -> Self {
-        Self { has_peers, passed_at: Mutex::new(None) }
+    pub(super) const fn new(has_peers: bool, tier: Arc<TierHealth>) -> Self {
+        Self { has_peers, tier, passed_at: Mutex::new(None) }
     }
 
-    /// Checks that a probe has passed recently.
+    /// Checks that the node is not halted, and that a probe has passed recently.
     ///
     /// # Errors
-    /// [`NotReady`] if none has.
+    /// The reason why the node is not ready.
     pub fn check(&self) -> Result<(), NotReady> {
+        if let Some(halt) = self.tier.halt() {
+            return Err(NotReady::Halted(halt));
+        }
         let is_ready = !self.has_peers || self.lock().is_some_and(|at| at.elapsed() <= ELECTION_TIME_MAX);
-        if is_ready { Ok(()) } else { Err(NotReady) }
+        if is_ready { Ok(()) } else { Err(NotReady::NoMetadata) }
     }
 
     /// Returns the seconds since this node stopped being ready, or `None` if it is ready or has never been.
@@ -103,12 +116,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn node_is_ready_while_a_recent_probe_has_passed() {
-        let readiness = Readiness::new(true);
-        assert_eq!(readiness.check(), Err(NotReady), "no probe has passed yet");
+        let readiness = Readiness::new(true, Arc::default());
+        assert_eq!(readiness.check(), Err(NotReady::NoMetadata), "no probe has passed yet");
         readiness.record_success();
         advance(Duration::from_secs(2)).await;
         assert_eq!(readiness.check(), Ok(()), "a failover fits into this gap");
         advance(Duration::from_secs(3)).await;
-        assert_eq!((readiness.check(), readiness.not_ready_secs()), (Err(NotReady), Some(2)));
+        assert_eq!((readiness.check(), readiness.not_ready_secs()), (Err(NotReady::NoMetadata), Some(2)));
     }
 }

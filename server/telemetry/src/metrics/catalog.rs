@@ -194,6 +194,9 @@ catalog! {
         "Object storage requests that failed after retries or could not be sent, by operation.";
     TIER_DISK_CACHE_HITS_TOTAL: Counter "millrace_tier_disk_cache_hits_total" []
         "Tier reads served from the local disk cache instead of object storage.";
+    HALTED: Gauge "millrace_halted" []
+        "1 if this node rejects all writes, because another deployment has taken over its tier, or because the tier \
+         has a history that its log lacks. Otherwise 0.";
     CLASS_SHARDS_UNAVAILABLE: Gauge "millrace_class_shards_unavailable" []
         "Shards of the Standard and Express storage classes that this node owns but cannot open.";
 
