@@ -141,6 +141,20 @@ class Millrace:
         self.kill()
         raise RuntimeError(f"not healthy after {START_SECONDS_MAX} s:\n{self.log_end()}")
 
+    def start_halted(self):
+        """Like `start`, for a server that serves reads, but reports that it is halted."""
+        banners_count = self.banners_count()
+        self.spawn()
+        wait_until(lambda: self.banners_count() > banners_count and self.is_halted(), "a halted server", 60)
+        return self
+
+    def is_halted(self):
+        try:
+            response = raw_http.request(self.target, "GET", "/readyz", timeout=5)
+        except (OSError, raw_http.http.client.HTTPException):
+            return False
+        return response.status == 503 and b"is halted" in response.body
+
     def spawn(self):
         """Starts the process and does not wait for it."""
         if self.port is None:

@@ -117,7 +117,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     config.has_other_nodes = !mode.is_alone();
     startup.set_stage("opening the data directory and the tier");
     if let Some(tier) = tier {
-        let claim = cluster::tier_claim(&config).map_err(exit(EXIT_SYSTEM))?;
+        let claim = cluster::tier_claim(&config, &tier_health).map_err(exit(EXIT_SYSTEM))?;
         let (handle, journals) = tier.start_service(settings, claim, mode.is_alone()).map_err(bad_settings)?;
         config.tier = Some(handle);
         config.journals = Some(journals);

@@ -283,14 +283,9 @@ def test_s3_that_starts_late_receives_all_records(tmp_path):
             append(inherited, range(held, held + 20))
             check(inherited, 0, held + 20)
             # The old server continues until its next ownership check.
-            extra = iter(range(2 * LOG_MIB, 3 * LOG_MIB))
-            wait_until(
-                lambda: append(stream, [next(extra)]) or "belongs to another server" in server.log_end(),
-                "the old server notices the takeover",
-            )
+            wait_until(server.is_halted, "the old server notices the takeover", 60)
         server.kill()
-        with pytest.raises(RuntimeError, match="belongs to another server"):
-            server.start()
+        assert reopen(stream, server.start_halted()).append("late").status == 502
     finally:
         if server.process is not None:
             server.kill()
@@ -558,8 +553,10 @@ def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
         assert [record["seq_num"] for record in across] == [count - 1], "a batch must not span the gap"
         assert stream.read(seq_num=count).json()["records"][0]["seq_num"] == resume_at
         # The restored cluster has a new history, so the old cluster must be fenced.
-        with pytest.raises(RuntimeError, match="belongs to another server or cluster"):
-            old.start()
+        try:
+            old.start_halted()
+        finally:
+            old.kill()
 
 
 def append_until_stopped(stream, stop, counts):

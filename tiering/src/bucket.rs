@@ -460,17 +460,15 @@ impl Bucket {
         Ok(listed)
     }
 
-    /// Returns the IDs of the current owner and all previous owners of this location.
+    /// Returns the IDs of all owners of this location up to generation `number`, oldest first.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn owners(&self) -> Result<Vec<String>, TierError> {
+    pub async fn owners_through(&self, number: u32) -> Result<Vec<String>, TierError> {
         let mut owners = Vec::new();
-        for object in self.list_folder(OWNERS).await?.objects {
-            let name = object.location.filename().unwrap_or_default();
-            let owner = self.get_object(&format!("{OWNERS}/{name}")).await?;
-            owners.push(String::from_utf8_lossy(&owner).into_owned());
+        for number in 1..=number {
+            owners.extend(self.owner_of(number).await?);
         }
         Ok(owners)
     }
@@ -481,11 +479,38 @@ impl Bucket {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn owner(&self) -> Result<Option<(u32, String)>, TierError> {
-        let objects = self.list_folder(OWNERS).await?.objects;
-        let number = |object: &ObjectMeta| u32::from_str_radix(object.location.filename()?, 16).ok();
-        let Some(number) = objects.iter().filter_map(number).max() else { return Ok(None) };
-        let owner = self.get_object(&format!("{OWNERS}/{number:08x}")).await?;
-        Ok(Some((number, String::from_utf8_lossy(&owner).into_owned())))
+        let Some(OwnerEntry { number, .. }) = self.owner_entry().await? else { return Ok(None) };
+        self.read_owner(number).await.map(|owner| Some((number, owner)))
+    }
+
+    /// Lists the object of the current owner, if any, without reading it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn owner_entry(&self) -> Result<Option<OwnerEntry>, TierError> {
+        let entry = |object: ObjectMeta| {
+            let number = u32::from_str_radix(object.location.filename()?, 16).ok()?;
+            Some(OwnerEntry { number, object })
+        };
+        Ok(self.list_folder(OWNERS).await?.objects.into_iter().filter_map(entry).max_by_key(|entry| entry.number))
+    }
+
+    /// Returns the ID of the owner with generation `number`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn owner_of(&self, number: u32) -> Result<Option<String>, TierError> {
+        match self.read_owner(number).await {
+            Ok(owner) => Ok(Some(owner)),
+            Err(TierError::Lost(_)) => Ok(None),
+            Err(error @ TierError::Unavailable(_)) => Err(error),
+        }
+    }
+
+    async fn read_owner(&self, number: u32) -> Result<String, TierError> {
+        Ok(String::from_utf8_lossy(&self.get_object(&format!("{OWNERS}/{number:08x}")).await?).into_owned())
     }
 
     /// Registers `id` as the owner with generation `number`. Does nothing if that generation already has an owner.
@@ -544,6 +569,15 @@ impl Bucket {
         let short = || TierError::Lost(format!("{name}: object is shorter than expected"));
         if is_complete { Ok(bytes) } else { Err(short()) }
     }
+}
+
+/// The object that names an owner, as a listing describes it. It is immutable, so equal entries name the same owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnerEntry {
+    /// The generation number.
+    pub number: u32,
+    /// Distinguishes the object from one of the same name in a bucket that was emptied or replaced.
+    object: ObjectMeta,
 }
 
 impl Sink for Bucket {

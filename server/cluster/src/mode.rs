@@ -31,6 +31,7 @@ use peers::mtls::PeerCertificates;
 use peers::restored_part::{Restore, RestoredPart};
 use peers::steering::Steering;
 use replication::control::{ClusterMap, NodeFacts};
+use telemetry::tier_health::TierHealth;
 use tier::TierClaim;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::watch;
@@ -210,14 +211,14 @@ impl ClusterMode {
 /// # Errors
 ///
 /// If the data directory does not exist and cannot be created.
-pub fn tier_claim(config: &NodeConfig) -> anyhow::Result<TierClaim> {
+pub fn tier_claim(config: &NodeConfig, health: &Arc<TierHealth>) -> anyhow::Result<TierClaim> {
     let (id, previous_owner) = match ClusterFile::load(&config.dir)? {
         Some(ClusterFile { initial_cluster, .. }) => {
             (initial_cluster.cluster.to_string(), initial_cluster.origin.map(|origin| origin.node.to_string()))
         }
         None => (init_directory(config)?.0.replica_id().to_string(), None),
     };
-    TierClaim::new(id, previous_owner.into_iter().collect(), &config.dir)
+    TierClaim::new(id, previous_owner, &config.dir, health)
 }
 
 impl Cluster {

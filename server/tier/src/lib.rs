@@ -162,9 +162,9 @@ impl Tier {
         // Only the origin of a cluster can take a tier over, because only its directory can come from a restore.
         let is_final = is_standalone || !claim.has_predecessor();
         match claim.check(bucket).await {
-            Err(error @ TierError::Lost(_)) if is_final || claim.was_owner(bucket).await.unwrap_or(false) => {
-                return Err(error);
-            }
+            // A superseded server starts halted, so that the records on its disks can be read.
+            Err(TierError::Lost(_)) if claim.is_superseded() => {}
+            Err(error @ TierError::Lost(_)) if is_final => return Err(error),
             Err(TierError::Lost(reason)) => {
                 tracing::warn!(reason = %reason, "tier uploads are blocked until this cluster owns the tier")
             }
@@ -180,8 +180,7 @@ impl Tier {
     ///
     /// # Errors
     ///
-    /// If the tier has another owner, and either this node is standalone or that owner took the tier over from this
-    /// cluster. Otherwise another node of the cluster may still be about to take it over.
+    /// If the tier has never belonged to this deployment, and no other node of the cluster can be about to take it over.
     pub fn start_service(
         self,
         settings: &Settings,
@@ -217,6 +216,8 @@ impl Tier {
             last_probe: LastProbe::default(),
         });
         threads.spawn(tier.admit_tier());
+        let poll_secs = settings.tier_flush_secs.clamp(OWNER_POLL_SECS_MIN, OWNER_POLL_SECS_MAX);
+        threads.spawn(Arc::clone(&context).poll_owner(Duration::from_secs(poll_secs)));
         for zone in zones {
             let context = Arc::clone(&context);
             threads.spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await });
@@ -297,10 +298,30 @@ impl TierContext {
 
     /// Runs an operation that changes a bucket, if this node owns the tier and is not halted.
     async fn guarded<T>(&self, change: impl Future<Output = Result<T, TierError>>) -> Result<T, TierError> {
-        if let Some(halt) = self.health.halt() {
-            return Err(TierError::Unavailable(halt.message().to_owned()));
-        }
+        self.check_not_halted()?;
         self.claim.guard_upload(self.read_cache.bucket(), change).await
+    }
+
+    fn check_not_halted(&self) -> Result<(), TierError> {
+        self.health.halt().map_or(Ok(()), |halt| Err(TierError::Unavailable(halt.message().to_owned())))
+    }
+
+    /// Deletes an object, if this node owns the tier and is not halted. Each deletion needs a check of its own, because
+    /// a series of them can outlast the wait of a takeover.
+    async fn delete_object(&self, bucket: &Bucket, name: &str) -> Result<(), TierError> {
+        self.check_not_halted()?;
+        self.claim.check_cached(self.read_cache.bucket()).await?;
+        bucket.delete(name).await
+    }
+
+    async fn poll_owner(self: Arc<Self>, interval: Duration) {
+        loop {
+            tokio::time::sleep(interval).await;
+            if !self.health.has_bucket_mismatch() {
+                // The bucket reports its failures, and the claim a change of the owner.
+                let _ = progress::timeout(interval, self.claim.poll(self.read_cache.bucket(), interval)).await;
+            }
+        }
     }
 
     async fn merge(self: Arc<Self>, merge: ChunkMergeJob, request: TierRequest) {
@@ -431,7 +452,7 @@ impl TierContext {
     ///
     /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
     /// yet.
-    async fn delete_old_catalogs(&self, group: GroupId, index: u64, term: u64) -> Result<(), TierError> {
+    async fn delete_old_catalogs(self: &Arc<Self>, group: GroupId, index: u64, term: u64) -> Result<(), TierError> {
         for bucket in self.buckets() {
             // Skip a zone that is unreachable.
             let Ok((catalogs, notes)) = bucket.list_catalogs(group).await else { continue };
@@ -444,9 +465,10 @@ impl TierContext {
             });
             let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
             let delete = |name: String| {
+                let context = Arc::clone(self);
                 let bucket = bucket.clone();
                 // Ignore a failed deletion, because a leftover object is harmless.
-                async move { bucket.delete(&name).await.or(Ok(())) }
+                async move { context.delete_object(&bucket, &name).await.or(Ok(())) }
             };
             for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await?;
         }
@@ -484,16 +506,17 @@ impl TierContext {
     /// Deletes chunks after a delay that lets current readers finish. Chunks that remain are later found as orphans.
     async fn delete(self: Arc<Self>, group: GroupId, chunks: Vec<ChunkId>) {
         tokio::time::sleep(DELETE_DELAY).await;
-        if let Err(failure) = self.guarded(self.claim.check(self.read_cache.bucket())).await {
+        if let Err(failure) = self.claim.check(self.read_cache.bucket()).await {
             return tracing::info!(error = %failure, "skipped deleting tier objects: ownership check failed");
         }
         // Delete in all buckets concurrently, so that a hanging zone does not block the others.
         let delete = |bucket: Bucket| {
+            let context = Arc::clone(&self);
             let chunks = chunks.clone();
             async move {
                 let mut failures_left = FAILURES_MAX;
                 for chunk in chunks {
-                    if bucket.delete(&chunk_name(group, chunk)).await.is_err() {
+                    if context.delete_object(&bucket, &chunk_name(group, chunk)).await.is_err() {
                         failures_left -= 1;
                     }
                     if failures_left == 0 {
@@ -567,6 +590,9 @@ const READS_MIB_MAX: usize = 128;
 const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
 /// Start-up continues without a bucket that has not responded for this long.
 const START_STALL_LIMIT: Duration = Duration::from_secs(5);
+/// Bounds of the interval at which a node looks for a new owner of the tier. It is `tier-flush-secs` in between.
+const OWNER_POLL_SECS_MIN: u64 = 10;
+const OWNER_POLL_SECS_MAX: u64 = 60;
 /// Maximum number of concurrent chunk uploads across all shards.
 const UPLOADS_MAX: usize = 32;
 /// Allows for a large catalog, which takes several minutes to write.

@@ -1,51 +1,87 @@
 //! Tier ownership, which fences out all writers but one.
 //!
 //! Two deployments that shared a tier would delete each other's objects, so a tier belongs to one server or cluster. A
-//! deployment that was restored from a tier takes it over, after which the previous owner can no longer upload or
-//! delete.
+//! deployment that was restored from a tier takes it over. The previous owner is then *superseded*: it halts, and never
+//! takes the tier again by itself.
+//!
+//! A successful check works like a lease. It permits changes for [`CHECK_INTERVAL`] from its start. See ADR 0097.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use peers::atomic_file;
+use telemetry::tier_health::TierHealth;
 use tiering::TierError;
-use tiering::bucket::Bucket;
+use tiering::bucket::{Bucket, OwnerEntry};
 use tiering::failures::Operation;
 
 /// A server's or cluster's claim to the ownership of its tier.
 #[derive(Debug)]
 pub struct TierClaim {
     id: String,
-    /// The IDs of the owners from which this claim may take the tier over.
-    predecessors: Vec<String>,
-    /// Time at which ownership was last confirmed.
-    checked_at: Mutex<Option<Instant>>,
+    /// The ID of the single server from which this cluster has grown.
+    origin: Option<String>,
+    /// The ID of the tier's owner at the time when the data directory was restored.
+    restored_from: Option<String>,
+    last_check: Mutex<Option<Check>>,
     /// The data directory.
     data: PathBuf,
     /// True if [`USED_FILE`] exists. Cached to avoid disk access.
     is_used: AtomicBool,
+    /// True if [`SUPERSEDED_FILE`] exists.
+    is_superseded: AtomicBool,
+    health: Arc<TierHealth>,
+}
+
+/// The result of a check that found an owner.
+#[derive(Debug, Clone)]
+struct Check {
+    started_at: Instant,
+    entry: OwnerEntry,
+    standing: Standing,
+}
+
+/// The relation of a deployment to the current owner of a tier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Standing {
+    Owner,
+    /// The deployment owned the tier before this one.
+    Superseded(String),
+    /// The deployment has never owned the tier, which belongs to this one.
+    Foreign(String),
 }
 
 impl TierClaim {
-    /// Creates the claim for the server or cluster `id`, which succeeds `predecessors`. `data` is the data directory.
+    /// Creates the claim for the server or cluster `id`. `origin` is the ID of the single server from which the cluster
+    /// has grown, and `data` is the data directory. The claim reports to `health` whether it is superseded.
     ///
     /// # Errors
     ///
     /// If the data directory cannot be read.
-    pub fn new(id: String, mut predecessors: Vec<String>, data: &Path) -> anyhow::Result<Self> {
+    pub fn new(id: String, origin: Option<String>, data: &Path, health: &Arc<TierHealth>) -> anyhow::Result<Self> {
         let path = data.join(PREDECESSOR_FILE);
-        match fs::read_to_string(&path) {
-            Ok(from) => predecessors.push(from),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        let restored_from = match fs::read_to_string(&path) {
+            Ok(from) => Some(from),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(error) => bail!("cannot read {}: {error}", path.display()),
-        }
-        let is_used = data.join(USED_FILE).exists().into();
-        Ok(Self { id, predecessors, checked_at: Mutex::default(), data: data.to_owned(), is_used })
+        };
+        let is_superseded = data.join(SUPERSEDED_FILE).exists();
+        health.set_superseded(is_superseded);
+        Ok(Self {
+            id,
+            origin,
+            restored_from,
+            last_check: Mutex::default(),
+            data: data.to_owned(),
+            is_used: data.join(USED_FILE).exists().into(),
+            is_superseded: is_superseded.into(),
+            health: Arc::clone(health),
+        })
     }
 
     /// Deletes what a data directory has recorded about its tier.
@@ -54,7 +90,8 @@ impl TierClaim {
     ///
     /// If a file cannot be deleted.
     pub fn delete(data: &Path) -> std::io::Result<()> {
-        [USED_FILE, PREDECESSOR_FILE].into_iter().try_for_each(|name| atomic_file::remove_durably(data, name))
+        let names = [USED_FILE, PREDECESSOR_FILE, SUPERSEDED_FILE];
+        names.into_iter().try_for_each(|name| atomic_file::remove_durably(data, name))
     }
 
     /// Records in a restored data directory that its tier belonged to `owner`.
@@ -64,7 +101,12 @@ impl TierClaim {
 
     /// Returns whether this server or cluster continues an earlier one, whose tier it may take over.
     pub(crate) const fn has_predecessor(&self) -> bool {
-        !self.predecessors.is_empty()
+        self.origin.is_some() || self.restored_from.is_some()
+    }
+
+    /// Returns whether another deployment has taken the tier over from this one.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.is_superseded.load(Relaxed)
     }
 
     /// Returns whether this server has records in the tier.
@@ -88,23 +130,24 @@ impl TierClaim {
     ///
     /// If the bucket is unreachable.
     pub(crate) async fn is_wrong_bucket(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        Ok(self.is_used() && bucket.owner().await?.is_none())
-    }
-
-    /// Returns whether this claim has ever owned the tier.
-    ///
-    /// # Errors
-    ///
-    /// If the bucket is unreachable.
-    pub(crate) async fn was_owner(&self, bucket: &Bucket) -> Result<bool, TierError> {
-        Ok(bucket.owners().await?.contains(&self.id))
+        Ok(self.is_used() && bucket.owner_entry().await?.is_none())
     }
 
     /// Checks ownership, unless a recent check succeeded. A directory bucket is checked every time.
     pub(crate) async fn check_cached(&self, bucket: &Bucket) -> Result<(), TierError> {
-        let checked_at =
-            self.checked_at.lock().unwrap_or_else(PoisonError::into_inner).filter(|_| !bucket.is_directory());
-        if checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) { Ok(()) } else { self.check(bucket).await }
+        let is_valid = |check: Check| check.standing == Standing::Owner && check.started_at.elapsed() < lease(bucket);
+        if self.last_check().is_some_and(is_valid) { Ok(()) } else { self.check(bucket).await }
+    }
+
+    /// Looks for a new owner with a single GET request, unless a check has started within `interval`. Without this, an
+    /// idle or halted server would never see a change of the owner.
+    pub(crate) async fn poll(&self, bucket: &Bucket, interval: Duration) -> Result<(), TierError> {
+        if let Some(last) = self.last_check()
+            && (last.started_at.elapsed() < interval || bucket.owner_of(last.entry.number + 1).await?.is_none())
+        {
+            return Ok(());
+        }
+        self.check(bucket).await
     }
 
     /// Runs an upload, and checks ownership before and after it, because a directory can be unmounted in between.
@@ -122,22 +165,18 @@ impl TierClaim {
         self.check_cached(bucket).await.map(|()| stored)
     }
 
-    /// Checks ownership against the bucket, and claims the tier if it is unowned or owned by a predecessor.
+    /// Checks ownership against the bucket, and claims the tier if it is unowned or owned by a predecessor. While the
+    /// owner stays the same, this takes a single LIST request.
     pub(crate) async fn check(&self, bucket: &Bucket) -> Result<(), TierError> {
         loop {
-            let number = match bucket.owner().await? {
-                Some((_, owner)) if owner == self.id => {
-                    *self.checked_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-                    return Ok(());
-                }
-                Some((number, owner)) if self.predecessors.contains(&owner) => number + 1,
-                Some((_, owner)) => {
-                    return Err(TierError::Lost(format!(
-                        "the tier belongs to another server or cluster, {owner}. If that one was restored from \
-                         this tier, this server must not run any more. Otherwise, give this server its own \
-                         bucket or prefix"
-                    )));
-                }
+            let started_at = Instant::now();
+            let number = match bucket.owner_entry().await? {
+                Some(entry) => match self.standing(bucket, &entry).await? {
+                    Standing::Foreign(owner) if self.succeeds(&owner) => entry.number + 1,
+                    standing @ (Standing::Owner | Standing::Superseded(_) | Standing::Foreign(_)) => {
+                        return self.record(Check { started_at, entry, standing });
+                    }
+                },
                 None if self.is_used() => return Err(TierError::Unavailable(WRONG_BUCKET_MESSAGE.to_owned())),
                 None => 1,
             };
@@ -145,11 +184,79 @@ impl TierClaim {
             bucket.claim_ownership(number, &self.id).await?;
         }
     }
+
+    fn last_check(&self) -> Option<Check> {
+        self.last_check.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn succeeds(&self, owner: &str) -> bool {
+        self.origin.iter().chain(&self.restored_from).any(|predecessor| predecessor == owner)
+    }
+
+    async fn standing(&self, bucket: &Bucket, entry: &OwnerEntry) -> Result<Standing, TierError> {
+        if let Some(last) = self.last_check().filter(|last| last.entry == *entry) {
+            return Ok(last.standing);
+        }
+        let Some(owner) = bucket.owner_of(entry.number).await? else {
+            return Err(TierError::Unavailable("the object that names the tier's owner has disappeared".to_owned()));
+        };
+        if owner == self.id {
+            return Ok(Standing::Owner);
+        }
+        let earlier = bucket.owners_through(entry.number.saturating_sub(1)).await?;
+        // A cluster that has not claimed the tier yet has lost it if its origin has.
+        let has_origin_lost = self.origin.as_ref().is_some_and(|origin| *origin != owner && earlier.contains(origin));
+        let was_owner = has_origin_lost || earlier.contains(&self.id);
+        Ok(if was_owner { Standing::Superseded(owner) } else { Standing::Foreign(owner) })
+    }
+
+    /// Records a check, unless a concurrent one that started later has ended first. Returns the result of the later one.
+    fn record(&self, check: Check) -> Result<(), TierError> {
+        let mut last = self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
+        let later = last.take().filter(|last| last.started_at > check.started_at);
+        match &last.insert(later.unwrap_or(check)).standing {
+            Standing::Owner => {
+                self.set_successor(None);
+                Ok(())
+            }
+            Standing::Superseded(owner) => {
+                self.set_successor(Some(owner.as_str()));
+                Err(TierError::Lost(format!("another server or cluster, {owner}, has taken over the tier")))
+            }
+            Standing::Foreign(owner) => Err(TierError::Lost(format!(
+                "the tier belongs to another server or cluster, {owner}. Give this server its own bucket or prefix"
+            ))),
+        }
+    }
+
+    /// Halts or resumes the node. The data directory remembers that, for a start while the bucket is unreachable.
+    fn set_successor(&self, successor: Option<&str>) {
+        if self.is_superseded.swap(successor.is_some(), Relaxed) == successor.is_some() {
+            return;
+        }
+        self.health.set_superseded(successor.is_some());
+        let stored = if let Some(successor) = successor {
+            tracing::info!(previous_owner = %self.id, owner = %successor, "the tier has a new owner");
+            atomic_file::write_atomically(&self.data, SUPERSEDED_FILE, successor)
+        } else {
+            atomic_file::remove_durably(&self.data, SUPERSEDED_FILE)
+        };
+        if let Err(error) = stored {
+            tracing::warn!(%error, "failed to record the tier's owner in the data directory");
+        }
+    }
+}
+
+/// Returns the time for which a successful check of `bucket` stays valid.
+pub(crate) fn lease(bucket: &Bucket) -> Duration {
+    if bucket.is_directory() { Duration::ZERO } else { CHECK_INTERVAL }
 }
 
 /// An empty file that exists if the server has records in a tier. An unowned bucket therefore cannot be its tier.
 const USED_FILE: &str = "tier-used";
 const PREDECESSOR_FILE: &str = "tier-taken-from";
+/// Exists while the deployment is superseded, and contains the ID of its successor.
+const SUPERSEDED_FILE: &str = "tier-taken-by";
 /// The error for an empty bucket that should hold this server's records.
 const WRONG_BUCKET_MESSAGE: &str = "the bucket is empty, but this server has records in its tier. Check that the directory is mounted and that \
  this is the right bucket. To move a tier, copy all objects before starting the server with the new location";
@@ -159,39 +266,80 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 mod tests {
     use super::*;
 
-    fn claim(id: &str, predecessors: &[&str], data: &Path) -> TierClaim {
-        TierClaim::new(id.to_owned(), predecessors.iter().map(ToString::to_string).collect(), data)
-            .expect("the directory is there")
+    fn claim(id: &str, origin: Option<&str>, data: &Path) -> TierClaim {
+        fs::create_dir_all(data).expect("a directory");
+        TierClaim::new(id.to_owned(), origin.map(str::to_owned), data, &Arc::default()).expect("the directory is there")
+    }
+
+    fn bucket_in(dir: &Path, name: &str) -> Bucket {
+        Bucket::open(&format!("file:{}", dir.join(name).display())).expect("made")
+    }
+
+    fn is_halted(claim: &TierClaim) -> bool {
+        claim.health.halt() == Some(model::Halt::Superseded)
     }
 
     #[tokio::test]
     async fn tier_has_one_owner_and_passes_to_its_successor() {
         let dir = tempfile::tempdir().expect("a directory");
-        let bucket = Bucket::open(&format!("file:{}", dir.path().join("bucket").display())).expect("made");
+        let bucket = bucket_in(dir.path(), "bucket");
         let [a, b, c] =
-            [("a", &[][..]), ("b", &[]), ("c", &["a"])].map(|(id, predecessors)| claim(id, predecessors, dir.path()));
+            [("a", None), ("b", None), ("c", Some("a"))].map(|(id, origin)| claim(id, origin, &dir.path().join(id)));
         a.check_cached(&bucket).await.expect("the tier is unowned");
         assert!(b.check_cached(&bucket).await.expect_err("a owns the tier").to_string().contains("another server"));
         c.check_cached(&bucket).await.expect("c succeeds a");
         a.check_cached(&bucket).await.expect_err("a was fenced, and a directory is checked every time");
-        assert!(a.was_owner(&bucket).await.expect("reachable") && !b.was_owner(&bucket).await.expect("reachable"));
+        assert!(is_halted(&a) && !is_halted(&b) && !is_halted(&c));
         TierClaim::record_predecessor(dir.path(), "c").expect("written");
-        claim("d", &[], dir.path()).check(&bucket).await.expect("its directory was made from c's tier");
+        claim("d", None, dir.path()).check(&bucket).await.expect("its directory was made from c's tier");
         c.check(&bucket).await.expect_err("d owns the tier");
+    }
+
+    #[tokio::test]
+    async fn superseded_server_stays_halted_until_the_tier_is_handed_back() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let bucket = bucket_in(dir.path(), "bucket");
+        let old = claim("old", None, &dir.path().join("old"));
+        old.check(&bucket).await.expect("the tier is unowned");
+        TierClaim::record_predecessor(dir.path(), "old").expect("written");
+        let new = claim("new", None, dir.path());
+        new.check(&bucket).await.expect("its directory was made from the tier");
+        old.poll(&bucket, Duration::ZERO).await.expect_err("an idle server notices its successor");
+
+        let restarted = claim("old", None, &dir.path().join("old"));
+        assert!(is_halted(&restarted), "the data directory remembers the takeover");
+        bucket.claim_ownership(3, "old").await.expect("handed back");
+        new.check(&bucket).await.expect_err("a server never takes a tier again");
+        restarted.poll(&bucket, Duration::ZERO).await.expect("it owns the tier again");
+        assert!(is_halted(&new) && !is_halted(&restarted));
+        assert!(!is_halted(&claim("old", None, &dir.path().join("old"))));
+    }
+
+    #[tokio::test]
+    async fn empty_or_foreign_bucket_does_not_halt_a_server() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let server = claim("a", None, dir.path());
+        server.check(&bucket_in(dir.path(), "own")).await.expect("the tier is unowned");
+        server.mark_used();
+        let foreign = bucket_in(dir.path(), "foreign");
+        foreign.claim_ownership(1, "another").await.expect("reachable");
+        for bucket in [foreign, bucket_in(dir.path(), "empty")] {
+            server.check(&bucket).await.expect_err("it is not this server's tier");
+            assert!(!is_halted(&server));
+        }
     }
 
     #[tokio::test]
     async fn server_with_uploaded_records_does_not_claim_an_empty_bucket() {
         let dir = tempfile::tempdir().expect("a directory");
-        let open_bucket =
-            |name: &str| Bucket::open(&format!("file:{}", dir.path().join(name).display())).expect("made");
+        let open_bucket = |name: &str| bucket_in(dir.path(), name);
         let right = open_bucket("right");
         let wrong = open_bucket("wrong");
-        let used = claim("a", &[], dir.path());
+        let used = claim("a", None, dir.path());
         used.check(&wrong).await.expect("nothing is stored yet");
         used.check(&right).await.expect("nor here");
         used.mark_used();
-        for claim in [used, claim("a", &[], dir.path())] {
+        for claim in [used, claim("a", None, dir.path())] {
             assert!(!claim.is_wrong_bucket(&right).await.expect("reachable"));
             assert!(claim.is_wrong_bucket(&open_bucket("empty")).await.expect("reachable"));
             claim.check_cached(&right).await.expect("it is there");
