@@ -83,10 +83,7 @@ pub(super) fn adopt(
     mut candidates: Vec<Candidate>,
     losses: &Losses,
 ) -> AdoptedRows {
-    // Uploads of a restored server that has not written a catalog yet continue from where its restore ended.
-    candidates.sort_unstable_by_key(|Candidate { row, restores_count, .. }| {
-        (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), row.location)
-    });
+    sort_by_preference(&mut candidates);
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
     let mut adopted = AdoptedRows::default();
     let mut end = Position { seq_num: stream.trim_point, timestamp: 0 };
@@ -131,6 +128,16 @@ pub(super) fn adopt(
     adopted
 }
 
+/// Sorts rows by their position. Of several rows that start at the same position, the first is adopted.
+///
+/// Uploads of a restored server that has not written a catalog yet continue from where its restore ended. Of equal rows,
+/// the one in a listed chunk wins, because the previous owner may be about to delete a chunk that it no longer lists.
+fn sort_by_preference(candidates: &mut [Candidate]) {
+    candidates.sort_unstable_by_key(|Candidate { row, restores_count, is_listed }| {
+        (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), !*is_listed, row.location)
+    });
+}
+
 fn index_of(rows: &[Row]) -> StreamIndex {
     let segments = rows.iter().map(|row| SegmentNo(row.location.file.0));
     let cold = segments.clone().min().zip(segments.max()).map(|(first, last)| ColdSummary {
@@ -144,3 +151,23 @@ fn index_of(rows: &[Row]) -> StreamIndex {
 
 /// The amount by which the clocks of two nodes may differ, or a clock may be set back.
 const CLOCK_SKEW_S: u32 = 60;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listed_chunk_wins_over_an_unlisted_one_with_the_same_row() {
+        let [first, end] = [0, 5].map(|seq_num| Position { seq_num, timestamp: 1 });
+        let frame = raw_frames::gap_frames(GroupId(1), StreamId(7), first, end).next().expect("one frame");
+        let row = row_for_frame(&frame, &[]);
+        let candidate = |offset, is_listed| Candidate {
+            row: Row { location: FileOffset { offset, ..row.location }, ..row },
+            is_listed,
+            restores_count: 0,
+        };
+        let mut candidates = [candidate(0, false), candidate(1, true), candidate(2, false)];
+        sort_by_preference(&mut candidates);
+        assert!(candidates[0].is_listed);
+    }
+}
