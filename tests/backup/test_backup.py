@@ -330,7 +330,7 @@ def test_a_tier_is_no_destination_and_its_restore_has_json(tmp_path, driver):
         assert result.returncode == 2 and "is the tier of a server" in result.stderr, result
         server.terminate()
     report = succeeded(restore(tier, tmp_path / "restored", "--force"))
-    assert (report["tier"], report["is_verified"], report["affected_streams"]) == (tier, True, [])
+    assert (report["tier"], report["affected_streams"]) == (tier, [])
 
 
 @pytest.mark.full

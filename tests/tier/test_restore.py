@@ -158,7 +158,7 @@ def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
             server.kill()
         finally:
             released.set()
-    restored = lab.restore("restored", "--no-verify")
+    restored = lab.restore("restored")
     assert restored.returncode == 0, restored
     assert "busy has next sequence number 2; the unfinished upload" in restored.stdout, restored
     with lab.server("restored") as server:
@@ -211,9 +211,25 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     assert lab.run("tier", "verify", Bucket.URL).returncode == 0
     for number, (message, changes) in enumerate(corruptions.items()):
         lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
-        for result in (lab.restore(f"restored-{number}", "--no-verify"), lab.run("tier", "verify", Bucket.URL)):
+        for result in (lab.restore(f"restored-{number}"), lab.run("tier", "verify", Bucket.URL)):
             assert result.returncode == EXIT_CORRUPT and message in result.stderr, result
     assert "is complete" not in lab.restore("verified").stdout
+
+
+def test_a_corrupt_record_does_not_delay_a_restore_but_prevents_its_confirmation(lab, streams):
+    chunk = min(lab.listed_chunks())
+    intact = lab.bucket.objects[chunk]
+    lab.bucket.objects[chunk] = intact[0].replace(b"kept", b"KEPT"), intact[1]
+    catalogs = set(lab.bucket.keys("catalog/"))
+    assert lab.restore("restored").returncode == 0
+    with lab.server("restored"):
+        wait_until(lambda: len(set(lab.newest_catalogs().values()) - catalogs) == GROUPS_COUNT, "new catalogs")
+    confirmations = lab.bucket.keys("confirmed")
+    refused = lab.run("tier", "confirm-restore", Bucket.URL)
+    assert refused.returncode == EXIT_CORRUPT and chunk.removeprefix("tier/") in refused.stderr, refused
+    assert lab.bucket.keys("confirmed") == confirmations
+    lab.bucket.objects[chunk] = intact
+    assert lab.run("tier", "confirm-restore", Bucket.URL).returncode == 0
 
 
 def test_a_tier_with_express_streams_needs_their_buckets(lab):

@@ -92,7 +92,7 @@ def wait_until_restorable(bucket, count, environment=None):
 
     def is_restorable():
         with tempfile.TemporaryDirectory() as folder:
-            if restore(bucket, f"{folder}/data", "--force", "--no-verify", environment=environment).returncode != 0:
+            if restore(bucket, f"{folder}/data", "--force", environment=environment).returncode != 0:
                 return False
             command = [millrace_process.binary(), "inspect", "--streams", "--json", f"{folder}/data"]
             shards = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)["shards"]
@@ -655,8 +655,6 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     path.write_bytes(corrupted)
     verified = tool("verify", bucket)
     assert verified.returncode != 0 and path.name in verified.stderr, verified
-    checked = restore(bucket, tmp_path / "doubted", "--force")
-    assert checked.returncode != 0 and path.name in checked.stderr and "can still be started" in checked.stderr, checked
     assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
     path.unlink()
     restored = restore(bucket, tmp_path / "restored", "--force", "--streams")

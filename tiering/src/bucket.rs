@@ -335,12 +335,18 @@ impl Bucket {
             .collect())
     }
 
-    /// Opens a chunk given only its ID and object size, without an entry from the group's chunk list.
+    /// Opens a chunk given only its ID and object size, without an entry from the group's chunk list. Also returns the
+    /// suffix of the object that it has read, which usually contains the whole index.
     ///
     /// # Errors
     ///
     /// Fails if the chunk is corrupt or the bucket is unavailable.
-    pub async fn open_unlisted_chunk(&self, group: GroupId, id: ChunkId, bytes: u64) -> Result<OpenChunk, TierError> {
+    pub async fn open_unlisted_chunk(
+        &self,
+        group: GroupId,
+        id: ChunkId,
+        bytes: u64,
+    ) -> Result<(OpenChunk, Bytes), TierError> {
         let name = chunk_name(group, id);
         if bytes == 0 {
             return Err(TierError::Lost(format!("{name} is empty")));
@@ -349,7 +355,7 @@ impl Bucket {
         loop {
             let end = self.get_range(&name, bytes.saturating_sub(end_bytes)..bytes).await?;
             match OpenChunk::from_suffix(id, bytes, &end) {
-                Ok(Some(open)) => return Ok(open),
+                Ok(Some(open)) => return Ok((open, end)),
                 Ok(None) => end_bytes *= 8,
                 Err(reason) => return Err(TierError::Lost(format!("{name}: {reason}"))),
             }

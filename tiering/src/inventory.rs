@@ -11,6 +11,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
 use model::lineage::{awaits_confirmation, restores_between};
 use model::planted_bugs::planted;
@@ -124,10 +125,9 @@ pub fn missing_catalog(group: GroupId) -> String {
 /// Fails if the bucket is unavailable or contains no catalog.
 pub async fn load(store: &impl InventoryStore, summarize: Summarize) -> Result<Vec<TieredGroup>, TierError> {
     let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_class_group()).collect();
-    let mut loaded = BTreeMap::new();
-    for id in &listed | &BTreeSet::from([GroupId::METADATA]) {
-        loaded.insert(id, load_group(store, id, summarize).await?);
-    }
+    let loads = stream::iter(&listed | &BTreeSet::from([GroupId::METADATA])).map(|id| load_group(store, id, summarize));
+    let mut loaded: BTreeMap<_, _> =
+        loads.buffered(CONCURRENT_GROUPS_MAX).map_ok(|group| (group.id, group)).try_collect().await?;
     let counts = loaded.values().filter_map(|group| Some(group.summary(summarize)?.groups_count));
     let no_catalog = || TierError::Lost("there is no catalog in this tier: check the URL".to_owned());
     let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
@@ -253,6 +253,8 @@ pub fn superseded_catalogs(
     catalogs.into_iter().skip(CATALOGS_KEPT).filter(move |old| !awaits_confirmation(old.term, term, confirmed_term))
 }
 
+/// The number of groups that are loaded at a time. The store also reads several objects of each at a time.
+const CONCURRENT_GROUPS_MAX: usize = 8;
 /// The number of catalogs that a group keeps, so that a restore can fall back if the newest is corrupt.
 const CATALOGS_KEPT: usize = 3;
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{anyhow, bail};
+use anyhow::anyhow;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::skip::SkipArgs;
 use cli::{drive, sizing};
@@ -17,7 +17,7 @@ use commands::progress;
 use commands::size::ByteSize;
 use engine::driver::{NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, restore_directory};
 use engine::format::catalog;
-use engine::shard::{TieredGroup, load_recent_batches, tiered_streams};
+use engine::shard::{TieredGroup, tiered_streams};
 use model::GroupId;
 use model::config::MeteredClass;
 use node::settings::DrivePaths;
@@ -25,14 +25,12 @@ use peers::restored_part::RestoredPart;
 use replication::control::Part;
 use serde_json::json;
 use tier::listing::{
-    BucketStore, CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently,
-    verify_chunk, verify_journals,
+    CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently, load_tier,
 };
 use tier::{TierClaim, open_express};
 use tiering::bucket::Bucket;
-use tiering::inventory::load;
 use tiering::journal::JOURNALS;
-use tiering::{ChunkId, Sink as _, create};
+use tiering::{Sink as _, create};
 
 use self::backup::{confirm_backup_classes, restore_backup};
 use self::report::{Log, exit_with_start_error, print_result};
@@ -86,10 +84,9 @@ pub struct RestoreArgs {
     /// List every stream that has lost records
     #[arg(long)]
     streams: bool,
-    /// Skip the verification of a tier's checksums, which reads all records. Records are still verified when a client
-    /// reads them, and by `millrace tier verify`. A backup is always verified
-    #[arg(long)]
-    no_verify: bool,
+    /// Has no effect. A restore from a tier leaves the verification to `millrace tier confirm-restore`
+    #[arg(long = "no-verify", hide = true)]
+    _no_verify: bool,
     /// Do not prompt for confirmation if Standard or Express streams would be restored as Native
     #[arg(short, long)]
     yes: bool,
@@ -192,11 +189,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         }
         let owner = bucket.owner().await?;
         copy_express_objects(&bucket, &express, args.force).await?;
-        let mut groups = load(&BucketStore(&bucket), catalog::summarize).await?;
-        for group in &mut groups {
-            load_recent_batches(&BucketStore(&bucket), group).await?;
-        }
-        anyhow::Ok((groups, owner))
+        anyhow::Ok((load_tier(&bucket).await?, owner))
     });
     let (groups, owner) = match loaded {
         Ok(loaded) => loaded,
@@ -212,9 +205,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     {
         return output::report(&error);
     }
-    let chunks = groups.iter().flat_map(|group| group.chunks.iter().map(|(chunk, _)| (group.id, chunk.id)));
-    let chunks: Vec<_> = chunks.collect();
-    let chunks_count = chunks.len();
+    let chunks_count: usize = groups.iter().map(|group| group.chunks.len()).sum();
     let recorded_bytes = || groups.iter().find_map(|group| group.summary(catalog::summarize)?.segment_bytes);
     match args.segment_bytes.map(|size| size.0).or_else(recorded_bytes) {
         Some(bytes) => config.segment_bytes = bytes,
@@ -243,7 +234,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     log.line(format!(
         "restored {} and {} from the tier into {}",
         pluralize(streams.len() as u64, "stream"),
-        pluralize(chunks.len() as u64, "chunk"),
+        pluralize(chunks_count as u64, "chunk"),
         args.data.display()
     ));
     match backup {
@@ -279,20 +270,16 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         );
     }
     log.line(format!(
-        "existing objects are not deleted yet; after checking the data, run `millrace tier confirm-restore {url}`"
+        "the records are not verified yet, and existing objects are kept; after checking the data, run `millrace tier \
+         confirm-restore {url}`"
     ));
     losses.iter().for_each(|loss| eprintln!("{loss}"));
-    let verified = runtime.block_on(async {
+    let completeness = runtime.block_on(async {
         let mut lost_count = losses.len();
-        let mut chunks = chunks;
         for id in classes {
             let group = GroupListing::read(&bucket, id).await?;
             // The journal is the authority for a class, and its next owner writes a new catalog.
             lost_count += if group.catalog.is_some() { group.report_missing() } else { 0 };
-            chunks.extend(group.objects.iter().map(|(chunk, _)| (id, *chunk)));
-        }
-        if !args.no_verify {
-            verify(log, &bucket, &express, chunks).await?;
         }
         match lost_count {
             0 if streams.iter().any(|stream| stream.lost > 0) => {
@@ -307,12 +294,12 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     let result = json!({
         "data": args.data.display().to_string(), "tier": url, "streams_count": streams.len(),
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
-        "skipped_seq_nums": args.skip.skip_seq_nums, "is_verified": verified.is_ok() && !args.no_verify,
-        "error": verified.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
+        "skipped_seq_nums": args.skip.skip_seq_nums,
+        "error": completeness.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
         "affected_streams": report::affected_streams(&streams), "restored_as_native_count": fallbacks.count,
         "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),
     });
-    let status = match verified {
+    let status = match completeness {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error:#}. The data directory can still be started")),
     };
@@ -327,41 +314,6 @@ fn native_fallbacks(groups: &[TieredGroup]) -> Result<NativeFallbacks, String> {
         tiered_streams(group)?.for_each(|stream| fallbacks.add(&stream));
     }
     Ok(fallbacks)
-}
-
-/// Verifies the checksums of all journals and chunks. This runs last, so that the operator need not wait for it.
-async fn verify(
-    log: Log,
-    bucket: &Arc<Bucket>,
-    express: &[Bucket],
-    chunks: Vec<(GroupId, ChunkId)>,
-) -> anyhow::Result<()> {
-    log.line("verifying all records; the data directory is already written, so this step is safe to interrupt");
-    if verify_journals(bucket).await?.1 > 0 {
-        bail!("a storage-class journal is corrupt. If the server cannot open that class, see `millrace tier rebuild`");
-    }
-    for zone in express {
-        // Corruption is printed, and an unreachable bucket is not fatal, because the other zones have the same data.
-        let _ = verify_journals(zone).await;
-    }
-    let progress = progress::items("verifying chunks", Some(chunks.len() as u64));
-    let read = |(group, id)| {
-        let bucket = Arc::clone(bucket);
-        let progress = progress.clone();
-        async move { verify_chunk(&bucket, group, id).await.inspect(|()| progress.inc(1)) }
-    };
-    let verified = for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await;
-    progress.finish_and_clear();
-    match verified? {
-        (_, 0) => log.line("all records verified"),
-        (_, lost) => {
-            bail!(
-                "verification failed for {}; reads of the affected records will fail",
-                pluralize(lost as u64, "chunk")
-            );
-        }
-    }
-    Ok(())
 }
 
 /// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.

@@ -23,8 +23,8 @@ use serde_json::json;
 use tier::listing::GroupListing;
 use tier::open_express;
 use tier::rebuild::rebuild;
-use tiering::ChunkId;
 use tiering::bucket::Bucket;
+use tiering::{Chunk, ChunkId};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
@@ -56,7 +56,8 @@ enum TierCommand {
     /// Rebuild the lost or corrupt journal of a storage class from the tier. The last seconds of its records are LOST.
     /// Stop all servers first
     Rebuild(RebuildArgs),
-    /// Allow a restored server to delete the objects that the restore or rebuild did not adopt. This cannot be undone
+    /// Verify the chunks that a restore or rebuild has adopted, and then allow the servers to delete the other objects
+    /// from before it. This cannot be undone
     ConfirmRestore(ConfirmArgs),
 }
 
@@ -99,7 +100,7 @@ struct RebuildArgs {
 struct ConfirmArgs {
     #[command(flatten)]
     tier_url: TierUrl,
-    /// Confirm even if listed chunks are missing. The deleted objects may hold the only copy of their records
+    /// Confirm without verifying the chunks. The deleted objects may hold the only copy of missing or corrupt records
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -168,9 +169,11 @@ pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     Ok((Arc::new(bucket), runtime))
 }
 
-/// Releases the objects from before the restore that each group's newest catalog descends from.
+/// Releases the objects from before the restore that each group's newest catalog descends from. First verifies the
+/// chunks that the restore has adopted.
 async fn confirm_restore(bucket: &Bucket, args: &ConfirmArgs) -> anyhow::Result<Report> {
     let mut restored = Vec::new();
+    let mut adopted = Vec::new();
     for id in bucket.list_groups().await? {
         let (catalogs, _) = bucket.list_catalogs(id).await?;
         if let Some(newest) = catalogs.first().filter(|newest| restores_between(0, newest.term) > 0) {
@@ -178,10 +181,13 @@ async fn confirm_restore(bucket: &Bucket, args: &ConfirmArgs) -> anyhow::Result<
                 let listing = GroupListing::read(bucket, id).await?;
                 let listed: Vec<_> = listing.listed().iter().map(|chunk| chunk.id).collect();
                 check_adopted_chunks(id, newest.term, &listed, &listing.objects)?;
+                let is_adopted = |chunk: &&Chunk| restores_between(chunk.id.term, newest.term) > 0;
+                adopted.extend(listing.listed().iter().filter(is_adopted).map(|chunk| (id, *chunk)));
             }
             restored.push((id, newest.term));
         }
     }
+    verify::verify_adopted(bucket, adopted).await?;
     let restored_count = restored.len();
     for (id, term) in restored {
         bucket.confirm_restore(id, term).await?;

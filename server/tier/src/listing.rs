@@ -2,17 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use engine::event::VerifiedFrames;
 use engine::format::catalog;
+use engine::shard::load_recent_batches;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
 use table::Row;
 use tiering::bucket::Bucket;
-use tiering::inventory::{CatalogObject, CatalogSummary, InventoryStore, missing_catalog};
+use tiering::inventory::{CatalogObject, CatalogSummary, InventoryStore, TieredGroup, load, missing_catalog};
 use tiering::{
     Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
 };
@@ -32,6 +34,15 @@ pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Loads all that a restore needs of the metadata group and the data groups.
+pub async fn load_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
+    let store = BucketStore(bucket);
+    let mut groups = load(&store, catalog::summarize).await?;
+    let loads = stream::iter(&mut groups).map(|group| load_recent_batches(&store, group));
+    loads.buffer_unordered(CHUNK_READ_CONCURRENCY).try_collect::<()>().await?;
+    Ok(groups)
 }
 
 /// Reads the inventory of a bucket with concurrent requests.
@@ -198,21 +209,38 @@ async fn read_chunk_index(
     id: ChunkId,
     bytes: u64,
 ) -> Result<(Chunk, Vec<Row>), TierError> {
-    let open = bucket.open_unlisted_chunk(group, id, bytes).await?;
+    let (open, suffix) = bucket.open_unlisted_chunk(group, id, bytes).await?;
     let chunk = *open.chunk();
-    Ok((chunk, read_rows(&UncachedChunk(bucket, open), group, &chunk).await?))
+    let source = ChunkSuffix { bucket, open, suffix: Mutex::new(suffix) };
+    Ok((chunk, read_rows(&source, group, &chunk).await?))
 }
 
-/// A source that reads one chunk directly from the bucket, without a cache.
-struct UncachedChunk<'a>(&'a Bucket, OpenChunk);
+/// A source for the index of one chunk, which is at the end of the object. A read that starts before the known suffix
+/// extends it, so the index takes at most one more request.
+struct ChunkSuffix<'a> {
+    bucket: &'a Bucket,
+    open: OpenChunk,
+    suffix: Mutex<Bytes>,
+}
 
-impl ChunkSource for UncachedChunk<'_> {
+impl ChunkSource for ChunkSuffix<'_> {
     async fn open(&self, _: GroupId, _: &Chunk) -> Result<OpenChunk, TierError> {
-        Ok(self.1.clone())
+        Ok(self.open.clone())
     }
 
     async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
-        self.0.get_range(&chunk_name(group, chunk.id), range).await
+        let name = chunk_name(group, chunk.id);
+        let mut suffix = self.suffix.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if range.start < chunk.bytes - suffix.len() as u64 {
+            suffix = self.bucket.get_range(&name, range.start..chunk.bytes).await?;
+            *self.suffix.lock().unwrap_or_else(PoisonError::into_inner) = suffix.clone();
+        }
+        let suffix_start = chunk.bytes - suffix.len() as u64;
+        let within = |offset: u64| usize::try_from(offset - suffix_start).ok().filter(|at| *at <= suffix.len());
+        match (within(range.start), within(range.end)) {
+            (Some(start), Some(end)) => Ok(suffix.slice(start..end)),
+            (None, _) | (_, None) => Err(TierError::Lost(format!("{name}: object is shorter than expected"))),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use anyhow::anyhow;
+use anyhow::{anyhow, ensure};
 use commands::output::note;
 use commands::progress::{self, Progress};
 use engine::driver::pluralize;
@@ -13,7 +13,7 @@ use tier::listing::{
     CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
 };
 use tiering::bucket::Bucket;
-use tiering::{ChunkId, TierError};
+use tiering::{Chunk, ChunkId, TierError};
 
 use super::report::Report;
 
@@ -43,6 +43,28 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     };
     let json = json!({ "verified_count": count, "corrupt_or_missing_count": lost });
     Ok(Report { json, text: format!("{} verified", pluralize(count as u64, "object")), failure })
+}
+
+/// Verifies the chunks that a restore has adopted.
+///
+/// # Errors
+///
+/// If one is corrupt or missing, or the bucket is unavailable.
+pub(super) async fn verify_adopted(bucket: &Arc<Bucket>, chunks: Vec<(GroupId, Chunk)>) -> anyhow::Result<()> {
+    let progress = progress::bytes("verifying", Some(chunks.iter().map(|(_, chunk)| chunk.bytes).sum()));
+    let read = |(group, chunk): (GroupId, Chunk)| {
+        verify_object(Arc::clone(bucket), group, chunk.id, chunk.bytes, progress.clone())
+    };
+    let results = for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await;
+    progress.finish_and_clear();
+    let lost_count: usize = results?.0.iter().map(|(_, lost)| lost).sum();
+    ensure!(
+        lost_count == 0,
+        "nothing was confirmed: verification failed for {}, and the retained objects may hold the only intact copy of \
+         their records. To delete the objects anyway, pass --accept-data-loss",
+        pluralize(lost_count as u64, "chunk")
+    );
+    Ok(())
 }
 
 /// Verifies one chunk. Returns the numbers of valid and of corrupt or missing objects.
