@@ -319,7 +319,7 @@ impl TierContext {
             tokio::time::sleep(interval).await;
             if !self.health.has_bucket_mismatch() {
                 // The bucket reports its failures, and the claim a change of the owner.
-                let _ = progress::timeout(interval, self.claim.poll(self.read_cache.bucket(), interval)).await;
+                let _ = progress::timeout(interval, self.claim.poll(self.read_cache.bucket())).await;
             }
         }
     }

@@ -139,11 +139,11 @@ impl TierClaim {
         if self.last_check().is_some_and(is_valid) { Ok(()) } else { self.check(bucket).await }
     }
 
-    /// Looks for a new owner with a single GET request, unless a check has started within `interval`. Without this, an
+    /// Looks for a new owner with a single GET request, unless a recent check is still valid. Without this, an
     /// idle or halted server would never see a change of the owner.
-    pub(crate) async fn poll(&self, bucket: &Bucket, interval: Duration) -> Result<(), TierError> {
+    pub(crate) async fn poll(&self, bucket: &Bucket) -> Result<(), TierError> {
         if let Some(last) = self.last_check()
-            && (last.started_at.elapsed() < interval || bucket.owner_of(last.entry.number + 1).await?.is_none())
+            && (last.started_at.elapsed() < lease(bucket) || bucket.owner_of(last.entry.number + 1).await?.is_none())
         {
             return Ok(());
         }
@@ -304,13 +304,13 @@ mod tests {
         TierClaim::record_predecessor(dir.path(), "old").expect("written");
         let new = claim("new", None, dir.path());
         new.check(&bucket).await.expect("its directory was made from the tier");
-        old.poll(&bucket, Duration::ZERO).await.expect_err("an idle server notices its successor");
+        old.poll(&bucket).await.expect_err("an idle server notices its successor");
 
         let restarted = claim("old", None, &dir.path().join("old"));
         assert!(is_halted(&restarted), "the data directory remembers the takeover");
         bucket.claim_ownership(3, "old").await.expect("handed back");
         new.check(&bucket).await.expect_err("a server never takes a tier again");
-        restarted.poll(&bucket, Duration::ZERO).await.expect("it owns the tier again");
+        restarted.poll(&bucket).await.expect("it owns the tier again");
         assert!(is_halted(&new) && !is_halted(&restarted));
         assert!(!is_halted(&claim("old", None, &dir.path().join("old"))));
     }
