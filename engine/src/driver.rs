@@ -88,7 +88,7 @@ pub use crate::driver::datadir::manage::{
     rebalance_drives, recorded_groups, remove_drive,
 };
 pub use crate::driver::datadir::restore::{
-    RestoreClassError, clear_interrupted_restore, restore_class, restore_directory,
+    RestoreClassError, RestoreTarget, clear_interrupted_restore, preview_restore, restore_class, restore_directory,
 };
 pub use crate::driver::datadir::restore_backup::{RestoreBackupError, restore_directory_from_backup};
 pub use crate::driver::io::limit::IoLimit;

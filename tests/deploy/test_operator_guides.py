@@ -228,9 +228,6 @@ def test_a_lost_server_is_restored_from_its_tier(guide, host, new_host, s3):
     host.type(list_contents, guide.script("Check the contents and the cost", "Rehearse a restore"))
     host.destroy()
 
-    # A restore refuses a tier that was written in the last five minutes.
-    with s3.bucket.lock:
-        s3.bucket.objects = {key: (data, time - 600) for key, (data, time) in s3.bucket.objects.items()}
     successor = new_host()
     successor.environment |= s3.environment
     successor.type_as_service(guide.script("Restore from the tier"))

@@ -1,6 +1,7 @@
-"""Restore after unfinished uploads, incomplete listings and lost objects."""
+"""Restore after unfinished uploads, incomplete listings and lost objects, and the takeover of a tier in use."""
 
 import base64
+import json
 import os
 import random
 import re
@@ -11,6 +12,7 @@ import time
 
 import pytest
 
+import guides
 import raw_http
 from fake_s3 import Bucket
 from millrace_process import Millrace, binary, wait_until
@@ -44,6 +46,10 @@ class TierFixture:
     def restore(self, name, *arguments):
         options = ["--force", "--streams", "--shards", "1", "--skip-seq-nums", "0"]
         return self.run("restore", "--from", Bucket.URL, "--data", self.folder / name, *options, *arguments)
+
+    def take_over(self, name, *arguments):
+        options = ["--take-over", "--shards", "1", *arguments]
+        return self.run("restore", "--from", Bucket.URL, "--data", self.folder / name, *options)
 
     def newest_catalogs(self):
         """Returns the key of the newest catalog of each group, by the group's folder name."""
@@ -269,6 +275,123 @@ def test_a_restored_server_keeps_unadopted_objects_until_the_restore_is_confirme
     with lab.server("restored") as server:
         run_until_orphan_is_deleted(server)
         assert not unadopted & set(lab.bucket.keys())
+
+
+def writes(requests):
+    return [request for request in list(requests) if request[0] not in ("GET", "HEAD", "LIST")]
+
+
+def test_a_rehearsal_reports_like_a_restore_and_writes_nothing(lab, streams):
+    del lab.bucket.objects[min(lab.listed_chunks())]
+    lab.endpoint.requests.clear()
+    rehearsed = lab.run("restore", "--from", Bucket.URL, "--dry-run", "--json")
+    with_options = lab.take_over("restored", "--dry-run")
+    assert rehearsed.returncode == with_options.returncode == EXIT_CORRUPT, (rehearsed, with_options)
+    assert writes(lab.endpoint.requests) == [] and not (lab.folder / "restored").exists()
+    reports = [json.loads(result.stdout) for result in (rehearsed, lab.restore("restored", "--json"))]
+    for field in ("streams_count", "chunks_count", "lost_objects", "error"):
+        assert reports[0][field] == reports[1][field], reports
+    assert reports[0]["streams_count"] == 16 and reports[0]["lost_objects"]
+
+
+def test_only_a_takeover_that_passes_its_checks_changes_the_owner(lab, streams):
+    owners = lab.bucket.keys("owner/")
+    assert lab.restore("forced").returncode == 0
+    assert lab.take_over("forced").returncode == EXIT_SETTINGS, "the directory has a log"
+    assert lab.bucket.keys("owner/") == owners
+
+
+def test_an_interrupted_takeover_leaves_no_server_and_can_be_repeated(lab, streams):
+    command = [binary(), "restore", "--take-over", "--from", Bucket.URL, "--data", lab.folder / "restored"]
+    released = threading.Event()
+
+    def hold_after_the_takeover(_):
+        if len(lab.bucket.keys("owner/")) > 1:
+            released.wait()
+        return False
+
+    lab.endpoint.intercept = hold_after_the_takeover
+    with subprocess.Popen(command, env=os.environ | lab.endpoint.environment) as interrupted:
+        try:
+            wait_until(lambda: len(lab.bucket.keys("owner/")) > 1, "the takeover")
+        finally:
+            interrupted.kill()
+            released.set()
+    with pytest.raises(RuntimeError, match="has not finished"):
+        lab.server("restored").start()
+    assert lab.take_over("restored").returncode == 0
+    with lab.server("restored") as server:
+        assert all(reopen(server, stream).read(seq_num=0).json()["records"][0]["body"] == "kept" for stream in streams)
+        assert reopen(server, streams[0]).append("new").status == 200
+
+
+@pytest.mark.guide("guides/restore.md", "Undo a takeover")
+def test_a_superseded_server_halts_and_restarts_until_it_gets_the_tier_back(guide, lab, streams):
+    def check_halted():
+        rejected = reopen(old, streams[0]).append("rejected")
+        assert rejected.status == 502 and "taken over its tier" in rejected.json()["message"], rejected
+        records = reopen(old, streams[0]).read(seq_num=0).json()["records"]
+        assert [record["body"] for record in records] == ["kept", "local"]
+        assert raw_http.request(old.target, "GET", "/livez").status == 200 and old.metric("millrace_halted") == 1
+
+    with lab.server("lost") as old:
+        assert reopen(old, streams[0]).append("local").status == 200
+        assert lab.take_over("restored").returncode == 0
+        wait_until(old.is_halted, "the idle server sees its successor", 60)
+        check_halted()
+        old.kill()
+
+        lab.endpoint.intercept = lambda request: request.fail(403, "AccessDenied")
+        old.start_halted()
+        check_halted()
+        lab.endpoint.intercept = lambda request: False
+        guides.shell(guide.script(), lab.folder, {"s3://my-bucket/millrace": Bucket.URL}, lab.endpoint.environment)
+        wait_until(old.healthy, "the server resumes", 90)
+        assert reopen(old, streams[0]).append("resumed").status == 200
+    restored = lab.server("restored")
+    try:
+        restored.start_halted()
+    finally:
+        restored.kill()
+
+
+@pytest.mark.full
+def test_a_takeover_keeps_every_chunk_while_the_old_server_merges_and_deletes(lab):
+    def write_until_rejected():
+        while stream.append(str(len(acknowledged))).status == 200:
+            acknowledged.append(str(len(acknowledged)))
+            time.sleep(0.05)
+
+    def deletions():
+        return [request for request in list(old_site.requests) if request[0] == "DELETE"]
+
+    acknowledged = []
+    with lab.bucket.endpoint() as old_site, TierFixture(lab.folder, lab.driver, old_site).server("old") as old:
+        stream = raw_http.Account(old.target).create_basin().create_stream()
+        writer = threading.Thread(target=write_until_rejected, daemon=True)
+        writer.start()
+        seen = set()
+
+        def has_deleted_chunks():
+            present = set(lab.bucket.keys(".chunk"))
+            seen.update(present)
+            return seen - present
+
+        wait_until(has_deleted_chunks, "the deletion of merged chunks", 300)
+        uploaded_count = len(acknowledged) // 2
+        restored = lab.take_over("restored", "--skip-seq-nums", "0")
+        assert restored.returncode == 0, restored
+        deletions_count, objects = len(deletions()), set(lab.bucket.keys())
+        writer.join(60)
+        assert old.is_halted() and not writer.is_alive()
+        wait_until(lambda: "skipped deleting tier objects" in old.log(), "a deletion from before the takeover", 120)
+        assert len(deletions()) == deletions_count and objects <= set(lab.bucket.keys())
+        assert stream.tail()["seq_num"] == len(acknowledged)
+    with lab.server("restored") as server:
+        stream, bodies = reopen(server, stream), []
+        while len(bodies) < stream.tail()["seq_num"]:
+            bodies += [record["body"] for record in stream.read(seq_num=len(bodies)).json()["records"]]
+        assert len(bodies) >= uploaded_count and bodies == acknowledged[: len(bodies)]
 
 
 def load_until_killed(stream, generations, generation):

@@ -3,39 +3,34 @@
 mod backup;
 mod report;
 mod tier_copy;
+mod tier_source;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 
 use anyhow::anyhow;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::skip::SkipArgs;
 use cli::{drive, sizing};
-use commands::output::{self, OutputArgs};
-use commands::progress;
+use commands::output::OutputArgs;
 use commands::size::ByteSize;
-use engine::driver::{NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, restore_directory};
-use engine::format::catalog;
-use engine::shard::{TieredGroup, tiered_streams};
+use engine::driver::{
+    NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, preview_restore, restore_directory,
+};
+use engine::shard::TieredGroup;
 use model::GroupId;
 use model::config::MeteredClass;
 use node::settings::DrivePaths;
 use peers::restored_part::RestoredPart;
 use replication::control::Part;
 use serde_json::json;
-use tier::listing::{
-    CHUNK_READ_CONCURRENCY, GroupListing, check_not_in_use, class_groups, for_each_concurrently, load_tier,
-};
+use tier::listing::{GroupListing, class_groups};
 use tier::{TierClaim, open_express};
-use tiering::bucket::Bucket;
-use tiering::journal::JOURNALS;
-use tiering::{Sink as _, create};
 
 use self::backup::{confirm_backup_classes, restore_backup};
 use self::report::{Log, exit_with_start_error, print_result};
+use self::tier_source::{LoadedTier, TierSource};
 use crate::backup::location::{BackupLocation, FoundBackup};
-use crate::native_fallback::NativeFallbacks;
 use crate::tier::open_tier;
 
 /// Arguments of `millrace restore`.
@@ -49,8 +44,15 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Data directory to restore into. Use a new or empty directory, or that of an interrupted restore
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    data: Option<PathBuf>,
+    /// Take the tier over before reading it. The server or cluster that owns it halts, even if it is still running.
+    /// `millrace tier hand-back` undoes this
+    #[arg(long, conflicts_with_all = ["backup", "tier", "part"])]
+    take_over: bool,
+    /// Rehearse a restore from a tier, which may be in use: print the report, and write nothing to any bucket or disk
+    #[arg(long, conflicts_with_all = ["backup", "tier", "part"])]
+    dry_run: bool,
     /// URL of an empty bucket or prefix that receives the records of a backup, for a backup that is larger than the
     /// disk. The restored server uses it as its tier
     #[arg(long, value_name = "URL", conflicts_with_all = ["part", "from_express", "without_express"])]
@@ -75,8 +77,8 @@ pub struct RestoreArgs {
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]
     segment_bytes: Option<ByteSize>,
-    /// Restore a tier even if a server wrote to it in the last 5 minutes; that server must never be started again.
-    /// Restore a backup even if its records exceed the free space
+    /// Restore a tier even if a server wrote to it in the last 5 minutes; prefer --take-over or --dry-run. Restore a
+    /// backup even if its records exceed the free space
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -97,7 +99,10 @@ pub struct RestoreArgs {
 /// Creates the data directory, and reports the recovery point.
 #[must_use]
 pub fn restore(args: &RestoreArgs) -> ExitCode {
-    let mut config = NodeConfig::new(args.data.clone());
+    let Some(data) = args.data.as_ref().filter(|_| !args.dry_run) else {
+        return restore_tier(args, &args.from, None, NodeConfig::new(PathBuf::new()));
+    };
+    let mut config = NodeConfig::new(data.clone());
     config.drives = args.drives.clone().unwrap_or_default().0;
     if let Err(error) = clear_interrupted_restore(&config) {
         return exit_with_start_error(&error);
@@ -107,10 +112,10 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
     }
     config.shards = (args.shards > 0).then_some(args.shards);
     // Without a log, the file is left over from an interrupted restore.
-    if let Ok(Some(earlier)) = RestoredPart::load(&args.data)
-        && (check_has_no_log(&args.data).is_err() || RestoredPart::delete(&args.data).is_err())
+    if let Ok(Some(earlier)) = RestoredPart::load(data)
+        && (check_has_no_log(data).is_err() || RestoredPart::delete(data).is_err())
     {
-        let reason = format!("{} has part {} of an earlier restore; delete it", args.data.display(), earlier.part());
+        let reason = format!("{} has part {} of an earlier restore; delete it", data.display(), earlier.part());
         return exit_with_error(EXIT_SETTINGS, &reason);
     }
     let location = match BackupLocation::open(&args.from) {
@@ -126,9 +131,10 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
         if is_tier { Ok(None) } else { location.find(args.backup.as_deref()).await }
     });
     match found {
+        Ok(Some(_)) if args.take_over => exit_with_error(EXIT_SETTINGS, "--take-over applies only to a tier"),
         Ok(Some(backup)) => {
             config.segment_bytes = args.segment_bytes.map_or(backup.manifest.segment_bytes, |size| size.0);
-            if let Err(error) = check_has_no_log(&args.data) {
+            if let Err(error) = check_has_no_log(data) {
                 return exit_with_start_error(&error);
             }
             let native_count = match confirm_backup_classes(&runtime, &backup, args) {
@@ -170,7 +176,9 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         Ok(express) => express,
         Err(error) => return exit_with_error(EXIT_SETTINGS, &error),
     };
-    if let Err(error) = check_has_no_log(&args.data) {
+    if !args.dry_run
+        && let Err(error) = check_has_no_log(&config.dir)
+    {
         return exit_with_start_error(&error);
     }
     let classes = match runtime.block_on(class_groups(&bucket)) {
@@ -182,61 +190,41 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
                    if those buckets are lost";
         return exit_with_error(EXIT_SETTINGS, error);
     }
-    let loaded = runtime.block_on(async {
-        let _progress = progress::spinner("reading the catalogs and the indexes of all chunks");
-        if !args.force && backup.is_none() {
-            check_not_in_use(&bucket).await?;
-        }
-        let owner = bucket.owner().await?;
-        copy_express_objects(&bucket, &express, args.force).await?;
-        anyhow::Ok((load_tier(&bucket).await?, owner))
-    });
-    let (groups, owner) = match loaded {
+    let source =
+        TierSource { args, url, runtime: &runtime, bucket: &bucket, express: &express, is_backup: backup.is_some() };
+    let LoadedTier { groups, target, predecessor, native_count } = match source.load(&mut config) {
         Ok(loaded) => loaded,
-        Err(error) => return exit_with_error(EXIT_CORRUPT, &error),
+        Err(status) => return status,
     };
-    let fallbacks = match native_fallbacks(&groups) {
-        Ok(fallbacks) => fallbacks,
-        Err(reason) => return exit_with_error(EXIT_CORRUPT, &reason),
-    };
-    // The streams of a backup were confirmed before it was copied.
-    if backup.is_none()
-        && let Err(error) = fallbacks.confirm(args.yes)
-    {
-        return output::report(&error);
-    }
     let chunks_count: usize = groups.iter().map(|group| group.chunks.len()).sum();
-    let recorded_bytes = || groups.iter().find_map(|group| group.summary(catalog::summarize)?.segment_bytes);
-    match args.segment_bytes.map(|size| size.0).or_else(recorded_bytes) {
-        Some(bytes) => config.segment_bytes = bytes,
-        None => log.line(format!(
-            "the tier does not record a segment size: using {} MiB; --segment-bytes selects another",
-            config.segment_bytes >> 20
-        )),
-    }
     let losses: Vec<_> = groups.iter().flat_map(TieredGroup::losses).collect();
     let catalog_ages: Vec<_> = groups.iter().map(|group| group.catalog_age).collect();
-    config.groups_default = u32::try_from(groups.len() - 1).ok();
-    config.shards_default = sizing::default_shards_count(&config, url);
-    let streams = match restore_directory(&config, groups, args.skip.skip_seq_nums) {
+    let restored = match target {
+        Some(target) => restore_directory(target, &config, groups, args.skip.skip_seq_nums)
+            .map_err(|error| exit_with_start_error(&error)),
+        None => preview_restore(&config, groups, args.skip.skip_seq_nums)
+            .map_err(|reason| exit_with_error(EXIT_CORRUPT, &reason)),
+    };
+    let streams = match restored {
         Ok(streams) => streams,
-        Err(error) => return exit_with_start_error(&error),
+        Err(status) => return status,
     };
     // This lets the restored node take over the tier when it starts.
-    if let Some((_, owner)) = owner
-        && let Err(error) = TierClaim::record_predecessor(&args.data, &owner)
+    if let Some(owner) = &predecessor
+        && let Err(error) = TierClaim::record_predecessor(&config.dir, owner)
     {
         return exit_with_error(
             EXIT_SYSTEM,
             &format!("cannot record the tier's previous owner in the data directory: {error}"),
         );
     }
-    log.line(format!(
-        "restored {} and {} from the tier into {}",
-        pluralize(streams.len() as u64, "stream"),
-        pluralize(chunks_count as u64, "chunk"),
-        args.data.display()
-    ));
+    let data = (!args.dry_run).then(|| config.dir.display().to_string());
+    let contents =
+        format!("{} and {}", pluralize(streams.len() as u64, "stream"), pluralize(chunks_count as u64, "chunk"));
+    log.line(match &data {
+        Some(data) => format!("restored {contents} from the tier into {data}"),
+        None => format!("would restore {contents} from the tier; this rehearsal has written nothing"),
+    });
     match backup {
         Some(backup) => log.line(format!(
             "recovery point: {}\nwarning: access tokens that were revoked after the recovery point are valid again; \
@@ -255,24 +243,9 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     } else if shards_count > 0 {
         log.line("streams of the classes Standard and Express continue from their journals, without a skip");
     }
-    let express_flag =
-        if express.is_empty() { String::new() } else { format!(" --tier-express {}", args.from_express) };
-    let shards_flag = if shards_count > 1 { format!(" --class-shards {shards_count}") } else { String::new() };
-    log.line(format!(
-        "start the server with `millrace serve --data {}{} --tier {url}{express_flag}{shards_flag}`",
-        args.data.display(),
-        args.drives.as_ref().map(DrivePaths::as_flag).unwrap_or_default()
-    ));
-    if backup.is_none() {
-        log.line(
-            "that server takes over the tier and locks out the server that owns it now: after a rehearsal, delete the \
-             directory instead",
-        );
+    if let Some(data) = &data {
+        print_next_steps(args, url, data, shards_count, backup.is_none() && !args.take_over);
     }
-    log.line(format!(
-        "the records are not verified yet, and existing objects are kept; after checking the data, run `millrace tier \
-         confirm-restore {url}`"
-    ));
     losses.iter().for_each(|loss| eprintln!("{loss}"));
     let completeness = runtime.block_on(async {
         let mut lost_count = losses.len();
@@ -292,59 +265,40 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
         }
     });
     let result = json!({
-        "data": args.data.display().to_string(), "tier": url, "streams_count": streams.len(),
+        "data": data, "tier": url, "streams_count": streams.len(),
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
         "skipped_seq_nums": args.skip.skip_seq_nums,
         "error": completeness.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
-        "affected_streams": report::affected_streams(&streams), "restored_as_native_count": fallbacks.count,
+        "affected_streams": report::affected_streams(&streams), "restored_as_native_count": native_count,
         "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),
     });
     let status = match completeness {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if args.dry_run => exit_with_error(EXIT_CORRUPT, &error),
         Err(error) => exit_with_error(EXIT_CORRUPT, &format!("{error:#}. The data directory can still be started")),
     };
     print_result(args.output, &result, String::new(), status)
 }
 
-/// Finds the streams of a tier that request a class, but are not in its shard. Version 0.5.0 gave them the durability
-/// of that class (ADR 0024).
-fn native_fallbacks(groups: &[TieredGroup]) -> Result<NativeFallbacks, String> {
-    let mut fallbacks = NativeFallbacks::default();
-    for group in groups {
-        tiered_streams(group)?.for_each(|stream| fallbacks.add(&stream));
+/// Prints the commands that follow a restore from the tier at `url` into `data`.
+fn print_next_steps(args: &RestoreArgs, url: &str, data: &str, class_shards_count: u8, has_other_owner: bool) {
+    let log = Log(args.output);
+    let express = &args.from_express;
+    let express_flag = if express.is_empty() { String::new() } else { format!(" --tier-express {express}") };
+    let shards_flag =
+        if class_shards_count > 1 { format!(" --class-shards {class_shards_count}") } else { String::new() };
+    log.line(format!(
+        "start the server with `millrace serve --data {data}{} --tier {url}{express_flag}{shards_flag}`",
+        args.drives.as_ref().map(DrivePaths::as_flag).unwrap_or_default()
+    ));
+    if has_other_owner {
+        log.line(
+            "that server takes over the tier and halts the server that owns it now: after a rehearsal, delete the \
+             directory instead, and use --dry-run next time",
+        );
     }
-    Ok(fallbacks)
-}
-
-/// Copies objects that exist only in the Express buckets to the tier, where a restored node looks for them.
-///
-/// Any two of the three buckets together have every acknowledged record.
-async fn copy_express_objects(tier: &Arc<Bucket>, express: &[Bucket], is_forced: bool) -> anyhow::Result<()> {
-    let mut reachable_count = 0;
-    let mut last_error = String::new();
-    for bucket in express {
-        match bucket.list_all().await {
-            Ok(mut names) => {
-                if !is_forced {
-                    check_not_in_use(bucket).await?;
-                }
-                reachable_count += 1;
-                names.retain(|name| !name.starts_with("probe/") && !name.starts_with(JOURNALS));
-                let copy = |name: String| {
-                    let bucket = bucket.clone();
-                    let tier = Arc::clone(tier);
-                    async move { create(tier.as_ref(), &name, bucket.get_object(&name).await?).await }
-                };
-                for_each_concurrently(names, CHUNK_READ_CONCURRENCY, copy).await?;
-            }
-            Err(failure) => last_error = failure.to_string(),
-        }
-    }
-    if 2 * reachable_count > express.len() || express.is_empty() {
-        Ok(())
-    } else {
-        Err(anyhow!(
-            "too few Express buckets are reachable, and some records may exist only in the others: {last_error}"
-        ))
-    }
+    log.line(format!(
+        "the records are not verified yet, and existing objects are kept; after checking the data, run `millrace tier \
+         confirm-restore {url}`"
+    ));
 }

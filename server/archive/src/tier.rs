@@ -1,5 +1,5 @@
 //! `millrace tier`: lists and verifies a tier, shows its orphaned objects, estimates its cost, rebuilds a storage-class
-//! journal, and confirms a restore.
+//! journal, confirms a restore, and undoes a takeover.
 
 mod cost;
 mod list;
@@ -21,8 +21,8 @@ use model::GroupId;
 use model::lineage::restores_between;
 use serde_json::json;
 use tier::listing::GroupListing;
-use tier::open_express;
 use tier::rebuild::rebuild;
+use tier::{open_express, takeover};
 use tiering::bucket::Bucket;
 use tiering::{Chunk, ChunkId};
 use tokio::runtime::{Builder, Runtime};
@@ -59,6 +59,8 @@ enum TierCommand {
     /// Verify the chunks that a restore or rebuild has adopted, and then allow the servers to delete the other objects
     /// from before it. This cannot be undone
     ConfirmRestore(ConfirmArgs),
+    /// Undo a takeover: return the tier to an earlier owner, which resumes within a minute. Stop the current owner first
+    HandBack(HandBackArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -106,6 +108,16 @@ struct ConfirmArgs {
 }
 
 #[derive(Debug, clap::Args)]
+struct HandBackArgs {
+    #[command(flatten)]
+    tier_url: TierUrl,
+    /// ID of the server or cluster that gets the tier. Required if the tier has had more than two owners; the command
+    /// then lists them
+    #[arg(long, value_name = "ID")]
+    to: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
 struct CostArgs {
     #[command(flatten)]
     tier_url: TierUrl,
@@ -119,6 +131,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
     let (TierCommand::Ls(tier_url)
     | TierCommand::Verify(tier_url)
     | TierCommand::ConfirmRestore(ConfirmArgs { tier_url, .. })
+    | TierCommand::HandBack(HandBackArgs { tier_url, .. })
     | TierCommand::Gc(GcArgs { tier_url, .. })
     | TierCommand::Cost(CostArgs { tier_url, .. })
     | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
@@ -138,6 +151,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
             TierCommand::Ls(_) => list::list(&bucket).await,
             TierCommand::Verify(_) => verify::verify(&bucket).await,
             TierCommand::ConfirmRestore(args) => confirm_restore(&bucket, args).await,
+            TierCommand::HandBack(args) => hand_back(&bucket, args).await,
             TierCommand::Gc(_) => list::list_orphans(&bucket).await,
             TierCommand::Cost(args) => cost::estimate(&bucket, &args.prices).await,
             TierCommand::Rebuild(args) => rebuild_journal(&bucket, args).await,
@@ -220,6 +234,16 @@ fn check_adopted_chunks(
         );
     }
     Ok(())
+}
+
+async fn hand_back(bucket: &Bucket, args: &HandBackArgs) -> anyhow::Result<Report> {
+    let owner = takeover::hand_back(bucket, args.to.as_deref()).await?;
+    output::warn(
+        "if a restored server has run on this tier, the tier now has a history that the returning deployment lacks; \
+         see \"Undo a takeover\" in the restore guide",
+    );
+    let text = format!("the tier belongs to {owner} again; its nodes notice that within a minute");
+    Ok(Report::new(json!({ "owner": owner }), text))
 }
 
 async fn rebuild_journal(bucket: &Arc<Bucket>, args: &RebuildArgs) -> anyhow::Result<Report> {

@@ -10,6 +10,7 @@ pub mod low_priority;
 mod memory;
 mod ownership;
 pub mod rebuild;
+pub mod takeover;
 mod upload;
 
 use std::collections::BTreeMap;

@@ -14,7 +14,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
 use table::Row;
 use tiering::bucket::Bucket;
-use tiering::inventory::{CatalogObject, CatalogSummary, InventoryStore, TieredGroup, load, missing_catalog};
+use tiering::inventory::{
+    CatalogObject, CatalogSummary, InventoryStore, TieredGroup, load, load_group, missing_catalog,
+};
 use tiering::{
     Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
 };
@@ -27,8 +29,8 @@ pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
         let age = catalogs.iter().chain(&notes).map(|dated| dated.age).min().unwrap_or(RECENT_WRITE_WINDOW);
         if age < RECENT_WRITE_WINDOW {
             bail!(
-                "the tier was last written {} s ago, so a server may still be using it. Stop that server, make \
-                 sure that it never starts again, and then pass --force",
+                "the tier was last written {} s ago, so a server may still be using it. To halt that server and \
+                 replace it, pass --take-over. To rehearse, pass --dry-run",
                 age.as_secs()
             );
         }
@@ -43,6 +45,56 @@ pub async fn load_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierErr
     let loads = stream::iter(&mut groups).map(|group| load_recent_batches(&store, group));
     loads.buffer_unordered(CHUNK_READ_CONCURRENCY).try_collect::<()>().await?;
     Ok(groups)
+}
+
+/// Like [`load_tier`], while a server may be using the tier. It can delete an object between the listing and the read,
+/// so a loss counts only if it persists.
+pub async fn load_live_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
+    let store = BucketStore(bucket);
+    let mut groups = load_tier(bucket).await?;
+    for group in &mut groups {
+        for _ in 0..RELOADS_MAX {
+            if group.losses().is_empty() {
+                break;
+            }
+            *group = load_group(&store, group.id, catalog::summarize).await?;
+            load_recent_batches(&store, group).await?;
+        }
+    }
+    Ok(groups)
+}
+
+/// Loads only the catalogs and notes of the metadata group and the data groups. All chunks appear to be missing.
+pub async fn load_catalogs(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
+    load(&WithoutChunks(BucketStore(bucket)), catalog::summarize).await
+}
+
+struct WithoutChunks<'a>(BucketStore<'a>);
+
+impl InventoryStore for WithoutChunks<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
+        self.0.list_groups().await
+    }
+
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
+        self.0.list_catalogs(group).await
+    }
+
+    async fn list_chunks(&self, _: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+        Ok(Vec::new())
+    }
+
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
+        self.0.read(names).await
+    }
+
+    async fn read_indexes(&self, _: GroupId, _: Vec<(ChunkId, u64)>) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+        Ok(Vec::new())
+    }
+
+    async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
+        self.0.read_frames(group, chunk).await
+    }
 }
 
 /// Reads the inventory of a bucket with concurrent requests.
@@ -246,6 +298,8 @@ impl ChunkSource for ChunkSuffix<'_> {
 
 /// A server that has written to the tier within this time may still be running.
 const RECENT_WRITE_WINDOW: Duration = Duration::from_secs(300);
+/// The number of times that a group with a loss is loaded again from a tier that is in use.
+const RELOADS_MAX: usize = 2;
 /// Concurrency for small objects and for small ranges of objects.
 pub(crate) const SMALL_READ_CONCURRENCY: usize = 32;
 /// Concurrency for whole chunks. Together they must fit in memory, and must not time out on a slow network.

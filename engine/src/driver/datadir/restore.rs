@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
-use model::ShardId;
+use model::placement::Placement;
+use model::{NodeId, Routes, ShardId};
 
 use crate::driver::cluster_clock;
-use crate::driver::config::NodeConfig;
+use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::attach::AttachedDrives;
 use crate::driver::datadir::clear::clear_directory;
 use crate::driver::datadir::directory::{DataDirectory, RESTORE_MARKER, check_has_no_log};
@@ -20,18 +21,44 @@ use crate::driver::start_error::StartError;
 use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, Skip, TieredGroup, noted_basins, restore};
 use crate::stream::state::seconds;
 
-/// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups. Each stream
-/// skips `skipped` sequence numbers after its last restored record. Returns the restored streams.
+/// A locked data directory that awaits its logs. No server starts on it before [`restore_directory`] has finished.
+#[derive(Debug)]
+pub struct RestoreTarget {
+    directory: DataDirectory,
+    attachment: AttachedDrives,
+}
+
+impl RestoreTarget {
+    /// Creates the data directory of `config`, for this number of data groups.
+    ///
+    /// # Errors
+    ///
+    /// If the directory already contains a log, or cannot be written.
+    pub fn open(config: &NodeConfig, groups_count: usize) -> Result<Self, StartError> {
+        let (directory, attachment) = open_for_restore(config, groups_count)?;
+        Ok(Self { directory, attachment })
+    }
+
+    /// Returns the ID that the restored server will have.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        self.directory.superblock().replica_id()
+    }
+}
+
+/// Writes the logs of `target` from `groups`, which are the metadata group and all data groups. Each stream skips
+/// `skipped` sequence numbers after its last restored record. Returns the restored streams.
 ///
 /// # Errors
 ///
-/// If the directory already contains a log, or a catalog is corrupt.
+/// If the directory cannot be written, or a catalog is corrupt.
 pub fn restore_directory(
+    target: RestoreTarget,
     config: &NodeConfig,
     groups: Vec<TieredGroup>,
     skipped: u32,
 ) -> Result<Vec<RestoredStream>, StartError> {
-    let (directory, attachment) = open_for_restore(config, groups.len() - 1)?;
+    let RestoreTarget { directory, attachment } = target;
     let reject = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
     let superblock = directory.superblock();
     let noted = noted_basins(&groups).map_err(reject)?;
@@ -59,6 +86,24 @@ pub fn restore_directory(
 /// Returns a skip of `count` sequence numbers at the current time.
 pub(super) fn skip_now(count: u32) -> Skip {
     Skip { count, at_s: seconds(cluster_clock::now_ms()) }
+}
+
+/// Returns the streams that [`restore_directory`] would restore. Writes nothing.
+///
+/// # Errors
+///
+/// If a catalog is corrupt.
+pub fn preview_restore(
+    config: &NodeConfig,
+    groups: Vec<TieredGroup>,
+    skipped: u32,
+) -> Result<Vec<RestoredStream>, String> {
+    let groups_count = u32::try_from(groups.len() - 1).expect("a catalog counts the groups in 32 bits");
+    let placement = Placement { groups_count, shards_count: 1 };
+    let superblock = Superblock { directory_id: 0, placement, segment_bytes: config.segment_bytes };
+    let config = config.shard_config(ShardId(0), Routes::for_single_node(placement), &superblock, u64::MAX);
+    let noted = noted_basins(&groups)?;
+    restore(&config, groups, &noted, skip_now(skipped)).map(|(_, streams)| streams)
 }
 
 /// Deletes the logs that an interrupted restore has left in the data directory and on the drives of `config`. Does
