@@ -59,7 +59,8 @@ enum TierCommand {
     /// Verify the chunks that a restore or rebuild has adopted, and then allow the servers to delete the other objects
     /// from before it. This cannot be undone
     ConfirmRestore(ConfirmArgs),
-    /// Undo a takeover: return the tier to an earlier owner, which resumes within a minute. Stop the current owner first
+    /// Undo a takeover: return the tier to an earlier owner, which resumes within a minute. Stop the current owner
+    /// first
     HandBack(HandBackArgs),
 }
 

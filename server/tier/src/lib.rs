@@ -181,7 +181,7 @@ impl Tier {
     ///
     /// # Errors
     ///
-    /// If the tier has never belonged to this deployment, and no other node of the cluster can be about to take it over.
+    /// If the tier has never belonged to this deployment, and no other node of the cluster may still take it over.
     pub fn start_service(
         self,
         settings: &Settings,
@@ -298,19 +298,17 @@ impl TierContext {
     }
 
     /// Runs an operation that changes a bucket, if this node owns the tier and is not halted.
-    async fn guarded<T>(&self, change: impl Future<Output = Result<T, TierError>>) -> Result<T, TierError> {
-        self.check_not_halted()?;
-        self.claim.guard_upload(self.read_cache.bucket(), change).await
-    }
-
-    fn check_not_halted(&self) -> Result<(), TierError> {
-        self.health.halt().map_or(Ok(()), |halt| Err(TierError::Unavailable(halt.message().to_owned())))
+    fn guarded<T>(
+        &self,
+        change: impl Future<Output = Result<T, TierError>>,
+    ) -> impl Future<Output = Result<T, TierError>> {
+        self.claim.guard_upload(self.read_cache.bucket(), change)
     }
 
     /// Deletes an object, if this node owns the tier and is not halted. Each deletion needs a check of its own, because
     /// a series of them can outlast the wait of a takeover.
     async fn delete_object(&self, bucket: &Bucket, name: &str) -> Result<(), TierError> {
-        self.check_not_halted()?;
+        self.claim.check_not_halted()?;
         self.claim.check_cached(self.read_cache.bucket()).await?;
         bucket.delete(name).await
     }

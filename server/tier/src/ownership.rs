@@ -150,16 +150,22 @@ impl TierClaim {
         self.check(bucket).await
     }
 
+    /// Fails while the node is halted, for whatever reason.
+    pub(crate) fn check_not_halted(&self) -> Result<(), TierError> {
+        self.health.halt().map_or(Ok(()), |halt| Err(TierError::Unavailable(halt.message().to_owned())))
+    }
+
     /// Runs an upload, and checks ownership before and after it, because a directory can be unmounted in between.
     ///
     /// # Errors
     ///
-    /// If this claim does not own the tier, or the upload fails.
+    /// If the node is halted, this claim does not own the tier, or the upload fails.
     pub(crate) async fn guard_upload<T>(
         &self,
         bucket: &Bucket,
         upload: impl Future<Output = Result<T, TierError>>,
     ) -> Result<T, TierError> {
+        self.check_not_halted()?;
         self.check_cached(bucket).await.inspect_err(|failure| bucket.monitor().failed(Operation::Put, failure))?;
         let stored = upload.await?;
         self.check_cached(bucket).await.map(|()| stored)
@@ -210,7 +216,7 @@ impl TierClaim {
         Ok(if was_owner { Standing::Superseded(owner) } else { Standing::Foreign(owner) })
     }
 
-    /// Records a check, unless a concurrent one that started later has ended first. Returns the result of the later one.
+    /// Records a check, unless a concurrent one that started later has ended first. Returns the later one's result.
     fn record(&self, check: Check) -> Result<(), TierError> {
         let mut last = self.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         let later = last.take().filter(|last| last.started_at > check.started_at);

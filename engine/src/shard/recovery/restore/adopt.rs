@@ -130,8 +130,8 @@ pub(super) fn adopt(
 
 /// Sorts rows by their position. Of several rows that start at the same position, the first is adopted.
 ///
-/// Uploads of a restored server that has not written a catalog yet continue from where its restore ended. Of equal rows,
-/// the one in a listed chunk wins, because the previous owner may be about to delete a chunk that it no longer lists.
+/// Uploads of a restored server that has not written a catalog yet continue from where its restore ended. Of equal
+/// rows, the one in a listed chunk wins, because the previous owner may be about to delete an unlisted chunk.
 fn sort_by_preference(candidates: &mut [Candidate]) {
     candidates.sort_unstable_by_key(|Candidate { row, restores_count, is_listed }| {
         (*restores_count, row.key, Reverse((row.end_seq_num, row.records_count)), !*is_listed, row.location)
