@@ -7,7 +7,7 @@
 //! - an acknowledged record is read at its position, a rejected record is never read, and no session continues after a
 //!   failure;
 //! - every stream has a claim, and a claim without a stream is removed once a client requests that name;
-//! - the creation of a claim is acknowledged only after its group has uploaded a note;
+//! - once an append to a class is acknowledged, a restore from the tier has the stream's claim and its basin;
 //! - a deleted basin leaves nothing behind.
 //!
 //! The shards, [`engine::storage_class`] and the tier are the production code. The journal is modelled by its contract:
@@ -19,6 +19,7 @@ mod finish;
 mod names;
 mod owners;
 mod records;
+mod restorable;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -35,6 +36,7 @@ use self::clients::{ClassClient, OutgoingRequest, Requester};
 use self::names::NameHistories;
 use self::owners::{OwnerEvent, SimJournal, SimOwner, SimOwnerId};
 use self::records::RecordPositions;
+use self::restorable::RestoreChecks;
 use crate::bucket::Bucket;
 use crate::cluster::trace::{TraceFile, write_line};
 use crate::cluster::{SeedOutcome, SeedRange};
@@ -56,8 +58,7 @@ struct ClassSim {
     journals: BTreeMap<GroupId, SimJournal>,
     owners: BTreeMap<SimOwnerId, SimOwner>,
     tier: Bucket,
-    /// The value of `last_id` when each group last uploaded a note.
-    noted_at: BTreeMap<GroupId, u64>,
+    restore_checks: RestoreChecks,
     basin: BasinId,
     /// The last client issues the simulator's own requests.
     clients: Vec<ClassClient>,
@@ -162,7 +163,7 @@ impl ClassSim {
             journals: classes.iter().chain(&[NAME_SHARD.group]).map(|group| (*group, SimJournal::new())).collect(),
             owners: owners.chain([NAME_SHARD]).map(|id| (id, SimOwner::new(id))).collect(),
             tier: Bucket::default(),
-            noted_at: BTreeMap::new(),
+            restore_checks: RestoreChecks::default(),
             basin: BasinId(0),
             clients: (0..=CLIENTS).map(|_| ClassClient::default()).collect(),
             pending: BTreeMap::new(),
@@ -221,6 +222,9 @@ impl ClassSim {
                 ClassEvent::Owner(owner, owner_event) => self.handle_owner_event(owner, owner_event)?,
                 ClassEvent::Fault if self.has_faults => {
                     self.inject_fault();
+                    if self.rng.one_in(FAULTS_PER_OUTAGE) {
+                        self.begin_catalog_outage();
+                    }
                     let after_us = self.rng.delay_us(FAULT_US);
                     self.schedule(after_us, ClassEvent::Fault);
                 }
@@ -243,6 +247,7 @@ const SHARDS: u8 = 2;
 const NODES: u64 = 3;
 const CLIENTS: usize = 8;
 const FAULT_US: u64 = 500_000;
+const FAULTS_PER_OUTAGE: u64 = 12;
 /// Longer than any pause plus the time that a delayed request then needs.
 const QUIESCE_US: u64 = 40_000_000;
 const EPOCH_MS: u64 = 1_700_000_000_000;

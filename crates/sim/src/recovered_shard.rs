@@ -3,10 +3,11 @@
 //! It starts like any other shard, but its writes are discarded.
 
 use engine::event::{
-    Effect, Effects, Event, Now, Op, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo, Request,
-    Target, TierDone, TierJob, VerifiedFrames,
+    BasinChange, Effect, Effects, Event, Now, Op, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo,
+    Request, Target, TierDone, TierJob, VerifiedFrames,
 };
 use engine::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use model::BasinId;
 use tiering::ChunkRegistry;
 
 use crate::disk::Disk;
@@ -17,6 +18,8 @@ pub(crate) struct RecoveredShard {
     shard: Shard,
     /// The recovery report.
     pub recovered: RecoverySummary,
+    /// The basins that the shard published when it started.
+    pub basins: Vec<BasinId>,
     known_chunks: ChunkRegistry,
     now: Now,
     last_token: u64,
@@ -32,13 +35,16 @@ impl RecoveredShard {
         let (mut shard, recovered) = Shard::recover(config, disk)?;
         let mut effects = Effects::default();
         let mut known_chunks = ChunkRegistry::default();
+        let mut basins = Vec::new();
         shard.start(now, &mut effects);
         for effect in effects.drain() {
             if let Effect::Tier(TierJob::UpdateChunks(group, change)) = effect {
                 known_chunks.apply(group, change);
+            } else if let Effect::PublishBasin(BasinChange::Put(info)) = effect {
+                basins.push(info.id);
             }
         }
-        Ok(Self { shard, recovered, known_chunks, now, last_token: 0 })
+        Ok(Self { shard, recovered, basins, known_chunks, now, last_token: 0 })
     }
 
     /// Returns the start time on the shard's monotonic clock, in microseconds.

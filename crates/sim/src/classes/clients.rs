@@ -113,7 +113,10 @@ impl ClassSim {
                 Op::Read(Read { start, is_continuation: false, ..Read::continuation(target, 0, limits) })
             }
             ClientOpKind::Config => Op::GetStreamConfig { target },
-            ClientOpKind::Delete => Op::DeleteStream { target },
+            ClientOpKind::Delete => {
+                self.restore_checks.begin_deletion(name, client_op.start_id);
+                Op::DeleteStream { target }
+            }
         };
         let (search, op) = ClassRouter::begin(op, self.clients[client].hints.get(&name).copied());
         self.send(OutgoingRequest(Requester::Search(client_op, Box::new(search)), op));
@@ -124,7 +127,7 @@ impl ClassSim {
         self.send(OutgoingRequest(Requester::Simulator, op));
     }
 
-    fn target(&self, name: usize) -> Target {
+    pub(super) fn target(&self, name: usize) -> Target {
         let basin = basin_name();
         let stream = StreamName::try_from(format!("s{name}").as_str()).expect("valid");
         let group = self.routes.group(Slot::of(&basin, &stream));
@@ -213,13 +216,6 @@ impl ClassSim {
 
     pub(super) fn on_reply(&mut self, token: u64, reply: Reply) -> Result<(), ScenarioViolation> {
         let Some((owner, requester)) = self.pending.remove(&token) else { return Ok(()) };
-        if let Reply::Stream(info, Provision::Created) = &reply
-            && info.claimed_by.is_some()
-            && let Requester::Search(client_op, _) = &requester
-            && self.noted_at.get(&self.target(client_op.name).group).is_none_or(|id| *id < token)
-        {
-            return Err(violation!("the claim of {} was acknowledged before it reached the tier", info.name));
-        }
         let result = if let Reply::Failed(failure) = reply { Err(failure) } else { Ok(reply) };
         match requester {
             Requester::Search(client_op, search) => self.continue_search(client_op, search, owner, result),
@@ -298,11 +294,10 @@ impl ClassSim {
         result: Result<Reply, Failure>,
     ) -> Result<(), ScenarioViolation> {
         let interval = client_op.start_id..self.next_id();
-        let client = &mut self.clients[client_op.client];
         match (&result, client_op.kind) {
             (Ok(Reply::Appended(appended)), _) => {
                 self.counts.acks += 1;
-                client.stream = Some((client_op.name, group, appended.stream));
+                self.clients[client_op.client].stream = Some((client_op.name, group, appended.stream));
                 self.records.record_position(client_op.start_id, (group, appended.stream, appended.start.seq_num))?;
             }
             (Ok(Reply::Read(read)), _) => self.records.read(group, read)?,
@@ -318,7 +313,15 @@ impl ClassSim {
         observation_of(client_op.kind, &result)?
             .into_iter()
             .for_each(|observation| self.names.record(client_op.name, interval.clone(), observation));
-        client.result = Some(result);
+        if matches!(client_op.kind, ClientOpKind::Delete) {
+            self.restore_checks.end_deletion(client_op.name, interval.start, interval.end);
+        }
+        if let Ok(Reply::Appended(appended)) = &result
+            && group.is_class_group()
+        {
+            self.check_restorable(client_op.name, interval.start, group, appended.stream)?;
+        }
+        self.clients[client_op.client].result = Some(result);
         Ok(())
     }
 }

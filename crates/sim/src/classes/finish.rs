@@ -49,6 +49,7 @@ impl ClassSim {
 
     /// Deletes the basin while clients keep using it, and verifies that nothing remains.
     pub(super) fn verify_deletion(&mut self) -> Result<(), ScenarioViolation> {
+        self.restore_checks.is_basin_deleted = true;
         self.send_control_request(Op::DeleteBasin { basin: basin_name() });
         self.await_reply()?.map_err(|failure| violation!("failed to delete the basin: {failure}"))?;
         self.run_with_faults(10_000_000)?;

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierDone, TierJob};
+use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierJob};
 use engine::shard::{Shard, ShardConfig};
 use engine::storage_class::{ClassResponse, InFlightRequests};
 use model::{GroupId, Routes, Unavailable};
@@ -227,14 +227,18 @@ impl ClassSim {
         Ok(())
     }
 
-    fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ScenarioViolation> {
+    pub(super) fn shard_config(&self, id: SimOwnerId) -> ShardConfig {
         let routes = if id == NAME_SHARD { self.routes.clone() } else { Routes::for_class(id.group) };
-        let config = ShardConfig {
+        ShardConfig {
             directory_id: id.group.0.into(),
             in_flight_max: 8,
             checkpoint_log_bytes: SEGMENT_BYTES,
             ..small_shard(routes, true)
-        };
+        }
+    }
+
+    fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ScenarioViolation> {
+        let config = self.shard_config(id);
         let now = self.now(id.node);
         let journal = self.journal(id);
         journal.epoch += 1;
@@ -310,18 +314,17 @@ impl ClassSim {
 
     fn complete_io(&mut self, id: SimOwnerId, work: DiskJobId, effects: &mut Effects) {
         let fault = (self.has_faults && self.rng.one_in(20)).then(|| self.rng.percent(50));
+        let Some((job, read)) = self.incarnation(id).disk.finish(work) else { return };
+        if let Some(rejection) = self.reject_upload(&job) {
+            return self.step(id, rejection, effects);
+        }
         let disk = &mut self
             .owners
             .get_mut(&id)
             .and_then(|sim_owner| sim_owner.incarnation.as_mut())
             .expect("the shard is open")
             .disk;
-        if let Some(event) =
-            disk.finish(work).and_then(|(job, read)| disk.completion_event(job, read, &mut self.tier, fault))
-        {
-            if let Event::Tier(TierDone::NoteWritten(group, _, Ok(()))) = &event {
-                self.noted_at.insert(*group, self.last_id);
-            }
+        if let Some(event) = disk.completion_event(job, read, &mut self.tier, fault) {
             self.step(id, event, effects);
         }
     }
