@@ -227,6 +227,7 @@ choices!(Op {
     11 GetStreamConfig { target };
     70 DescribeStream { target };
     12 DeleteStream { target };
+    71 NoteClaim { target };
     50 SyncPartition { target, action };
     51 TrimStream { target, topic_id, up_to };
     13 Lease { target, request };
@@ -383,7 +384,7 @@ choices!(Provision { 1 Created; 2 Updated(losses); 3 Noop; });
 fields!(Losses { shortens_retention, removes_cipher });
 choices!(MeteredClass { 1 Native; 2 Express; 3 Standard; });
 choices!(Failure { 1 Rejected(rejected); 2 Unavailable(unavailable); 3 Corrupt(what); 4 Redirect(elsewhere); });
-choices!(Redirect { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; });
+choices!(Redirect { 1 Claimed(claim); 2 Unclaimed(group); 3 Vacant; 4 Pending; });
 fields!(Claim { group, row, create_token });
 choices!(Rejected {
     1 BasinNotFound(basin);

@@ -127,6 +127,7 @@ fn ops() -> Vec<Op> {
         Op::GetStreamConfig { target: target() },
         Op::DescribeStream { target: target() },
         Op::DeleteStream { target: target() },
+        Op::NoteClaim { target: target() },
         Op::SyncPartition {
             target: target(),
             action: Box::new(PartitionAction::Bind {
@@ -351,6 +352,7 @@ fn replies() -> Vec<Reply> {
         ),
         Reply::Failed(Redirect::Unclaimed(GroupId::STANDARD).into()),
         Reply::Failed(Redirect::Vacant.into()),
+        Reply::Failed(Redirect::Pending.into()),
         Reply::Failed(Failure::Corrupt("what".to_owned())),
     ];
     failures.map(Reply::Failed).chain(more).collect()

@@ -469,3 +469,31 @@ def test_rounds_of_load_kill_and_restore_lose_nothing_that_a_catalog_listed(lab,
                     generations[:] = [None] * tail
                 assert_records(reopen(server, stream), generations, start=generations.count(None))
     print(f"{rounds_count} rounds, {unfinished_count} of them with an unfinished upload")
+
+
+@pytest.mark.full
+def test_a_standard_stream_survives_a_restore_when_a_retry_has_created_it(lab):
+    def reject_catalogs(request):
+        return request.operation == "PUT" and "/catalog/" in request.key and request.fail(403, "AccessDenied")
+
+    def create():
+        return stream.send("PUT", value={"storage_class": "standard"}).status
+
+    with lab.server("lost") as server:
+        groups = {f"{group:08x}" for group in range(GROUPS_COUNT)}
+        wait_until(lambda: groups <= lab.newest_catalogs().keys(), "every group has a catalog")
+        lab.endpoint.intercept = reject_catalogs
+        stream = raw_http.Account(server.target).create_basin().stream("payments")
+        assert [create(), create()] == [502, 502], "no attempt succeeds while the claim cannot be uploaded"
+        # From now on, only notes reach the bucket. Their names have three parts.
+        lab.endpoint.intercept = lambda request: request.key.count("-") < 2 and reject_catalogs(request)
+        wait_until(lambda: create() in (200, 201), "a retry creates the stream", seconds=60)
+        assert stream.append("acknowledged").status == 200
+        server.kill()
+    lab.endpoint.intercept = lambda request: False
+    restored = lab.restore("restored")
+    assert restored.returncode == 0, restored
+    with lab.server("restored") as server:
+        stream = reopen(server, stream)
+        wait_until(lambda: stream.read(seq_num=0).status == 200, "the restored server serves the stream", seconds=60)
+        assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == ["acknowledged"]

@@ -5,6 +5,9 @@
 //!
 //! Each claim carries a create token issued by the class, and the class creates at most one stream per token. Every
 //! stream therefore has a claim, and a claim can be deleted once its token is spent and its stream does not exist.
+//!
+//! A new claim is *pending*: its group keeps the token until the claim is in the tier, and then makes it *ready*.
+//! A restore from the tier therefore finds the claim of every stream (ADR 0024).
 
 use crate::config::{MeteredClass, ResolvedStreamConfig, StreamConfig};
 use crate::limits::STORAGE_CLASS_BYTES_MAX;
@@ -34,6 +37,8 @@ pub struct CreateToken(pub u64);
 pub enum Redirect {
     /// A storage class has claimed the name.
     Claimed(Claim),
+    /// A storage class has claimed the name, but the claim may not be in the tier yet.
+    Pending,
     /// The name is free, and the stream to create belongs to the class with this first group.
     Unclaimed(GroupId),
     /// Returned by a class shard: the stream does not exist, and the shard will never create it for this token.
@@ -137,23 +142,44 @@ impl GroupId {
 }
 
 impl ResolvedStreamConfig {
-    /// Returns the configuration that marks a row as a claim for `group`.
+    /// Returns the configuration that marks a row as a ready claim for `group`.
     ///
     /// # Panics
     ///
     /// Panics if `group` is not a class group.
     #[must_use]
     pub fn for_claim(group: GroupId) -> Self {
-        let class = group.class_name().expect("only class groups claim names");
-        let config =
-            StreamConfig { storage_class: Some(format!("{CLAIM_PREFIX}{class}").into()), ..StreamConfig::default() };
-        config.resolve(&StreamConfig::default())
+        Self::claim_marker(CLAIM_PREFIX, group)
     }
 
-    /// Returns the claiming class group if this is the configuration of a claim row.
+    /// Returns the configuration that marks a row as a pending claim for `group`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `group` is not a class group.
+    #[must_use]
+    pub fn for_pending_claim(group: GroupId) -> Self {
+        Self::claim_marker(PENDING_CLAIM_PREFIX, group)
+    }
+
+    /// Returns the claiming class group if this is the configuration of a claim row, whether it is pending or ready.
     #[must_use]
     pub fn claimed_by(&self) -> Option<GroupId> {
-        GroupId::from_class_name(self.storage_class.as_deref()?.strip_prefix(CLAIM_PREFIX)?)
+        let marker = self.storage_class.as_deref()?;
+        let class = marker.strip_prefix(CLAIM_PREFIX).or_else(|| marker.strip_prefix(PENDING_CLAIM_PREFIX))?;
+        GroupId::from_class_name(class)
+    }
+
+    /// Returns true if this is the configuration of a pending claim.
+    #[must_use]
+    pub fn is_pending_claim(&self) -> bool {
+        self.storage_class.as_deref().is_some_and(|marker| marker.starts_with(PENDING_CLAIM_PREFIX))
+    }
+
+    fn claim_marker(prefix: &str, group: GroupId) -> Self {
+        let class = group.class_name().expect("only class groups claim names");
+        let config = StreamConfig { storage_class: Some(format!("{prefix}{class}").into()), ..StreamConfig::default() };
+        config.resolve(&StreamConfig::default())
     }
 }
 
@@ -171,7 +197,10 @@ const CLASS_SHARD_NAMES: [[&str; 2]; CLASS_SHARDS_MAX as usize] = [
 /// Prefix of the storage class of a claim row. It is persisted, and is longer than any storage class that a client may
 /// set.
 const CLAIM_PREFIX: &str = "none: this row has only the name of a stream that is kept by the class ";
+/// The same for a pending claim.
+const PENDING_CLAIM_PREFIX: &str = "none: this row has only the pending name of a stream of the class ";
 const _: () = assert!(CLAIM_PREFIX.len() > STORAGE_CLASS_BYTES_MAX);
+const _: () = assert!(PENDING_CLAIM_PREFIX.len() > STORAGE_CLASS_BYTES_MAX);
 /// Width of the counter in a create token. It lasts an owner two years at 1,000 tokens per second. The remaining bits
 /// allow for 256 rebuilds, each of which skips a million terms.
 const COUNT_BITS: u32 = 36;
@@ -183,7 +212,10 @@ mod tests {
     #[test]
     fn claim_row_is_distinct_from_a_stream_of_the_class() {
         for group in GroupId::EXPRESS.shards(CLASS_SHARDS_MAX).chain(GroupId::STANDARD.shards(CLASS_SHARDS_MAX)) {
-            assert_eq!(ResolvedStreamConfig::for_claim(group).claimed_by(), Some(group));
+            let ready = ResolvedStreamConfig::for_claim(group);
+            assert_eq!((ready.claimed_by(), ready.is_pending_claim()), (Some(group), false));
+            let pending = ResolvedStreamConfig::for_pending_claim(group);
+            assert_eq!((pending.claimed_by(), pending.is_pending_claim()), (Some(group), true));
             let stream = StreamConfig { storage_class: group.class_name().map(Into::into), ..StreamConfig::default() };
             assert_eq!(stream.resolve(&StreamConfig::default()).claimed_by(), None);
         }

@@ -21,7 +21,9 @@ impl ErrorCode {
             Failure::Unavailable(Unavailable::TierTimeout) => Self::RequestTimedOut,
             Failure::Unavailable(unavailable) if needs_another_node(unavailable) => Self::NotLeaderOrFollower,
             // The stream is not where this node's copy of the topic places it.
-            Failure::Redirect(Redirect::Vacant | Redirect::Claimed(_)) => Self::UnknownTopicOrPartition,
+            Failure::Redirect(Redirect::Vacant | Redirect::Claimed(_) | Redirect::Pending) => {
+                Self::UnknownTopicOrPartition
+            }
             Failure::Unavailable(_) | Failure::Corrupt(_) | Failure::Redirect(Redirect::Unclaimed(_)) => {
                 Self::KafkaStorageError
             }

@@ -131,7 +131,7 @@ macro_rules! mutations {
                 matches!(
                     self,
                     Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
-                        | Self::ClaimNotUploaded | Self::OwnCreateNotRecognized
+                        | Self::ClaimNotUploaded | Self::RetryOvertakesNote | Self::OwnCreateNotRecognized
                 )
             }
 
@@ -323,7 +323,8 @@ mutations! {
     LivenessScanMissesRow, "liveness-scan-misses-row", "engine/src/shard/index/tables/liveness.rs", "The liveness scan misses a live row, so a segment with one live row is freed";
     TableTooSoon, "table-too-soon", "engine/src/shard/index/tables.rs", "A table is built for a segment that the log may still append to after a crash";
     RelocatedFramesNotSearched, "relocated-frames-not-searched", "engine/src/shard/index/tables/liveness.rs", "After a crash, a lookup skips a segment into which the cleaner had moved frames";
-    ClaimNotUploaded, "claim-not-uploaded", "engine/src/shard/tier/claim_notes.rs", "A claim is acknowledged before it reaches the tier";
+    ClaimNotUploaded, "claim-not-uploaded", "engine/src/shard/dispatch/tier.rs", "A claim becomes ready before it reaches the tier";
+    RetryOvertakesNote, "retry-overtakes-note", "engine/src/shard/tier/claim_notes.rs", "Only the first request for a claim waits for its note, so another one can create the stream earlier";
     ZombieChunkCounted, "zombie-chunk-counted", "engine/src/shard/tier.rs", "A leader that was deposed during a chunk upload still counts the chunk as stored";
     StaleListTrusted, "stale-list-trusted", "engine/src/shard/tier/gc.rs", "Orphans are identified from a chunk list that omits the newest chunk";
     MergeDropsLast, "merge-drops-last", "crates/sim/src/single_node/tampering.rs", "A merged chunk omits the last of the chunks that it replaces";

@@ -143,6 +143,12 @@ pub enum Op {
         /// The stream.
         target: Target,
     },
+    /// Uploads a pending claim to the tier, and then makes it ready (see `model::claim`). Replies with `Reply::Stream`,
+    /// or with `Reply::Done` if the name has no pending claim.
+    NoteClaim {
+        /// The stream, in the group that owns its name.
+        target: Target,
+    },
     /// Binds, unbinds or deletes the stream of a Kafka partition. Replies with `Reply::Done`, also if the stream's
     /// binding makes the action unnecessary.
     SyncPartition {
@@ -387,6 +393,7 @@ macro_rules! target_of {
             | Op::GetStreamConfig { target }
             | Op::DescribeStream { target }
             | Op::DeleteStream { target }
+            | Op::NoteClaim { target }
             | Op::SyncPartition { target, .. }
             | Op::TrimStream { target, .. }
             | Op::Lease { target, .. }
@@ -520,6 +527,7 @@ impl Op {
             | Self::GetStreamConfig { target }
             | Self::DescribeStream { target }
             | Self::DeleteStream { target }
+            | Self::NoteClaim { target }
             | Self::SyncPartition { target, .. }
             | Self::TrimStream { target, .. }
             | Self::Lease { target, .. }
@@ -606,6 +614,7 @@ impl Op {
             | Self::CheckTail { .. }
             | Self::GetStreamConfig { .. }
             | Self::DescribeStream { .. }
+            | Self::NoteClaim { .. }
             | Self::ListStreams { .. }
             | Self::ListGroupStreams { .. }
             | Self::MeterStorage(_)

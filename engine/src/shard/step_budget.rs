@@ -81,6 +81,7 @@ impl StepKind {
                 | Op::ReconfigureStream { .. }
                 | Op::GetStreamConfig { .. }
                 | Op::DeleteStream { .. }
+                | Op::NoteClaim { .. }
                 | Op::SyncPartition { .. }
                 | Op::TrimStream { .. }
                 | Op::Lease { .. }

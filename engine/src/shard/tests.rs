@@ -3,6 +3,7 @@
 mod age;
 mod allowances;
 mod backup;
+mod claim_notes;
 mod claims;
 mod compaction;
 mod consumers;

@@ -679,7 +679,6 @@ impl Tier {
                 assert!(!chunks.is_empty(), "a finished upload must have a result to record");
             }
         }
-        self.claim_notes.check_invariants();
     }
 
     /// Returns true if a reply waits for an upload or is delayed by backpressure.

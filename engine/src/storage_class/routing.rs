@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! name's group: claimed   -> send to the class shard with the create token -> reply
+//!               pending   -> let the group upload the claim to the tier -> retry
 //!               unclaimed, and the request creates the stream -> get a token from the class -> write a claim -> retry
 //! class shard:  vacant    -> delete the claim -> not found, or retry
 //! ```
@@ -50,6 +51,8 @@ enum RoutingStage {
     CreateToken(GroupId),
     /// A claim was sent to the group that owns the name.
     Claim,
+    /// The group that owns the name is uploading a pending claim.
+    Note,
     /// The request went to the class that holds this claim.
     Class(Claim),
     /// The group that owns the name is deleting the claim. The boxed step follows whatever the result, because the next
@@ -84,6 +87,10 @@ impl ClassRouter {
             | (
                 RoutingStage::Claim,
                 Ok(_) | Err(Failure::Redirect(_) | Failure::Rejected(Rejected::StreamExists(..))),
+            )
+            | (
+                RoutingStage::Note,
+                Ok(_) | Err(Failure::Rejected(Rejected::StreamNotFound(..) | Rejected::StreamDeleting(..))),
             ) => RoutingStep::Send(self.op.clone()),
             // The claim may already be deleted, and the name may belong to a new stream.
             (RoutingStage::Hinted(_), Err(Failure::Rejected(Rejected::StreamDeleting(..)))) => planted!(
@@ -98,12 +105,17 @@ impl ClassRouter {
                 self.stage = RoutingStage::Class(claim);
                 RoutingStep::Send(self.readdressed_op(claim.group, claim.create_token))
             }
+            (RoutingStage::NameOwner, Err(Failure::Redirect(Redirect::Pending))) => {
+                self.stage = RoutingStage::Note;
+                RoutingStep::Send(Op::NoteClaim { target: self.target().clone() })
+            }
             (RoutingStage::NameOwner, Err(Failure::Redirect(Redirect::Unclaimed(class)))) => {
                 self.request_create_token(class, shards_count())
             }
             (RoutingStage::CreateToken(group), Ok(Reply::CreateToken(create_token))) => {
                 self.stage = RoutingStage::Claim;
-                let spec = StreamSpec { config: Arc::new(ResolvedStreamConfig::for_claim(group)), cipher: None };
+                let spec =
+                    StreamSpec { config: Arc::new(ResolvedStreamConfig::for_pending_claim(group)), cipher: None };
                 RoutingStep::Send(Op::CreateStream {
                     target: self.target().clone(),
                     spec,
@@ -114,7 +126,9 @@ impl ClassRouter {
                 unreachable!("unexpected reply to a create token request: {reply:?}")
             }
             (RoutingStage::NameOwner, result)
-            | (RoutingStage::CreateToken(_) | RoutingStage::Claim, result @ Err(_)) => RoutingStep::Done(result, None),
+            | (RoutingStage::CreateToken(_) | RoutingStage::Claim | RoutingStage::Note, result @ Err(_)) => {
+                RoutingStep::Done(result, None)
+            }
             (RoutingStage::Class(claim), result) => self.on_class_result(claim, result),
             (RoutingStage::Release(next), _) => *next,
         }

@@ -255,7 +255,6 @@ impl Dispatcher {
             holder: target.holder,
         };
         pending.streams.create(stream, index);
-        step.groups.remember_basin_name(StreamRef { slot, id }, target);
         let reply = to.map(|to| (to, Reply::Stream(info, crate::event::Provision::Created)));
         step.stage_control(slot, op, reply);
         Ok(StreamRef { slot, id })

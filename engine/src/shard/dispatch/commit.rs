@@ -204,7 +204,7 @@ impl Dispatcher {
                     if let ControlOp::Origin { node, number } = op {
                         self.replicator.on_forwarded_append_applied(step, slot, node, number, last.take());
                     }
-                    if let Some((to, reply)) = self.tier.claim_notes.on_control_applied(step, slot, &op, reply) {
+                    if let Some((to, reply)) = reply {
                         self.replicator.reply_committed(&step.cx.config, to, reply, step.effects);
                     }
                 }

@@ -240,6 +240,7 @@ impl Dispatcher {
             Op::GetStreamConfig { target } => step.get_stream_config(to, &target),
             Op::DescribeStream { target } => self.describe_stream(step, to, &target),
             Op::DeleteStream { target } => self.delete_stream(step, to, &target),
+            Op::NoteClaim { target } => self.note_claim(step, to, target),
             Op::Compaction(request) => self.handle_compaction(step, to, *request),
             Op::Backup(request) => self.serve_backup(step, to, *request),
             Op::Restore(request) => self.restore_stream(step, to, *request),
@@ -351,6 +352,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::EnsureStream { .. }
         | Op::ReconfigureStream { .. }
         | Op::DeleteStream { .. }
+        | Op::NoteClaim { .. }
         | Op::SyncPartition { .. }
         | Op::TrimStream { .. }
         | Op::CreateBasin { .. }

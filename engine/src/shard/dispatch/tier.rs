@@ -1,5 +1,9 @@
 //! Drives the tier: closes segments for upload, and finds space in the log for the entries that record its chunks.
 
+use model::ResolvedStreamConfig;
+use model::planted_bugs::planted;
+
+use crate::event::{Reply, ReplyTo, StreamSpec, Target};
 use crate::log::SegmentNo;
 use crate::log::tier_job::TierDone;
 use crate::shard::Dispatcher;
@@ -17,7 +21,7 @@ impl Dispatcher {
         if !step.cx.config.has_tier {
             return;
         }
-        self.tier.claim_notes.poll(step, &mut self.replicator);
+        self.tier.claim_notes.poll(step);
         self.tier.release_throttled_acks(step, &mut self.replicator);
         if step.cx.is_draining {
             self.tier.stop_maintenance();
@@ -39,6 +43,20 @@ impl Dispatcher {
         let idle_groups = self.tier.poll_idle_groups(step, &self.indexer);
         self.mark_fully_tiered(step, idle_groups);
         self.tier.start_uploads(step, &self.indexer);
+    }
+
+    /// Makes a pending claim ready, as soon as it is in the tier.
+    pub(super) fn note_claim(&mut self, step: &mut Step<'_>, to: ReplyTo, target: Target) {
+        let Some((claim, class)) = step.groups.find_pending_claim(&target) else {
+            return step.effects.reply(to, Reply::Done);
+        };
+        let target = Target { stream_id: Some(claim.id), ..target };
+        let ready = StreamSpec { config: ResolvedStreamConfig::for_claim(class).into(), cipher: None };
+        if planted!(step.cx.config.has_tier, ClaimNotUploaded => false) {
+            self.tier.claim_notes.enqueue(step.now, claim, to, target, ready);
+        } else {
+            self.ensure_stream(step, to, &target, ready);
+        }
     }
 
     /// Closes the current segment early once its records are old enough. Only closed segments are uploaded, so this
@@ -97,7 +115,7 @@ impl Dispatcher {
             }
             TierDone::Adopted(group, result) => self.on_adopted(group, result.ok()),
             TierDone::NoteWritten(group, id, result) => {
-                self.tier.claim_notes.on_upload_done(step, &mut self.replicator, group, id, result.is_ok());
+                self.deferred.extend(self.tier.claim_notes.on_upload_done(step, group, id, result.is_ok()));
             }
         }
         self.retry_deferred(step);

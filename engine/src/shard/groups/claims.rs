@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{Rejected, Unavailable};
+use model::{GroupId, Rejected, Unavailable};
 
 use crate::event::{ClassRequest, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::config::ShardConfig;
@@ -49,10 +49,23 @@ impl Groups {
             return if found.is_some() || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
         }
         let Some(stream_ref) = found else { return Ok(None) };
-        let row = self.stream(stream_ref).applied;
-        let Some(group) = row.config.claimed_by() else { return Ok(found) };
-        let claim = Claim { group, row: row.id, create_token: CreateToken(row.request_key.unwrap_or(0)) };
-        Err((Redirect::Claimed(claim).into(), self.apply_point(stream_ref)))
+        let stream = self.stream(stream_ref);
+        let Some(group) = stream.config().claimed_by() else { return Ok(found) };
+        let redirect = if stream.config().is_pending_claim() {
+            Redirect::Pending
+        } else {
+            let create_token = CreateToken(stream.applied.request_key.unwrap_or(0));
+            Redirect::Claimed(Claim { group, row: stream_ref.id, create_token })
+        };
+        Err((redirect.into(), self.apply_point(stream_ref)))
+    }
+
+    /// Returns the row and the class group of the name's claim, if it is applied and still pending.
+    pub(crate) fn find_pending_claim(&self, target: &Target) -> Option<(StreamRef, GroupId)> {
+        let slot = self.slot(target.group)?;
+        let id = self.groups[slot].applied.streams.find(target.basin_id, &target.stream)?;
+        let config = self.groups[slot].view(id)?.config();
+        config.claimed_by().filter(|_| config.is_pending_claim()).map(|class| (StreamRef { slot, id }, class))
     }
 
     /// Rejects the creation of a stream that belongs to another group. On a storage-class shard, this consumes the

@@ -134,8 +134,6 @@ pub(crate) struct LeaderState {
     pub(crate) chunks_count: u32,
     /// The applied index when this node became the leader.
     pub(crate) start_index: u64,
-    /// The names of the basins in which this leader has created claims.
-    pub(crate) claim_basins: BTreeMap<BasinId, BasinName>,
     pub(crate) passes: Passes,
 }
 
@@ -169,7 +167,6 @@ impl LeaderState {
             chunks_count: 0,
             passes: Passes::default(),
             start_index: applied_index,
-            claim_basins: BTreeMap::new(),
         }
     }
 }

@@ -13,7 +13,7 @@ use model::stored::PayloadKind;
 use model::{Batch, FencingToken, Position};
 use replication::{EntryHeader, Output, Persist, Replica};
 
-use crate::event::{AppendTimes, BasinInfo, Now, Produce, Provision, Reply, ReplyTo, Target, TokenChange};
+use crate::event::{AppendTimes, BasinInfo, Now, Produce, Provision, Reply, ReplyTo, TokenChange};
 use crate::format::entry::{EntryPayload, encode_hard_state};
 use crate::format::frame::{FLAG_COMMANDS, FLAG_WRITER, FrameHeader, FrameKind};
 use crate::log::Lsn;
@@ -223,15 +223,6 @@ impl Step<'_> {
 }
 
 impl Groups {
-    /// Remembers the name of a new claim's basin. A data group does not know basin names, and the claim's note may
-    /// reach the tier before the metadata catalog does.
-    pub(crate) fn remember_basin_name(&mut self, stream_ref: StreamRef, target: &Target) {
-        if self.stream(stream_ref).config().claimed_by().is_some() {
-            let basins = &mut self.groups[stream_ref.slot].leader_state().claim_basins;
-            basins.entry(target.basin_id).or_insert_with(|| target.basin.clone());
-        }
-    }
-
     /// Returns the frame header of a Kafka batch with these first and end positions.
     fn kafka_frame(
         &self,

@@ -37,7 +37,14 @@ pub(crate) enum WritePurpose {
 impl WritePurpose {
     /// Returns the purpose of a write that replaces the configuration `old` of a stream.
     pub(crate) fn of_reconfiguration(old: &ResolvedStreamConfig, new: &ResolvedStreamConfig) -> Self {
-        if new.retains_less_than(old) { Self::Retention } else { Self::Control }
+        if old.is_pending_claim() {
+            // This happens once for each claim, and the deletion of its stream needs it.
+            Self::Reclaim
+        } else if new.retains_less_than(old) {
+            Self::Retention
+        } else {
+            Self::Control
+        }
     }
 
     const fn leaves_cleaner_reserve(self) -> bool {

@@ -1,13 +1,11 @@
 //! Tests of tiered storage: upload, eviction, reads from the tier and restore.
 
-use std::collections::BTreeSet;
-
 use model::config::{BasinConfig, MeteredClass};
-use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig, Unavailable};
+use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig};
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
-use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, Target, UsageScope};
+use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter, next_piece, open};
 use crate::log::SegmentNo;
 use crate::read::raw_frames::batches_to_frames;
@@ -433,37 +431,6 @@ pub(super) fn request_and_wait(rig: &mut Rig, op: Op) -> Reply {
     panic!("no reply arrived: {}", rig.shard.debug_state())
 }
 
-/// The metadata catalog is written only periodically, so a basin's claims may reach the tier first.
-#[test]
-#[ignore = "slow"]
-fn basin_known_only_from_notes_is_restored_unless_deleted() {
-    let mut rig = Rig::recover_with(tiered(), MemoryDisk::default()).expect("an empty log").0;
-    let basins = |rig: &Rig| {
-        let (disk, _) = restored(&rig.disk, 0);
-        let restored_rig = Rig::recover_with(tiered(), disk).expect("the restored log recovers").0;
-        let all = restored_rig.shard.groups.iter().flat_map(|group| group.applied.metadata.iter());
-        all.map(|basin| (basin.info.id.0, basin.info.name.clone())).collect::<Vec<_>>()
-    };
-    for id in 1..4 {
-        let created = rig.request(Op::CreateBasin {
-            basin: basin(),
-            config: BasinConfig::default(),
-            request_key: None,
-            holder: Holder::ANONYMOUS,
-        });
-        assert!(matches!(created, Reply::Basin(..)), "{created:?}");
-        let claim = create_claim(Target { basin_id: model::BasinId(id), ..target(SMALL) });
-        assert!(matches!(request_and_wait(&mut rig, claim), Reply::Stream(..)));
-        assert_eq!(basins(&rig), [(id, basin())], "just created");
-        rig.advance_time(200_000);
-        assert_eq!(basins(&rig), [(id, basin())]);
-        rig.request(Op::DeleteBasin { basin: basin() });
-        // The latest catalog still has the second basin when the third is created.
-        rig.advance_time(if id == 2 { 200 } else { 200_000 });
-        assert!(id == 2 || basins(&rig).is_empty());
-    }
-}
-
 #[test]
 fn ids_assigned_after_a_restore_do_not_collide_with_lost_ones() {
     let mut rig = rig();
@@ -522,48 +489,12 @@ fn tier_outage_does_not_fill_a_nearly_idle_log() {
     );
 }
 
-fn create_claim(target: Target) -> Op {
-    let spec = StreamSpec { config: ResolvedStreamConfig::for_claim(GroupId::STANDARD).into(), cipher: None };
-    Op::CreateStream { target, spec, request_key: Some(7) }
-}
-
-/// Returns the names of the streams and claims that a restore finds in the notes alone.
-fn noted_names(rig: &Rig) -> BTreeSet<String> {
-    let mut disk = rig.disk.clone();
-    disk.catalogs.clear();
-    restored(&disk, 0).1.into_iter().map(|stream| stream.name).collect()
-}
-
-#[test]
-fn acknowledged_claims_survive_the_loss_of_all_disks() {
-    let mut rig = rig();
-    for name in ["a", "b", "c", "d"] {
-        assert!(matches!(request_and_wait(&mut rig, create_claim(target(name))), Reply::Stream(..)));
-        assert!(noted_names(&rig).contains(name));
-    }
-}
-
-#[test]
-fn claims_wait_or_time_out_during_a_tier_outage_and_are_uploaded_after_it() {
-    let mut rig = rig();
-    rig.is_tier_down = true;
-    let late = request_and_wait(&mut rig, create_claim(target("late")));
-    assert!(matches!(late, Reply::Failed(Failure::Unavailable(Unavailable::TierTimeout))), "{late:?}");
-    let waits = rig.send(create_claim(target("waits")));
-    rig.settle();
-    rig.advance_time(3_000);
-    assert!(!rig.replies.contains_key(&waits) && !rig.shard.is_idle());
-    rig.is_tier_down = false;
-    rig.advance_time(1_000);
-    assert!(matches!(rig.replies.remove(&waits), Some(Reply::Stream(..))));
-    assert_eq!(Vec::from_iter(noted_names(&rig)), ["late", "waits"]);
-}
-
 #[test]
 fn standard_stream_outside_a_class_shard_is_native() {
     let config = || ShardConfig { default_class: MeteredClass::Standard, ..tiered() };
     let mut rig = Rig::recover_with(config(), rig().disk).expect("intact").0;
-    request_and_wait(&mut rig, create_claim(target("claimed")));
+    let spec = StreamSpec { config: ResolvedStreamConfig::for_claim(GroupId::STANDARD).into(), cipher: None };
+    rig.request(Op::CreateStream { target: target("claimed"), spec, request_key: Some(7) });
     rig.is_tier_down = true;
     assert!(matches!(rig.append(SMALL, &[b"x"]), Reply::Appended(_)));
     assert_eq!(Rig::recover_with(config(), rig.disk).expect("intact").1.native_fallbacks_count, 1);

@@ -140,6 +140,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         | Op::CancelFollow(_)
         | Op::GetStreamConfig { .. }
         | Op::DescribeStream { .. }
+        | Op::NoteClaim { .. }
         | Op::SyncPartition { .. }
         | Op::Lease { .. }
         | Op::ListStreams { .. }
