@@ -81,6 +81,9 @@ pub struct TieredGroup {
     pub catalog_age: Option<Duration>,
     /// Intact notes. Each is a catalog of a few streams.
     pub notes: Vec<Bytes>,
+    /// Intact notes from before a restore that `catalog` reflects. Their streams are superseded, but the catalog of the
+    /// metadata group may still lack their basins.
+    pub earlier_notes: Vec<Bytes>,
     /// Intact chunks with their rows, including chunks that the catalog does not list.
     pub chunks: Vec<(Chunk, Vec<Row>)>,
     /// Chunks that are listed in the catalog but missing, and corrupt chunks.
@@ -189,14 +192,16 @@ pub async fn load_group(
     let (term, index) = newest.as_ref().map_or((0, 0), |object| (object.term, object.index));
     let is_current = |object_term| planted!(restores_between(object_term, term) == 0, AbandonedChunksRestored => true);
 
-    let note_indexes: BTreeMap<_, _> =
-        notes.into_iter().filter(|note| is_current(note.term)).map(|note| (note.name, note.index)).collect();
+    let note_objects: BTreeMap<_, _> = notes.into_iter().map(|note| (note.name.clone(), note)).collect();
     let mut notes = Vec::new();
-    for (name, bytes) in store.read(note_indexes.keys().cloned().collect()).await? {
-        if summarize(&bytes).is_some() {
-            notes.push(bytes);
-        } else if note_indexes[&name] > index {
-            corrupt.push(name);
+    let mut earlier_notes = Vec::new();
+    for (name, bytes) in store.read(note_objects.keys().cloned().collect()).await? {
+        let object = &note_objects[&name];
+        match (summarize(&bytes).is_some(), is_current(object.term)) {
+            (true, true) => notes.push(bytes),
+            (true, false) => earlier_notes.push(bytes),
+            (false, true) if object.index > index => corrupt.push(name),
+            (false, _) => {}
         }
     }
 
@@ -216,7 +221,18 @@ pub async fn load_group(
     }
     let catalog_age = newest.map(|object| object.age);
     let missing = expected.into_values().collect();
-    Ok(TieredGroup { id, catalog, catalog_age, notes, chunks, missing, corrupt, term_max, batch_heads: Vec::new() })
+    Ok(TieredGroup {
+        id,
+        catalog,
+        catalog_age,
+        notes,
+        earlier_notes,
+        chunks,
+        missing,
+        corrupt,
+        term_max,
+        batch_heads: Vec::new(),
+    })
 }
 
 /// Splits the files in the catalog folder of a group, given with their ages, into catalogs and notes, newest first.
@@ -261,6 +277,46 @@ const CATALOGS_KEPT: usize = 3;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::expect_ready;
+
+    /// The catalog folder of one group. Each file contains its own name.
+    struct Folder(&'static [&'static str]);
+
+    impl InventoryStore for Folder {
+        async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
+            Ok(vec![GroupId(1)])
+        }
+
+        async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
+            Ok(split_catalogs_and_notes(group, self.0.iter().map(|file| (*file, Duration::ZERO))))
+        }
+
+        async fn list_chunks(&self, _: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+            Ok(Vec::new())
+        }
+
+        async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
+            Ok(names.into_iter().map(|name| (name.clone(), Bytes::from(name))).collect())
+        }
+
+        async fn read_indexes(&self, _: GroupId, _: Vec<(ChunkId, u64)>) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+            Ok(Vec::new())
+        }
+
+        async fn read_frames(&self, _: GroupId, _: Chunk) -> Result<Bytes, TierError> {
+            unreachable!("the folder has no chunks")
+        }
+    }
+
+    #[test]
+    fn notes_from_before_a_restore_are_loaded_apart_from_later_ones() {
+        let summarize: Summarize =
+            |_| Some(CatalogSummary { groups_count: 1, segment_bytes: None, chunks: Vec::new() });
+        let folder = Folder(&["5-2", "8-2-1", "9-100002", "a-100002-1"]);
+        let group = expect_ready(load_group(&folder, GroupId(1), summarize)).expect("the folder is available");
+        assert_eq!(group.notes, [Bytes::from("catalog/00000001/a-100002-1")]);
+        assert_eq!(group.earlier_notes, [Bytes::from("catalog/00000001/8-2-1")]);
+    }
 
     #[test]
     fn one_corrupt_catalog_header_does_not_change_the_group_count() {

@@ -119,12 +119,15 @@ impl RowEncoder {
 /// Returns the basins of the streams in the groups' notes, which may be newer than the metadata catalog. If several
 /// basins had the same name, returns the latest.
 ///
+/// Notes from before an earlier restore count too, because the metadata group may not have written a catalog since. If
+/// it has, that catalog covers the IDs of their basins, and [`restore`] ignores them.
+///
 /// # Errors
 /// Fails if a note is corrupt.
 pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     let mut basins = BTreeMap::new();
     for group in groups {
-        for note in &group.notes {
+        for note in group.earlier_notes.iter().chain(&group.notes) {
             let page = decode_catalog(group.id, note)?;
             basins.extend(page.basins.into_iter().map(|(info, _)| (info.id, info)));
         }

@@ -8,8 +8,8 @@ use model::{Failure, GroupId, Holder, ResolvedStreamConfig, Routes, StreamConfig
 
 use super::tier::{request_and_wait, restored, rig, tiered};
 use crate::event::{Op, Reply, StreamSpec, Target};
-use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, Rig, basin, config, target};
+use crate::shard::{ShardConfig, TieredGroup, noted_basins, tiered_streams};
 use crate::storage_class::{ClassRouter, RoutingStep};
 
 const CLASS: GroupId = GroupId::STANDARD;
@@ -157,4 +157,26 @@ fn basin_known_only_from_notes_is_restored_unless_deleted() {
         rig.advance_time(if id == 2 { 200 } else { 200_000 });
         assert!(id == 2 || basins(&rig).is_empty());
     }
+}
+
+#[test]
+fn note_from_before_an_earlier_restore_yields_its_basin_but_not_its_claim() {
+    let mut rig = rig();
+    create_ready_claim(&mut rig, target("s"));
+    let id = target("s").group;
+    let group = TieredGroup {
+        id,
+        catalog: None,
+        catalog_age: None,
+        notes: Vec::new(),
+        earlier_notes: rig.disk.notes[&id].clone(),
+        chunks: Vec::new(),
+        missing: Vec::new(),
+        corrupt: Vec::new(),
+        term_max: 0,
+        batch_heads: Vec::new(),
+    };
+    assert_eq!(tiered_streams(&group).expect("the note is intact").count(), 0);
+    let basins = noted_basins(&[group]).expect("the note is intact");
+    assert_eq!(basins.into_iter().map(|info| info.name).collect::<Vec<_>>(), [basin()]);
 }

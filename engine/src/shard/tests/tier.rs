@@ -84,6 +84,7 @@ pub(super) fn restored_without(
             catalog,
             catalog_age: None,
             notes,
+            earlier_notes: Vec::new(),
             chunks,
             missing,
             corrupt: Vec::new(),
