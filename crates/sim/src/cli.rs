@@ -13,7 +13,7 @@ use clap::Args;
 use history::write_jsonl;
 
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind, SwarmProcedures};
-use crate::cluster::{CheckInterval, SeedRange, run_seeds};
+use crate::cluster::{CheckInterval, SeedRange, classes, run_seeds};
 use crate::coverage::{Coverage, Fault};
 use crate::plan::Plan;
 use crate::run::{RunResult, catch_panics, print_speed, run};
@@ -205,7 +205,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
         twice: args.twice,
         needs_coverage: args.need_coverage,
     };
-    let run_seeds = if args.classes { crate::classes::run_seeds } else { run_seeds };
+    let run_seeds = if args.classes { classes::run_seeds } else { run_seeds };
     let run_seeds = if args.restore { crate::restore::run_seeds } else { run_seeds };
     Ok(run_seeds(&seeds, trace_file(args)?, || {
         #[cfg(feature = "mutations")]

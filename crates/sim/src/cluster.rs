@@ -52,6 +52,7 @@ use crate::violation::ScenarioViolation;
 
 mod agent;
 mod backups;
+pub(crate) mod classes;
 mod clients;
 mod connections;
 mod consumers;

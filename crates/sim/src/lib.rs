@@ -4,7 +4,6 @@
 mod ageing;
 mod attempts;
 mod bucket;
-mod classes;
 mod cli;
 mod cluster;
 mod coverage;

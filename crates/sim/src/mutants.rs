@@ -16,12 +16,13 @@ use clap::Args;
 use model::planted_bugs::{Mutation, choose};
 
 use crate::cluster::CheckInterval;
+use crate::cluster::classes;
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
+use crate::restore;
 use crate::run::{RunResult, catch_panics, run};
 use crate::violation::{Rule, Violation};
-use crate::{classes, restore};
 
 /// Options of `millrace-sim` that require the `mutations` feature.
 #[derive(Debug, Clone, Args)]
