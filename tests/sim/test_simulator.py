@@ -76,6 +76,13 @@ def test_a_few_seeds_violate_no_invariant(arguments):
 
 
 @pytest.mark.full
+def test_standard_streams_survive_recoveries():
+    output = simulate("--operator recover --tier --seeds 1..3 --minutes 2")
+    assert re.search(r"^[1-9]\d* appends to Standard streams", output, re.M)
+    assert re.search(r" [1-9]\d* recoveries$", output, re.M)
+
+
+@pytest.mark.full
 def test_a_group_recovers_although_its_order_becomes_void():
     """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
     assert re.search(r"^[1-9]\d* orders for a recovery were repeated", simulate("--swarm --seed 850 --minutes 1"), re.M)

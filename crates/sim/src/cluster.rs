@@ -8,6 +8,7 @@
 //! - deleted streams and basins leave nothing behind;
 //! - sessions, writers, leases, access tokens and readers keep their guarantees across leader changes and moves;
 //! - [`consumers`] and subscriptions receive each stream in order, and miss nothing;
+//! - no Standard stream is hidden or loses a record, even through a recovery (see [`classes`]);
 //! - a trim frees space again after one or all logs were full;
 //! - after faults end, placement [converges](convergence) and every acknowledged record can be read.
 
@@ -23,6 +24,7 @@ use model::{BasinId, GroupId, NodeId, Routes};
 use replication::control::ClusterRequest;
 
 use self::backups::BackupStep;
+use self::classes::StandardStreams;
 use self::clients::{RequestContext, StreamOutcomes};
 use self::connections::{Connection, ConnectionEvent};
 use self::consumers::{ConsumerCall, ConsumerWorkload, FollowedStream};
@@ -100,6 +102,8 @@ enum ClusterEvent {
     Act(Actor),
     /// The periodic work of the consumers, subscriptions and reconcilers is due.
     ConsumerTick,
+    /// The Standard shard and its clients catch up with the cluster.
+    StandardTick,
     /// A node starts its process, or tries to join the cluster.
     Start(usize),
     /// A message between two replicas arrives. It can outlive the processes of both.
@@ -245,6 +249,7 @@ struct Cluster {
     /// The last applied entry of each group when the Kafka clients stopped, if they did so for a recovery.
     kafka_end: BTreeMap<GroupId, u64>,
     consumers: Option<Box<ConsumerWorkload>>,
+    standard: Option<Box<StandardStreams>>,
     /// The streams that the consumers have followed, once those have stopped.
     followed_streams: Vec<FollowedStream>,
     streams: Vec<StreamOutcomes>,
@@ -300,6 +305,7 @@ impl Cluster {
             kafka_connections: VecDeque::new(),
             kafka_end: BTreeMap::new(),
             consumers: None,
+            standard: None,
             followed_streams: Vec::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
             oracle: ClusterOracle::new(&initial_members, map),
@@ -321,6 +327,7 @@ impl Cluster {
         if self.scenario.has_consumers {
             self.start_consumers(seed)?;
         }
+        self.start_standard_streams(seed)?;
         self.start_clients();
         if self.scenario.has_writers {
             self.start_writers();
@@ -370,6 +377,7 @@ impl Cluster {
             match *event {
                 ClusterEvent::Act(actor) => self.act(actor),
                 ClusterEvent::ConsumerTick => self.tick_consumers()?,
+                ClusterEvent::StandardTick => self.tick_standard_streams()?,
                 ClusterEvent::Start(node) => self.start(node)?,
                 ClusterEvent::Peer(delivery) => self.receive(delivery)?,
                 ClusterEvent::Node { node, incarnation, .. } if incarnation != self.nodes[node].incarnation => {}

@@ -13,9 +13,12 @@
 //! The shards, [`engine::storage_class`] and the tier are the production code. The journal is modelled by its contract:
 //! a new owner finds everything that was committed, and the previous owner can commit nothing more. The seeded tests of
 //! `tiering::journal` verify that contract over failing buckets.
+//!
+//! The cluster simulation also runs these clients and owners, with the names in its Raft groups: see [`in_cluster`].
 
 mod clients;
 mod finish;
+mod in_cluster;
 mod names;
 mod owners;
 mod records;
@@ -33,6 +36,8 @@ use model::placement::Placement;
 use model::{BasinId, GroupId, Routes};
 
 use self::clients::{ClassClient, OutgoingRequest, Requester};
+use self::in_cluster::ClusterLink;
+pub(super) use self::in_cluster::StandardStreams;
 use self::names::NameHistories;
 use self::owners::{OwnerEvent, SimJournal, SimOwner, SimOwnerId};
 use self::records::RecordPositions;
@@ -54,6 +59,8 @@ struct ClassSim {
     /// True while clients start new requests.
     has_load: bool,
     routes: Routes,
+    /// Present if the Raft groups of a simulated cluster replace [`NAME_SHARD`].
+    cluster: Option<ClusterLink>,
     /// The journal of [`NAME_SHARD`] stands for a local disk.
     journals: BTreeMap<GroupId, SimJournal>,
     owners: BTreeMap<SimOwnerId, SimOwner>,
@@ -160,6 +167,7 @@ impl ClassSim {
             has_faults: false,
             has_load: false,
             routes,
+            cluster: None,
             journals: classes.iter().chain(&[NAME_SHARD.group]).map(|group| (*group, SimJournal::new())).collect(),
             owners: owners.chain([NAME_SHARD]).map(|id| (id, SimOwner::new(id))).collect(),
             tier: Bucket::default(),
@@ -184,15 +192,25 @@ impl ClassSim {
 
     /// Runs clients and faults for `for_us`, then waits until every request has a reply.
     fn run_with_faults(&mut self, for_us: u64) -> Result<(), ScenarioViolation> {
-        self.has_faults = true;
-        self.has_load = true;
-        (0..CLIENTS).for_each(|client| self.schedule(1_000, ClassEvent::Act(client)));
-        self.schedule(100_000, ClassEvent::Fault);
+        self.start_load();
         self.run_for(for_us)?;
         self.has_faults = false;
         self.has_load = false;
         self.run_for(QUIESCE_US)?;
         self.pending.values().next().map_or(Ok(()), |(owner, _)| Err(violation!("{owner} never replied to a request")))
+    }
+
+    fn start_load(&mut self) {
+        self.has_faults = true;
+        self.has_load = true;
+        (0..CLIENTS).for_each(|client| self.schedule(1_000, ClassEvent::Act(client)));
+        self.schedule(100_000, ClassEvent::Fault);
+    }
+
+    /// Returns a random delay between two faults, or two operations of a client. Those of a cluster are longer, because
+    /// they all go to one class shard.
+    fn pause_us(&mut self, mean_us: u64) -> u64 {
+        self.rng.delay_us(if self.cluster.is_some() { CLUSTER_PAUSE_FACTOR * mean_us } else { mean_us })
     }
 
     fn next_id(&mut self) -> u64 {
@@ -225,7 +243,7 @@ impl ClassSim {
                     if self.rng.one_in(FAULTS_PER_OUTAGE) {
                         self.begin_catalog_outage();
                     }
-                    let after_us = self.rng.delay_us(FAULT_US);
+                    let after_us = self.pause_us(FAULT_US);
                     self.schedule(after_us, ClassEvent::Fault);
                 }
                 ClassEvent::Act(_) | ClassEvent::Fault => {}
@@ -247,6 +265,7 @@ const SHARDS: u8 = 2;
 const NODES: u64 = 3;
 const CLIENTS: usize = 8;
 const FAULT_US: u64 = 500_000;
+const CLUSTER_PAUSE_FACTOR: u64 = 8;
 const FAULTS_PER_OUTAGE: u64 = 12;
 /// Longer than any pause plus the time that a delayed request then needs.
 const QUIESCE_US: u64 = 40_000_000;

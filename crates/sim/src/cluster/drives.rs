@@ -28,7 +28,7 @@ impl Cluster {
             return;
         }
         drives.grow(config, 0);
-        config.routes = drives.routes();
+        config.routes = self.scenario.add_classes(drives.routes());
         let is_present = |id: &DriveId| !drives.absent.contains_key(id);
         drives.layout.drives.iter_mut().for_each(|drive| drive.is_released &= !is_present(&drive.id));
         drives.layout.shards.iter_mut().for_each(|shard| shard.is_created |= shard.drive.iter().any(is_present));

@@ -40,6 +40,7 @@ impl Cluster {
         self.running_nodes().into_iter().for_each(|node| self.kill(node));
         self.run_for(HEAL_US)?;
         self.verify_cluster()?;
+        self.verify_standard_streams()?;
         self.verify_each_replica()?;
         self.verify_restore()
     }
@@ -201,6 +202,7 @@ impl Cluster {
                 return Err(violation!("an acknowledged append to s{stream} is missing from the tier: {lost}"));
             }
         }
+        self.verify_restored_claims(&mut scratch, &disk)?;
         // The Kafka clients stopped many flush intervals ago, so the tier has all that they wrote.
         let send = |op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
         let verified = self.kafka.as_mut().map_or(Ok(()), |workload| workload.verify(send));

@@ -83,7 +83,7 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
     let map = ClusterMap::initial(&initial_members.iter().map(initial_member).collect::<Vec<_>>(), groups_count);
     let machine = |id: NodeId| {
         let drives = choose_drives(scenario, id, rng);
-        let mut base = small_shard(drives.routes(), scenario.has_tier);
+        let mut base = small_shard(scenario.add_classes(drives.routes()), scenario.has_tier);
         if scenario.has(Procedure::Drives) {
             base.segments_max = DRIVE_SEGMENTS;
         }

@@ -54,6 +54,8 @@ macro_rules! counts {
 counts! {
     acks,
     rejections,
+    /// Acknowledged appends to Standard streams.
+    standard_acks,
     /// Leases granted.
     leases,
     /// Sessions that resumed after a failure.
@@ -280,6 +282,7 @@ impl ClusterCounts {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
             println!("{} chunks copied by survivors", self.adopted);
+            println!("{} appends to Standard streams acknowledged", self.standard_acks);
         }
         if scenario.has_writers || is_swarm {
             println!("{} retries of idempotent writers, {} with an unknown outcome", self.retries, self.forgotten);

@@ -146,6 +146,7 @@ impl Cluster {
                     let after_us = at_us.saturating_sub(self.now(node).mono_us);
                     self.schedule_on(node, after_us, NodeEvent::Shard(shard, ShardEvent::Timer(at_us)));
                 }
+                Err(Effect::SendGroup { to, message }) if to.is_class_group() => self.send_to_class(to, message),
                 Err(Effect::SendGroup { to, message }) => self.send_to_group(node, to, message),
                 Err(Effect::SendPeer { to, group, message, frames }) => {
                     self.check_message(node, shard, to, group, &message)?;

@@ -25,7 +25,7 @@ use crate::violation::{ScenarioViolation, violation};
 #[derive(Default)]
 pub(super) struct ClassClient {
     /// Cached class group of each name.
-    hints: BTreeMap<usize, GroupId>,
+    pub(super) hints: BTreeMap<usize, GroupId>,
     /// The stream that the client last appended to.
     stream: Option<(usize, GroupId, StreamId)>,
     session: Option<ClassSession>,
@@ -81,6 +81,9 @@ impl ClassSim {
         if self.clients[client].session.is_some() || self.try_start_session(client) {
             return self.send_input(client);
         }
+        if self.cluster.is_some() {
+            return self.act_in_cluster(client);
+        }
         let name = self.rng.index(NAMES_COUNT);
         let class = self.rng.pick(&CLASSES);
         let is_permanent = name < PERMANENT_NAMES_COUNT;
@@ -109,7 +112,8 @@ impl ClassSim {
             }
             ClientOpKind::Tail => Op::CheckTail { target, create: None },
             ClientOpKind::Read(start) => {
-                let limits = ReadLimits { batches: 1, ..ReadLimits::default() };
+                let batches = if client == CLIENTS { 16 } else { 1 };
+                let limits = ReadLimits { batches, ..ReadLimits::default() };
                 Op::Read(Read { start, is_continuation: false, ..Read::continuation(target, 0, limits) })
             }
             ClientOpKind::Config => Op::GetStreamConfig { target },
@@ -143,7 +147,8 @@ impl ClassSim {
     }
 
     fn append(&mut self, client_op: ClientOp, target: Target) -> Append {
-        let bytes = BODY_BYTES_MIN + if self.rng.one_in(10) { self.rng.index(300_000) } else { self.rng.index(100) };
+        let is_large = self.cluster.is_none() && self.rng.one_in(10);
+        let bytes = BODY_BYTES_MIN + if is_large { self.rng.index(300_000) } else { self.rng.index(100) };
         let batch = payload::batch(client_op.start_id, &[RecordSpec::Data(bytes, None)], None);
         Append::new(target, batch)
     }
@@ -197,7 +202,7 @@ impl ClassSim {
     }
 
     fn schedule_next_op(&mut self, client: usize) {
-        let after_us = self.rng.delay_us(THINK_US);
+        let after_us = self.pause_us(THINK_US);
         if client < CLIENTS {
             self.schedule(after_us, ClassEvent::Act(client));
         }
@@ -235,7 +240,8 @@ impl ClassSim {
         result: Result<Reply, Failure>,
     ) -> Result<(), ScenarioViolation> {
         // Vary the shard count, as if it were always in the middle of being raised.
-        let shards_count = u8::try_from(self.rng.between(1, SHARDS.into())).expect("few");
+        let shards_max = if self.cluster.is_some() { 1 } else { SHARDS };
+        let shards_count = u8::try_from(self.rng.between(1, shards_max.into())).expect("few");
         let (pause_us, op) = match search.on_result(result, || shards_count) {
             RoutingStep::Send(op) => (0, op),
             RoutingStep::SendAfterDelay(op) => (100_000, op),
@@ -316,7 +322,9 @@ impl ClassSim {
         if matches!(client_op.kind, ClientOpKind::Delete) {
             self.restore_checks.end_deletion(client_op.name, interval.start, interval.end);
         }
-        if let Ok(Reply::Appended(appended)) = &result
+        if let Some(link) = &mut self.cluster {
+            link.check_result(client_op.name, interval.start, interval.end, &result)?;
+        } else if let Ok(Reply::Appended(appended)) = &result
             && group.is_class_group()
         {
             self.check_restorable(client_op.name, interval.start, group, appended.stream)?;

@@ -130,6 +130,9 @@ impl ClassSim {
     }
 
     pub(super) fn deliver(&mut self, id: SimOwnerId, request: Request) {
+        if let Some(link) = self.cluster.as_mut().filter(|_| id == NAME_SHARD) {
+            return link.requests.push(request);
+        }
         self.sim_owner(id).lane.push_back(request);
         let after_us = self.rng.between(5, 900);
         self.schedule(after_us, ClassEvent::Owner(id, OwnerEvent::Poll));
@@ -356,17 +359,21 @@ impl ClassSim {
                     IncarnationEvent::Timer(at_us),
                 );
             }
-            Err(Effect::SendGroup { to, message }) => {
-                let group = self.owner_of(to).group;
-                for sim_owner in
-                    self.owners.keys().copied().filter(|sim_owner| sim_owner.group == group).collect::<Vec<_>>()
-                {
-                    let after_us = self.rng.between(10, 900);
-                    self.schedule(after_us, ClassEvent::Owner(sim_owner, OwnerEvent::Message(to, message.clone())));
-                }
-            }
+            Err(Effect::SendGroup { to, message }) => self.send_to_group(to, message),
             // Simulated workers do not use published basins.
             Err(_) => {}
+        }
+    }
+
+    /// Sends a message to every owner of a group's shard.
+    pub(super) fn send_to_group(&mut self, to: GroupId, message: GroupMessage) {
+        if let Some(link) = self.cluster.as_mut().filter(|_| !to.is_class_group()) {
+            return link.messages.push((to, message));
+        }
+        let group = self.owner_of(to).group;
+        for sim_owner in self.owners.keys().copied().filter(|sim_owner| sim_owner.group == group).collect::<Vec<_>>() {
+            let after_us = self.rng.between(10, 900);
+            self.schedule(after_us, ClassEvent::Owner(sim_owner, OwnerEvent::Message(to, message.clone())));
         }
     }
 
