@@ -75,6 +75,10 @@ def test_a_few_seeds_violate_no_invariant(arguments):
     simulate(arguments)
 
 
+def test_standard_streams_survive_restores():
+    assert re.search(r"^[1-9]\d* appends to Standard streams", simulate("--restore --seed 2 --minutes 1"), re.M)
+
+
 @pytest.mark.full
 def test_standard_streams_survive_recoveries():
     output = simulate("--operator recover --tier --seeds 1..3 --minutes 2")

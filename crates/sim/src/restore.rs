@@ -8,6 +8,7 @@
 //! - Every restored record is the one that was last acknowledged at its sequence number.
 //! - A loss is reported if and only if a catalog or a listed chunk was removed from the bucket.
 //! - A restored node deletes no object that predates the restore until the restore is confirmed.
+//! - No Standard stream is hidden or loses a record. Even seeds have such streams, unless they have Kafka or consumers.
 
 mod compaction;
 mod consumer;
@@ -36,6 +37,7 @@ use self::kafka::RestoreProducer;
 use self::node::RestoreNode;
 use self::transactions::RestoreTransactions;
 use crate::bucket::{Bucket, RestoreView};
+use crate::cluster::classes::SequentialStandardStreams;
 use crate::cluster::{SEGMENT_BYTES, SeedOutcome, SeedRange, small_shard};
 use crate::disk::Disk;
 use crate::kafka::transactions::TransactionCounts;
@@ -62,6 +64,8 @@ struct RestoreCounts {
     losses: u64,
     /// Restored records that were compared with the model.
     records: u64,
+    /// Acknowledged appends to Standard streams.
+    standard_acks: u64,
     transactions: TransactionCounts,
 }
 
@@ -82,6 +86,7 @@ struct RestoreScenario {
     compaction: Option<RestoreCompaction>,
     transactions: Option<RestoreTransactions>,
     consumer: Option<RestoreConsumer>,
+    standard: Option<SequentialStandardStreams>,
     last_attempt: Attempt,
     counts: RestoreCounts,
 }
@@ -134,6 +139,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|counts| counts.unfinished),
         sum(|counts| counts.records)
     );
+    println!("{} appends to Standard streams acknowledged", sum(|counts| counts.standard_acks));
     if all.scenario.has_kafka {
         let mut transactions = TransactionCounts::default();
         counts.iter().for_each(|counts| transactions.add(counts.transactions));
@@ -162,6 +168,9 @@ impl RestoreScenario {
             has_kafka.then(|| RestoreProducer::start(seed, &mut node, &config().routes, &info)).transpose()?;
         let consumer =
             has_consumers.then(|| RestoreConsumer::start(seed, &mut node, info.id, &GROUPS[1..])).transpose()?;
+        let standard = (!has_kafka && !has_consumers && seed.is_multiple_of(2))
+            .then(|| SequentialStandardStreams::start(seed, config().routes, &mut |op| node.request(op)))
+            .transpose()?;
         node.wait_for_catalogs()?;
         let streams = vec![StreamModel::default(); STREAMS];
         Ok(Self {
@@ -172,6 +181,7 @@ impl RestoreScenario {
             compaction,
             transactions,
             consumer,
+            standard,
             last_attempt: 0,
             counts: RestoreCounts::default(),
         })
@@ -185,6 +195,10 @@ impl RestoreScenario {
             self.append()?;
             self.producer.iter_mut().try_for_each(|producer| producer.produce(&mut self.node))?;
             self.compaction.iter_mut().try_for_each(|compaction| compaction.step(&mut self.node))?;
+            if let Some(standard) = &mut self.standard {
+                standard.act(&mut |op| self.node.request(op))?;
+                self.counts.standard_acks = standard.acks_count();
+            }
             let pause_us = self.rng.delay_us(duration_us / 50);
             match &mut self.transactions {
                 Some(transactions) => transactions.run_for(&mut self.node, pause_us)?,
@@ -264,6 +278,7 @@ impl RestoreScenario {
         self.producer.iter_mut().try_for_each(|producer| producer.retry_after_restore(&mut node))?;
         self.compaction.iter_mut().try_for_each(|compaction| compaction.reload(&mut node, omissions.is_some()))?;
         self.transactions.iter_mut().try_for_each(|transactions| transactions.reload(&mut node))?;
+        self.standard.iter_mut().try_for_each(|standard| standard.verify(&mut |op| node.request(op)))?;
         self.node = node;
         Ok(())
     }
@@ -408,6 +423,7 @@ const fn has_transactions(seed: u64) -> bool {
 
 fn config() -> ShardConfig {
     let routes = Routes::for_single_node(Placement { groups_count: 2, shards_count: 1 });
+    let routes = routes.with_classes(&[GroupId::STANDARD]);
     ShardConfig { tier_flush_us: 2_000_000, ..small_shard(routes, true) }
 }
 

@@ -23,6 +23,7 @@ mod names;
 mod owners;
 mod records;
 mod restorable;
+mod sequential;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -42,6 +43,7 @@ use self::names::NameHistories;
 use self::owners::{OwnerEvent, SimJournal, SimOwner, SimOwnerId};
 use self::records::RecordPositions;
 use self::restorable::RestoreChecks;
+pub(crate) use self::sequential::SequentialStandardStreams;
 use crate::bucket::Bucket;
 use crate::cluster::trace::{TraceFile, write_line};
 use crate::cluster::{SeedOutcome, SeedRange};
@@ -59,7 +61,7 @@ struct ClassSim {
     /// True while clients start new requests.
     has_load: bool,
     routes: Routes,
-    /// Present if the Raft groups of a simulated cluster replace [`NAME_SHARD`].
+    /// Present if the Raft groups of another simulation replace [`NAME_SHARD`].
     cluster: Option<ClusterLink>,
     /// The journal of [`NAME_SHARD`] stands for a local disk.
     journals: BTreeMap<GroupId, SimJournal>,

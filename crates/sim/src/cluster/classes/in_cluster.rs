@@ -9,10 +9,11 @@
 //! a recovery.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use engine::event::{GroupMessage, Provision, ReadStart, Reply, Request};
 use model::config::MeteredClass;
-use model::{Failure, GroupId, Rejected, Routes, Unavailable};
+use model::{BasinId, Failure, GroupId, Rejected, Routes, Unavailable};
 
 use super::clients::ClientOpKind;
 use super::restorable::verify_claim;
@@ -73,13 +74,8 @@ impl Cluster {
         if !self.scenario.has_standard_streams() {
             return Ok(());
         }
-        let mut sim = ClassSim::new(seed, None);
-        sim.journals.retain(|group, _| *group == GroupId::STANDARD);
-        sim.owners.retain(|id, _| id.group == GroupId::STANDARD);
-        sim.routes = self.routes.clone();
-        sim.basin = self.basin.expect("the basin is created before any client starts");
-        sim.cluster = Some(ClusterLink::default());
-        sim.open_all()?;
+        let basin = self.basin.expect("the basin is created before any client starts");
+        let mut sim = ClassSim::without_name_shard(seed, self.routes.clone(), basin)?;
         sim.run_for(self.now_us.saturating_sub(sim.now_us))?;
         sim.start_load();
         self.standard = Some(Box::new(StandardStreams {
@@ -187,7 +183,7 @@ impl StandardStreams {
     }
 
     fn begin_audit(&mut self) {
-        self.unread_names = (FIRST_NAME..FIRST_NAME + self.sim.link().names_count).collect();
+        self.unread_names = self.sim.link().names().collect();
     }
 
     /// Starts the next read of the audit, once the previous one has ended.
@@ -226,6 +222,15 @@ impl StandardStreams {
 }
 
 impl ClassSim {
+    /// Returns a simulation with one open Standard shard, whose requests to Raft groups go to its [`ClusterLink`].
+    pub(super) fn without_name_shard(seed: u64, routes: Routes, basin: BasinId) -> Result<Self, ScenarioViolation> {
+        let mut sim = Self { routes, basin, cluster: Some(ClusterLink::default()), ..Self::new(seed, None) };
+        sim.journals.retain(|group, _| *group == GroupId::STANDARD);
+        sim.owners.retain(|id, _| id.group == GroupId::STANDARD);
+        sim.open_all()?;
+        Ok(sim)
+    }
+
     /// Starts a random operation, usually on a recent name.
     ///
     /// A recovery may lose a Native stream. A client therefore only tries to create one under a name that is taken.
@@ -250,12 +255,17 @@ impl ClassSim {
         self.start_op(client, name, kind);
     }
 
-    fn link(&mut self) -> &mut ClusterLink {
+    pub(super) fn link(&mut self) -> &mut ClusterLink {
         self.cluster.as_mut().expect("the simulation is a part of a cluster")
     }
 }
 
 impl ClusterLink {
+    /// Returns the names that clients may have used.
+    pub(super) const fn names(&self) -> Range<usize> {
+        FIRST_NAME..FIRST_NAME + self.names_count
+    }
+
     /// Checks the result of an operation between two logical times, if its stream is never deleted. The check of the
     /// whole history finds the same violations, but only at the end of the run.
     pub(super) fn check_result(
