@@ -1,6 +1,7 @@
-//! Cluster bootstrap: a node with an empty data directory listens on its peer address until it has a cluster.
+//! Cluster bootstrap: a node listens on its peer address until it has a cluster.
 //!
-//! The node finds a cluster through `--join`, or the first node in that list assigns it to a new one.
+//! An empty node finds a cluster through `--join`, or the first node in that list assigns it to a new one. A node with
+//! data only waits until it may create its own.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,6 +19,8 @@ use tokio::sync::mpsc;
 
 use crate::join::AutoJoin;
 use crate::join_policy::JoinPolicy;
+use crate::origin::wait_for_empty_seeds;
+use crate::seeds::Seeds;
 use crate::unauthenticated::UnauthenticatedConnections;
 use crate::waiting_node::WaitingNode;
 
@@ -39,29 +42,68 @@ pub(crate) async fn wait_for_membership(
     policy: JoinPolicy,
     auto_join: Option<AutoJoin<'_>>,
 ) -> anyhow::Result<ClusterFile> {
-    let failed = || format!("cannot listen for cluster bootstrap on {address}");
-    let (address, mut listeners) = bind(address, 1).with_context(failed)?;
-    let listener = TcpListener::from_std(listeners.pop().expect("one listener was requested")).with_context(failed)?;
-    print_instructions(node, address, auto_join.is_some());
-    // The operator must be able to start the other nodes.
-    systemd::report_started();
+    let has_seeds = auto_join.is_some();
     let (joined, mut admissions) = mpsc::channel(1);
-    let bootstrap = Rc::new(Bootstrap { node: Rc::clone(node), policy, joined });
-    let connections = Rc::new(UnauthenticatedConnections::default());
-    let serve = |_, stream| Rc::clone(&bootstrap).serve(stream);
     let find_cluster = async {
         match auto_join {
             Some(auto_join) => auto_join.run(node).await,
             None => std::future::pending().await,
         }
     };
-    let admission = tokio::select! {
-        admission = admissions.recv() => admission.expect("the listener owns the sender"),
-        admission = find_cluster => admission,
-        never = connections.accept(SteeredListener::new(listener, Steering::none()), serve) => match never {},
+    let admitted = async {
+        tokio::select! {
+            admission = admissions.recv() => admission.expect("the listener owns the sender"),
+            admission = find_cluster => admission,
+        }
     };
+    let bootstrap = Bootstrap { node: Rc::clone(node), policy, joined };
+    let admission = listen_until(bootstrap, address, has_seeds, admitted).await?;
     tracing::info!(cluster = %admission.initial_cluster.cluster, id = %node.status().id, "joined the cluster");
     Ok(admission)
+}
+
+/// Listens on `address`, and waits until a node with data may create a cluster from it.
+///
+/// # Errors
+///
+/// A message for the operator, if the address cannot be bound, or a seed belongs to a cluster.
+pub(crate) async fn wait_as_origin(
+    node: &Rc<WaitingNode>,
+    address: SocketAddr,
+    policy: JoinPolicy,
+    seeds: &Seeds,
+) -> anyhow::Result<()> {
+    if seeds.addresses.is_empty() {
+        return Ok(());
+    }
+    // A node with data rejects every request to join, so it has no admissions.
+    let (joined, _) = mpsc::channel(1);
+    let bootstrap = Bootstrap { node: Rc::clone(node), policy, joined };
+    let me = node.status();
+    listen_until(bootstrap, address, true, wait_for_empty_seeds(seeds, &me)).await?
+}
+
+/// Serves the peer address until `outcome` completes.
+async fn listen_until<T>(
+    bootstrap: Bootstrap,
+    address: SocketAddr,
+    has_seeds: bool,
+    outcome: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let failed = || format!("cannot listen for cluster bootstrap on {address}");
+    let (address, mut listeners) = bind(address, 1).with_context(failed)?;
+    let listener = TcpListener::from_std(listeners.pop().expect("one listener was requested")).with_context(failed)?;
+    print_instructions(&bootstrap.node, address, has_seeds);
+    // The operator must be able to start the other nodes.
+    systemd::report_started();
+    let bootstrap = Rc::new(bootstrap);
+    let connections = Rc::new(UnauthenticatedConnections::default());
+    let serve = |_, stream| Rc::clone(&bootstrap).serve(stream);
+    let outcome = tokio::select! {
+        outcome = outcome => outcome,
+        never = connections.accept(SteeredListener::new(listener, Steering::none()), serve) => match never {},
+    };
+    Ok(outcome)
 }
 
 fn print_instructions(node: &WaitingNode, address: SocketAddr, has_seeds: bool) {

@@ -1,23 +1,21 @@
 //! `millrace serve --join`: a waiting node joins the cluster of its seeds, or creates one with them.
 //!
 //! An emptied node looks like a new one, and must never create a second cluster. The first seed therefore needs
-//! positive evidence: there are at least three seeds, every one of them responds and has no cluster, and no member of
-//! any cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
+//! positive evidence: there are at least three seeds, every one of them responds and has neither data nor a cluster,
+//! and no member of any cluster is looking for an earlier node at their addresses. Anything else is a reason to wait.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{anyhow, bail};
-use futures_util::future::join_all;
 use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, NodeStatus};
 use peers::initial_cluster::InitialCluster;
-use replication::control::ClusterMap;
 
 use crate::init::{Candidate, found};
 use crate::node_address::request_admission;
 use crate::own_address::OwnAddress;
-use crate::seeds::Seeds;
+use crate::seeds::{Response, Seeds};
 use crate::waiting_node::WaitingNode;
 
 /// The search for a cluster.
@@ -29,9 +27,6 @@ pub(crate) struct AutoJoin<'a> {
     /// The time since which a new cluster could have been created.
     foundable_since: Option<Instant>,
 }
-
-/// A seed's address, and its status or the reason why it has none.
-type Response<'a> = (&'a str, anyhow::Result<NodeStatus>);
 
 impl<'a> AutoJoin<'a> {
     /// Returns `None` unless `--join` is set.
@@ -45,12 +40,7 @@ impl<'a> AutoJoin<'a> {
         let mut last_logged = String::new();
         loop {
             let seeds = self.seeds;
-            let no_map = &ClusterMap::default();
-            let fetches = seeds
-                .addresses
-                .iter()
-                .map(|it| async move { (it.as_str(), seeds.fetch_status(it, None, no_map).await) });
-            let responses = join_all(fetches).await;
+            let responses = seeds.fetch_all().await;
             let has_cluster = members(&responses).next().is_some();
             let result = if has_cluster {
                 self.join(node, &responses).await.map(Some)
@@ -139,6 +129,9 @@ fn choose_member<'a>(
 
 /// Returns the statuses of seeds that have no cluster, if it is certain that they may create one.
 fn check_foundable(responses: Vec<Response<'_>>, replication_factor: u8) -> anyhow::Result<Vec<(&str, NodeStatus)>> {
+    if let Some((address, _)) = responses.iter().find(|(_, status)| status.as_ref().is_ok_and(|it| it.is_origin)) {
+        bail!("the node at {address} has data, and creates the cluster. If it does not, its log has the reason");
+    }
     let statuses = responses.into_iter().map(|(address, status)| Ok((address, status?)));
     let seeds = statuses.collect::<anyhow::Result<Vec<_>>>()?;
     if seeds.len() < usize::from(replication_factor) {
@@ -156,7 +149,8 @@ fn check_foundable(responses: Vec<Response<'_>>, replication_factor: u8) -> anyh
     Ok(seeds)
 }
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause between two rounds of requests to the seeds.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that the members of an existing cluster get to show themselves. They retry a connection twice a second.
 const BOOTSTRAP_DELAY: Duration = Duration::from_secs(1);
 
@@ -188,6 +182,7 @@ mod tests {
         assert_eq!(refusal(Ok(empty()), 3), None);
         assert_eq!(refusal(Err(anyhow!("unreachable")), 3).unwrap(), "unreachable");
         assert!(refusal(Ok(NodeStatus { is_at_member_address: true, ..empty() }), 3).unwrap().contains("looking for"));
+        assert!(refusal(Ok(NodeStatus { is_origin: true, ..empty() }), 3).unwrap().contains("has data"));
         assert!(refusal(Ok(empty()), 5).unwrap().contains("at least 5"));
         assert!(check_foundable(vec![("a", Ok(empty()))], 3).is_err(), "a node that lists only itself may be emptied");
     }

@@ -22,6 +22,7 @@ pub mod moves;
 pub mod node_address;
 mod node_status;
 pub mod operator;
+mod origin;
 pub mod outcome;
 mod own_address;
 mod peer_server;

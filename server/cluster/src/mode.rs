@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | No | No, or always alone | Any | Standalone |
 //! | Yes | Yes | Any | A member, unless it was removed |
-//! | Yes | No | Yes | Creates a cluster of one |
+//! | Yes | No | Yes | Creates a cluster of one, once all other nodes in `--join` show that they are empty |
 //! | Yes | No | No | Waits until it has joined or created a cluster |
 //!
 //! The first part of a restore creates a cluster of one, and each other part waits until it has joined (ADR 0073).
@@ -36,7 +36,7 @@ use tier::TierClaim;
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::watch;
 
-use crate::bootstrap::wait_for_membership;
+use crate::bootstrap::{wait_as_origin, wait_for_membership};
 use crate::join::AutoJoin;
 use crate::join_policy::JoinPolicy;
 use crate::own_address::OwnAddress;
@@ -86,7 +86,7 @@ pub struct WorkerClusterContext {
 impl ClusterMode {
     /// Determines the mode from the settings and the data directory, and updates `config` to match.
     ///
-    /// A new node with `--peer-listen` blocks until it has joined a cluster. `listen_name` is the host name that this
+    /// A new node with `--peer-listen` blocks until it has a cluster. `listen_name` is the host name that this
     /// setting had before it was resolved. `tier` is the tier's location.
     ///
     /// # Errors
@@ -147,29 +147,28 @@ impl ClusterMode {
         let mut join_policy =
             JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients());
         let part = load_part(&settings.data, is_unused)?;
+        let is_origin = !is_unused && part.as_ref().is_none_or(|part| part.number == 1);
+        let status = NodeStatus {
+            proof: join_policy.proof(key),
+            zone: settings.zone.clone(),
+            tier: tier.map(str::to_owned),
+            part: part.clone(),
+            is_origin,
+            groups_setting: config.groups,
+            ..NodeStatus::new(me, key, directory.placement.groups_count)
+        };
+        let node = Rc::new(WaitingNode::new(status, Arc::clone(&identity), config.clone(), settings.tier.clone()));
         let file = match file {
             Some(file) => file,
-            None if is_unused || part.as_ref().is_some_and(|part| part.number > 1) => {
-                seeds.require_secret(settings)?;
-                let proof = join_policy.proof(key);
-                let zone = settings.zone.clone();
-                let tier = tier.map(str::to_owned);
-                let status = NodeStatus {
-                    proof,
-                    zone,
-                    tier,
-                    part: part.clone(),
-                    groups_setting: config.groups,
-                    ..NodeStatus::new(me, key, directory.placement.groups_count)
-                };
-                let node =
-                    Rc::new(WaitingNode::new(status, Arc::clone(&identity), config.clone(), settings.tier.clone()));
-                let auto_join = AutoJoin::new(&seeds, own_address, settings.replication_factor);
-                wait_for_membership(&node, own_address.listen, join_policy.clone(), auto_join).await?
+            None if is_origin => {
+                wait_as_origin(&node, own_address.listen, join_policy.clone(), &seeds).await?;
+                let restore = part.as_ref().map(|part| part.restore.clone());
+                found_alone(settings, &directory, &identity, own_address, restore).await?
             }
             None => {
-                let restore = part.as_ref().map(|part| part.restore.clone());
-                found_alone(settings, &directory, &identity, own_address, &seeds, restore).await?
+                seeds.require_secret(settings)?;
+                let auto_join = AutoJoin::new(&seeds, own_address, settings.replication_factor);
+                wait_for_membership(&node, own_address.listen, join_policy.clone(), auto_join).await?
             }
         };
         if part.is_some() {
@@ -331,28 +330,14 @@ fn load_part(data: &Path, is_unused: bool) -> anyhow::Result<Option<RestoredPart
     Ok(part)
 }
 
-/// Makes a server with data a cluster of one, unless `--join` leads to another cluster. With `restore`, the data is
-/// only the first part of that.
+/// Makes a server with data a cluster of one. With `restore`, the data is only the first part of that.
 async fn found_alone(
     settings: &Settings,
     directory: &Superblock,
     identity: &Identity,
     own_address: &OwnAddress,
-    seeds: &Seeds,
     restore: Option<Restore>,
 ) -> anyhow::Result<ClusterFile> {
-    if let Some((address, cluster)) = seeds.probe(None, &ClusterMap::default()).await.other_cluster {
-        if restore.is_some() {
-            bail!(
-                "part 1 of a restore bootstraps its own cluster, but {address} in --join belongs to cluster {cluster}"
-            );
-        }
-        bail!(
-            "data directory {} has the data of a single server, but the node at {address} in --join belongs to \
-             cluster {cluster}. Only an empty data directory can join a cluster. To serve this data, remove --join",
-            settings.data.display()
-        );
-    }
     let id = directory.replica_id();
     let groups_count = directory.placement.groups_count;
     let initial_member = InitialMember { id, address: own_address.towards(None).await, key: identity.fingerprint() };

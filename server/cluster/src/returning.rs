@@ -75,8 +75,7 @@ async fn check_member(config: &NodeConfig, file: &ClusterFile, seeds: &Seeds) ->
     file.map.iter().for_each(|cached| map.merge(cached));
     for attempt in 0_u64.. {
         let own_facts = map.node(me).map(|node| &node.facts);
-        let (probe, is_unique) =
-            tokio::join!(seeds.probe(Some(cluster), &map), ensure_not_running(own_facts, &config.dir));
+        let (probe, is_unique) = tokio::join!(seeds.probe(cluster, &map), ensure_not_running(own_facts, &config.dir));
         is_unique?;
         if let Some((address, other)) = probe.other_cluster {
             bail!(

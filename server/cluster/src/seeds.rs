@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use node::settings::Settings;
 use peers::address_hints;
@@ -24,6 +25,9 @@ pub(crate) struct Seeds {
     /// With `--join`, this is `None` only if the node listens on loopback.
     pub(crate) secret: Option<JoinSecret>,
 }
+
+/// A seed's address, and its status or the reason why it has none.
+pub(crate) type Response<'a> = (&'a str, anyhow::Result<NodeStatus>);
 
 /// The result of [`Seeds::probe`].
 #[derive(Default)]
@@ -86,16 +90,24 @@ impl Seeds {
         Ok(NodeStatus { map: status.map.filter(|_| is_trusted), ..status })
     }
 
+    /// Fetches the statuses of all seeds, without their maps, for a node that has no cluster.
+    pub(crate) async fn fetch_all(&self) -> Vec<Response<'_>> {
+        let no_map = &ClusterMap::default();
+        let fetches =
+            self.addresses.iter().map(|it| async move { (it.as_str(), self.fetch_status(it, None, no_map).await) });
+        join_all(fetches).await
+    }
+
     /// Queries all seeds at once, until a trusted one belongs to `cluster` or [`PROBE_TIMEOUT`] has passed. `known` is
     /// this node's map of that cluster.
-    pub(crate) async fn probe(&self, cluster: Option<ClusterId>, known: &ClusterMap) -> Probe {
+    pub(crate) async fn probe(&self, cluster: ClusterId, known: &ClusterMap) -> Probe {
         let fetches = self.addresses.iter().map(|it| async move { (it, self.fetch_status(it, Some(0), known).await) });
         let mut responses = fetches.collect::<FuturesUnordered<_>>();
         let mut probe = Probe::default();
         let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
         while let Ok(Some((address, status))) = tokio::time::timeout_at(deadline, responses.next()).await {
             let Ok(NodeStatus { cluster: Some(initial_cluster), map, .. }) = status else { continue };
-            if Some(initial_cluster.cluster) != cluster {
+            if initial_cluster.cluster != cluster {
                 probe.other_cluster = Some((address.clone(), initial_cluster.cluster));
             } else if map.is_some() {
                 return Probe { map, other_cluster: None };

@@ -27,8 +27,8 @@ pub(crate) async fn check_tier_owner(url: &str, cluster: ClusterId) -> anyhow::R
     match owner {
         Ok(Some((_, owner))) if owner != cluster.to_string() => Err(anyhow!(
             "its tier `{url}` belongs to another server or cluster, {owner}, and an empty cluster would issue the same \
-             sequence numbers again. To recover that data, run `millrace restore` into a new data directory for the \
-             first node. To start empty, use another bucket or prefix"
+             sequence numbers again. To recover that data, run `millrace restore` into a new data directory for one \
+             node in --join, and start it. To start empty, use another bucket or prefix"
         )),
         Ok(_) => Ok(()),
         Err(error) => Err(anyhow!(

@@ -1,4 +1,4 @@
-//! A node with an empty data directory or a later part of a restore, and the step that makes it a member.
+//! A node that has no cluster yet, and the step that makes it a member if it is empty or has a later part of a restore.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::tier_owner::check_tier_owner;
 
-/// A node that waits to join a cluster.
+/// A node that waits to join a cluster, or to create one from its data.
 pub(crate) struct WaitingNode {
     status: NodeStatus,
     pub(crate) identity: Arc<Identity>,
@@ -80,6 +80,9 @@ impl WaitingNode {
     ) -> anyhow::Result<()> {
         if has_joined {
             bail!("the node is already joining a cluster");
+        }
+        if self.status.is_origin {
+            bail!("the node has data, and only an empty data directory can join a cluster");
         }
         if let Some(Err(reason)) = PeerCertificates::active().map(|certified| certified.verify_address(address)) {
             bail!("the node's --peer-cert is not valid for {address}: {reason}");

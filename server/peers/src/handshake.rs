@@ -235,6 +235,9 @@ pub struct NodeStatus {
     /// The part of a restore that a waiting node has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub part: Option<RestoredPart>,
+    /// True if the node has data, and waits to create a cluster from it.
+    #[serde(default)]
+    pub is_origin: bool,
     /// True if the node waits to join, and a member of some cluster has lately looked for another node at its address.
     pub is_at_member_address: bool,
     /// The term and index of the last entry in the node's replica of group 0, if that replica is complete.
@@ -332,6 +335,7 @@ impl NodeStatus {
             cluster: None,
             map: None,
             part: None,
+            is_origin: false,
             is_at_member_address: false,
             metadata_position: None,
             non_voting_count: 0,
