@@ -194,6 +194,16 @@ groups:
             A cluster serves these records from another replica; on a single server the reads fail. Check the kernel
             log, and replace the disk or the node. See docs/guides/replace-a-node.md.
 
+      - alert: MillraceBackupOld
+        expr: time() - (max by (job) (millrace_last_backup_timestamp_seconds{job="millrace"}) > 0) > 36 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The latest complete backup started {{ $value | humanizeDuration }} ago"
+          description: >-
+            A restore from a backup would lose the changes of this period. Check the job that runs millrace backup.
+            The threshold suits daily backups. This alert does not fire before the first backup.
+
       - alert: MillraceFileDescriptorsLow
         expr: process_open_fds{job="millrace"} / process_max_fds{job="millrace"} > 0.8
         for: 5m

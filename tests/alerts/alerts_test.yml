@@ -403,3 +403,22 @@ tests:
         eval_time: 24m
         exp_samples:
           - {labels: '{alertname="MillraceLastStableOffsetStuck", instance="stuck"}', value: 1}
+
+  - name: the latest backup that any node knows raises an alert once it is old
+    interval: 2m
+    input_series:
+      - {series: 'millrace_last_backup_timestamp_seconds{job="millrace",instance="a"}', values: "7200x1200"}
+      - {series: 'millrace_last_backup_timestamp_seconds{job="millrace",instance="behind"}', values: "60x1200"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS) or vector(0)', eval_time: 37h, exp_samples: [{labels: "{}", value: 0}]}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 39h
+        exp_samples:
+          - {labels: '{alertname="MillraceBackupOld"}', value: 1}
+
+  - name: a deployment that has never taken a backup raises no alert
+    interval: 2m
+    input_series:
+      - {series: 'millrace_last_backup_timestamp_seconds{job="millrace",instance="a"}', values: "0x1200"}
+    promql_expr_test:
+      - {expr: 'count(ALERTS) or vector(0)', eval_time: 39h, exp_samples: [{labels: "{}", value: 0}]}

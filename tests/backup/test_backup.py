@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import copy
+import datetime
 import json
 import os
 import resource
@@ -24,6 +25,7 @@ from millrace_process import Millrace, free_port, wait_until
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
 ROOT = "the-root-token-of-the-backup-tests"
 KEY = {"s2-encryption-key": base64.b64encode(bytes(32)).decode()}
+LAST_BACKUP = "millrace_last_backup_timestamp_seconds"
 # These streams fall into many groups, so that a backup has many chunks.
 STREAMS = {f"stream-{number}": {} for number in range(24)}
 
@@ -102,6 +104,27 @@ def test_a_backup_under_load_has_everything_that_was_acknowledged_before_it(serv
         earlier.check(restored.start())
 
 
+def wait_until_exported(node, backup):
+    started_secs = int(datetime.datetime.fromisoformat(backup["started_at"]).timestamp())
+    wait_until(lambda: node.metric(LAST_BACKUP) == started_secs, "the node exports the start of the backup")
+
+
+def test_every_node_exports_the_latest_backup_after_a_restart(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, SMALL)
+    cluster.groups_count = 2
+    with cluster:
+        backup = back_up(cluster.nodes[0], tmp_path / "backups")
+        for node in cluster.nodes:
+            node.kill_running()
+        # The node that has received the report stays down.
+        _, *others = cluster.nodes
+        for node in others:
+            node.spawn()
+        cluster.wait(others)
+        for node in others:
+            wait_until_exported(node, backup)
+
+
 @pytest.mark.smoke
 def test_a_backup_needs_only_its_operation_and_keeps_tokens_settings_and_encrypted_records(tmp_path, driver):
     def send(node, method, path, value=None, token=ROOT):
@@ -124,7 +147,9 @@ def test_a_backup_needs_only_its_operation_and_keeps_tokens_settings_and_encrypt
             assert result.returncode == 1 and message in result.stderr, result
         assert list_backups(tmp_path / "backups") == []
         token = send(server, "POST", "/access-tokens", {"id": "backups", "scope": {"ops": ["backup"]}})["access_token"]
-        back_up(server, tmp_path / "backups", environment={"S2_ACCESS_TOKEN": token})
+        assert server.metric(LAST_BACKUP) == 0
+        backup = back_up(server, tmp_path / "backups", environment={"S2_ACCESS_TOKEN": token})
+        wait_until_exported(server, backup)
         expected = [send(server, "GET", path) for path in paths]
     assert not any(b"top secret" in data for data in files_of(tmp_path / "backups").values())
     succeeded(restore(tmp_path / "backups", tmp_path / "restored", shards=1))

@@ -42,7 +42,9 @@ pub use self::refusal::{RefusalReason, RegistryRefusal};
 use self::rewinds::rewind_report_key;
 pub use self::rewinds::{AbortedPart, RewindReport};
 pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
-use self::rows::{broker_key, broker_prefix, feature_level_key, next_counter, read, removed_broker_id_key};
+use self::rows::{
+    broker_key, broker_prefix, feature_level_key, last_backup_key, next_counter, read, removed_broker_id_key,
+};
 pub use self::s2_change::check_s2_change;
 pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
 use self::store::RowStore;
@@ -94,6 +96,10 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
             store.put(rewind_report_key(), report.encode_to_vec().into());
             Ok(RegistryResponse::Done)
         }
+        RegistryRequest::RecordBackup { started_ms } => {
+            record_backup(store, wall_ms, started_ms);
+            Ok(RegistryResponse::Done)
+        }
     };
     result.unwrap_or_else(RegistryResponse::Refused)
 }
@@ -103,6 +109,13 @@ fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryR
         store.put(feature_level_key(), level.encode_to_vec().into());
     }
     Ok(RegistryResponse::Done)
+}
+
+/// The time is capped at `wall_ms`, because a time in the future would hide that later backups fail.
+fn record_backup(store: &mut dyn RowStore, wall_ms: u64, started_ms: u64) {
+    let stored_ms = read::<u64>(store, &last_backup_key()).ok().flatten().unwrap_or(0);
+    let latest_ms = stored_ms.max(started_ms).min(wall_ms);
+    store.put(last_backup_key(), latest_ms.encode_to_vec().into());
 }
 
 /// Stores a node's addresses. A node keeps its broker ID, and a new node gets one that was never used.

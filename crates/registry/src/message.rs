@@ -97,6 +97,11 @@ pub enum RegistryRequest {
     },
     /// Records that the transactions which some rewinds have left open are ended. The response is `Done`.
     RecordRewinds(RewindReport),
+    /// Records that a backup is complete, unless a later one is already recorded. The response is `Done`.
+    RecordBackup {
+        /// The start of the backup, in Unix milliseconds.
+        started_ms: u64,
+    },
 }
 
 /// A change to the topic with a given ID.
@@ -245,6 +250,7 @@ impl RegistryRequest {
             | Self::SetLimits { .. }
             | Self::RecordTokenUse { .. }
             | Self::RecordRewinds(_)
+            | Self::RecordBackup { .. }
             | Self::RegisterListeners { .. }
             | Self::AddGrants { .. }
             | Self::RemoveGrants { .. }

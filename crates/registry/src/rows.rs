@@ -132,6 +132,11 @@ pub(super) fn removed_broker_id_key() -> Bytes {
     key(RowKind::Cluster, NO_BASIN, &[4])
 }
 
+/// Returns the key of the start time of the latest complete backup.
+pub(super) fn last_backup_key() -> Bytes {
+    key(RowKind::Cluster, NO_BASIN, &[7])
+}
+
 pub(super) fn broker_prefix() -> Vec<u8> {
     RowKind::Broker.prefix(NO_BASIN)
 }

@@ -385,6 +385,17 @@ fn the_report_of_the_latest_rewinds_is_published() {
     assert_eq!([0, 1, 2].map(|group| report.rewind_of(group)), [0, RESTORE_TERM_STEP, 0]);
 }
 
+#[test]
+fn the_start_of_the_latest_backup_is_published_and_is_never_in_the_future() {
+    let mut cluster = Registry::default();
+    assert_eq!(cluster.view().last_backup_started_ms(), 0);
+    let published = [500, 400, 600, 9000].map(|started_ms| {
+        cluster.request(RegistryRequest::RecordBackup { started_ms });
+        cluster.view().last_backup_started_ms()
+    });
+    assert_eq!(published, [500, 500, 600, 1000]);
+}
+
 const fn at(wall_ms: u64) -> Time {
     Time { mono_ms: 0, wall_ms, term: 1 }
 }

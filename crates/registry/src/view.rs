@@ -14,7 +14,7 @@ use super::consumers::{self, Consumer};
 use super::limits::{LimitSubject, StoredLimits};
 use super::network_policies;
 use super::rewinds::{RewindReport, rewind_report_key};
-use super::rows::{Broker, feature_level_key, removed_broker_id_key, split_key};
+use super::rows::{Broker, feature_level_key, last_backup_key, removed_broker_id_key, split_key};
 use super::token_activity::TokenUse;
 use super::topic::Topic;
 use crate::store::RowKind;
@@ -26,6 +26,7 @@ use crate::store::RowKind;
 pub struct RegistryView {
     feature_level: u32,
     rewind_report: Arc<RewindReport>,
+    last_backup_started_ms: u64,
     /// The number of changes to any topic.
     topic_changes_count: u64,
     /// That number at the latest change in each basin that has topics.
@@ -93,6 +94,8 @@ impl RegistryView {
             self.feature_level = value.and_then(|value| u32::decode(value).ok()).unwrap_or(0);
         } else if *key == *removed_broker_id_key() {
             self.has_removed_brokers = value.is_some();
+        } else if *key == *last_backup_key() {
+            self.last_backup_started_ms = value.and_then(|value| u64::decode(value).ok()).unwrap_or(0);
         } else if *key == *rewind_report_key() {
             self.rewind_report = Arc::new(value.and_then(|value| RewindReport::decode(value).ok()).unwrap_or_default());
         }
@@ -108,6 +111,12 @@ impl RegistryView {
     #[must_use]
     pub const fn rewind_report(&self) -> &Arc<RewindReport> {
         &self.rewind_report
+    }
+
+    /// Returns the start of the latest complete backup in Unix milliseconds, or 0 if none was recorded.
+    #[must_use]
+    pub const fn last_backup_started_ms(&self) -> u64 {
+        self.last_backup_started_ms
     }
 
     /// Returns a number that increases whenever a topic of `basin` changes. It has no meaning on another node.

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! message  group u32 | snapshot message bytes (see `format::peer`) | frames
-//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32
+//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32  or  fffffffd | started_ms u64
 //! ```
 
 use bytes::Bytes;
@@ -25,6 +25,11 @@ pub enum BackupRequest {
         /// The time after which commits resume by themselves, in milliseconds. 0 resumes them now.
         duration_ms: u32,
     },
+    /// Reports that a backup is complete. The response is empty.
+    Complete {
+        /// The start of the backup, in Unix milliseconds.
+        started_ms: u64,
+    },
 }
 
 impl BackupRequest {
@@ -35,6 +40,7 @@ impl BackupRequest {
         match self {
             Self::Read(message) => w.u32(READ).raw(&message.encode()),
             Self::PauseCommits { group, duration_ms } => w.u32(PAUSE_COMMITS).u32(group.0).u32(*duration_ms),
+            Self::Complete { started_ms } => w.u32(COMPLETE).u64(*started_ms),
         };
         w.finish()
     }
@@ -49,6 +55,7 @@ impl BackupRequest {
         match r.u32()? {
             READ => BackupMessage::decode(&bytes.slice_ref(r.rest())).map(Self::Read),
             PAUSE_COMMITS => Ok(Self::PauseCommits { group: GroupId(r.u32()?), duration_ms: r.u32()? }),
+            COMPLETE => Ok(Self::Complete { started_ms: r.u64()? }),
             _ => Err(Malformed),
         }
     }
@@ -97,3 +104,4 @@ impl BackupMessage {
 /// The kinds of requests. No group has these IDs.
 const READ: u32 = u32::MAX;
 const PAUSE_COMMITS: u32 = u32::MAX - 1;
+const COMPLETE: u32 = u32::MAX - 2;

@@ -18,7 +18,7 @@ use telemetry::clock::now_ms;
 
 use self::location::{BackupLocation, State, new_backup_name};
 use self::manifest::Manifest;
-use self::transfer::Transfer;
+use self::transfer::{Transfer, report_completion};
 
 /// Arguments of `millrace backup`.
 #[derive(Debug, clap::Args)]
@@ -78,6 +78,7 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
     drop(transfer);
     let manifest = Manifest::new(&backup, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()), bytes);
     location.commit(&name, &manifest).await?;
+    report_completion(&endpoint, started_ms).await;
     args.output.print(&manifest.summary(&name), || {
         let streams = format_count(manifest.streams_count(), "stream");
         let size = format_bytes(manifest.bytes);

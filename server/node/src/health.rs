@@ -171,6 +171,8 @@ impl Health {
         page.single(&catalog::HALTED, self.tier.halt().is_some())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
+        let backup_ms = self.node.upgrade().map_or(0, |node| node.cluster_directory().view().last_backup_started_ms());
+        page.single(&catalog::LAST_BACKUP_TIMESTAMP_SECONDS, backup_ms / 1000)?;
         drives::collect(page, &self.sample_drives())?;
         self.certificates.collect(page)
     }

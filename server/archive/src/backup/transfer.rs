@@ -92,6 +92,14 @@ impl<'a> Transfer<'a> {
     }
 }
 
+/// Reports a complete backup to the server, which exports its start time as a metric. A failure is only a warning.
+pub(super) async fn report_completion(endpoint: &Endpoint, started_ms: u64) {
+    let request = Request::post(BACKUP_PATH).body(CONTENT_TYPE, BackupRequest::Complete { started_ms }.encode());
+    if let Err(error) = HttpClient::new(endpoint.clone()).call(&request).await {
+        warn(&format!("the backup is complete, but the server's metrics will not show it: {error}"));
+    }
+}
+
 impl Connection<'_> {
     async fn post(&mut self, request: &BackupRequest) -> anyhow::Result<Response> {
         let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;

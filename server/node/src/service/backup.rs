@@ -1,8 +1,9 @@
-//! The pause of Kafka commits for `millrace backup` (ADR 0081).
+//! The requests of `millrace backup` that read no data: the pause of Kafka commits (ADR 0081), and the completion.
 
 use coordinators::transactions::CommitStatus;
 use engine::call;
 use model::{Failure, GroupId};
+use registry::RegistryRequest;
 
 use super::Services;
 use crate::auth::Access;
@@ -20,5 +21,14 @@ impl Services {
         duration_ms: u32,
     ) -> Result<CommitStatus, Failure> {
         self.shard_client.authorized(access).request(call::PauseCommits { group, duration_ms }).await
+    }
+
+    /// Records that the backup which began at `started_ms` (Unix milliseconds) is complete. The caller must have
+    /// authorized `access` for backups.
+    ///
+    /// # Errors
+    /// Fails if the metadata group has no leader, or its log is full.
+    pub async fn record_backup(&self, access: &Access, started_ms: u64) -> Result<(), Failure> {
+        self.shard_client.authorized(access).request(RegistryRequest::RecordBackup { started_ms }).await.map(drop)
     }
 }

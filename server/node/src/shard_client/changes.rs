@@ -238,6 +238,7 @@ fn registry_change(router: &Router, request: &RegistryRequest) -> Option<Change>
         | RegistryRequest::AllocateProducerId
         | RegistryRequest::RegisterListeners { .. }
         | RegistryRequest::RecordRewinds(_)
+        | RegistryRequest::RecordBackup { .. }
         | RegistryRequest::RecordTokenUse { .. } => return None,
     };
     Some(Change::new(operation, resources))

@@ -17,7 +17,7 @@ use crate::limits::{BodyContent, BodyLimit, CONTROL_BYTES_MAX, discard_body, rea
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse};
 
-/// Passes a request of a backup to the leader of its group.
+/// Passes a request of a backup to the leader of its group. The metadata group records the completion.
 ///
 /// # Errors
 /// 403 unless the client has the `backup` operation, and 422 for an invalid request.
@@ -48,6 +48,10 @@ pub(crate) async fn serve(
         BackupRequest::PauseCommits { group, duration_ms } if is_known(worker, group) && !group.is_class_group() => {
             let status = services.pause_commits(&access, group, duration_ms).await?;
             return Ok(response::serialized(StatusCode::OK, &status));
+        }
+        BackupRequest::Complete { started_ms } => {
+            services.record_backup(&access, started_ms).await?;
+            return Ok(response::empty(StatusCode::OK));
         }
         BackupRequest::Read(_) | BackupRequest::PauseCommits { .. } => {
             return Err(invalid());

@@ -42,6 +42,8 @@ catalog! {
         "1 while requests for Native streams succeed through this node, else 0.";
     RECOVERY_SECONDS: Gauge "millrace_recovery_seconds" []
         "Time that the last start-up took to recover the logs of all shards, in seconds.";
+    LAST_BACKUP_TIMESTAMP_SECONDS: Gauge "millrace_last_backup_timestamp_seconds" []
+        "Start of the latest complete backup, in Unix seconds. 0 if `millrace backup` has never reported one.";
     PANICS_TOTAL: Counter "millrace_panics_total" []
         "Panics caught in a worker, each of which closed one connection. Should be 0.";
     LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []
