@@ -44,11 +44,12 @@ pub use self::target::{StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::heartbeat::ShardHeartbeat;
 pub use crate::format::keyed_rows::RowChange;
+pub use crate::format::lineage::Abandonment;
 pub use crate::format::map_rows::apply_map_rows;
 pub use crate::format::peer::PeerMessage;
 pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
-    Adoption, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, SegmentRange,
+    AdoptedChange, AdoptedClaim, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, History, HistoryCheck, LeaderId, Listing, SegmentRange,
     TierDone, TierJob, UploadJob, UploadedChunk, VerifiedFrames,
 };

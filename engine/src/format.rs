@@ -17,6 +17,7 @@ pub mod frame;
 pub mod health;
 pub mod heartbeat;
 pub mod keyed_rows;
+pub mod lineage;
 pub mod lsn;
 pub(crate) mod map_rows;
 pub mod peer;

@@ -37,6 +37,7 @@ use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
+    Abandonment, LeaderId,
     AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
     GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Losses, Op, Origin, PeerMessage,
     Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaLag, Reply,
@@ -210,7 +211,15 @@ macro_rules! names {
 mod consumer;
 
 choices!(PeerFrame { 1 Envelope(envelope); 2 Request(id, op); 3 Response(id, reply); 4 Cancel(id); });
-choices!(GroupMessage { 1 DropBasin(basin); 2 BasinDropped(basin, group); });
+fields!(LeaderId { group, term });
+fields!(Abandonment { term, skipped_count });
+choices!(GroupMessage {
+    1 DropBasin(basin);
+    2 BasinDropped(basin, group);
+    3 Diverged(leader, term);
+    4 Abandon(order);
+    5 Abandoned(order, group);
+});
 
 choices!(Op {
     1 Append(append);
@@ -426,6 +435,7 @@ choices!(Unavailable {
     12 TierTimeout;
     13 TooManyChanges { retry_after_ms };
     14 Halted(halt);
+    15 Rewinding;
 });
 choices!(Halt {
     1 Superseded;

@@ -30,6 +30,7 @@ pub mod fuzzing;
 mod group_slot;
 mod groups;
 mod index;
+mod lineage_schedule;
 mod log;
 mod membership;
 mod raft;
@@ -60,6 +61,7 @@ use crate::shard::context::Context;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
+use crate::shard::lineage_schedule::LineageSchedule;
 use crate::shard::log::Log;
 pub use crate::shard::log::space::segments_min;
 pub use crate::shard::membership::NodeMembership;
@@ -105,12 +107,13 @@ struct Dispatcher {
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,
-    /// Writes to a group whose leadership is being transferred, in arrival order. They precede that group's requests
-    /// in `deferred`, and have the same bound.
+    /// Writes to a group whose leadership is being transferred or whose leader holds them, in arrival order. They
+    /// precede that group's requests in `deferred`, and have the same bound.
     paused: VecDeque<Request>,
     /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
     changes: ReplicaChanges,
+    lineage: LineageSchedule,
     /// True if the leaders must compare their configurations with their targets.
     are_targets_due: bool,
     timer: Timer,

@@ -288,6 +288,17 @@ impl Replica {
         }
     }
 
+    /// Becomes a follower in a later term, as if a message of that term had arrived. Raft allows that at any time.
+    ///
+    /// # Panics
+    ///
+    /// If `term` is not later than the current one.
+    pub fn skip_to_term(&mut self, term: u64) {
+        assert!(term > self.term(), "terms must not decrease");
+        self.node.raft.become_follower(term, raft::INVALID_ID);
+        self.reset_election_timeout();
+    }
+
     /// Returns whether this replica is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {

@@ -422,6 +422,34 @@ impl Bucket {
         create(self, &format!("{CONFIRMED}/{:08x}/{term:016x}", group.0), Bytes::new()).await
     }
 
+    /// Returns the term and the number of skipped sequence numbers of the latest order to abandon this tier's history.
+    /// An order expires, so that one which an interrupted command has left does not decide a later conflict.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn abandonment(&self) -> Result<Option<(u64, u32)>, TierError> {
+        let parse = |object: &ObjectMeta| {
+            let age = SystemTime::now().duration_since(object.last_modified.into()).unwrap_or_default();
+            let (term, skipped) = object.location.filename().filter(|_| age < ABANDONMENT_AGE_MAX)?.split_once('-')?;
+            Some((u64::from_str_radix(term, 16).ok()?, u32::from_str_radix(skipped, 16).ok()?))
+        };
+        Ok(self.list_folder(ABANDONMENTS).await?.objects.iter().filter_map(parse).max())
+    }
+
+    /// Replaces the orders to abandon this tier's history with `order`, or with none. See [`Bucket::abandonment`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn set_abandonment(&self, order: Option<(u64, u32)>) -> Result<(), TierError> {
+        for (name, _) in self.list_sizes(ABANDONMENTS).await? {
+            self.delete(&format!("{ABANDONMENTS}/{name}")).await?;
+        }
+        let Some((term, skipped)) = order else { return Ok(()) };
+        create(self, &format!("{ABANDONMENTS}/{term:016x}-{skipped:08x}"), Bytes::new()).await
+    }
+
     /// Lists the names of all objects under the prefix, recursively.
     ///
     /// # Errors
@@ -626,6 +654,8 @@ const INITIAL_TAIL_BYTES: u64 = 256 << 10;
 const PROBE_WRITERS: u8 = 4;
 const OWNERS: &str = "owner";
 const CONFIRMED: &str = "confirmed";
+const ABANDONMENTS: &str = "abandon";
+const ABANDONMENT_AGE_MAX: Duration = Duration::from_secs(900);
 const LOCATION_ID: &str = "place";
 /// Part size of a catalog's multipart upload. Smaller catalogs use a single PUT.
 const CATALOG_PART_BYTES: usize = 8 << 20;

@@ -91,11 +91,17 @@ pub struct OpenChunk {
 }
 
 impl ChunkBuilder {
-    /// Starts an empty chunk for a group.
+    /// Starts an empty chunk that no leader uploads, such as a chunk of a backup.
     #[must_use]
     pub fn new(group: GroupId, id: ChunkId, compression: Compression) -> Self {
+        Self::of_leader(group, id, 0, compression)
+    }
+
+    /// Starts an empty chunk of a leader that has applied the entries up to `applied_index`.
+    #[must_use]
+    pub fn of_leader(group: GroupId, id: ChunkId, applied_index: u64, compression: Compression) -> Self {
         let rows = TableBuilder::new(TableId(id.number.into()), 0);
-        let pages = PagesBuilder::appending_to(header(group, id).to_vec(), compression);
+        let pages = PagesBuilder::appending_to(header(group, id, applied_index).to_vec(), compression);
         Self { id, rows, open_row: None, arrived_s: (u32::MAX, 0), pages }
     }
 
@@ -260,17 +266,28 @@ impl OpenChunk {
     }
 }
 
-fn header(group: GroupId, id: ChunkId) -> [u8; HEADER_BYTES] {
+/// Returns the applied index in the header of a chunk, which is 0 in the chunks of version 0.6.0. Returns `None` if the
+/// header is corrupt.
+#[must_use]
+pub fn applied_index_in(header: &[u8]) -> Option<u64> {
+    let (fields, crc) = header.get(..HEADER_BYTES)?.split_last_chunk()?;
+    let index = fields[24..].first_chunk()?;
+    (crc32c::crc32c(fields) == u32::from_le_bytes(*crc)).then(|| u64::from_le_bytes(*index))
+}
+
+fn header(group: GroupId, id: ChunkId, applied_index: u64) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(b"MRCHUNK1");
     header[8..16].copy_from_slice(&id.term.to_le_bytes());
     header[16..20].copy_from_slice(&id.number.to_le_bytes());
     header[20..24].copy_from_slice(&group.0.to_le_bytes());
+    header[24..32].copy_from_slice(&applied_index.to_le_bytes());
     let crc = crc32c::crc32c(&header[..60]);
     header[60..].copy_from_slice(&crc.to_le_bytes());
     header
 }
 
-const HEADER_BYTES: usize = 64;
+/// The size of a chunk's header in bytes.
+pub const HEADER_BYTES: usize = 64;
 /// Maximum size of the frames that are merged into one row, which is the unit of a read.
 pub const ROW_BYTES: u32 = 256 << 10;

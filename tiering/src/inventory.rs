@@ -39,6 +39,8 @@ pub trait InventoryStore {
         group: GroupId,
         chunks: Vec<(ChunkId, u64)>,
     ) -> impl Future<Output = Result<Vec<(Chunk, Vec<Row>)>, TierError>>;
+    /// Reads the header of a chunk. Fails with [`TierError::Lost`] if the object does not exist.
+    fn read_header(&self, group: GroupId, id: ChunkId) -> impl Future<Output = Result<Bytes, TierError>>;
     /// Reads all frames of a chunk.
     fn read_frames(&self, group: GroupId, chunk: Chunk) -> impl Future<Output = Result<Bytes, TierError>>;
 }
@@ -208,7 +210,10 @@ pub async fn load_group(
     // The time range of an unlisted chunk is unknown until its index has been read.
     let unlisted = |(id, bytes)| Chunk { id, bytes, frames_bytes: 0, tail_bytes: 0, arrived_s: (0, u32::MAX) };
     let sizes: BTreeMap<_, _> = objects.iter().copied().collect();
-    let current = objects.into_iter().filter(|(id, _)| is_current(id.term)).map(unlisted);
+    // A rewound group uploads before its first catalog, but acknowledges nothing until then. Its chunks do not continue
+    // the catalog of the history that it has left.
+    let is_premature = |id: &ChunkId| newest.is_some() && corrupt.is_empty() && restores_between(term, id.term) > 0;
+    let current = objects.into_iter().filter(|(id, _)| is_current(id.term) && !is_premature(id)).map(unlisted);
     let mut expected: BTreeMap<_, _> = current.chain(listed).map(|chunk| (chunk.id, chunk)).collect();
     // An object with the wrong size is corrupt. Reading beyond its end would fail like an unavailable bucket.
     let wanted = expected.values().filter(|chunk| match sizes.get(&chunk.id) {

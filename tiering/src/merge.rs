@@ -9,9 +9,8 @@ use table::Row;
 use crate::chunk::{Chunk, ChunkBuilder, ChunkId};
 use crate::lookup::{TierError, chunk_name};
 use crate::memory::MemoryChunkStore;
-use crate::pages::Compression;
 
-/// Merges chunks, given with their complete objects, into one chunk. Duplicate frames are written once.
+/// Merges chunks, given with their complete objects, into the empty chunk `merged`. Duplicate frames are written once.
 ///
 /// `retain` receives a row and all frames of its chunk, and returns the part of the row to keep. `is_valid` verifies
 /// frames before they are copied.
@@ -21,8 +20,7 @@ use crate::pages::Compression;
 /// Fails if an input chunk is corrupt or no frames remain.
 pub fn merge(
     group: GroupId,
-    id: ChunkId,
-    compression: Compression,
+    mut merged: ChunkBuilder,
     parts: impl IntoIterator<Item = (Chunk, Bytes)>,
     retain: impl Fn(Row, &[u8]) -> Option<Row>,
     is_valid: impl Fn(&[u8]) -> bool,
@@ -39,7 +37,6 @@ pub fn merge(
     }
     // Among rows with the same key, sort the longest first: a table cannot hold a row that ends before its predecessor.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
-    let mut merged = ChunkBuilder::new(group, id, compression);
     let mut last = None::<Row>;
     for (row, from) in rows {
         let is_duplicate = last.is_some_and(|last| {

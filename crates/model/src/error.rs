@@ -128,6 +128,8 @@ pub enum Unavailable {
     /// The server or cluster accepts no writes until an operator acts: 502 `hot_server`, not applied. A retry succeeds
     /// once the client's address leads to another deployment.
     Halted(Halt),
+    /// The Raft group is completing a restore or a recovery: 502 `hot_server`, not applied.
+    Rewinding,
 }
 
 /// The reason why a server or cluster has stopped writing, both to its streams and to its tier. It still serves reads.
@@ -172,6 +174,7 @@ impl Unavailable {
             | Self::SessionPoisoned
             | Self::Conflict
             | Self::Halted(_)
+            | Self::Rewinding
             | Self::NotLeader => Outcome::NotApplied,
             Self::Storage | Self::TierTimeout | Self::LeaderUnreachable => Outcome::Unknown,
         }
@@ -288,6 +291,7 @@ impl fmt::Display for Unavailable {
                 "this node cannot reach its peers to check for revoked access tokens; retry, or use another node"
             }
             Self::Halted(halt) => halt.message(),
+            Self::Rewinding => "a restore or recovery is still completing, and needs the tier if there is one; retry",
             Self::Draining => "the server is draining, connect again",
             Self::Storage => {
                 "the log failed while the request was in flight; the request may or may not have been applied"

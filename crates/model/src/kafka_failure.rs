@@ -52,7 +52,7 @@ impl ErrorCode {
             }
             // Clients resend the request after this code, which is safe only if it had no effect.
             Failure::Unavailable(
-                Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale | Unavailable::Halted(_),
+                Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale | Unavailable::Halted(_) | Unavailable::Rewinding,
             ) => Self::NotController,
             Failure::Unavailable(Unavailable::LogFull | Unavailable::TierBehind | Unavailable::Storage)
             | Failure::Corrupt(_)
@@ -97,7 +97,8 @@ const fn needs_another_node(unavailable: &Unavailable) -> bool {
         | Unavailable::LeaderUnreachable
         | Unavailable::Draining
         | Unavailable::TokensStale
-        | Unavailable::Halted(_) => true,
+        | Unavailable::Halted(_)
+        | Unavailable::Rewinding => true,
         Unavailable::Busy { .. }
         | Unavailable::TooManyChanges { .. }
         | Unavailable::LogFull

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Adoption, AdoptionJob, CatalogNote, CatalogPart, Listing};
+use engine::event::{Abandonment, AdoptedChange, AdoptionJob, CatalogNote, CatalogPart, History, HistoryCheck, Listing};
 use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches};
 use model::GroupId;
@@ -27,6 +27,8 @@ pub(crate) struct Bucket {
     notes: BTreeMap<(GroupId, String), Bytes>,
     /// The term of each group when an operator last confirmed a restore.
     pub(crate) confirmed_terms: BTreeMap<GroupId, u64>,
+    /// The order of `millrace tier abandon`.
+    pub(crate) abandonment: Option<Abandonment>,
     pub(crate) counts: TierCounts,
 }
 
@@ -53,20 +55,24 @@ pub(crate) fn slow_down_error() -> TierError {
 
 impl Bucket {
     /// Appends one part to a catalog, and publishes the catalog after its last part.
-    pub(crate) fn write_catalog(&mut self, part: CatalogPart) {
-        let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
+    pub(crate) fn write_catalog(&mut self, part: CatalogPart) -> Result<(), TierError> {
+        if part.is_first {
+            part.check_order(&self.catalogs_of(part.group).0)?;
+        }
+        let CatalogPart { group, index, term, bytes, is_first, is_last, predecessor: _ } = part;
         self.counts.uploaded_bytes += bytes.len() as u64;
         let partial = self.partial_catalogs.remove(&(group, index, term)).filter(|_| !is_first);
         let mut catalog = partial.unwrap_or_default();
         catalog.extend_from_slice(&bytes);
         if !is_last {
             self.partial_catalogs.insert((group, index, term), catalog);
-            return;
+            return Ok(());
         }
         self.catalogs.insert((group, format!("catalog/{:08x}/{index:016x}-{term:016x}", group.0)), catalog.into());
         for old in superseded_catalogs(self.catalogs_of(group).0, term, self.confirmed_term(group)) {
             self.catalogs.remove(&(group, old.name));
         }
+        Ok(())
     }
 
     /// Stores a note. If the request `fails`, the note may still be stored.
@@ -79,8 +85,13 @@ impl Bucket {
         }
     }
 
-    /// Performs the adoption of a survivor, and stores its copies of chunks.
-    pub(crate) fn adopt(&mut self, job: &AdoptionJob) -> Result<Adoption, TierError> {
+    /// Looks for objects that a leader's log lacks.
+    pub(crate) fn check_history(&self, check: &HistoryCheck) -> Result<History, TierError> {
+        expect_ready(check.perform(&RestoreView { bucket: self, omissions: None }))
+    }
+
+    /// Performs the adoption of a rewound group, and stores its copies of chunks.
+    pub(crate) fn adopt(&mut self, job: &AdoptionJob) -> Result<Vec<AdoptedChange>, TierError> {
         let mut copies = Vec::new();
         let upload = |id, object| {
             copies.push((id, object));
@@ -89,7 +100,7 @@ impl Bucket {
         let view = RestoreView { bucket: self, omissions: None };
         let adoption = expect_ready(job.perform(&view, PACKING.compression, upload));
         self.counts.adopted += copies.len() as u64;
-        copies.into_iter().for_each(|(id, object)| self.chunks.put(job.group, id, object));
+        copies.into_iter().for_each(|(id, object)| self.chunks.put(job.leader.group, id, object));
         adoption
     }
 
@@ -194,6 +205,10 @@ impl InventoryStore for RestoreView<'_> {
     ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
         let wanted: BTreeSet<_> = chunks.into_iter().map(|(id, _)| id).collect();
         Ok(self.bucket.chunks.load_chunks(group)?.into_iter().filter(|(chunk, _)| wanted.contains(&chunk.id)).collect())
+    }
+
+    async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
+        self.bucket.chunks.get_range(group, id, 0..tiering::HEADER_BYTES as u64)
     }
 
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {

@@ -101,7 +101,10 @@ impl Disk {
                 tier.counts.uploaded_bytes += merged.as_ref().map_or(0, |chunk| chunk.bytes);
                 TierDone::Merged(fail_if(fails, merged))
             }
-            TierJob::Adopt(job) => TierDone::Adopted(job.group, fail_if(fails, tier.adopt(&job))),
+            TierJob::CheckHistory(check) => TierDone::HistoryChecked(check.leader, fail_if(fails, tier.check_history(&check))),
+            TierJob::ReadAbandonment(leader) => TierDone::AbandonmentRead(leader, fail_if(fails, Ok(tier.abandonment))),
+            TierJob::SetDiverged(_) => panic!("a false alarm has halted a deployment that runs on no old copy"),
+            TierJob::Adopt(job) => TierDone::Adopted(job.leader, fail_if(fails, tier.adopt(&job))),
             TierJob::Read(id, wanted) => {
                 tier.counts.reads += 1;
                 let rejected = || Err(slow_down_error());
@@ -123,10 +126,7 @@ impl Disk {
                 tier.write_note(&job, fails);
                 TierDone::NoteWritten(job.group, job.id, fail_if(fails, Ok(())))
             }
-            TierJob::Catalog(part) => {
-                tier.write_catalog(part);
-                TierDone::CatalogWritten(fail_if(fails, Ok(())))
-            }
+            TierJob::Catalog(part) => TierDone::CatalogWritten(fail_if(fails, tier.write_catalog(part))),
             TierJob::Probe => TierDone::Probed(engine::event::BucketAccess { tier: !fails, express: true }),
             TierJob::UpdateChunks(..) => unreachable!("chunk list updates are not jobs"),
         })

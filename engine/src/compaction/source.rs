@@ -195,6 +195,7 @@ impl Source {
     fn add_frames(&mut self, plan: &PassPlan, reply: ReadReply) -> Result<(), PassError> {
         let requested = self.unread.start;
         let frames = reply.frames;
+        self.lookup.check_frames(&frames)?;
         let first = frames.list.first().map(|(header, _)| header.first_seq_num.max(frames.from_seq_num));
         self.skip_to(plan, first.unwrap_or(reply.next_seq_num));
         for (header, payload) in frames.list {

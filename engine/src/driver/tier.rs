@@ -190,20 +190,11 @@ impl TierRequest {
 
 impl Drop for TierRequest {
     fn drop(&mut self) {
-        let error = || TierError::Unavailable("the tier dropped the request before it completed".to_owned());
-        let failed = match &self.job {
-            _ if self.is_done => return,
-            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(error())),
-            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(error())),
-            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error())),
-            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(error())),
-            TierJob::Merge(_) => TierDone::Merged(Err(error())),
-            TierJob::Adopt(job) => TierDone::Adopted(job.group, Err(error())),
-            TierJob::Note(job) => TierDone::NoteWritten(job.group, job.id, Err(error())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(error())),
-            TierJob::Probe => TierDone::Probed(BucketAccess::NONE),
-            TierJob::UpdateChunks(..) | TierJob::Delete(..) => return,
-        };
+        if self.is_done {
+            return;
+        }
+        let error = TierError::Unavailable("the tier dropped the request before it completed".to_owned());
+        let Some(failed) = self.job.failure(error) else { return };
         self.send_result(failed);
     }
 }

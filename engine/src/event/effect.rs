@@ -12,10 +12,11 @@ use super::request::{ReplyTo, Request};
 use crate::allowances::Resources;
 use crate::format::heartbeat::ShardHeartbeat;
 use crate::format::keyed_rows::RowChange;
+use crate::format::lineage::Abandonment;
 use crate::format::peer::PeerMessage;
 use crate::log::index_job::{TableDone, TableJob};
 use crate::log::segments::PrepareFailure;
-use crate::log::tier_job::{TierDone, TierJob};
+use crate::log::tier_job::{LeaderId, TierDone, TierJob};
 use crate::log::{Lsn, SegmentNo};
 
 /// The current time, which the driver passes to each step.
@@ -301,6 +302,13 @@ pub enum GroupMessage {
     DropBasin(BasinId),
     /// To the metadata group: this group has durably deleted all streams of the basin.
     BasinDropped(BasinId, GroupId),
+    /// To the metadata group: the tier has a history of a data group that the log of this leader lacks. The number is
+    /// the highest term of its objects.
+    Diverged(LeaderId, u64),
+    /// From the metadata group: rewind, because the operator has abandoned the history in the tier.
+    Abandon(Abandonment),
+    /// To the metadata group: this group has durably started the rewind for that order.
+    Abandoned(Abandonment, GroupId),
 }
 
 /// One or more messages from another node, each addressed to a group.

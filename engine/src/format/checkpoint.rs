@@ -14,6 +14,7 @@
 //!           1 ranges of dropped basins: count u32, (first u64, last u64)*
 //!           2 uploads: uploaded_through u64, tracked_from u64, count u32, (segment u64, last entry index u64)*,
 //!             count u32, segments with records u64*
+//!           4 lineage (see `lineage`); absent while it is that of a new group
 //!           3 member: created_at u64, length u32, member state; absent while the replica has its initial state
 //! 21 tombstones (group u32, member ID u64)*; present only if a replica has been removed
 //! 9 rows    group u32, applied_index u64, count u32, streams
@@ -37,6 +38,7 @@ use replication::HardState;
 use replication::membership::{MemberId, MemberState};
 
 use crate::format::codec::{Malformed, Reader, Writer};
+use crate::format::lineage::Lineage;
 use crate::format::lsn::{LogEnd, Lsn, SegmentNo};
 
 /// The kinds of piece that this version writes.
@@ -179,6 +181,8 @@ pub struct GroupRow {
     /// Present only in a checkpoint and at the start of a snapshot, and not for an initial member's replica while its
     /// group has the initial configuration.
     pub member: Option<MemberRow>,
+    /// The relation of the group's log to the tier.
+    pub lineage: Lineage,
 }
 
 /// The identity of a replica, and the members of its group.
@@ -207,6 +211,7 @@ impl GroupRow {
             valid_from: Lsn(0),
             uploads: None,
             member: None,
+            lineage: Lineage::NEW,
         }
     }
 
@@ -241,6 +246,9 @@ impl GroupRow {
         if let Some(uploads) = &self.uploads {
             uploads.put(w.u8(UPLOADS));
         }
+        if self.lineage != Lineage::NEW {
+            self.lineage.put(w.u8(LINEAGE));
+        }
         if let Some(MemberRow { created_at, state }) = &self.member {
             w.u8(MEMBER).u64(created_at.0).bytes(&state.encode());
         }
@@ -252,6 +260,7 @@ impl GroupRow {
             match p.u8()? {
                 DROPPED_RANGES => self.dropped_ranges = get_pairs(p)?,
                 UPLOADS => self.uploads = Some(UploadRow::get(p)?),
+                LINEAGE => self.lineage = Lineage::get(p)?,
                 MEMBER => {
                     let created_at = Lsn(p.u64()?);
                     let state = MemberState::decode(p.bytes()?);
@@ -487,4 +496,5 @@ fn get_pairs(p: &mut Reader<'_>) -> Result<Vec<(u64, u64)>, Malformed> {
 const DROPPED_RANGES: u8 = 1;
 const UPLOADS: u8 = 2;
 const MEMBER: u8 = 3;
+const LINEAGE: u8 = 4;
 const MAGIC: &[u8; 8] = b"MRCKPT01";

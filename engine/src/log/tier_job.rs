@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{GroupId, StreamId};
+use model::{BasinId, BasinInfo, GroupId, Holder, StreamId, StreamName};
 use table::{Key, Row, Table};
+use tiering::inventory::CatalogObject;
 use tiering::{
     Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery,
 };
 
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
+use crate::format::lineage::{Abandonment, Rewind, TierWriter};
 use crate::format::lsn::{Geometry, SegmentNo};
 
 /// A job for the tier.
@@ -35,7 +37,13 @@ pub enum TierJob {
     Catalog(CatalogPart),
     /// Merge several chunks into one, and upload it.
     Merge(ChunkMergeJob),
-    /// Compare the survivor of a lost quorum with the bucket, and replace the chunks that the lost replicas dropped.
+    /// Look for objects that reflect entries which the group's log lacks.
+    CheckHistory(HistoryCheck),
+    /// Record whether group 0 knows of such objects in any group. The node is halted while it does.
+    SetDiverged(bool),
+    /// Read the order of `millrace tier abandon`, if there is one.
+    ReadAbandonment(LeaderId),
+    /// Find the chunks, claims and basins that a rewound group must take from the tier.
     Adopt(AdoptionJob),
     /// Upload a note with new claims, whose acknowledgements wait for it.
     Note(CatalogNote),
@@ -43,6 +51,27 @@ pub enum TierJob {
     Delete(GroupId, Vec<ChunkId>),
     /// Check whether this node can write to the buckets. The job must complete within a few seconds.
     Probe,
+}
+
+impl TierJob {
+    /// Returns the result of this job if it fails with `error`, or `None` if the job has no result.
+    #[must_use]
+    pub fn failure(&self, error: TierError) -> Option<TierDone> {
+        Some(match self {
+            Self::Upload(job) => TierDone::Uploaded(job.group, Err(error)),
+            Self::Read(id, _) => TierDone::Read(*id, Err(error)),
+            Self::ListStreams(..) => TierDone::StreamsListed(Err(error)),
+            Self::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error)),
+            Self::Catalog(_) => TierDone::CatalogWritten(Err(error)),
+            Self::Merge(_) => TierDone::Merged(Err(error)),
+            Self::CheckHistory(job) => TierDone::HistoryChecked(job.leader, Err(error)),
+            Self::ReadAbandonment(leader) => TierDone::AbandonmentRead(*leader, Err(error)),
+            Self::Adopt(job) => TierDone::Adopted(job.leader, Err(error)),
+            Self::Note(job) => TierDone::NoteWritten(job.group, job.id, Err(error)),
+            Self::Probe => TierDone::Probed(BucketAccess::NONE),
+            Self::UpdateChunks(..) | Self::SetDiverged(_) | Self::Delete(..) => return None,
+        })
+    }
 }
 
 /// The buckets to which a node can write.
@@ -72,12 +101,16 @@ pub enum TierDone {
     StreamsListed(Result<ChunkStreams, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
     GcCandidatesListed(Result<Listing, TierError>),
-    /// The result of [`TierJob::Catalog`].
+    /// The result of [`TierJob::Catalog`]. See [`CatalogPart::check_order`] for [`TierError::Lost`].
     CatalogWritten(Result<(), TierError>),
     /// The result of [`TierJob::Merge`].
     Merged(Result<Chunk, TierError>),
+    /// The result of [`TierJob::CheckHistory`].
+    HistoryChecked(LeaderId, Result<History, TierError>),
+    /// The result of [`TierJob::ReadAbandonment`].
+    AbandonmentRead(LeaderId, Result<Option<Abandonment>, TierError>),
     /// The result of [`TierJob::Adopt`].
-    Adopted(GroupId, Result<Adoption, TierError>),
+    Adopted(LeaderId, Result<Vec<AdoptedChange>, TierError>),
     /// The result of [`TierJob::Note`], with the note's ID.
     NoteWritten(GroupId, ChunkId, Result<(), TierError>),
     /// The result of [`TierJob::Probe`].
@@ -132,6 +165,8 @@ pub struct ChunkMergeJob {
     pub group: GroupId,
     /// The ID of the new chunk.
     pub id: ChunkId,
+    /// The applied index of the leader, for the header of the new chunk.
+    pub applied_index: u64,
     /// The input chunks.
     pub chunks: Vec<Chunk>,
     /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
@@ -139,20 +174,55 @@ pub struct ChunkMergeJob {
     pub live_streams: Option<Arc<[(StreamId, u64)]>>,
 }
 
-/// The committed state of a group's survivor, which a recovery compares with the bucket (ADR 0088).
+/// A leader's description of its group's own objects. The job looks for any other (ADR 0098).
 #[derive(Debug, Clone)]
-pub struct AdoptionJob {
+pub struct HistoryCheck {
+    /// The leader that requests the job.
+    pub leader: LeaderId,
+    /// The end of the objects of earlier leaders, or of this one if it has written any.
+    pub(crate) writer: TierWriter,
+    /// The number of chunk IDs that this leader has assigned.
+    pub(crate) chunks_count: u32,
+    /// The newest catalog that this leader knows, as term and index.
+    pub(crate) newest_catalog: (u64, u64),
+    /// The group's chunk list.
+    pub(crate) chunks: ChunkList,
+}
+
+/// The result of a [`HistoryCheck`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum History {
+    /// All objects belong to the group's history, or to one that a rewind has abandoned.
+    Own {
+        /// The term and index of the newest catalog, or zeros.
+        newest_catalog: (u64, u64),
+    },
+    /// Some object reflects an entry that the leader lacks. A leader that has been deposed finds this too.
+    Foreign {
+        /// The highest term of any object of the group.
+        term: u64,
+    },
+}
+
+/// The leader of a group in one term. A result for an earlier leader is ignored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaderId {
     /// The group.
     pub group: GroupId,
-    /// The index of the last entry that the state reflects.
-    pub(crate) applied_index: u64,
-    /// The term of that entry.
-    pub(crate) applied_term: u64,
-    /// The term in the IDs of new chunks. No leader has it.
-    pub(crate) recovery_term: u64,
-    /// The survivor's chunk list.
+    /// The term.
+    pub term: u64,
+}
+
+/// The state of a rewound group, which the job compares with the history in the tier (ADR 0088).
+#[derive(Debug, Clone)]
+pub struct AdoptionJob {
+    /// The leader that requests the job.
+    pub leader: LeaderId,
+    /// The rewind. Its term is that of the chunks that the job creates.
+    pub(crate) rewind: Rewind,
+    /// The group's chunk list. The group has uploaded all records that are on its disks.
     pub(crate) chunks: ChunkList,
-    /// All of the survivor's streams, including the parts of bases.
+    /// The group's streams, without the parts of bases.
     pub(crate) streams: Arc<Vec<SurvivingStream>>,
 }
 
@@ -160,21 +230,51 @@ pub struct AdoptionJob {
 #[derive(Debug, Clone)]
 pub(crate) struct SurvivingStream {
     pub(crate) id: StreamId,
-    /// The compacted stream to whose base this one belongs, if it is a part.
-    pub(crate) owner: Option<StreamId>,
-    /// The first sequence number that is not trimmed, which may be in the base.
-    pub(crate) first_seq_num: u64,
+    pub(crate) basin: BasinId,
+    pub(crate) name: StreamName,
+    /// The class shard that holds the stream, if the row is a claim.
+    pub(crate) claimed_by: Option<GroupId>,
     /// The sequence numbers that the stream stores itself: from its trim point to its tail.
     pub(crate) stored: Range<u64>,
+    /// The parts of its base, each with its sequence numbers that are not trimmed.
+    pub(crate) parts: Vec<(StreamId, Range<u64>)>,
+    /// True if some of its aborted Kafka transactions are listed only in its markers.
+    pub(crate) has_aborted_pages: bool,
 }
 
-/// The changes that make a survivor consistent with the bucket.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Adoption {
-    /// The new chunk list, or `None` if the survivor's own is valid.
-    pub(crate) chunks: Option<Vec<Chunk>>,
-    /// The trims that the survivor has missed: streams, each with its first remaining sequence number.
-    pub(crate) trims: Vec<(StreamId, u64)>,
+/// A change that makes a rewound group consistent with the tier. The leader stages these in order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AdoptedChange {
+    /// Lists a chunk.
+    AddChunk(Chunk),
+    /// Removes a chunk from the list.
+    RemoveChunk(ChunkId),
+    /// Trims a stream, because the lost history has removed these records and their chunks are gone.
+    Trim {
+        /// The stream.
+        stream: StreamId,
+        /// The stream's name.
+        name: StreamName,
+        /// The first sequence number that remains.
+        up_to: u64,
+    },
+    /// Creates the claim of a Standard or Express stream.
+    Claim(AdoptedClaim),
+    /// Creates a basin.
+    Basin(BasinInfo),
+}
+
+/// A claim that the tier has, and the rewound group lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AdoptedClaim {
+    pub(crate) basin: BasinId,
+    pub(crate) name: StreamName,
+    pub(crate) class_group: GroupId,
+    pub(crate) created_ms: u64,
+    pub(crate) create_token: Option<u64>,
+    pub(crate) holder: Holder,
+    /// An earlier stream of that name, which the lost history has deleted.
+    pub(crate) replaces: Option<StreamId>,
 }
 
 /// An incremental catalog, which holds only some claims that are newer than the last full catalog.
@@ -199,12 +299,31 @@ pub struct CatalogPart {
     pub index: u64,
     /// The term of the leader that writes the catalog.
     pub term: u64,
+    /// The term and index of the newest catalog that the tier should have. Absent for a storage class.
+    pub predecessor: Option<(u64, u64)>,
     /// The next bytes of the catalog.
     pub bytes: Bytes,
     /// True for the first part, which discards any unfinished earlier catalog.
     pub is_first: bool,
     /// True for the last part.
     pub is_last: bool,
+}
+
+impl CatalogPart {
+    /// Checks that the group's `catalogs`, which are sorted newest first, allow this one to be written.
+    ///
+    /// # Errors
+    ///
+    /// [`TierError::Lost`] if one of them is unknown to the leader. Either another leader has taken over, or a snapshot
+    /// of this machine with its memory has been resumed. The leader must then check the tier again.
+    pub fn check_order(&self, catalogs: &[CatalogObject]) -> Result<(), TierError> {
+        match catalogs.first().zip(self.predecessor) {
+            Some((newest, known)) if (newest.term, newest.index) > known => {
+                Err(TierError::Lost(format!("{} was written by another leader", newest.name)))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
 }
 
 /// The candidates for garbage collection in one group.
@@ -238,6 +357,8 @@ pub struct UploadJob {
     pub after: Option<Key>,
     /// The ID of the first chunk.
     pub id: ChunkId,
+    /// The applied index of the leader, for the headers of the chunks.
+    pub applied_index: u64,
     /// Number of consecutive chunk IDs, starting at `id`, that the job may use.
     pub ids_count: u32,
     /// The tables that index the segment. They may also cover other segments.

@@ -38,7 +38,8 @@ impl ChunkMergeJob {
                 live_streams[live_streams.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
             (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
         };
-        merge(self.group, self.id, compression, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
+        let merged = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, compression);
+        merge(self.group, merged, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
     }
 }
 
@@ -57,7 +58,7 @@ impl UploadJob {
         mut log: impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
     ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let mut rows = ChunkPlanner::new(self, packing, block);
-        let mut chunk = ChunkBuilder::new(self.group, self.id, packing.compression);
+        let mut chunk = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, packing.compression);
         let mut last = self.after;
         let mut corrupt_row = None;
         let mut has_lost_records = false;

@@ -16,14 +16,17 @@ mod response;
 use std::cmp::Reverse;
 use std::ops::Range;
 
+use bytes::Bytes;
 use coordinators::producers::{AbortedList, AbortedPage, AbortedRange};
 use model::kafka::BatchHeader;
+use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
 pub use self::page_cache::PageCache;
 pub use self::response::{AbortedTransactions, BatchRole};
 use crate::event::{Follow, Op, ReadLimits, StreamStatus, Target, Watch, WatchMode, WholeFrames};
 use crate::format::batch::aborted_page;
+use crate::format::frame::{FLAG_SPARSE, FrameHeader};
 
 /// The aborted ranges that one reader of one stream knows.
 #[derive(Debug)]
@@ -37,6 +40,8 @@ pub struct AbortedLookup {
     pages: Vec<AbortedPage>,
     /// The offset of the last page that a read did not return.
     missed_page: Option<u64>,
+    /// The offsets of the pages that compaction has removed in a history which the group has lost.
+    compacted: Range<u64>,
 }
 
 /// The request that a reader must send next.
@@ -109,7 +114,7 @@ impl AbortedLookup {
     /// Returns a lookup that knows nothing about the stream.
     #[must_use]
     pub const fn new(stream: (GroupId, StreamId)) -> Self {
-        Self { stream, window: 0..0, ranges: Vec::new(), pages: Vec::new(), missed_page: None }
+        Self { stream, window: 0..0, ranges: Vec::new(), pages: Vec::new(), missed_page: None, compacted: 0..0 }
     }
 
     /// Saves the query if `status` shows that no record from `from_seq_num` on is aborted.
@@ -163,6 +168,14 @@ impl AbortedLookup {
         let Some(page) = self.pages.pop() else { return Ok(()) };
         let marker = frames.list.first().filter(|(frame, _)| frame.is_kafka() && frame.first_seq_num == page.offset);
         let Some(ranges) = marker.and_then(|(_, batch)| aborted_page(batch)) else {
+            // After a rewind, the row can point to a marker whose records were adopted from a base (ADR 0088).
+            let is_compacted = |frame: &FrameHeader| {
+                frame.flags & FLAG_SPARSE != 0 && (frame.first_seq_num..frame.end_seq_num()).contains(&page.offset)
+            };
+            if planted!(frames.list.first().is_some_and(|(frame, _)| is_compacted(frame)), AdoptedPageMissed => false) {
+                self.compacted = self.window.start..self.compacted.end.max(page.last_offset);
+                return Ok(());
+            }
             self.start_window(0..0, AbortedList::default());
             let is_repeated = self.missed_page.replace(page.offset) == Some(page.offset);
             return if is_repeated { Err(LookupError::MissingPage(page.offset)) } else { Ok(()) };
@@ -170,6 +183,26 @@ impl AbortedLookup {
         self.add_ranges(&ranges);
         cache.insert(self.stream, page.offset, ranges);
         Ok(())
+    }
+
+    /// Checks the reply to [`LookupStep::Read`], before any of its batches is classified.
+    ///
+    /// # Errors
+    ///
+    /// If a transactional batch was not compacted, but the page that may list it was. A base has no aborted batches.
+    pub fn check_frames(&mut self, frames: &WholeFrames) -> Result<(), LookupError> {
+        let is_in_doubt = |(frame, batch): &(FrameHeader, Bytes)| {
+            self.compacted.contains(&frame.first_seq_num)
+                && frame.is_kafka()
+                && frame.flags & FLAG_SPARSE == 0
+                && matches!(self.classify(batch), BatchRole::Committed { .. })
+        };
+        if !frames.list.iter().any(is_in_doubt) {
+            return Ok(());
+        }
+        let error = LookupError::MissingPage(self.compacted.end);
+        self.start_window(0..0, AbortedList::default());
+        Err(error)
     }
 
     /// Returns the role of a Kafka batch from the reply to [`LookupStep::Read`].
@@ -201,6 +234,7 @@ impl AbortedLookup {
     /// Replaces the window. `list` must have all of its aborted ranges.
     pub(crate) fn start_window(&mut self, window: Range<u64>, list: AbortedList) {
         self.window = window;
+        self.compacted = 0..0;
         self.ranges = Vec::new();
         self.pages = list.pages;
         self.pages.sort_unstable_by_key(|page| Reverse(page.first_offset));

@@ -369,6 +369,7 @@ impl Checkpointer {
             end_index: group.applied_index,
             is_partial: group.is_partial,
             valid_from: if group.log_start > self.replay.end { group.log_start } else { Lsn(0) },
+            lineage: group.applied.lineage.clone(),
             ..GroupRow::new(group.id)
         }
     }

@@ -3,7 +3,6 @@
 //! `events` is the entry point. An append passes through `append`, `seal` and `commit`. The other modules handle one
 //! kind of request each, or connect one component to the others. No component imports anything from here.
 
-mod adoption;
 mod allowances;
 mod append;
 mod backup;
@@ -18,6 +17,7 @@ mod follower_read;
 mod hosting;
 mod index;
 mod lease;
+mod lineage;
 mod markers;
 mod network_policies;
 mod partition;
@@ -29,6 +29,7 @@ mod reconfigure;
 mod replica_status;
 mod replicas;
 mod restore;
+mod rewind;
 mod seal;
 mod snapshot;
 mod status;

@@ -13,6 +13,8 @@ pub(crate) mod coordinator_host;
 mod early_ack;
 pub(crate) mod group;
 pub(crate) mod keyed_rows;
+mod lineage;
+pub(crate) mod lineage_work;
 pub(crate) mod lookup;
 mod passes;
 mod pending_consumers;
@@ -220,6 +222,7 @@ impl Group {
             | ControlOp::PurgeBasin { .. }
             | ControlOp::ChangeToken(_)
             | ControlOp::ChangeChunks { .. }
+            | ControlOp::ChangeLineage(_)
             | ControlOp::ChangeRows(_)
             | ControlOp::DropRows { .. }
             | ControlOp::ChangeConsumer(..)
@@ -519,6 +522,10 @@ impl Groups {
             ControlOp::ChangeToken(change) => self.groups[slot].change_token(change, index),
             ControlOp::ChangeChunks { put, up_to, removed } => {
                 self.groups[slot].change_chunks(*put, *up_to, removed);
+                ApplyEffects::default()
+            }
+            ControlOp::ChangeLineage(change) => {
+                self.groups[slot].change_lineage(index, *change);
                 ApplyEffects::default()
             }
             ControlOp::ChangeRows(changes) => {

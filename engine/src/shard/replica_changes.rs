@@ -7,7 +7,6 @@ use replication::control::Recovery;
 use replication::membership::MemberState;
 
 use crate::log::Lsn;
-use crate::log::tier_job::{Adoption, SurvivingStream};
 use crate::shard::groups::Groups;
 
 /// The unfinished commands of a shard.
@@ -24,10 +23,9 @@ pub(super) struct ReplicaChanges {
 pub(super) enum Change {
     /// The replica gets this state when the next checkpoint starts.
     Create(MemberState),
-    /// The replica adopts the chunks in the bucket, and then continues with this order in [`Self::Force`].
-    Adopt(Recovery, AdoptionStep),
-    /// The replica applies its log, and executes this order when a checkpoint starts after that.
-    Force(Recovery),
+    /// The replica applies its log, and executes this order when a checkpoint starts after that. Its streams will then
+    /// skip this many sequence numbers.
+    Force(Recovery, u32),
     /// The replica gets its tombstone when the next checkpoint starts.
     Remove,
     /// The change has been made in memory, and waits until a checkpoint is committed.
@@ -36,21 +34,10 @@ pub(super) enum Change {
     Purging(usize),
 }
 
-/// The progress of an adoption. The survivor's state stays at its last entry that is known to be committed.
-#[derive(Debug)]
-pub(super) enum AdoptionStep {
-    /// The streams before this table slot have been described.
-    Describing(usize, Vec<SurvivingStream>),
-    /// The tier's job is running.
-    Waiting,
-    /// These changes have yet to be made.
-    Applying(Adoption),
-}
-
 impl ReplicaChanges {
     /// Returns true if a checkpoint that starts now would complete a command.
     pub(super) fn wants_checkpoint(&self, groups: &Groups) -> bool {
-        self.pending.iter().any(|(id, change)| !matches!(change, Change::Adopt(..)) && !change.has_work(*id, groups))
+        self.pending.iter().any(|(id, change)| !change.has_work(*id, groups))
     }
 
     /// Returns true while a survivor of group 0 applies its log. No checkpoint may record that under its old ID,
@@ -66,11 +53,10 @@ impl ReplicaChanges {
 }
 
 impl Change {
-    /// Returns true if the command needs another step, and false if it waits for a checkpoint or for the tier.
+    /// Returns true if the command needs another step, and false if it waits for a checkpoint.
     pub(super) fn has_work(&self, id: GroupId, groups: &Groups) -> bool {
         match self {
-            Self::Force(_) => groups.slot(id).is_some_and(|slot| !groups[slot].log.is_empty()),
-            Self::Adopt(_, step) => !matches!(step, AdoptionStep::Waiting),
+            Self::Force(..) => groups.slot(id).is_some_and(|slot| !groups[slot].log.is_empty()),
             Self::Purging(_) => true,
             Self::Create(_) | Self::Remove | Self::Saving => false,
         }

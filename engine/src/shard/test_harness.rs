@@ -40,6 +40,8 @@ pub(crate) struct MemoryDisk {
     pub(crate) tier: tiering::MemoryChunkStore,
     /// The latest catalog of each group in the tier, possibly incomplete.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
+    /// The operator's order in the bucket.
+    pub(crate) abandonment: Option<crate::event::Abandonment>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
     /// The term up to which an operator has confirmed restores.
     pub(crate) confirmed_term: u64,
@@ -465,13 +467,21 @@ impl Rig {
                 catalog.extend_from_slice(&part.bytes);
                 self.step(Event::Tier(TierDone::CatalogWritten(Ok(()))));
             }
+            TierJob::CheckHistory(_) | TierJob::Adopt(_) | TierJob::ReadAbandonment(_) if self.is_tier_down => {
+                let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));
+                self.step(Event::Tier(failed.expect("these jobs have a result")));
+            }
+            TierJob::CheckHistory(check) => {
+                let history = tiering::expect_ready(check.perform(&self.disk));
+                self.step(Event::Tier(TierDone::HistoryChecked(check.leader, history)));
+            }
+            TierJob::SetDiverged(is_diverged) => self.step(Event::Halt(is_diverged.then_some(model::Halt::Diverged))),
+            TierJob::ReadAbandonment(leader) => {
+                self.step(Event::Tier(TierDone::AbandonmentRead(leader, Ok(self.disk.abandonment))));
+            }
             TierJob::Adopt(job) => {
-                let adoption = if self.is_tier_down {
-                    Err(TierError::Unavailable("503 slow down".to_owned()))
-                } else {
-                    self.disk.adopt(&job, self.packing.compression)
-                };
-                self.step(Event::Tier(TierDone::Adopted(job.group, adoption)));
+                let changes = self.disk.adopt(&job, self.packing.compression);
+                self.step(Event::Tier(TierDone::Adopted(job.leader, changes)));
             }
             TierJob::Probe => {
                 let access = BucketAccess { tier: !self.is_tier_down, express: true };

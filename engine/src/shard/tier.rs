@@ -31,7 +31,7 @@ use smallvec::SmallVec;
 use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 
-use crate::event::{Effect, Effects, ReplyTo};
+use crate::event::{Effect, Effects, Now, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::tier_job::{RepairFrames, TierJob, UploadJob, UploadedChunk};
@@ -220,6 +220,12 @@ impl Tier {
     pub(crate) const fn request_check(&mut self) {
         self.needs_check = true;
         self.merger.request_check();
+    }
+
+    /// Looks for work at once, because a leader may now write more to the tier.
+    pub(crate) fn on_access_granted(&mut self, now: Now) {
+        self.request_check();
+        self.catalogs.request_check(now);
     }
 
     /// Returns the IDs of a group's chunks that may be in the bucket but are not in its chunk list yet.
@@ -429,6 +435,7 @@ impl Tier {
             geometry: step.log.geometry(),
             after,
             id,
+            applied_index: group.applied_index,
             ids_count: CHUNK_IDS_PER_JOB,
             tables,
             repair: repaired,
@@ -442,6 +449,9 @@ impl Tier {
     fn next_upload(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) -> Option<(GroupSlot, SegmentNo)> {
         let mut next = None;
         for group in groups.iter_mut() {
+            if !group.may_upload() {
+                continue;
+            }
             // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
             // IDs.
             let is_term_durable = group.applied_term == group.replica.term();
@@ -624,16 +634,19 @@ impl Tier {
             return;
         }
         let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
-        let is_short = |segment| is_overdue(&step.cx.config, step.log, segment);
+        // A rewind waits for all uploads of its group.
+        let is_short = |info: &UploadInfo| {
+            is_overdue(&step.cx.config, step.log, info.segment) || step.groups[info.slot].applied.lineage.is_unsettled()
+        };
         let should_retry = |upload: &UploadState| {
             let UploadState::Blocked(info, _, lost) = upload else { return false };
-            is_due || (lost.is_some() && is_short(info.segment))
+            is_due || (lost.is_some() && is_short(info))
         };
         if is_due {
             self.retry_blocked_us = None;
         }
         let retries = self.uploads.extract_if(.., |_, upload| should_retry(upload));
-        let retries: Vec<_> = retries.map(|(_, upload)| (is_short(upload.info().segment), upload)).collect();
+        let retries: Vec<_> = retries.map(|(_, upload)| (is_short(upload.info()), upload)).collect();
         for (is_short, upload) in retries {
             let UploadState::Blocked(UploadInfo { slot, segment, id, .. }, after, lost) = upload else {
                 unreachable!("only blocked uploads were selected")

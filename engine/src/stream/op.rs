@@ -15,6 +15,7 @@ use crate::event::{BasinInfo, TokenChange};
 use crate::format::chunk::{get_chunk, put_chunk};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
+use crate::format::lineage::LineageOp;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
 use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
@@ -143,6 +144,8 @@ pub enum ControlOp {
         /// The chunks to remove, at most [`MERGE_CHUNKS_MAX`].
         removed: Vec<ChunkId>,
     },
+    /// Changes the relation of the group's log to the tier.
+    ChangeLineage(LineageOp),
     /// Puts and removes keyed rows.
     ChangeRows(Vec<RowChange>),
     /// Removes all keyed rows of a basin.
@@ -181,6 +184,7 @@ impl ControlOp {
             | Self::PurgeBasin { .. }
             | Self::ChangeToken(_)
             | Self::ChangeChunks { .. }
+            | Self::ChangeLineage(_)
             | Self::ChangeRows(_)
             | Self::DropRows { .. }
             | Self::ChangeConsumer(..)
@@ -245,6 +249,7 @@ impl ControlOp {
                     w.u64(*term).u32(*number);
                 }
             }
+            Self::ChangeLineage(change) => change.encode(w.u8(60)),
             Self::CreateBase(new) => new.encode(w.u8(30)),
             Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
             Self::ChangeRows(changes) => put_row_changes(w.u8(20), changes),
@@ -309,6 +314,7 @@ impl ControlOp {
             21 => Self::DropRows { basin: BasinId(r.u64()?) },
             50 => ConsumerOp::decode(&mut r).map(|(consumer, change)| Self::ChangeConsumer(consumer, change))?,
             40 => Self::Reconfigure(Configuration::decode(r.bytes()?).map_err(|_| Malformed)?),
+            60 => Self::ChangeLineage(LineageOp::decode(&mut r)?),
             _ => return Err(Malformed),
         };
         if r.is_empty() { Ok(op) } else { Err(Malformed) }
@@ -513,6 +519,7 @@ mod tests {
                 link: BaseLink { parts: largest_link().parts.split_off(47), unfinished: None, ..largest_link() }.into(),
             },
             ControlOp::TrimStream { id, up_to: 12 },
+            ControlOp::ChangeLineage(LineageOp::NoteTrim(id)),
             ControlOp::PutLease {
                 id,
                 held: LeaseGrant {

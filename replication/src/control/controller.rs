@@ -91,8 +91,8 @@ impl Controller {
             ClusterRequest::MoveReplica { group, from, to } => commands::move_replica(state, group, from, to)?,
             ClusterRequest::Set(setting) => commands::set(state, setting)?,
             ClusterRequest::Status => return Ok(ClusterResponse::Status(self.status())),
-            ClusterRequest::Recover { lost, mode } => {
-                return recovery::recover(state, &lost, mode).map(ClusterResponse::Recovery);
+            ClusterRequest::Recover { lost, mode, skipped_count } => {
+                return recovery::recover(state, &lost, mode, skipped_count).map(ClusterResponse::Recovery);
             }
         }
         Ok(ClusterResponse::Done)

@@ -39,6 +39,14 @@ pub struct Assignment {
     pub recovery: Option<Recovery>,
     /// The members whose nodes run without them, because their drives are offline or gone.
     pub lost: Vec<LostMember>,
+    /// The number of sequence numbers that each stream skips in that recovery. The rows of version 0.6.0 end before it.
+    #[serde(deserialize_with = "zero_if_absent")]
+    pub skipped_count: u32,
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "serde requires this signature")]
+fn zero_if_absent<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    Ok(u32::deserialize(deserializer).unwrap_or(0))
 }
 
 /// A member that its node has reported as lost. It stops being lost if its drive returns.
@@ -149,7 +157,7 @@ impl Group {
         let configuration = Configuration::of_initial_members(initial_members);
         let voters = configuration.members.iter().map(|member| member.store).collect();
         let target = Target { revision: 0, voters, learners: Vec::new(), leader };
-        let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None, lost: Vec::new() };
+        let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None, lost: Vec::new(), skipped_count: 0 };
         Self::new(id, assignment, Report { leader, term: 0, configuration, in_sync: initial_members.to_vec() })
     }
 

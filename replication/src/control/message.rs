@@ -50,6 +50,8 @@ pub enum ClusterRequest {
         lost: Vec<NodeId>,
         /// Whether to change anything.
         mode: RecoveryMode,
+        /// The number of sequence numbers that each stream of a recovered group skips.
+        skipped_count: u32,
     },
     /// Like [`Self::Join`], for a node that has this part of the restore with which the cluster started.
     JoinWithPart(NodeFacts, Part),

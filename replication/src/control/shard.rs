@@ -166,6 +166,8 @@ pub enum ReplicaCommand {
         group: GroupId,
         /// The order.
         recovery: Recovery,
+        /// The number of sequence numbers that each stream of the group skips.
+        skipped_count: u32,
     },
 }
 

@@ -1,6 +1,7 @@
 //! `millrace tier`: lists and verifies a tier, shows its orphaned objects, estimates its cost, rebuilds a storage-class
-//! journal, confirms a restore, and undoes a takeover.
+//! journal, confirms a restore, undoes a takeover, and abandons a history.
 
+mod abandon;
 mod cost;
 mod list;
 mod report;
@@ -62,6 +63,9 @@ enum TierCommand {
     /// Undo a takeover: return the tier to an earlier owner, which resumes within a minute. Stop the current owner
     /// first
     HandBack(HandBackArgs),
+    /// Let a deployment that runs on old copies of its directories continue. Everything that was written after the copy
+    /// is LOST. To keep the history in the tier instead, run `millrace restore`
+    Abandon(AbandonArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -119,6 +123,17 @@ struct HandBackArgs {
 }
 
 #[derive(Debug, clap::Args)]
+struct AbandonArgs {
+    #[command(flatten)]
+    tier_url: TierUrl,
+    #[command(flatten)]
+    skip: SkipArgs,
+    /// Confirm that the records, streams and settings that only the tier has will be lost. Required
+    #[arg(long, required = true)]
+    accept_data_loss: bool,
+}
+
+#[derive(Debug, clap::Args)]
 struct CostArgs {
     #[command(flatten)]
     tier_url: TierUrl,
@@ -133,6 +148,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
     | TierCommand::Verify(tier_url)
     | TierCommand::ConfirmRestore(ConfirmArgs { tier_url, .. })
     | TierCommand::HandBack(HandBackArgs { tier_url, .. })
+    | TierCommand::Abandon(AbandonArgs { tier_url, .. })
     | TierCommand::Gc(GcArgs { tier_url, .. })
     | TierCommand::Cost(CostArgs { tier_url, .. })
     | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
@@ -153,6 +169,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
             TierCommand::Verify(_) => verify::verify(&bucket).await,
             TierCommand::ConfirmRestore(args) => confirm_restore(&bucket, args).await,
             TierCommand::HandBack(args) => hand_back(&bucket, args).await,
+            TierCommand::Abandon(args) => abandon::abandon(&bucket, args.skip).await,
             TierCommand::Gc(_) => list::list_orphans(&bucket).await,
             TierCommand::Cost(args) => cost::estimate(&bucket, &args.prices).await,
             TierCommand::Rebuild(args) => rebuild_journal(&bucket, args).await,

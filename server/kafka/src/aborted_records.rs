@@ -59,6 +59,7 @@ pub async fn list_aborted(
         };
         let read = client.request(follow).await?;
         if let LookupStep::Read { end_seq_num } = step {
+            lookup.check_frames(&read.frames).map_err(lookup_error)?;
             add_aborted(&mut ranges, &lookup, &read.frames, end_seq_num);
             next = read.next_seq_num;
         } else {

@@ -1,10 +1,12 @@
 //! The tier service: runs the shards' tier jobs (uploads, reads, catalogs, chunk merges, deletion) against object
 //! storage, on dedicated threads.
 
+mod catalog;
 mod check;
 mod concurrency;
 mod health_probe;
 mod journal;
+mod lineage;
 pub mod listing;
 pub mod low_priority;
 mod memory;
@@ -22,40 +24,33 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
 use engine::event::{
-    AdoptionJob, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames,
+    CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames,
 };
-use model::lineage::{awaits_confirmation, needs_renewal};
 use model::{GroupId, ShardId, StreamId};
 use node::settings::Settings;
 use rustix::fs::{FallocateFlags, fallocate};
 use telemetry::tier_health::{TierHealth, TierOperation};
-use tiering::bucket::{Bucket, BucketCheckError, BufWriter};
+use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::disk_cache::DiskCache;
 use tiering::failures::Operation;
-use tiering::inventory::superseded_catalogs;
 use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::progress::{self, Progress};
 use tiering::read_cache::ReadCache;
 use tiering::zones::{STRAGGLER_MIB_MAX, Zones};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name, note_name};
-use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::crypto::ring::default_provider;
 
+use crate::catalog::CatalogWriters;
 use crate::check::BucketCheck;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::health_probe::LastProbe;
-use crate::listing::{BucketStore, SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
 use crate::low_priority::{ChunkUploader, run_at_low_priority};
 use crate::memory::ChunkMemory;
 pub use crate::ownership::TierClaim;
-
-/// The catalog upload in progress for each shard, with its term.
-///
-/// The term identifies late parts from an earlier run of a storage-class shard.
-type CatalogWriters = Mutex<BTreeMap<ShardId, (u64, BufWriter)>>;
 
 /// A runtime that shuts down without waiting for requests to an unresponsive bucket.
 struct TierRuntime(Option<Runtime>);
@@ -210,6 +205,7 @@ impl Tier {
             orphan_age: Duration::from_secs(settings.tier_orphan_age_secs),
             notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
             read_permits: Semaphore::new(READS_MIB_MAX),
+            check_permits: Semaphore::new(SMALL_READ_CONCURRENCY),
             uploader,
             upload_limiter: ConcurrencyLimiter::new(UPLOADS_MAX),
             chunk_memory: chunk_memory(settings),
@@ -254,6 +250,9 @@ impl Tier {
                 TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
                 TierJob::Merge(merge) => threads.spawn(context.merge(merge, request)),
+                TierJob::CheckHistory(check) => threads.spawn(context.check_history(check, request)),
+                TierJob::SetDiverged(is_diverged) => context.health.set_diverged(is_diverged),
+                TierJob::ReadAbandonment(leader) => threads.spawn(context.read_abandonment(leader, request)),
                 TierJob::Adopt(job) => threads.spawn(context.adopt(job, request)),
                 TierJob::Note(job) => threads.spawn(context.write_note(job, request)),
                 TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
@@ -278,6 +277,8 @@ struct TierContext {
     notes_age: Duration,
     /// Bounds the memory of concurrent reads, with one permit for each MiB.
     read_permits: Semaphore,
+    /// Bounds the number of concurrent history checks. Every group has one at a start.
+    check_permits: Semaphore,
     uploader: ChunkUploader,
     /// Limits the number of concurrent chunk uploads, which are large.
     upload_limiter: ConcurrencyLimiter,
@@ -348,22 +349,6 @@ impl TierContext {
         Ok(chunk)
     }
 
-    async fn adopt(self: Arc<Self>, job: AdoptionJob, request: TierRequest) {
-        let _memory = self.chunk_memory.acquire_for_merge().await;
-        let bucket = Arc::new(self.read_cache.bucket().clone());
-        let store = BucketStore(&bucket);
-        let upload = |id, object: Vec<u8>| {
-            let name = chunk_name(job.group, id);
-            self.upload_limiter.run(self.uploader.create(name, object.into(), request.io_limit.clone()))
-        };
-        // The check of the owner keeps an unmounted directory from passing for a tier without a newer catalog.
-        let result = self.guarded(job.perform(&store, self.packing.compression, upload)).await;
-        if let Err(error) = &result {
-            tracing::warn!(raft_group = job.group.0, %error, "a quorum recovery is waiting for the tier; retrying");
-        }
-        request.complete(TierDone::Adopted(job.group, result));
-    }
-
     async fn read(self: Arc<Self>, id: u64, wanted: TierQuery, request: TierRequest) {
         let reading = async {
             let _permit = self.read_permits.acquire_many(1 + (wanted.bytes_max >> 20)).await;
@@ -410,79 +395,6 @@ impl TierContext {
         let confirmed_term = self.read_cache.bucket().confirmed_term(group).await;
         let listed = listed.and_then(|chunks| Ok(Listing { chunks, confirmed_term: confirmed_term? }));
         request.complete(TierDone::GcCandidatesListed(listed));
-    }
-
-    async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
-        let CatalogPart { group, index, term, is_last, .. } = part;
-        let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
-        let is_complete = is_last && written.is_ok();
-        request.complete(TierDone::CatalogWritten(written));
-        if is_complete {
-            // If this fails, the clean-up after the next catalog deletes the objects.
-            let _ = self.guarded(self.delete_old_catalogs(group, index, term)).await;
-        }
-    }
-
-    /// Uploads the next part of a catalog. The last part completes the upload.
-    async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<(), TierError> {
-        let CatalogPart { group, index, term, bytes, is_first, is_last } = part;
-        let bucket = self.read_cache.bucket();
-        let in_progress = self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
-        let mut writer = match in_progress.filter(|(writer_term, _)| !is_first && *writer_term == term) {
-            Some((_, writer)) => writer,
-            None if is_first => bucket.write_catalog(group, index, term),
-            None => {
-                return Err(TierError::Unavailable("the earlier parts of the catalog upload are missing".to_owned()));
-            }
-        };
-        let put = writer.put(bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
-        put.map_err(|error| TierError::Unavailable(error.to_string()))?;
-        if !is_last {
-            self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, (term, writer));
-            return Ok(());
-        }
-        bucket
-            .monitor()
-            .record(Operation::Put, writer.shutdown().await)
-            .map_err(|error| TierError::Unavailable(error.to_string()))
-    }
-
-    /// Deletes a group's superseded catalogs, and the notes that the newest catalog covers.
-    ///
-    /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
-    /// yet.
-    async fn delete_old_catalogs(self: &Arc<Self>, group: GroupId, index: u64, term: u64) -> Result<(), TierError> {
-        for bucket in self.buckets() {
-            // Skip a zone that is unreachable.
-            let Ok((catalogs, notes)) = bucket.list_catalogs(group).await else { continue };
-            let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
-            let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
-            let notes = notes.into_iter().filter(|note| {
-                note.index <= index
-                    && note.age >= self.notes_age
-                    && !awaits_confirmation(note.term, term, confirmed_term)
-            });
-            let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
-            let delete = |name: String| {
-                let context = Arc::clone(self);
-                let bucket = bucket.clone();
-                // Ignore a failed deletion, because a leftover object is harmless.
-                async move { context.delete_object(&bucket, &name).await.or(Ok(())) }
-            };
-            for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await?;
-        }
-        Ok(())
-    }
-
-    /// Returns the group's confirmed term, and advances it first if many elections and no restore have followed it.
-    async fn renew_confirmed_term(&self, group: GroupId, term: u64) -> Result<u64, TierError> {
-        let bucket = self.read_cache.bucket();
-        let confirmed_term = bucket.confirmed_term(group).await?;
-        if !needs_renewal(confirmed_term, term) {
-            return Ok(confirmed_term);
-        }
-        bucket.confirm_restore(group, term).await?;
-        Ok(term)
     }
 
     fn buckets(&self) -> impl Iterator<Item = &Bucket> {

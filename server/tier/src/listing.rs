@@ -133,6 +133,10 @@ impl InventoryStore for BucketStore<'_> {
         Ok(for_each_concurrently(chunks, SMALL_READ_CONCURRENCY, read).await?.0)
     }
 
+    async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
+        self.0.get_range(&chunk_name(group, id), 0..tiering::HEADER_BYTES as u64).await
+    }
+
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
         let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, self.0.get_object(&chunk_name(group, chunk.id)).await?);

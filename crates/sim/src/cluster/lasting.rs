@@ -91,18 +91,13 @@ impl Cluster {
         let Some(&Outage { access, delay_us }) = self.outages.get(&node) else {
             return false;
         };
-        let done = match job {
-            TierJob::Probe => TierDone::Probed(access),
-            _ if access.tier => return false,
-            TierJob::Note(note) => TierDone::NoteWritten(note.group, note.id, Err(slow_down_error())),
-            TierJob::Upload(cut) => TierDone::Uploaded(cut.group, Err(slow_down_error())),
-            TierJob::Read(id, _) => TierDone::Read(*id, Err(slow_down_error())),
-            TierJob::ListStreams(..) => TierDone::StreamsListed(Err(slow_down_error())),
-            TierJob::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(slow_down_error())),
-            TierJob::Catalog(_) => TierDone::CatalogWritten(Err(slow_down_error())),
-            TierJob::Adopt(job) => TierDone::Adopted(job.group, Err(slow_down_error())),
-            TierJob::Merge(_) => TierDone::Merged(Err(slow_down_error())),
-            TierJob::UpdateChunks(..) | TierJob::Delete(..) => return true,
+        let done = if let TierJob::Probe = job {
+            TierDone::Probed(access)
+        } else if access.tier || matches!(job, TierJob::SetDiverged(_)) {
+            return false;
+        } else {
+            let Some(failed) = job.failure(slow_down_error()) else { return true };
+            failed
         };
         self.deliver(node, shard, delay_us, Event::Tier(done));
         true

@@ -389,7 +389,7 @@ impl GroupOracle {
             ControlOp::PutBasin { info, .. } => basins.put(&info, context.now_us),
             ControlOp::PurgeBasin { name } => basins.purge(&name, context.now_us),
             // The chunk list is verified whenever the log releases a segment, and by every read.
-            ControlOp::ChangeChunks { .. } => Ok(()),
+            ControlOp::ChangeChunks { .. } | ControlOp::ChangeLineage(_) => Ok(()),
             ControlOp::ChangeRows(_) | ControlOp::DropRows { .. } => {
                 violated(Rule::SentOnce, "found keyed rows in a run without Kafka clients")
             }

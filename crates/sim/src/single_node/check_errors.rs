@@ -83,6 +83,7 @@ impl SingleNodeSim {
             | Unavailable::TierUnreachable
             | Unavailable::TokensStale
             | Unavailable::Halted(_)
+            | Unavailable::Rewinding
             | Unavailable::TooManyChanges { .. }
             | Unavailable::TierTimeout
             | Unavailable::NotLeader

@@ -549,8 +549,15 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, Event::Tier(TierDone::GcCandidatesListed(Ok(listed))));
             }
             DiskJob::Tier(TierJob::Catalog(part)) => {
-                self.nodes[node].shards[at].disk.tier.write_catalog(part);
-                self.enqueue_event(node, shard, Event::Tier(TierDone::CatalogWritten(Ok(()))));
+                let written = self.nodes[node].shards[at].disk.tier.write_catalog(part);
+                self.enqueue_event(node, shard, Event::Tier(TierDone::CatalogWritten(written)));
+            }
+            DiskJob::Tier(TierJob::CheckHistory(check)) => {
+                let history = self.nodes[node].shards[at].disk.tier.check_history(&check);
+                self.enqueue_event(node, shard, Event::Tier(TierDone::HistoryChecked(check.leader, history)));
+            }
+            DiskJob::Tier(TierJob::SetDiverged(_) | TierJob::ReadAbandonment(_)) => {
+                panic!("a false alarm has halted a server that runs on no old copy")
             }
             DiskJob::Tier(TierJob::Merge(merge)) => {
                 self.coverage.point(CoveragePoint::TierMerged);

@@ -168,17 +168,7 @@ impl SingleNodeSim {
                 }
                 Event::Tier(TierDone::Uploaded(upload.group, Err(slow_down_error())))
             }
-            DiskJob::Tier(TierJob::Read(id, _)) => Event::Tier(TierDone::Read(id, Err(slow_down_error()))),
-            DiskJob::Tier(TierJob::ListStreams(..)) => Event::Tier(TierDone::StreamsListed(Err(slow_down_error()))),
-            DiskJob::Tier(TierJob::ListGcCandidates(_)) => {
-                Event::Tier(TierDone::GcCandidatesListed(Err(slow_down_error())))
-            }
-            DiskJob::Tier(TierJob::Catalog(_)) => Event::Tier(TierDone::CatalogWritten(Err(slow_down_error()))),
-            DiskJob::Tier(TierJob::Note(_)) => unreachable!("only a node with class shards has claims"),
-            DiskJob::Tier(TierJob::Probe | TierJob::Adopt(_)) => unreachable!("only a cluster has these jobs"),
-            DiskJob::Tier(TierJob::UpdateChunks(..) | TierJob::Delete(..)) => {
-                unreachable!("chunk list updates and deletions are not submitted as jobs")
-            }
+            DiskJob::Tier(job) => Event::Tier(job.failure(slow_down_error()).expect("only a job with a result fails")),
             DiskJob::Prepare { .. } | DiskJob::Remove(_) | DiskJob::Checkpoint(_) => {
                 no_space.expect("the job needs space")
             }

@@ -14,6 +14,7 @@ use replication::membership::MemberState;
 use crate::consumers::Installations;
 use crate::format::checkpoint::{CheckpointEnd, CheckpointHeader, GroupRow, MemberRow, PieceKind, PieceWriter};
 use crate::format::frame::FrameHeader;
+use crate::format::lineage::Lineage;
 use crate::log::Lsn;
 use crate::shard::backup::log_writer::{RecordWriter, RestoreIo, WrittenLog};
 use crate::shard::backup::objects::BackupGroup;
@@ -116,7 +117,7 @@ impl RestoringGroup {
         let hard_state = HardState { term: row.hard_state.term + RESTORE_TERM_STEP, vote: 0, commit: index };
         let applied_term = row.applied_term;
         let generation = row.generation.saturating_add(GENERATIONS_SKIPPED);
-        let empty = GroupRow::new(group.id);
+        let empty = GroupRow { lineage: Lineage::restored(hard_state.term), ..GroupRow::new(group.id) };
         let row = GroupRow { applied_index: index, applied_term, hard_state, generation, end_index: index, ..empty };
         let (row, streams) = add_bases(row, streams);
         Ok(Self { row, streams, records })

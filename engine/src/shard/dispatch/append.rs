@@ -4,7 +4,7 @@
 //! This module also stages stream creation, which an append can trigger.
 
 use model::planted_bugs::planted;
-use model::{Failure, FencingToken, GroupId, Rejected, Unavailable};
+use model::{Failure, FencingToken, GroupId, Halt, Rejected, Unavailable};
 
 use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;
@@ -119,15 +119,20 @@ impl Dispatcher {
         has_space || (self.indexer.end_trim_grace(step.cx, step.log) && self.find_space(step, group, purpose))
     }
 
-    /// Rejects a client's write if the node is halted, or if [`Self::check_log_space`] fails.
+    /// Rejects a client's write if the node is halted, if the group is rewinding, or if [`Self::check_log_space`] fails.
     pub(super) fn check_space(
         &mut self,
         step: &mut Step<'_>,
         group: GroupId,
         purpose: WritePurpose,
     ) -> Result<(), PendingFailure> {
-        if let Some(halt) = step.cx.halt {
+        let state = step.groups.slot(group).map(|slot| &step.groups[slot]);
+        // The group learns of its own conflict before the node halts.
+        let has_conflict = step.cx.config.has_tier && state.is_some_and(|it| it.applied.lineage.conflict.is_some());
+        if let Some(halt) = step.cx.halt.or(has_conflict.then_some(Halt::Diverged)) {
             return Err((Unavailable::Halted(halt).into(), ApplyPoint::Immediate));
+        } else if state.is_some_and(|it| it.awaits_rewind(purpose == WritePurpose::Reclaim)) {
+            return Err((Unavailable::Rewinding.into(), ApplyPoint::Immediate));
         }
         self.check_log_space(step, group, purpose)
     }
@@ -232,7 +237,6 @@ impl Dispatcher {
         }
         check_compactable(&spec.config, spec.cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
         step.groups.check_stream_placement(&step.cx.config, target, &spec)?;
-        let index = step.groups[slot].next_index();
         let (pending, applied) = step.groups[slot].pending_and_applied();
         let Some(id) = pending.streams.allocate(&applied.streams) else {
             let reason = "the Raft group that this name maps to has used all of its four billion stream IDs; choose \
@@ -243,20 +247,8 @@ impl Dispatcher {
         stream.cipher = spec.cipher;
         stream.request_key = request_key;
         stream.holder = target.holder;
-        let info = stream.info();
-        let op = ControlOp::CreateStream {
-            id,
-            basin: target.basin_id,
-            name: target.stream.clone(),
-            config: stream.config.clone(),
-            cipher: stream.cipher,
-            created_ms: stream.created_ms,
-            request_key,
-            holder: target.holder,
-        };
-        pending.streams.create(stream, index);
-        let reply = to.map(|to| (to, Reply::Stream(info, crate::event::Provision::Created)));
-        step.stage_control(slot, op, reply);
+        let reply = to.map(|to| (to, Reply::Stream(stream.info(), crate::event::Provision::Created)));
+        step.stage_stream(slot, stream, reply);
         Ok(StreamRef { slot, id })
     }
 }

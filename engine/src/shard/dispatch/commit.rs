@@ -276,6 +276,10 @@ impl Dispatcher {
             self.reader.close_basin_readers(step, group, *basin);
             step.groups.notify_basin_dropped(slot, *basin, step.effects);
         }
+        if let ControlOp::ChangeLineage(_) = op {
+            self.lineage.wake();
+            self.tier.on_access_granted(step.now);
+        }
         if let ControlOp::ChangeChunks { put, removed, .. } = op {
             self.tier.on_chunk_added(&step.cx.config, &step.groups[slot], *put, step.effects);
             self.tier.on_chunks_dropped(step, group, removed);

@@ -262,6 +262,10 @@ impl Dispatcher {
                     step.groups.drop_basins(step.cx, step.now, step.effects);
                 }
             }
+            GroupMessage::Abandon(order) => self.on_abandon_order(step, slot, order),
+            GroupMessage::Diverged(..) | GroupMessage::Abandoned(..) if to != GroupId::METADATA => {}
+            GroupMessage::Diverged(reporter, foreign_term) => self.on_divergence_reported(step, reporter, foreign_term),
+            GroupMessage::Abandoned(order, group) => Self::on_group_rewound(step, order, group),
         }
         self.run_background_tasks(step);
     }

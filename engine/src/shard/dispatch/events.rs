@@ -1,6 +1,7 @@
 //! Dispatches events and requests, and defers requests that have to wait for space in the open extent or for the end
 //! of a leadership transfer.
 
+use model::Unavailable;
 use model::planted_bugs::planted;
 
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
@@ -103,9 +104,10 @@ impl Dispatcher {
                 self.on_peer_message(step, from, group, message, frames);
             }
             Event::Heartbeat { from, arrived_us, heartbeat } => self.on_heartbeat(step, from, arrived_us, &heartbeat),
-            Event::Halt(halt) => step.cx.halt = halt,
+            Event::Halt(halt) => self.on_halt(step, halt),
             Event::Drain => {
                 self.drain(step);
+                self.lineage.wake();
                 self.stop_coordinators(step);
                 self.replicator.transfer_all_leadership(step);
             }
@@ -114,7 +116,9 @@ impl Dispatcher {
             self.replicator.collect_snapshot_reads(step.effects);
             self.replicator.poll_read_index(step);
         } else {
-            if self.replicator.rebalance_leaders(step, &self.indexer) {
+            self.poll_lineages(step);
+            let has_transfer_ended = self.replicator.rebalance_leaders(step, &self.indexer);
+            if std::mem::take(&mut self.lineage.has_released) || has_transfer_ended {
                 self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
                 self.redirect_deferred(step);
                 self.retry_deferred(step);
@@ -154,9 +158,13 @@ impl Dispatcher {
         step.groups.iter().for_each(|group| self.timer.note_consumers(group, step.now));
         self.replicator.start_outcome_cache(step);
         step.groups.publish_all_chunks(&step.cx.config, step.effects);
+        for slot in step.groups.slots().filter(|slot| step.groups[*slot].leader_state.is_some()) {
+            self.on_leadership_gained(step, slot);
+        }
         self.tick_replicas(step);
         step.log.request_seal();
         self.flush(step);
+        self.poll_lineages(step);
         self.prepare_segment(step);
         self.arm_timer(step);
     }
@@ -195,12 +203,14 @@ impl Dispatcher {
         }
     }
 
-    /// Returns true if a write must wait for the end of a leadership transfer. An operation that names no group, such
-    /// as the end of a session, waits for any transfer.
+    /// Returns true if a write must wait for the end of a leadership transfer, or for its leader's first look at the
+    /// tier. An operation that names no group, such as the end of a session, waits for any group.
     pub(super) fn must_pause(&self, step: &Step<'_>, op: &Op) -> bool {
         let transfer = self.replicator.leader_transfer();
-        let is_moving = |group| step.groups.slot(group).is_some_and(|slot| transfer.transferee_of(slot).is_some());
-        transfer.is_in_progress() && op.group().is_none_or(is_moving)
+        let holds = &self.lineage.holds;
+        let waits = |slot| transfer.transferee_of(slot).is_some() || holds.contains_key(&slot);
+        (transfer.is_in_progress() || !holds.is_empty())
+            && op.group().is_none_or(|group| step.groups.slot(group).is_some_and(waits))
     }
 
     fn serve(&mut self, step: &mut Step<'_>, request: Request) {
@@ -212,6 +222,11 @@ impl Dispatcher {
 
     pub(super) fn dispatch_request(&mut self, step: &mut Step<'_>, request: Request) {
         let Request { reply_to: to, arrived_us, forwarded_by: _, op } = request;
+        // An append is rejected later, which also ends its session.
+        let is_hidden = |group| step.groups.slot(group).is_some_and(|slot| step.groups[slot].hides_streams());
+        if !matches!(op, Op::Append(_) | Op::Probe { .. }) && op.group().is_some_and(is_hidden) {
+            return step.effects.reply(to, Reply::Failed(Unavailable::Rewinding.into()));
+        }
         match op {
             Op::Append(append) => self.append(step, to, arrived_us, append),
             Op::Produce(produce) => self.produce(step, to, arrived_us, &produce),

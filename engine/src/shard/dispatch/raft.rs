@@ -206,6 +206,7 @@ impl Dispatcher {
             let deadline_ms = step.groups[slot].coordinator_deadline_ms();
             step.groups.row_schedule.tick_by(deadline_ms);
             self.timer.note_consumers(&step.groups[slot], step.now);
+            self.on_leadership_gained(step, slot);
         }
         let group = &mut step.groups[slot];
         let leader = group.replica.leader();
@@ -213,6 +214,9 @@ impl Dispatcher {
         let published = std::mem::replace(&mut group.published_leader, (leader, term));
         if published != (leader, term) {
             step.effects.push(Effect::PublishLeader { group: group.id, leader, term });
+            if leader.is_some() && !group.replica.is_leader() {
+                self.lineage.unled.remove(&slot);
+            }
             step.cx.stats.leaders_changed_total += u64::from(published.0 != leader);
             step.cx.has_replica_news = true;
         }
@@ -233,6 +237,7 @@ impl Dispatcher {
             step.effects.reply(to, not_leader_reply());
         }
         leader_state.coordinators.into_failures().for_each(|(to, reply)| step.effects.reply(to, reply));
+        self.lineage.release(slot);
         self.replicator.abort_read_index(slot, step.effects);
         self.reader.redirect_readers(step.groups[slot].id);
         self.subscriptions.detach_group(slot, step.effects);

@@ -6,19 +6,19 @@
 //!   -> remove: its streams are purged in short steps -> its tombstone is published
 //! ```
 //!
-//! With a tier, a survivor adopts the chunks in the bucket before that checkpoint; see `dispatch::adoption`.
+//! A forced replica then leads, and completes the rewind of its group; see `dispatch::rewind`.
 //!
 //! No command writes to the log, so all of them work when it is full. The commands that arrive before a checkpoint
 //! starts share it. A removed replica keeps its state until that checkpoint is committed, because a crash would bring
 //! it back.
 
 use model::GroupId;
-use model::planted_bugs::planted;
 use replication::HardState;
 use replication::control::{ClusterMap, Recovery, ReplicaCommand};
 use replication::membership::{Member, MemberId, MemberState, Role};
 
 use crate::event::{Effect, Reply, ReplyTo};
+use crate::format::lineage::{Rewind, RewindStage};
 use crate::shard::Dispatcher;
 use crate::shard::config::GROUPS_MAX;
 use crate::shard::dispatch::commit::WokenStreams;
@@ -26,8 +26,8 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::step::Step;
 use crate::shard::groups::tiered::TieredState;
-use crate::shard::recovery::restore::{BASIN_IDS_SKIPPED, GENERATIONS_SKIPPED};
-use crate::shard::replica_changes::{AdoptionStep, Change};
+use crate::shard::recovery::restore::GENERATIONS_SKIPPED;
+use crate::shard::replica_changes::Change;
 
 impl Dispatcher {
     /// Starts a command, or ignores it if it does not fit the state of the shard. The agent learns the outcome from
@@ -41,7 +41,9 @@ impl Dispatcher {
             ReplicaCommand::SetMap(map) => return self.set_map(step, map),
             ReplicaCommand::Create { group, member } => (group, check_create(step, group, member)),
             ReplicaCommand::Remove { group, id } => (group, check_remove(step, group, id)),
-            ReplicaCommand::Force { group, recovery } => (group, check_force(step, group, recovery)),
+            ReplicaCommand::Force { group, recovery, skipped_count } => {
+                (group, is_valid_order(step, group, recovery).then_some(Change::Force(recovery, skipped_count)))
+            }
         };
         let Some(change) = change.filter(|change| self.may_start(step, id, change)) else { return };
         if let Some(slot) = step.groups.slot(id) {
@@ -84,7 +86,7 @@ impl Dispatcher {
     }
 
     /// Makes a replica silent, and fails the requests that wait for it. It may apply the entries up to `commit`.
-    pub(super) fn pause_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot, commit: u64) {
+    fn pause_replica(&mut self, step: &mut Step<'_>, slot: GroupSlot, commit: u64) {
         if let Some(leader_state) = step.groups[slot].leader_state.take() {
             self.step_down(step, slot, leader_state);
         }
@@ -105,14 +107,14 @@ impl Dispatcher {
         for (id, change) in std::mem::take(&mut self.changes.pending) {
             let next = match change {
                 Change::Create(state) => self.create_replica(step, id, state),
-                Change::Force(recovery) if !change.has_work(id, step.groups) => self.force_replica(step, id, &recovery),
+                Change::Force(recovery, skipped_count) if !change.has_work(id, step.groups) => self.force_replica(step, id, &recovery, skipped_count),
                 Change::Remove => {
                     let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
                     let member = step.groups[slot].replica.member_state().id;
                     step.groups.tombstones.insert(id, member);
                     Change::Saving
                 }
-                Change::Adopt(..) | Change::Force(_) | Change::Saving | Change::Purging(_) => change,
+                Change::Force(..) | Change::Saving | Change::Purging(_) => change,
             };
             self.changes.pending.insert(id, next);
         }
@@ -129,18 +131,17 @@ impl Dispatcher {
         Change::Saving
     }
 
-    fn force_replica(&mut self, step: &mut Step<'_>, id: GroupId, recovery: &Recovery) -> Change {
+    fn force_replica(&mut self, step: &mut Step<'_>, id: GroupId, recovery: &Recovery, skipped_count: u32) -> Change {
         let slot = self.slot_or_new(step, id);
         let group = &mut step.groups[slot];
+        let kept = Some((group.applied_term, group.applied_index));
+        let rewind = Rewind { term: recovery.term, skipped_count, kept, stage: RewindStage::Skipping(0) };
+        group.applied.lineage.begin_rewind(rewind);
         group.force(recovery, step.log.applied_end());
         // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
         let streams = &mut group.applied.streams;
-        let metadata = &mut group.applied.metadata;
         streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED));
-        streams.doubt_open_transactions();
-        if id == GroupId::METADATA {
-            metadata.skip_ids(metadata.last_id() + BASIN_IDS_SKIPPED);
-        }
+        streams.doubt_open_transactions(recovery.index);
         Change::Saving
     }
 
@@ -183,9 +184,6 @@ impl Dispatcher {
             return;
         }
         let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
-        if matches!(self.changes.pending.get(&id), Some(Change::Adopt(..))) {
-            return self.advance_adoption(step, slot);
-        }
         let Some(Change::Purging(next)) = self.changes.pending.get_mut(&id) else {
             let (last_index, _) = step.groups[slot].last();
             return self.apply_through(step, slot, last_index);
@@ -197,7 +195,7 @@ impl Dispatcher {
     }
 
     /// Applies some entries of a survivor, up to `last_index`.
-    pub(super) fn apply_through(&mut self, step: &mut Step<'_>, slot: GroupSlot, last_index: u64) {
+    fn apply_through(&mut self, step: &mut Step<'_>, slot: GroupSlot, last_index: u64) {
         let mut woken = WokenStreams::new();
         let units_max = step.cx.work.units() + FORCED_WORK_MAX;
         for index in step.groups[slot].applied_index + 1..=last_index {
@@ -244,28 +242,20 @@ fn check_remove(step: &Step<'_>, id: GroupId, member: MemberId) -> Option<Change
     (current == member && id != GroupId::METADATA).then_some(Change::Remove)
 }
 
-/// Accepts an order for this node that names its complete replica, or no replica if it has none.
-fn check_force(step: &Step<'_>, id: GroupId, recovery: Recovery) -> Option<Change> {
+/// Returns true for an order for this node that names its complete replica, or no replica if it has none.
+fn is_valid_order(step: &Step<'_>, id: GroupId, recovery: Recovery) -> bool {
     let group = step.groups.slot(id).map(|slot| &step.groups[slot]);
-    let is_valid = step.cx.config.membership.store.covers(recovery.store)
+    step.cx.config.membership.store.covers(recovery.store)
         && recovery.survivor == group.map(|group| group.replica.member_state().id)
         && recovery.configuration().is_valid()
         && is_new(step, id, recovery.index)
-        && group.is_none_or(|it| it.is_complete() && it.last().0 < recovery.index && it.replica.term() < recovery.term);
-    let has_chunks = step.cx.config.has_tier && group.is_some() && id != GroupId::METADATA;
-    let change = if planted!(has_chunks, RecoveryKeepsStaleChunks => false) {
-        Change::Adopt(recovery, AdoptionStep::Describing(0, Vec::new()))
-    } else {
-        Change::Force(recovery)
-    };
-    is_valid.then_some(change)
+        && group.is_none_or(|it| it.is_complete() && it.last().0 < recovery.index && it.replica.term() < recovery.term)
 }
 
 /// Returns the last entry that a replica may apply while it is paused for a command.
 fn commit_index_for(group: &Group, change: &Change) -> u64 {
     match change {
-        Change::Force(_) => group.last().0,
-        Change::Adopt(..) => group.exact_index(),
+        Change::Force(..) => group.last().0,
         Change::Create(_) | Change::Remove | Change::Saving | Change::Purging(_) => group.applied_index,
     }
 }

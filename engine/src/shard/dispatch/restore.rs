@@ -20,6 +20,7 @@ use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found};
 use crate::shard::groups::step::Step;
 use crate::shard::log::decode::are_contiguous_from;
 use crate::shard::log::space::WritePurpose;
+use crate::shard::log::stage::BatchReply;
 use crate::stream::op::ControlOp;
 
 impl Dispatcher {
@@ -94,7 +95,7 @@ impl Dispatcher {
             return Err((Rejected::SeqNumMismatch(next_seq_num).into(), apply_point));
         }
         self.check_space(step, target.group, WritePurpose::Data)?;
-        step.stage_frames(stream_ref, frames, to);
+        step.stage_frames(stream_ref, frames, BatchReply::Ack(to));
         Ok(())
     }
 

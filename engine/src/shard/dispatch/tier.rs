@@ -2,6 +2,7 @@
 
 use model::ResolvedStreamConfig;
 use model::planted_bugs::planted;
+use tiering::TierError;
 
 use crate::event::{Reply, ReplyTo, StreamSpec, Target};
 use crate::log::SegmentNo;
@@ -9,6 +10,7 @@ use crate::log::tier_job::TierDone;
 use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::lineage_work::AdoptionStep;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::read_repair::RowRewriter;
 use crate::shard::tier::UploadStep;
@@ -69,7 +71,7 @@ impl Dispatcher {
     }
 
     /// Closes the current segment early, so that it is uploaded. Returns false if no other segment is ready.
-    fn close_segment(&mut self, step: &mut Step<'_>) -> bool {
+    pub(super) fn close_segment(&mut self, step: &mut Step<'_>) -> bool {
         let current = step.log.segments().current();
         if !step.log.roll_segment() {
             return false;
@@ -84,6 +86,9 @@ impl Dispatcher {
     pub(super) fn on_tier_done(&mut self, step: &mut Step<'_>, done: TierDone) {
         match done {
             TierDone::Uploaded(group, result) => {
+                if let (Err(TierError::Lost(_)), Some(slot)) = (&result, step.groups.slot(group)) {
+                    self.recheck_tier(step, slot);
+                }
                 if let Some(slot) = self.tier.on_upload_done(step, &mut self.replicator, group, result) {
                     self.commit_uploaded_chunks(step, slot);
                 }
@@ -106,14 +111,34 @@ impl Dispatcher {
                 let orphans = self.tier.on_bucket_listed(step, &self.indexer, result);
                 self.confirm_orphans(step, orphans);
             }
-            TierDone::CatalogWritten(result) => self.tier.on_catalog_written(step, &self.checkpointer, result),
+            TierDone::CatalogWritten(result) => {
+                if let (Err(TierError::Lost(_)), Some(slot)) = (&result, self.tier.cataloged_slot()) {
+                    self.recheck_tier(step, slot);
+                }
+                self.tier.on_catalog_written(step, &self.checkpointer, result);
+                self.lineage.wake();
+            }
             TierDone::Merged(result) => {
                 let chunk = result.ok().filter(|_| {
                     self.tier.leads_merge(step.cx, step.groups) && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
                 });
                 self.tier.on_merge_done(step, chunk);
             }
-            TierDone::Adopted(group, result) => self.on_adopted(group, result.ok()),
+            TierDone::HistoryChecked(leader, result) => {
+                if let Some((slot, history)) = self.finish_lineage_job(step, leader, result) {
+                    Self::on_history_checked(step, slot, history);
+                }
+            }
+            TierDone::AbandonmentRead(leader, result) => {
+                if let Some((slot, order)) = self.finish_lineage_job(step, leader, result) {
+                    Self::on_abandonment_read(step, slot, order);
+                }
+            }
+            TierDone::Adopted(leader, result) => {
+                if let Some((slot, changes)) = self.finish_lineage_job(step, leader, result) {
+                    step.groups[slot].leader_state().lineage.adoption = AdoptionStep::Staging(changes.into());
+                }
+            }
             TierDone::NoteWritten(group, id, result) => {
                 self.deferred.extend(self.tier.claim_notes.on_upload_done(step, group, id, result.is_ok()));
             }

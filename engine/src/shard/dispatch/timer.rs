@@ -224,6 +224,7 @@ impl Dispatcher {
             removal_us,
             self.has_ready_work(step).then_some(step.now.mono_us),
             step.groups.row_schedule.next_us(step.now.mono_us),
+            self.lineage.at_us.map(|at_us| at_us.max(step.now.mono_us)),
             self.timer.consumers_at_us,
             self.timer.temporary_at_us,
             self.subscriptions.next_sweep_us(step.now.mono_us),

@@ -28,6 +28,7 @@ use crate::shard::groups::group::{Group, LeaderState};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::passes::Pass;
 use crate::shard::groups::step::Step;
+use crate::shard::log::stage::BatchReply;
 use crate::shard::log::decode::are_contiguous_from;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::op::ControlOp;
@@ -186,7 +187,7 @@ impl Step<'_> {
         }
         let written_bytes: usize = frames.iter().map(|(header, _)| header.frame_bytes()).sum();
         self.cx.stats.compaction_written_bytes_total += written_bytes as u64;
-        self.stage_frames(StreamRef { slot, id: base }, frames, to);
+        self.stage_frames(StreamRef { slot, id: base }, frames, BatchReply::Ack(to));
         Ok(())
     }
 }

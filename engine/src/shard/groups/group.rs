@@ -19,6 +19,7 @@ use table::Key;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effects, Reply, ReplyTo, SessionId};
+use crate::format::lineage::Lineage;
 use crate::keyed_rows::KeyedRows;
 use crate::log::{Lsn, SegmentNo};
 use crate::metadata::basin_deletion::BasinDeletions;
@@ -31,6 +32,7 @@ use crate::shard::groups::coordinator_host::CoordinatorHost;
 use crate::shard::groups::early_ack::EarlyAcks;
 use crate::shard::groups::group::follower_reads::FollowerReads;
 use crate::shard::groups::group::relocation::EntryCopy;
+use crate::shard::groups::lineage_work::LineageWork;
 use crate::shard::groups::passes::Passes;
 use crate::shard::groups::pending_consumers::PendingConsumers;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
@@ -105,6 +107,7 @@ pub(crate) struct AppliedState {
     /// Empty except in group 0.
     pub(crate) tokens: AccessTokens,
     pub(crate) tiered: TieredState,
+    pub(crate) lineage: Lineage,
     pub(crate) keyed_rows: KeyedRows,
 }
 
@@ -135,6 +138,7 @@ pub(crate) struct LeaderState {
     /// The applied index when this node became the leader.
     pub(crate) start_index: u64,
     pub(crate) passes: Passes,
+    pub(crate) lineage: LineageWork,
 }
 
 /// All speculative state of a group: the changes that its pending entries will make.
@@ -166,6 +170,7 @@ impl LeaderState {
             partial_upload: None,
             chunks_count: 0,
             passes: Passes::default(),
+            lineage: LineageWork::default(),
             start_index: applied_index,
         }
     }
@@ -555,6 +560,9 @@ impl Group {
     pub(crate) fn advance(&mut self, index: u64, term: u64) {
         assert_eq!(index, self.applied_index + 1, "entries must be applied consecutively");
         assert!(term >= self.applied_term, "terms must not decrease");
+        if term > self.applied_term {
+            self.applied.lineage.end_term(self.applied_term, self.applied_index);
+        }
         self.applied_index = index;
         self.applied_term = term;
     }

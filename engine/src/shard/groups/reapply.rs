@@ -19,9 +19,10 @@ impl Group {
     /// Fails if the operation is inconsistent with the current state.
     pub(crate) fn should_apply(&self, index: u64, op: &StagedOp) -> Result<bool, String> {
         let stream = match op {
-            // The chunk list and the configuration are exact at the applied index, and an origin changes no state.
+            // The chunk list, the lineage and the configuration are exact at the applied index, and an origin changes no
+            // state.
             StagedOp::Control(
-                ControlOp::ChangeChunks { .. } | ControlOp::Reconfigure(_) | ControlOp::Origin { .. },
+                ControlOp::ChangeChunks { .. } | ControlOp::ChangeLineage(_) | ControlOp::Reconfigure(_) | ControlOp::Origin { .. },
                 _,
             ) => {
                 return Ok(true);

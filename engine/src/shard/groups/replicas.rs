@@ -9,9 +9,7 @@ use crate::format::checkpoint::MemberRow;
 use crate::log::Lsn;
 use crate::shard::groups::group::{Group, GroupLog, LogEntry};
 use crate::shard::groups::{ApplyEffects, Groups};
-use crate::shard::log::stage::StagedOp;
 use crate::shard::membership::NodeMembership;
-use crate::stream::op::ControlOp;
 use crate::stream::table::slot_of;
 
 impl Group {
@@ -31,19 +29,6 @@ impl Group {
     /// last entry.
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_partial && self.rows_as_of.max(self.basins_as_of) <= self.last().0
-    }
-
-    /// Returns the first applied index at which the state is exact. The entries up to it are committed.
-    pub(crate) fn exact_index(&self) -> u64 {
-        self.applied_index.max(self.rows_as_of).max(self.basins_as_of)
-    }
-
-    /// Removes the changes to the chunk list from the unapplied entries of a survivor. They may never have been
-    /// committed, so their objects may be gone. The records that they cover are still on disk, and are uploaded again.
-    pub(crate) fn drop_unapplied_chunk_changes(&mut self) {
-        for entry in self.log.uncommitted_mut(self.applied_index) {
-            entry.ops.retain(|op| !matches!(op, StagedOp::Control(ControlOp::ChangeChunks { .. }, _)));
-        }
     }
 
     /// Replaces the Raft replica with one that has this state, and that is silent until [`Group::resume`].

@@ -31,8 +31,20 @@ use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
 use crate::stream::lease::LeaseGrant;
 use crate::stream::op::{BatchOp, ControlOp};
+use crate::stream::state::Stream;
 
 impl Step<'_> {
+    /// Stages the creation of a stream, whose ID the pending state has allocated.
+    pub(crate) fn stage_stream(&mut self, slot: GroupSlot, stream: Stream, reply: Option<(ReplyTo, Reply)>) {
+        let Stream { id, basin, cipher, created_ms, request_key, holder, .. } = stream;
+        let name = stream.name.clone();
+        let config = Arc::clone(&stream.config);
+        let index = self.groups[slot].next_index();
+        self.groups[slot].leader_state().pending.streams.create(stream, index);
+        let op = ControlOp::CreateStream { id, basin, name, config, cipher, created_ms, request_key, holder };
+        self.stage_control(slot, op, reply);
+    }
+
     pub(crate) fn stage_configure(
         &mut self,
         StreamRef { slot, id }: StreamRef,
@@ -182,8 +194,8 @@ impl Step<'_> {
         }
     }
 
-    /// Writes sparse frames that continue a stream. The last is acknowledged like an append, with its backpressure.
-    pub(crate) fn stage_frames(&mut self, stream_ref: StreamRef, frames: &[(FrameHeader, Bytes)], to: ReplyTo) {
+    /// Writes sparse frames that continue a stream. The reply follows the last.
+    pub(crate) fn stage_frames(&mut self, stream_ref: StreamRef, frames: &[(FrameHeader, Bytes)], mut to: BatchReply) {
         let StreamRef { slot, id: stream } = stream_ref;
         let group = self.groups[slot].id;
         let now_us = self.now.mono_us;
@@ -193,7 +205,7 @@ impl Step<'_> {
             let header = FrameHeader { group, stream, arrived_s: now_s(self.now), ..*header };
             let frame = self.log.put_frame(header, payload);
             let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the caller validated the frame");
-            let reply = if position + 1 == frames.len() { BatchReply::Ack(to) } else { BatchReply::NoReply };
+            let reply = if position + 1 == frames.len() { std::mem::replace(&mut to, BatchReply::NoReply) } else { BatchReply::NoReply };
             self.stage_batch_frame(slot, &frame, op, reply, times);
         }
     }

@@ -57,6 +57,13 @@ impl UploadProgress {
         segment > self.row.uploaded_through && planted!(may_have_records, EvictionWaitsForGroup => true)
     }
 
+    /// Returns the last segment that may have records of the group which the tier lacks.
+    pub(crate) fn last_pending(&self) -> Option<SegmentNo> {
+        let last_untracked = SegmentNo(self.row.tracked_from.0.saturating_sub(1));
+        let last = self.row.with_records.last().map_or(last_untracked, |last| last_untracked.max(*last));
+        (last > self.row.uploaded_through).then_some(last)
+    }
+
     /// Returns true if the group has no entry after `index` in this segment or an earlier one, given that the tier has
     /// the entries up to that index.
     pub(crate) fn is_covered(&self, segment: SegmentNo, index: u64) -> bool {

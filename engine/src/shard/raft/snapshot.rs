@@ -580,6 +580,7 @@ impl Replicator {
                 install.snapshot_point = (group.applied_index, group.applied_term);
                 install.chunks.extend(page.chunks);
                 applied.tiered = TieredState { up_to: page.tiered_up_to, chunks: std::mem::take(&mut install.chunks) };
+                applied.lineage = group.lineage;
                 applied.streams.skip_generations(group.generation);
                 let dropped = applied.streams.merge_dropped(&group.dropped, &group.dropped_ranges);
                 ops.extend(dropped.into_iter().map(|basin| ControlOp::DropBasin { basin }));

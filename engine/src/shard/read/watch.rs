@@ -89,6 +89,7 @@ fn statuses_of(
 fn may_serve(group: &Group, mode: WatchMode, allows_follower: bool) -> bool {
     match mode {
         WatchMode::Replica => true,
+        _ if group.hides_streams() => false,
         // During a snapshot install, a missing range does not mean that the records are committed.
         WatchMode::Aborted { .. } => group.leader_state.is_some() || group.is_exact(),
         WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {

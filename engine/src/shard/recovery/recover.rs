@@ -23,6 +23,7 @@ use crate::shard::{Dispatcher, Shard, Timer};
 use crate::shard::index::Indexer;
 use crate::shard::index::cleaner::Cleaner;
 use crate::shard::index::tables::Tables;
+use crate::shard::lineage_schedule::LineageSchedule;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::read::Reader;
@@ -265,6 +266,7 @@ impl Shard {
                 paused: VecDeque::new(),
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),
+                lineage: LineageSchedule::new(&state),
                 are_targets_due: false,
                 timer: Timer::default(),
             },

@@ -105,6 +105,7 @@ impl Replayer {
         let group = &mut self.state[slot];
         group.applied.streams.skip_generations(row.generation);
         group.applied.streams.merge_dropped(&row.dropped, &row.dropped_ranges);
+        group.applied.lineage = row.lineage;
         group.applied_index = row.applied_index;
         group.applied_term = row.applied_term;
         group.rows_as_of = row.end_index;

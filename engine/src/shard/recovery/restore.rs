@@ -30,6 +30,7 @@ use crate::format::checkpoint::{
 };
 use crate::format::codec::{Reader, Writer};
 use crate::format::keyed_rows::put_row_changes;
+use crate::format::lineage::Lineage;
 use crate::format::map_rows::MAP_PREFIX;
 use crate::log::writer::LogEnd;
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
@@ -206,9 +207,11 @@ pub fn restore(
         let catalog_term = row.hard_state.term;
         let term = term_max.max(catalog_term) + RESTORE_TERM_STEP;
         let hard_state = HardState { term, vote: 0, commit: index };
+        // The journal of a storage class records the skip itself.
+        let lineage = if id.is_class_group() { Lineage::NEW } else { Lineage::restored(term) };
         // The catalog's `valid_from` is a position in the lost log.
-        let group =
-            GroupRow { applied_index: index, hard_state, end_index: index, generation, valid_from: Lsn(0), ..row };
+        let valid_from = Lsn(0);
+        let group = GroupRow { applied_index: index, hard_state, end_index: index, generation, valid_from, lineage, ..row };
         file.push(PieceKind::Group, group.encode());
         applied.push((id, index));
         copy_unchanged_pieces(
@@ -348,7 +351,7 @@ fn add_noted_rows(
 }
 
 /// Keeps the newest row of each stream, and the latest of the streams that shared a slot or a name.
-fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
+pub(super) fn keep_newest(rows: &mut Vec<(u64, Box<Stream>)>) {
     rows.sort_unstable_by_key(|(as_of, stream)| Reverse((generation_of(stream.id), *as_of)));
     let mut slots = BTreeSet::new();
     let mut names = BTreeSet::new();

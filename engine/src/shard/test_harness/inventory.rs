@@ -1,4 +1,4 @@
-//! The harness's tier as the survivor of a lost quorum reads it.
+//! The harness's tier as the jobs that compare it with a log read it.
 
 use std::time::Duration;
 
@@ -9,31 +9,37 @@ use tiering::inventory::{CatalogObject, InventoryStore};
 use tiering::{Chunk, ChunkId, Compression, TierError, expect_ready};
 
 use super::MemoryDisk;
-use crate::event::{Adoption, AdoptionJob};
+use crate::event::{AdoptedChange, AdoptionJob};
+use crate::format::catalog;
+use crate::shard::checkpoint::page::SnapshotPage;
 
 impl MemoryDisk {
     /// Performs an adoption, and stores its copies of chunks.
-    pub(super) fn adopt(&mut self, job: &AdoptionJob, compression: Compression) -> Result<Adoption, TierError> {
+    pub(super) fn adopt(&mut self, job: &AdoptionJob, compression: Compression) -> Result<Vec<AdoptedChange>, TierError> {
         let mut copies = Vec::new();
         let upload = |id, object| {
             copies.push((id, object));
             std::future::ready(Ok(()))
         };
         let adoption = expect_ready(job.perform(self, compression, upload));
-        copies.into_iter().for_each(|(id, object)| self.tier.put(job.group, id, object));
+        copies.into_iter().for_each(|(id, object)| self.tier.put(job.leader.group, id, object));
         adoption
     }
 }
 
-/// A group's only catalog is named after the group, and counts as newer than any replica.
+/// A group's only catalog is named after the group.
 impl InventoryStore for MemoryDisk {
     async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
         Ok(self.catalogs.keys().copied().collect())
     }
 
     async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
-        let catalog = CatalogObject { name: group.0.to_string(), index: u64::MAX, term: 1, age: Duration::ZERO };
-        Ok((vec![catalog], Vec::new()))
+        let describe = |bytes: &Vec<u8>| {
+            let row = SnapshotPage::decode(catalog::open(bytes).ok()?.1, group).ok()?.group?;
+            let name = group.0.to_string();
+            Some(CatalogObject { name, index: row.applied_index, term: row.hard_state.term, age: Duration::ZERO })
+        };
+        Ok((self.catalogs.get(&group).and_then(describe).into_iter().collect(), Vec::new()))
     }
 
     async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
@@ -54,6 +60,10 @@ impl InventoryStore for MemoryDisk {
         let mut found = self.tier.load_chunks(group)?;
         found.retain(|(chunk, _)| chunks.iter().any(|(id, _)| *id == chunk.id));
         Ok(found)
+    }
+
+    async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
+        self.tier.get_range(group, id, 0..tiering::HEADER_BYTES as u64)
     }
 
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {

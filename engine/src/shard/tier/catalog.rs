@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use tiering::TierError;
 
-use crate::event::{CatalogPart, Effect, TierJob};
+use crate::event::{CatalogPart, Effect, Now, TierJob};
 use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
@@ -73,6 +73,8 @@ struct CatalogUpload {
     slot: GroupSlot,
     term: u64,
     index: u64,
+    /// See [`CatalogPart::predecessor`].
+    predecessor: Option<(u64, u64)>,
     /// The cursor of the next part, or `None` once the last part has been sent.
     next: Option<SnapshotCursor>,
     /// The chunk list as of `index`. It follows the group's row.
@@ -83,6 +85,10 @@ struct CatalogUpload {
 }
 
 impl CatalogUploads {
+    pub(super) fn request_check(&mut self, now: Now) {
+        self.at_us = self.at_us.min(now.mono_us);
+    }
+
     pub(super) fn next_us(&self) -> Option<u64> {
         (self.upload.is_none() && self.at_us > 0).then_some(self.at_us)
     }
@@ -99,6 +105,16 @@ impl Tier {
         self.catalogs.upload.as_ref().filter(|upload| upload.slot == slot).map(|upload| upload.listed_index)
     }
 
+    /// Returns true if the leader of a group has completed a catalog in its current term.
+    pub(crate) fn has_catalog_of(&self, group: &Group) -> bool {
+        self.per_group[group.slot].last_catalog.is_some_and(|last| last.index > 0 && last.term == group.replica.term())
+    }
+
+    /// Returns the group whose catalog is being written.
+    pub(crate) fn cataloged_slot(&self) -> Option<GroupSlot> {
+        self.catalogs.upload.as_ref().map(|upload| upload.slot)
+    }
+
     /// Records that a group has applied a change that its next catalog must not defer.
     pub(crate) fn request_catalog(&mut self, slot: GroupSlot) {
         self.per_group[slot].catalog_changes.is_urgent = true;
@@ -109,25 +125,25 @@ impl Tier {
         if self.catalogs.upload.is_some() || step.now.mono_us < self.catalogs.at_us {
             return;
         }
-        let catalogs = &mut self.catalogs;
-        catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
+        self.catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
         let is_due = |group: &&Group| {
             let LastCatalog { index, next_us, .. } = last_of(group).unwrap_or_default();
-            let is_ready =
-                group.leader_state.is_some() && group.applied_term == group.replica.term() && group.is_exact();
+            let is_ready = group.may_maintain_tier() && group.applied_term == group.replica.term() && group.is_exact();
+            // The group accepts no writes until then.
+            let completes_rewind = group.applied.lineage.rewind.is_some() && !self.has_catalog_of(group);
             // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
             let has_backlog = is_behind(step.log, group.uploads.uploaded_through());
             let may_wait =
                 !has_backlog && self.per_group[group.slot].may_defer_catalog(group.replica.term(), step.now.mono_us);
-            is_ready && group.applied_index > index && step.now.mono_us >= next_us && !may_wait
+            is_ready && (completes_rewind || (group.applied_index > index && step.now.mono_us >= next_us && !may_wait))
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
         let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
         let Some(group) = step.groups.iter().filter(is_due).min_by_key(due_us) else {
             // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
-            if step.groups.iter().any(|group| group.leader_state.is_some() && last_of(group).is_none()) {
-                catalogs.at_us = step.now.mono_us + FIRST_CHECK_INTERVAL_US;
+            if step.groups.iter().any(|group| group.may_maintain_tier() && last_of(group).is_none()) {
+                self.catalogs.at_us = step.now.mono_us + FIRST_CHECK_INTERVAL_US;
             }
             return;
         };
@@ -138,7 +154,12 @@ impl Tier {
         let listed_index = group.applied.tiered.up_to;
         let next = Some(SnapshotCursor::Start);
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
-        catalogs.upload = Some(CatalogUpload { slot: group.slot, term, index, next, chunks, listed_index, bytes: 0 });
+        let slot = group.slot;
+        let needs_check = group.needs_tier_check(&step.cx.config);
+        let newest = &mut step.groups[slot].leader_state().lineage.newest_catalog;
+        let predecessor = needs_check.then_some(*newest);
+        *newest = (term, index).max(*newest);
+        self.catalogs.upload = Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, bytes: 0 });
         self.write_catalog(step, checkpointer);
     }
 
@@ -169,6 +190,7 @@ impl Tier {
             group,
             index: upload.index,
             term: upload.term,
+            predecessor: upload.predecessor,
             bytes: Bytes::from(bytes),
             is_first: from == SnapshotCursor::Start,
             is_last: next.is_none(),
@@ -196,7 +218,7 @@ impl Tier {
         }
         self.catalogs.upload = None;
         // Another group may have changed too.
-        self.catalogs.at_us = step.now.mono_us + GROUP_PAUSE_US;
+        self.catalogs.at_us = step.now.mono_us + if result.is_ok() { GROUP_PAUSE_US } else { FAILURE_PAUSE_US };
     }
 }
 
@@ -213,7 +235,7 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
         // A restore that loses a commit only delivers records again, and it ends every unnamed subscription.
         !consumer.id.is_temporary() && !matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Rewind(_))
     } else {
-        !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_))
+        !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_) | ControlOp::ChangeLineage(_))
     }
 }
 
@@ -223,6 +245,8 @@ const CHECK_INTERVAL_US: u64 = 1_000_000;
 const FIRST_CHECK_INTERVAL_US: u64 = 50_000;
 /// The pause between the catalogs of two groups.
 const GROUP_PAUSE_US: u64 = 10_000;
+/// The pause after a failure. A rewinding group retries without any other delay.
+const FAILURE_PAUSE_US: u64 = 250_000;
 /// The maximum catalog upload rate per group.
 const BYTES_PER_S: u64 = 1 << 20;
 /// The catalog upload rate of a group in which only a few records change, and the longest pause that it may cause.

@@ -70,11 +70,14 @@ impl ClaimNotes {
     pub(crate) fn poll(&mut self, step: &mut Step<'_>) {
         self.groups.retain(|slot, notes| {
             notes.fail_late_requests(step, *slot);
-            let is_paused = step.now.mono_us < notes.next_us;
-            if notes.needs_upload() && !is_paused {
-                notes.start_upload(step, *slot);
+            if notes.needs_upload() && step.now.mono_us >= notes.next_us {
+                notes.next_us = step.now.mono_us + PAUSE_US;
+                let group = &step.groups[*slot];
+                if group.may_upload() && group.applied.lineage.rewind.is_none() && step.cx.halt.is_none() {
+                    notes.start_upload(step, *slot);
+                }
             }
-            is_paused || notes.in_flight.is_some()
+            step.now.mono_us < notes.next_us || notes.in_flight.is_some()
         });
     }
 
@@ -153,7 +156,6 @@ impl GroupNotes {
         step.effects.push(Effect::Tier(TierJob::Note(note)));
         step.cx.stats.tier_notes_total += 1;
         self.in_flight = Some((id, claims.into_keys().collect()));
-        self.next_us = step.now.mono_us + PAUSE_US;
     }
 }
 

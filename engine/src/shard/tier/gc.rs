@@ -146,10 +146,10 @@ impl Tier {
             };
             let group = &step.groups[slot];
             let term = group.replica.term();
-            let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.leader_state.is_some()).copied();
+            let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.may_maintain_tier()).copied();
             let Some(chunk) = chunk else {
                 self.garbage.next = Some((group.next_id(), 0));
-                if group.leader_state.is_some() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
+                if group.may_maintain_tier() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
                     step.effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
                     self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ListObjects });
                     return None;
@@ -373,7 +373,7 @@ impl Tier {
         let is_cataloged = |(slot, index, _): &mut (GroupSlot, u64, _)| self.per_group[*slot].catalog_index() >= *index;
         for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.
-            if step.groups[slot].leader_state.is_some() && !chunks.is_empty() {
+            if step.groups[slot].may_maintain_tier() && !chunks.is_empty() {
                 let listed = &step.groups[slot].applied.tiered.chunks;
                 assert!(!chunks.iter().any(|id| listed.contains(*id)), "a chunk in the chunk list is never deleted");
                 step.cx.stats.tier_deleted_total += chunks.len() as u64;

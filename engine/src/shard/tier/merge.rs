@@ -117,7 +117,7 @@ impl Tier {
         let mut pending_rewrite = merger.pending_rewrite.take();
         for group in step.groups.iter_mut() {
             let slot = group.slot;
-            if group.leader_state.is_none() {
+            if !group.may_maintain_tier() {
                 continue;
             }
             let chunks = &group.applied.tiered.chunks;
@@ -142,7 +142,7 @@ impl Tier {
                 continue;
             }
             let id = group.allocate_chunk_id().expect("this node leads the group");
-            let merge = ChunkMergeJob { group: group.id, id, chunks, live_streams: kept };
+            let merge = ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, live_streams: kept };
             step.effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
             merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
             merger.pending_rewrite = pending_rewrite;

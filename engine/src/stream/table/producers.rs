@@ -76,9 +76,12 @@ impl StreamTable {
     }
 
     /// Puts the open transactions of all streams in doubt, because the group's history has been rewound.
-    pub(crate) fn doubt_open_transactions(&mut self) {
+    pub(crate) fn doubt_open_transactions(&mut self, index: u64) {
         for (_, id) in self.producer_totals.oldest_open.clone() {
-            self.change_producers(id, |it| it.iter_mut().for_each(|producers| producers.doubt_open_transactions()));
+            // The row of a checkpoint or snapshot may already reflect entry `index`.
+            if self.get(id).is_some_and(|stream| stream.as_of < index) {
+                self.change_producers(id, |it| it.iter_mut().for_each(|producers| producers.doubt_open_transactions()));
+            }
         }
     }
 

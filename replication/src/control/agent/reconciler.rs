@@ -109,7 +109,8 @@ impl Reconciler {
             let is_due = is_unused
                 && recovery.survivor == existing.map(|(_, replica)| replica.id)
                 && !local.has_reached(group.id, recovery.index);
-            is_due.then_some((recovery.index, ReplicaCommand::Force { group: group.id, recovery }))?
+            let skipped_count = group.assignment.skipped_count;
+            is_due.then_some((recovery.index, ReplicaCommand::Force { group: group.id, recovery, skipped_count }))?
         } else {
             let is_unused =
                 |it: &Member| planted!(is_current(it.store), LostMemberCreated => local.intact.covers(it.store));

@@ -20,7 +20,7 @@ use crate::membership::{Configuration, Member, MemberId, Role, Target};
 /// The inactive replicas of one group, on the nodes that are up.
 type Remains<'a> = Vec<(&'a Node, &'a ReplicaState)>;
 
-pub(super) fn recover(state: &mut State, lost: &[NodeId], mode: RecoveryMode) -> Result<RecoveryPlan, Refusal> {
+pub(super) fn recover(state: &mut State, lost: &[NodeId], mode: RecoveryMode, skipped_count: u32) -> Result<RecoveryPlan, Refusal> {
     if !state.has_listened() || !state.is_informed() {
         return Err(Refusal::NotReady);
     }
@@ -39,7 +39,7 @@ pub(super) fn recover(state: &mut State, lost: &[NodeId], mode: RecoveryMode) ->
     } else if mode != RecoveryMode::DryRun {
         remaining_count = orders.drain(ORDERS_MAX.min(orders.len())..).count();
         lost.into_iter().for_each(|id| state.write(Record::Removed(id, Removal::Lost)));
-        orders.iter().for_each(|(group, recovery)| order(state, group.group, *recovery));
+        orders.iter().for_each(|(group, recovery)| order(state, group.group, *recovery, skipped_count));
     }
     Ok(RecoveryPlan { groups: orders.into_iter().map(|(group, _)| group).collect(), remaining_count })
 }
@@ -143,12 +143,12 @@ fn latest_configuration<'a>(group: &'a Group, remains: &Remains<'a>) -> &'a Conf
     applied.fold(group.configuration(), |latest, next| if next.index > latest.index { next } else { latest })
 }
 
-fn order(state: &mut State, group: GroupId, recovery: Recovery) {
+fn order(state: &mut State, group: GroupId, recovery: Recovery, skipped_count: u32) {
     let Recovery { store, revision, .. } = recovery;
     let target = Target { revision, voters: vec![store], learners: Vec::new(), leader: store.node };
     let revised_ms = state.now().wall_ms;
     let assignment =
-        Assignment { target, reason: Reason::Recovery, revised_ms, recovery: Some(recovery), lost: Vec::new() };
+        Assignment { target, reason: Reason::Recovery, revised_ms, recovery: Some(recovery), lost: Vec::new(), skipped_count };
     state.write(Record::Assignment(group, assignment));
 }
 

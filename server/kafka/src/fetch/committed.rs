@@ -58,6 +58,12 @@ impl CommittedView {
         self.finish_step(target, result)
     }
 
+    /// Checks the reply to a read of records.
+    pub(super) fn check_frames(&mut self, target: &Target, frames: &WholeFrames) -> Result<(), ErrorCode> {
+        let result = self.lookup.check_frames(frames);
+        self.finish_step(target, result)
+    }
+
     fn finish_step(&mut self, target: &Target, result: Result<(), LookupError>) -> Result<(), ErrorCode> {
         self.charge.resize(self.lookup.memory_bytes());
         result.map_err(|error| match error {

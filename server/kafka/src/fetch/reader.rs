@@ -266,7 +266,8 @@ impl PartitionReader {
             tracing::error!(stream = %self.partition.route.target.stream, %error, "cannot decode a stored batch");
             ErrorCode::KafkaStorageError
         })?;
-        if let Some(committed) = &buffer.committed {
+        if let Some(committed) = &mut buffer.committed {
+            committed.check_frames(&self.partition.route.target, &reply.frames)?;
             converted.iter_mut().for_each(|batches| batches.role = committed.classify(&batches.bytes));
         }
         let sizes = |is_shared| converted.iter().filter(move |it| it.is_shared == is_shared).map(|it| it.bytes.len());

@@ -131,7 +131,8 @@ impl CommittedReader {
 
     /// Builds a response as the worker does, and checks the records that the consumer takes from it.
     fn consume(&mut self, read: &ReadReply, histories: &mut Histories) -> Result<FetchProgress, ScenarioViolation> {
-        let lookup = self.lookup.as_ref().expect("a fetch starts with a lookup");
+        let lookup = self.lookup.as_mut().expect("a fetch starts with a lookup");
+        lookup.check_frames(&read.frames).map_err(|error| violation!("a fetch fails: {error}"))?;
         let mut aborted = AbortedTransactions::default();
         let mut batches = Vec::new();
         let mut end = read.next_seq_num;

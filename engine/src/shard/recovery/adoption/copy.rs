@@ -1,34 +1,55 @@
-//! The copy of a chunk that has only the records which a survivor needs, under the IDs of the survivor's streams.
+//! The copy of a chunk that has only the records which a rewound group needs, under the IDs of the group's streams.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
 use model::stored::StoredRecords;
-use model::{GroupId, Position};
+use model::{GroupId, Position, StreamId};
 use tiering::{Chunk, ChunkBuilder, ChunkId, Compression, TierError};
 
-use super::plan::Plan;
+use super::holes::Holes;
 use crate::format::batch::BatchPayload;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::read::chunk_writer::row_for_frame;
 
-/// Builds the chunk `id` from the frames of another one. Returns `None` if the survivor needs none of them.
-pub(super) fn copy_chunk(
+/// The stream that gets a copy of a frame, and the sequence number at which that copy ends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FrameCopy {
+    stream: StreamId,
+    end_seq_num: u64,
+}
+
+impl FrameCopy {
+    /// Returns the copy of a frame with these sequence numbers that fills holes of `stream`, if it has any there.
+    pub(super) fn into_holes(holes: &Holes, stream: StreamId, seq_nums: Range<u64>) -> Option<Self> {
+        holes.within(stream, seq_nums).last().map(|hole| Self { stream, end_seq_num: hole.end })
+    }
+
+    /// Returns the whole copy of a frame, unless it ends within a hole.
+    pub(super) fn outside_holes(holes: &Holes, stream: StreamId, seq_nums: Range<u64>) -> Option<Self> {
+        let is_replaced = holes.within(stream, seq_nums.clone()).any(|hole| hole.end == seq_nums.end);
+        (!is_replaced).then_some(Self { stream, end_seq_num: seq_nums.end })
+    }
+}
+
+/// Builds the chunk `id` from the frames of another one. `select` returns the copies of a frame, given its stream and
+/// its sequence numbers. Returns `None` if there are none at all.
+pub(super) fn copy_chunk<C: IntoIterator<Item = FrameCopy>>(
     group: GroupId,
     id: ChunkId,
     compression: Compression,
     frames: &[u8],
-    plan: &Plan,
-    is_kept: bool,
+    select: impl Fn(StreamId, Range<u64>) -> C,
 ) -> Result<Option<(Chunk, Vec<u8>)>, TierError> {
     let corrupt =
         || TierError::Lost(format!("a chunk of Raft group {} is corrupt; run `millrace tier verify`", group.0));
     let (frames, _) = verify_frames_from(frames, 0).map_err(|_| corrupt())?;
     let mut copies = Vec::new();
     for (header, payload, _) in frames {
-        for target in plan.copies_of(header.stream, header.first_seq_num..header.end_seq_num(), is_kept) {
+        for target in select(header.stream, header.first_seq_num..header.end_seq_num()) {
             let header = FrameHeader { stream: target.stream, ..header };
-            copies.push(cut_frame(header, payload, target.seq_nums.end).ok_or_else(corrupt)?);
+            copies.push(cut_frame(header, payload, target.end_seq_num).ok_or_else(corrupt)?);
         }
     }
     copies.sort_unstable_by_key(|(header, _)| (header.stream, header.first_seq_num, Reverse(header.end_seq_num())));

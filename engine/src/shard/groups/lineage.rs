@@ -1,0 +1,64 @@
+//! Applies the changes to a group's lineage, and derives from it what the group's leader may do.
+
+use model::GroupId;
+use model::planted_bugs::planted;
+
+use crate::format::lineage::LineageOp;
+use crate::shard::config::ShardConfig;
+use crate::shard::groups::group::Group;
+use crate::shard::groups::lineage_work::TierCheck;
+
+impl Group {
+    /// Applies a change of entry `index`. A stream's row may already reflect that entry.
+    pub(super) fn change_lineage(&mut self, index: u64, op: LineageOp) {
+        self.applied.lineage.apply(self.applied_term, op);
+        if let LineageOp::Abandon { generation, .. } = op {
+            self.applied.streams.skip_generations(generation);
+            self.applied.streams.doubt_open_transactions(index);
+        } else if let LineageOp::SkipBasinIds(last_id) = op {
+            self.applied.metadata.skip_ids(last_id);
+        }
+    }
+
+    /// Returns true if the group's leader must compare the tier with its log. The log of a storage class is itself in
+    /// the bucket, so it is never an old copy.
+    pub(crate) const fn needs_tier_check(&self, config: &ShardConfig) -> bool {
+        config.has_tier && !self.id.is_class_group()
+    }
+
+    /// Returns true if this replica leads, and may upload chunks and notes.
+    pub(crate) fn may_upload(&self) -> bool {
+        let Some(leader_state) = &self.leader_state else { return false };
+        let lineage = &self.applied.lineage;
+        let has_passed = leader_state.lineage.check == TierCheck::Passed
+            && lineage.conflict.is_none()
+            && lineage.rewind.is_none_or(|rewind| rewind.term < self.replica.term());
+        has_passed || self.id.is_class_group()
+    }
+
+    /// Returns true if this replica may also write catalogs, and merge and delete chunks. Before the end of an
+    /// adoption, its chunk list may name objects that are gone.
+    pub(crate) fn may_maintain_tier(&self) -> bool {
+        self.may_upload() && !self.applied.lineage.is_unsettled()
+    }
+
+    /// Returns true if this replica leads, and its log may have records that are in no listed chunk.
+    pub(crate) fn has_records_to_upload(&self) -> bool {
+        self.leader_state.as_ref().is_some_and(|it| self.uploads.last_pending() > Some(it.uploaded_through))
+    }
+
+    /// Returns true if the group must not serve reads, because its tails are about to skip.
+    pub(crate) fn hides_streams(&self) -> bool {
+        let is_out_of_space = self.leader_state.as_ref().is_some_and(|it| it.lineage.is_out_of_space);
+        self.applied.lineage.is_unsettled() && self.id != GroupId::METADATA && !is_out_of_space
+    }
+
+    /// Returns true if a rewind keeps the group from accepting a write. `frees_space` is true for a trim or a deletion.
+    pub(crate) fn awaits_rewind(&self, frees_space: bool) -> bool {
+        let is_out_of_space = self.leader_state.as_ref().is_some_and(|it| it.lineage.is_out_of_space);
+        // In group 0, these writes include the revocation of tokens.
+        let is_exempt = frees_space && (self.id == GroupId::METADATA || is_out_of_space);
+        let lineage = &self.applied.lineage;
+        planted!(lineage.rewind.is_some(), AppendPrecedesSkipInTier => lineage.is_unsettled()) && !is_exempt
+    }
+}

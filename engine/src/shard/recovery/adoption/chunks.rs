@@ -1,0 +1,255 @@
+//! Replaces the chunks that the lost history has dropped from a group's list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use model::StreamId;
+use model::planted_bugs::planted;
+use table::Row;
+use tiering::inventory::InventoryStore;
+use tiering::{Chunk, ChunkId, Compression, TierError};
+
+use super::copy::{FrameCopy, copy_chunk};
+use super::holes::{Holes, seq_nums_of};
+use crate::log::tier_job::{AdoptedChange, AdoptionJob, SurvivingStream};
+use crate::shard::checkpoint::page::SnapshotPage;
+use crate::stream::state::{Lifecycle, Stream};
+
+/// The state of one search.
+pub(super) struct ChunkAdoption<'a, S, U> {
+    job: &'a AdoptionJob,
+    store: &'a S,
+    compression: Compression,
+    upload: U,
+    /// The ID of the next copy.
+    next_id: ChunkId,
+    /// The records that no chunk in `listed` has.
+    holes: Holes,
+    /// The chunks that the group will list, apart from the copies of bases.
+    listed: Vec<Chunk>,
+}
+
+/// The streams of the newest catalog.
+type CatalogStreams<'a> = BTreeMap<StreamId, &'a Stream>;
+
+impl<'a, S, U, F> ChunkAdoption<'a, S, U>
+where
+    S: InventoryStore,
+    U: FnMut(ChunkId, Vec<u8>) -> F,
+    F: Future<Output = Result<(), TierError>>,
+{
+    pub(super) fn new(job: &'a AdoptionJob, store: &'a S, compression: Compression, upload: U) -> Self {
+        let next_id = ChunkId { term: job.rewind.term, number: 1 };
+        Self { job, store, compression, upload, next_id, holes: Holes::default(), listed: Vec::new() }
+    }
+
+    /// Returns the changes in an order that lets a later leader continue after any of them.
+    pub(super) async fn run(mut self, catalog: &SnapshotPage) -> Result<Vec<AdoptedChange>, TierError> {
+        let own = ids_of(self.job.chunks.iter());
+        let current = ids_of(&catalog.chunks);
+        let is_safe = |chunk: &Chunk| current.contains(&chunk.id) || chunk.id.term >= self.job.rewind.term;
+        let (safe, dropped): (Vec<Chunk>, Vec<Chunk>) = self.job.chunks.iter().copied().partition(is_safe);
+        if dropped.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.skip_used_ids().await?;
+        self.find_holes(&safe).await?;
+        let unknown: Vec<_> = catalog.chunks.iter().copied().filter(|chunk| !own.contains(&chunk.id)).collect();
+        let has_found_all = self.take_replacements(&unknown).await?;
+        self.keep_needed(&dropped).await?;
+        let streams: CatalogStreams<'_> = catalog.rows.iter().map(|(_, stream)| (stream.id, &**stream)).collect();
+        let bases = self.copy_bases(&streams, &catalog.chunks, &dropped).await?;
+
+        let listed = ids_of(&self.listed);
+        let added = self.listed.iter().filter(|chunk| !own.contains(&chunk.id));
+        let removal = |chunk: &Chunk| (!listed.contains(&chunk.id)).then_some(AdoptedChange::RemoveChunk(chunk.id));
+        let mut changes: Vec<_> = added.copied().map(AdoptedChange::AddChunk).collect();
+        changes.extend(safe.iter().filter_map(removal));
+        changes.extend(bases.into_iter().map(AdoptedChange::AddChunk));
+        changes.extend(self.job.streams.iter().filter_map(|stream| self.trim_of(stream, &streams)));
+        // If a replacement is missing, the dropped chunks stay listed, so that `millrace tier verify` reports them.
+        changes.extend(dropped.iter().filter(|_| has_found_all).filter_map(removal));
+        Ok(changes)
+    }
+
+    /// Continues after the chunk IDs that earlier attempts have used.
+    async fn skip_used_ids(&mut self) -> Result<(), TierError> {
+        let objects = self.store.list_chunks(self.job.leader.group).await?;
+        let used = objects.iter().filter(|(id, _)| id.term == self.next_id.term).map(|(id, _)| id.number);
+        self.next_id.number = used.max().unwrap_or(0) + 1;
+        Ok(())
+    }
+
+    /// Finds the records that are in none of the `safe` chunks.
+    async fn find_holes(&mut self, safe: &[Chunk]) -> Result<(), TierError> {
+        for (id, seq_nums) in self.job.streams.iter().flat_map(stored_ranges) {
+            self.holes.push(id, seq_nums);
+        }
+        for batch in safe.chunks(INDEXES_MAX) {
+            self.read_indexes(batch).await?.iter().for_each(|(_, rows)| self.holes.fill_rows(rows));
+        }
+        self.listed.extend(safe);
+        Ok(())
+    }
+
+    /// Lists or copies the chunks of the lost history that fill holes. Returns false if one of them is unreadable.
+    async fn take_replacements(&mut self, unknown: &[Chunk]) -> Result<bool, TierError> {
+        let starts: BTreeMap<_, _> =
+            self.job.streams.iter().flat_map(stored_ranges).map(|(id, seq_nums)| (id, seq_nums.start)).collect();
+        let mut has_found_all = true;
+        for batch in unknown.chunks(INDEXES_MAX) {
+            let found = self.read_indexes(batch).await?;
+            has_found_all &= found.len() == batch.len();
+            for (chunk, rows) in found {
+                if !rows.iter().any(|row| self.holes.needs(row)) {
+                    continue;
+                }
+                if rows.iter().all(|row| starts.get(&row.key.stream).is_some_and(|start| self.fits(row, *start))) {
+                    self.listed.push(chunk);
+                } else {
+                    let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
+                    let select = |stream, seq_nums| FrameCopy::into_holes(&self.holes, stream, seq_nums);
+                    let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
+                    let copy = self.store_copy(copy).await?;
+                    self.listed.extend(copy);
+                }
+                self.holes.fill_rows(&rows);
+            }
+        }
+        Ok(has_found_all)
+    }
+
+    /// Returns true if every record of a row is either trimmed, that is below `start`, or in a hole.
+    fn fits(&self, row: &Row, start: u64) -> bool {
+        let live = row.key.first_seq_num.max(start)..row.end_seq_num;
+        live.is_empty() || self.holes.within(row.key.stream, live.clone()).next() == Some(live)
+    }
+
+    /// Keeps the dropped chunks that still exist, and whose records are nowhere else.
+    async fn keep_needed(&mut self, dropped: &[Chunk]) -> Result<(), TierError> {
+        for batch in planted!(dropped, RecoveryTrimsByAbsence => &dropped[..0]).chunks(INDEXES_MAX) {
+            for (chunk, rows) in self.read_indexes(batch).await? {
+                if rows.iter().any(|row| self.holes.needs(row)) {
+                    self.holes.fill_rows(&rows);
+                    self.listed.push(chunk);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the compacted records of the remaining holes from the bases in `chunks`, and returns the copies.
+    async fn copy_bases(
+        &mut self,
+        streams: &CatalogStreams<'_>,
+        chunks: &[Chunk],
+        dropped: &[Chunk],
+    ) -> Result<Vec<Chunk>, TierError> {
+        self.drop_records_without_pages(streams).await?;
+        let mut targets = BTreeMap::<StreamId, Vec<StreamId>>::new();
+        for stream in self.job.streams.iter() {
+            for (part, compacted) in base_ranges(streams, stream.id) {
+                let has_holes = |id: &StreamId| self.holes.within(*id, compacted.clone()).next().is_some();
+                let ids = stored_ranges(stream).map(|(id, _)| id).filter(|id| *id != part).filter(has_holes);
+                ids.for_each(|id| targets.entry(part).or_default().push(id));
+            }
+        }
+        let targets_of = |part| targets.get(&part).into_iter().flatten().copied();
+        let mut copies = Vec::new();
+        for batch in chunks.chunks(INDEXES_MAX).filter(|_| !targets.is_empty()) {
+            for (chunk, mut rows) in self.read_indexes(batch).await? {
+                rows.retain(|row| targets.contains_key(&row.key.stream));
+                if rows.is_empty() {
+                    continue;
+                }
+                let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
+                let select = |part, seq_nums: Range<u64>| {
+                    let copies = targets_of(part).filter_map(|id| FrameCopy::into_holes(&self.holes, id, seq_nums.clone()));
+                    copies.collect::<Vec<_>>()
+                };
+                let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
+                copies.extend(self.store_copy(copy).await?);
+                for row in &rows {
+                    targets_of(row.key.stream).for_each(|id| self.holes.fill(id, &seq_nums_of(row)));
+                }
+            }
+        }
+        // A read searches the chunks near the original arrival of its records, and a base has the time of its pass.
+        let oldest_s = dropped.iter().map(|chunk| chunk.arrived_s.0).min().unwrap_or(u32::MAX);
+        copies.iter_mut().for_each(|copy| copy.arrived_s.0 = copy.arrived_s.0.min(oldest_s));
+        Ok(copies)
+    }
+
+    /// Widens the holes of each transactional stream that a base will fill to all its earlier records, and rewrites the
+    /// chunks that have those. A hole may have held the marker that lists which of them are aborted.
+    async fn drop_records_without_pages(&mut self, streams: &CatalogStreams<'_>) -> Result<(), TierError> {
+        let mut replaced = Holes::default();
+        let mut is_needed = false;
+        for stream in self.job.streams.iter().filter(|stream| stream.has_aborted_pages) {
+            let compacted_end = base_ranges(streams, stream.id).map(|(_, seq_nums)| seq_nums.end).max().unwrap_or(0);
+            if let Some(last) = self.holes.within(stream.id, 0..compacted_end).last() {
+                replaced.push(stream.id, stream.stored.start..last.end);
+                self.holes.widen(stream.id, stream.stored.start..last.end);
+                is_needed = true;
+            }
+        }
+        if !is_needed {
+            return Ok(());
+        }
+        for batch in self.listed.clone().chunks(INDEXES_MAX) {
+            for (chunk, rows) in self.read_indexes(batch).await? {
+                if rows.iter().any(|row| replaced.needs(row)) {
+                    let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
+                    let select = |stream, seq_nums| FrameCopy::outside_holes(&replaced, stream, seq_nums);
+                    let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
+                    let copy = self.store_copy(copy).await?;
+                    self.listed.retain(|listed| listed.id != chunk.id);
+                    self.listed.extend(copy);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the trim that removes the holes of a stream, as far as the lost history has removed those records.
+    fn trim_of(&self, stream: &SurvivingStream, streams: &CatalogStreams<'_>) -> Option<AdoptedChange> {
+        let newer = streams.get(&stream.id).filter(|newer| newer.lifecycle == Lifecycle::Active);
+        let removed_end = newer.map_or(u64::MAX, |newer| newer.first_seq_num());
+        let holes = stored_ranges(stream).flat_map(|(id, _)| self.holes.within(id, 0..removed_end));
+        let up_to = holes.map(|hole| hole.end).max()?;
+        Some(AdoptedChange::Trim { stream: stream.id, name: stream.name.clone(), up_to })
+    }
+
+    /// Reads the rows of chunks, and omits those that are missing or corrupt.
+    async fn read_indexes(&self, chunks: &[Chunk]) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+        let wanted = chunks.iter().map(|chunk| (chunk.id, chunk.bytes)).collect();
+        let mut found = self.store.read_indexes(self.job.leader.group, wanted).await?;
+        // The order of the responses must not change the result.
+        found.sort_unstable_by_key(|(chunk, _)| chunk.id);
+        Ok(found)
+    }
+
+    async fn store_copy(&mut self, copy: Option<(Chunk, Vec<u8>)>) -> Result<Option<Chunk>, TierError> {
+        let Some((chunk, object)) = copy else { return Ok(None) };
+        (self.upload)(chunk.id, object).await?;
+        self.next_id.number += 1;
+        Ok(Some(chunk))
+    }
+}
+
+fn ids_of<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> BTreeSet<ChunkId> {
+    chunks.into_iter().map(|chunk| chunk.id).collect()
+}
+
+/// Returns the parts of a stream's base and the stream itself, each with the records that it stores.
+fn stored_ranges(stream: &SurvivingStream) -> impl Iterator<Item = (StreamId, Range<u64>)> {
+    stream.parts.iter().cloned().chain([(stream.id, stream.stored.clone())])
+}
+
+/// Returns the parts of a stream's base in the lost history, each with its sequence numbers.
+fn base_ranges(streams: &CatalogStreams<'_>, id: StreamId) -> impl Iterator<Item = (StreamId, Range<u64>)> {
+    streams.get(&id).and_then(|stream| stream.base.as_deref()).into_iter().flat_map(|link| link.ranges())
+}
+
+/// The number of chunks whose indexes are in memory at once.
+const INDEXES_MAX: usize = 32;

@@ -1,0 +1,80 @@
+//! The claims and basins that the tier has, and a rewound group may lack.
+//!
+//! A claim is in a catalog or a note before its stream accepts an append. A claim whose stream has since been deleted
+//! is harmless, because the next request for its name releases it.
+
+use std::collections::BTreeMap;
+
+use model::GroupId;
+use model::lineage::restores_between;
+use tiering::TierError;
+use tiering::inventory::InventoryStore;
+
+use crate::log::tier_job::{AdoptedChange, AdoptedClaim, AdoptionJob};
+use crate::shard::checkpoint::page::SnapshotPage;
+use crate::shard::recovery::restore::{decode_catalog, keep_newest};
+use crate::stream::state::Lifecycle;
+use crate::stream::table::generation_of;
+
+/// Returns the claims in a group's newest catalog, which was written in `catalog_term`, and in the notes after it.
+pub(super) async fn find_claims(
+    job: &AdoptionJob,
+    store: &impl InventoryStore,
+    catalog_term: u64,
+    catalog: SnapshotPage,
+) -> Result<Vec<AdoptedChange>, TierError> {
+    let catalog_index = catalog.group.map_or(0, |row| row.applied_index);
+    let mut rows = catalog.rows;
+    for note in read_notes(store, job.leader.group, |term| restores_between(term, catalog_term) == 0).await? {
+        rows.extend(note.rows.into_iter().filter(|(as_of, _)| *as_of > catalog_index));
+    }
+    keep_newest(&mut rows);
+    let own: BTreeMap<_, _> = job.streams.iter().map(|stream| ((stream.basin, &stream.name), stream)).collect();
+    let mut claims = Vec::new();
+    for (_, row) in rows.iter().filter(|(_, row)| row.lifecycle == Lifecycle::Active) {
+        let Some(class_group) = row.config.claimed_by() else { continue };
+        let rival = own.get(&(row.basin, &row.name));
+        // Generations order the streams of one history only. After an abandonment, the local stream keeps its name.
+        let is_newer = |id| job.rewind.kept.is_some() && generation_of(row.id) >= generation_of(id);
+        if rival.is_none_or(|rival| rival.claimed_by != Some(class_group) && is_newer(rival.id)) {
+            claims.push(AdoptedChange::Claim(AdoptedClaim {
+                basin: row.basin,
+                name: row.name.clone(),
+                class_group,
+                created_ms: row.created_ms,
+                create_token: row.request_key,
+                holder: row.holder,
+                replaces: rival.map(|rival| rival.id),
+            }));
+        }
+    }
+    Ok(claims)
+}
+
+/// Returns the basins in the newest catalog of group 0, and the later ones in the notes of all groups, in the order of
+/// their creation. The leader skips those that it has known.
+pub(super) async fn find_basins(
+    store: &impl InventoryStore,
+    catalog: SnapshotPage,
+) -> Result<Vec<AdoptedChange>, TierError> {
+    let known_id = catalog.known_basin_id.unwrap_or(0);
+    let mut basins = BTreeMap::new();
+    for group in store.list_groups().await?.into_iter().filter(|group| !group.is_class_group()) {
+        let noted = read_notes(store, group, |_| true).await?.into_iter().flat_map(|note| note.basins);
+        basins.extend(noted.filter(|(info, _)| info.id.0 > known_id).map(|(info, _)| (info.id, info)));
+    }
+    // A note has only the name of a basin, and the catalog also its settings.
+    basins.extend(catalog.basins.into_iter().map(|(info, _)| (info.id, info)));
+    Ok(basins.into_values().map(AdoptedChange::Basin).collect())
+}
+
+/// Reads the intact notes of a group whose terms are wanted.
+async fn read_notes(
+    store: &impl InventoryStore,
+    group: GroupId,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Result<Vec<SnapshotPage>, TierError> {
+    let (_, notes) = store.list_catalogs(group).await?;
+    let names = notes.into_iter().filter(|note| is_wanted(note.term)).map(|note| note.name).collect();
+    Ok(store.read(names).await?.iter().filter_map(|(_, bytes)| decode_catalog(group, bytes).ok()).collect())
+}

@@ -1,0 +1,127 @@
+//! Uploads catalogs, and deletes the catalogs and notes that they supersede.
+//!
+//! One listing precedes each upload. It shows whether another leader has written a catalog, and what to delete later.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use engine::driver::TierRequest;
+use engine::event::{CatalogPart, TierDone};
+use model::lineage::{awaits_confirmation, needs_renewal};
+use model::{GroupId, ShardId};
+use tiering::bucket::{Bucket, BufWriter};
+use tiering::failures::Operation;
+use tiering::inventory::{CatalogObject, superseded_catalogs};
+use tiering::{TierError, catalog_name};
+use tokio::io::AsyncWriteExt;
+
+use super::TierContext;
+use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+
+/// The catalog upload in progress for each shard.
+pub(crate) type CatalogWriters = Mutex<BTreeMap<ShardId, CatalogWriter>>;
+
+/// An unfinished catalog upload.
+pub(crate) struct CatalogWriter {
+    /// Identifies late parts from an earlier run of a storage-class shard.
+    term: u64,
+    writer: BufWriter,
+    earlier: Folder,
+}
+
+/// The catalogs and the notes of a group in one bucket, each newest first.
+type Folder = (Vec<CatalogObject>, Vec<CatalogObject>);
+
+impl TierContext {
+    pub(crate) async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
+        let CatalogPart { group, index, term, .. } = part;
+        let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
+        request.complete(TierDone::CatalogWritten(written.as_ref().map(drop).map_err(TierError::clone)));
+        if let Ok(Some(folder)) = written {
+            // If this fails, the clean-up after the next catalog deletes the objects.
+            let _ = self.guarded(self.delete_old_catalogs(group, index, term, folder)).await;
+        }
+    }
+
+    /// Uploads the next part of a catalog. After the last part, returns the group's objects including the new one.
+    async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<Option<Folder>, TierError> {
+        let CatalogPart { group, index, term, is_first, is_last, .. } = part;
+        let bucket = self.read_cache.bucket();
+        let in_progress = self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
+        let mut upload = match in_progress.filter(|upload| !is_first && upload.term == term) {
+            Some(upload) => upload,
+            None if is_first => {
+                let earlier = bucket.list_catalogs(group).await?;
+                part.check_order(&earlier.0)?;
+                CatalogWriter { term, writer: bucket.write_catalog(group, index, term), earlier }
+            }
+            None => {
+                return Err(TierError::Unavailable("the earlier parts of the catalog upload are missing".to_owned()));
+            }
+        };
+        let put = upload.writer.put(part.bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
+        put.map_err(|error| TierError::Unavailable(error.to_string()))?;
+        if !is_last {
+            self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, upload);
+            return Ok(None);
+        }
+        let completed = bucket.monitor().record(Operation::Put, upload.writer.shutdown().await);
+        completed.map_err(|error| TierError::Unavailable(error.to_string()))?;
+        let (mut catalogs, notes) = upload.earlier;
+        let name = catalog_name(group, index, term);
+        catalogs.retain(|earlier| earlier.name != name);
+        let position = catalogs.partition_point(|earlier| (earlier.term, earlier.index) > (term, index));
+        catalogs.insert(position, CatalogObject { name, index, term, age: Duration::ZERO });
+        Ok(Some((catalogs, notes)))
+    }
+
+    /// Deletes a group's superseded objects in the tier, whose `folder` is known, and in the Express buckets.
+    async fn delete_old_catalogs(self: &Arc<Self>, group: GroupId, index: u64, term: u64, folder: Folder) -> Result<(), TierError> {
+        self.delete_superseded(self.read_cache.bucket(), group, index, term, folder).await?;
+        for zone in self.express.buckets() {
+            // Skip a zone that is unreachable.
+            let Ok(folder) = zone.list_catalogs(group).await else { continue };
+            self.delete_superseded(zone, group, index, term, folder).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the superseded catalogs in one bucket, and the notes that the catalog at `index` covers.
+    ///
+    /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
+    /// yet.
+    async fn delete_superseded(
+        self: &Arc<Self>,
+        bucket: &Bucket,
+        group: GroupId,
+        index: u64,
+        term: u64,
+        (catalogs, notes): Folder,
+    ) -> Result<(), TierError> {
+        let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
+        let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
+        let notes = notes.into_iter().filter(|note| {
+            note.index <= index && note.age >= self.notes_age && !awaits_confirmation(note.term, term, confirmed_term)
+        });
+        let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
+        let delete = |name: String| {
+            let context = Arc::clone(self);
+            let bucket = bucket.clone();
+            // Ignore a failed deletion, because a leftover object is harmless.
+            async move { context.delete_object(&bucket, &name).await.or(Ok(())) }
+        };
+        for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await.map(drop)
+    }
+
+    /// Returns the group's confirmed term, and advances it first if many elections and no restore have followed it.
+    async fn renew_confirmed_term(&self, group: GroupId, term: u64) -> Result<u64, TierError> {
+        let bucket = self.read_cache.bucket();
+        let confirmed_term = bucket.confirmed_term(group).await?;
+        if !needs_renewal(confirmed_term, term) {
+            return Ok(confirmed_term);
+        }
+        bucket.confirm_restore(group, term).await?;
+        Ok(term)
+    }
+}

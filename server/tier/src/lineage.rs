@@ -1,0 +1,50 @@
+//! The jobs that compare a group's log with the history in the tier (ADRs 0088 and 0098).
+
+use std::sync::Arc;
+
+use engine::driver::TierRequest;
+use engine::event::{Abandonment, AdoptedChange, AdoptionJob, History, HistoryCheck, LeaderId, TierDone};
+use tiering::chunk_name;
+
+use super::TierContext;
+use crate::listing::BucketStore;
+
+impl TierContext {
+    pub(crate) async fn check_history(self: Arc<Self>, check: HistoryCheck, request: TierRequest) {
+        let _permit = self.check_permits.acquire().await;
+        let bucket = Arc::new(self.read_cache.bucket().clone());
+        // The check of the owner keeps an unmounted directory from passing for a tier without another history.
+        let result = self.checked_upload(check.perform(&BucketStore(&bucket))).await;
+        if let Ok(History::Foreign { term }) = result {
+            let LeaderId { group, term: own_term } = check.leader;
+            tracing::info!(raft_group = group.0, term, own_term, "the tier has objects that this leader's log lacks");
+        }
+        request.complete(TierDone::HistoryChecked(check.leader, result));
+    }
+
+    pub(crate) async fn read_abandonment(self: Arc<Self>, leader: LeaderId, request: TierRequest) {
+        let order = self.read_cache.bucket().abandonment().await;
+        let order = order.map(|order| order.map(|(term, skipped_count)| Abandonment { term, skipped_count }));
+        request.complete(TierDone::AbandonmentRead(leader, order));
+    }
+
+    pub(crate) async fn adopt(self: Arc<Self>, job: AdoptionJob, request: TierRequest) {
+        let _memory = self.chunk_memory.acquire_for_merge().await;
+        let group = job.leader.group;
+        let bucket = Arc::new(self.read_cache.bucket().clone());
+        let store = BucketStore(&bucket);
+        let upload = |id, object: Vec<u8>| {
+            self.upload_limiter.run(self.uploader.create(chunk_name(group, id), object.into(), request.io_limit.clone()))
+        };
+        let result = self.guarded(job.perform(&store, self.packing.compression, upload)).await;
+        if let Err(error) = &result {
+            tracing::warn!(raft_group = group.0, %error, "a recovery is waiting for the tier; retrying");
+        }
+        for change in result.iter().flatten() {
+            if let AdoptedChange::Trim { name, up_to, .. } = change {
+                tracing::warn!(raft_group = group.0, stream = %name, up_to, "trimming records whose chunks are gone");
+            }
+        }
+        request.complete(TierDone::Adopted(job.leader, result));
+    }
+}
