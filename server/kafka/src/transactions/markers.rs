@@ -174,12 +174,7 @@ async fn live_topic(
     Ok(find())
 }
 
-pub(super) async fn write_to_group(
-    services: &Services,
-    basin: &BasinInfo,
-    id: &str,
-    marker: Marker,
-) -> Result<(), Failure> {
+async fn write_to_group(services: &Services, basin: &BasinInfo, id: &str, marker: Marker) -> Result<(), Failure> {
     // A group with an invalid ID cannot have offsets.
     let Ok(key) = GroupKey::new(basin.id, id) else { return Ok(()) };
     let group = services.router.group(Slot::of_consumer_group(&basin.name, id));

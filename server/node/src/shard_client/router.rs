@@ -156,6 +156,12 @@ impl Router {
         self.routes.group(slot)
     }
 
+    /// Returns the assignment of slots to Raft groups.
+    #[must_use]
+    pub const fn routes(&self) -> &Routes {
+        &self.routes
+    }
+
     /// Returns all shards.
     pub fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.routes.shards().into_iter()
