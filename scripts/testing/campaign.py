@@ -33,6 +33,8 @@ MODES = [
     "--operator scale --nodes 12 --tier --kafka --minutes 2",
     "--operator recover --minutes 2",
     "--operator recover --tier --multi-shard --minutes 2",
+    "--operator recover --kafka --tier --minutes 2",
+    "--operator recover --kafka --consumers --minutes 2",
     "--operator backups --minutes 1",
     "--operator backups --tier --minutes 1",
     "--operator drives --minutes 2",

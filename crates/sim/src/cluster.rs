@@ -37,6 +37,7 @@ use self::network::Delivery;
 use self::node::ClusterNode;
 use self::oracle::ClusterOracle;
 use self::readers::TailingReader;
+use self::rewind_task::RewindDriver;
 use self::scale::ZoneOutage;
 use self::scenario::{Procedure, Scenario};
 use self::seeds::ClusterCounts;
@@ -81,6 +82,8 @@ mod process;
 mod races;
 mod readers;
 mod report;
+mod rewind_task;
+mod rewinds;
 mod scale;
 pub(crate) mod scenario;
 mod seeds;
@@ -157,6 +160,8 @@ enum Actor {
     LogFiller,
     /// All Kafka clients.
     Kafka,
+    /// Marks the knowledge of the oracles, for a later rewind.
+    Marks,
     Faults,
     Operator(Procedure),
 }
@@ -246,8 +251,8 @@ struct Cluster {
     kafka: Option<KafkaWorkload>,
     /// The node of each recent connection of a Kafka client, oldest first.
     kafka_connections: VecDeque<(crate::kafka::Connection, usize)>,
-    /// The last applied entry of each group when the Kafka clients stopped, if they did so for a recovery.
-    kafka_end: BTreeMap<GroupId, u64>,
+    /// The task of each node that ends transactions after a rewind.
+    rewind_drivers: BTreeMap<usize, RewindDriver>,
     consumers: Option<Box<ConsumerWorkload>>,
     standard: Option<Box<StandardStreams>>,
     /// The streams that the consumers have followed, once those have stopped.
@@ -303,7 +308,7 @@ impl Cluster {
             log_filler: None,
             kafka: None,
             kafka_connections: VecDeque::new(),
-            kafka_end: BTreeMap::new(),
+            rewind_drivers: BTreeMap::new(),
             consumers: None,
             standard: None,
             followed_streams: Vec::new(),
@@ -400,6 +405,7 @@ impl Cluster {
             Actor::StreamChurner => self.drive_churner(),
             Actor::LogFiller => self.drive_log_filler(),
             Actor::Kafka => self.drive_kafka(),
+            Actor::Marks => self.drive_marks(),
             Actor::Faults => self.drive_faults(),
             Actor::Operator(procedure) => self.drive_operator(procedure),
         }

@@ -12,6 +12,9 @@
 //! - no producer ID is issued twice, and a deleted basin leaves no groups behind;
 //! - compaction follows the rules in [`compacted`];
 //! - transactions follow the rules in [`transactions`], and the consumer group protocol those in [`consumer_group`].
+//!
+//! The clients stay active when a group is [rewound](KafkaWorkload::rewind). The rules then hold for everything that
+//! the group has kept, and for everything that follows.
 
 mod admin;
 pub(crate) mod compacted;
@@ -26,7 +29,8 @@ pub(crate) mod transactions;
 use std::collections::BTreeSet;
 
 use engine::event::{BasinInfo, Op, Reply};
-use model::{Failure, Routes, Unavailable};
+use engine::tasks::rewinds::BasinPartitions;
+use model::{Failure, GroupId, Rejected, Routes, Unavailable};
 
 use self::admin::{Admin, AdminCall};
 use self::compaction::{CompactionCall, CompactionWorkload};
@@ -36,6 +40,7 @@ use self::group::{GroupCall, GroupHistory};
 use self::partition::{PartitionHistory, ReadCall};
 use self::producer::{Producer, ProducerCall};
 use self::transactions::{TransactionCounts, TransactionWorkload, WorkloadCall};
+use crate::rewind::Rewind;
 use crate::rng::Rng;
 use crate::violation::ScenarioViolation;
 
@@ -53,6 +58,9 @@ pub(crate) struct KafkaWorkload {
     transactions: TransactionWorkload,
     consumer_group: GroupWorkload,
     phase: WorkloadPhase,
+    /// The time at which the partitions are next created, once a group may have started empty. In a server, the topic
+    /// reconciler does that.
+    create_at_us: Option<u64>,
 }
 
 /// The phase of a run, which determines the behaviour of the clients.
@@ -77,8 +85,8 @@ pub(crate) enum Call {
     Offsets(usize, GroupCall),
     /// A read of a partition by a client outside any group.
     Read(usize, ReadCall),
-    /// A trim, whose outcome does not matter.
-    Trim,
+    /// A trim or the creation of a partition, whose outcome does not matter.
+    Unchecked,
 }
 
 /// A sequence of requests that must all reach the same node.
@@ -120,6 +128,7 @@ impl KafkaWorkload {
             transactions: TransactionWorkload::new(seed, routes, basin),
             consumer_group: GroupWorkload::new(seed, routes, basin),
             phase: WorkloadPhase::Running,
+            create_at_us: None,
         }
     }
 
@@ -152,6 +161,11 @@ impl KafkaWorkload {
         requests.extend(transactional.into_iter().map(|(call, op)| (Call::Transactions(call), op)));
         let members = self.consumer_group.poll(now_us, is_running);
         requests.extend(members.into_iter().map(|(call, op)| (Call::Member(call), op)));
+        if self.create_at_us.is_some_and(|at_us| at_us <= now_us) {
+            self.create_at_us = Some(now_us + CREATE_INTERVAL_US);
+            let creations = self.setup_ops().into_iter().filter(|op| matches!(op, Op::EnsureStream { .. }));
+            requests.extend(creations.map(|op| (Call::Unchecked, op)));
+        }
         requests
     }
 
@@ -166,6 +180,8 @@ impl KafkaWorkload {
 
     /// Checks a reply, and passes it to its client.
     pub(crate) fn on_reply(&mut self, call: Call, reply: Reply) -> Result<(), ScenarioViolation> {
+        let is_awaiting_creation = self.create_at_us.is_some() && is_stream_missing(&reply);
+        let reply = if is_awaiting_creation { Reply::Failed(Unavailable::NotLeader.into()) } else { reply };
         let Self { rng, partitions, groups, producer_ids, producers, consumers, admin, .. } = self;
         match call {
             Call::Producer(at, call) => producers[at].on_reply(call, reply, partitions, producer_ids, rng),
@@ -176,12 +192,49 @@ impl KafkaWorkload {
             Call::Compaction(call) => self.compaction.on_reply(call, reply),
             Call::Transactions(call) => self.transactions.on_reply(call, reply),
             Call::Member(call) => self.consumer_group.on_reply(call, reply),
-            Call::Trim => Ok(()),
+            Call::Unchecked => Ok(()),
         }
     }
 
-    pub(crate) const fn phase(&self) -> WorkloadPhase {
-        self.phase
+    /// Sends the bursts of aborted transactions to the compacted partition. Call this before the first poll.
+    pub(crate) fn abort_in_compacted_partition(&mut self) {
+        self.transactions.abort_in_compacted_partition();
+    }
+
+    /// Returns the group of the compacted partition that receives transactions.
+    pub(crate) fn compacted_group(&self) -> GroupId {
+        self.transactions.compacted_group()
+    }
+
+    pub(crate) fn transactional_partitions(&self) -> BasinPartitions {
+        self.transactions.partitions()
+    }
+
+    /// Marks the knowledge of all histories. `written_index` returns the highest index that a group has had.
+    pub(crate) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        self.partitions.iter_mut().for_each(|partition| partition.mark(written_index));
+        self.groups.iter_mut().for_each(|group| group.mark(written_index));
+        self.compaction.mark(written_index);
+        self.transactions.mark(written_index);
+    }
+
+    /// Forgets what a group may lose. Call this before the group serves again, and [`Self::on_rewinds_handled`] later.
+    pub(crate) fn rewind(&mut self, rewind: Rewind) {
+        self.partitions.iter_mut().for_each(|partition| partition.rewind(rewind));
+        self.producers.iter_mut().for_each(|producer| producer.rewind(rewind, &self.partitions));
+        self.groups.iter_mut().for_each(|group| group.rewind(rewind));
+        self.admin.on_rewind();
+        self.compaction.rewind(rewind);
+        self.transactions.rewind(rewind);
+        self.consumer_group.rewind(rewind);
+        if rewind.index == 0 {
+            self.create_at_us = Some(0);
+        }
+    }
+
+    /// Notes that the transactions which the rewinds have left open are ended, so no further producer is fenced.
+    pub(crate) const fn on_rewinds_handled(&mut self) {
+        self.transactions.on_rewinds_handled();
     }
 
     pub(crate) fn set_phase(&mut self, phase: WorkloadPhase) {
@@ -246,7 +299,7 @@ impl KafkaWorkload {
                 let (call, op) = partitions[partition].read_random(rng);
                 Some((Call::Read(partition, call), op))
             }
-            17 if rng.one_in(20) => Some((Call::Trim, partitions[partition].trim_op(rng))),
+            17 if rng.one_in(20) => Some((Call::Unchecked, partitions[partition].trim_op(rng))),
             18..21 => {
                 let (call, op) = admin.next_request(rng);
                 Some((Call::Admin(call), op))
@@ -290,11 +343,21 @@ pub(crate) fn transient_failure(reply: &Reply) -> Option<&Unavailable> {
     if let Reply::Failed(Failure::Unavailable(cause)) = reply { Some(cause) } else { None }
 }
 
+fn is_stream_missing(reply: &Reply) -> bool {
+    let is_missing = |failure: &Failure| matches!(failure, Failure::Rejected(Rejected::StreamNotFound(..)));
+    if let Reply::Watched(statuses) = reply {
+        return statuses.iter().any(|status| status.as_ref().is_err_and(is_missing));
+    }
+    matches!(reply, Reply::Failed(failure) if is_missing(failure))
+}
+
 /// The interval between two polls.
 pub(crate) const POLL_US: u64 = 5_000;
 
 /// The largest difference between the wall clocks of two simulated nodes.
 const CLOCK_SKEW_MS: u64 = 2_000;
+
+const CREATE_INTERVAL_US: u64 = 500_000;
 
 const PARTITIONS: usize = 3;
 const GROUPS: usize = 3;

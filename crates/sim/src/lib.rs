@@ -21,6 +21,7 @@ mod plan;
 mod profile;
 mod recovered_shard;
 mod restore;
+mod rewind;
 mod rng;
 mod run;
 mod single_node;

@@ -9,11 +9,12 @@ use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::BasinConfig;
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamName, Unavailable};
 
-use super::scenario::{Procedure, STREAMS};
+use super::scenario::STREAMS;
 use super::worker::Destination;
 use super::{Actor, Cluster, PendingClusterRequest, to_usize};
 use crate::kafka::transient_failure;
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
+use crate::rewind::Marks;
 use crate::violation::{ScenarioViolation, violation};
 
 /// The client's knowledge at the time that it sent a request.
@@ -58,19 +59,18 @@ pub(super) struct StreamOutcomes {
     pub(super) fenced: BTreeMap<Attempt, FencingToken>,
     /// The latest lease known to any client.
     pub(super) lease: KnownLease,
+    pub(super) lease_marks: Marks<KnownLease>,
     /// Generations of all leases granted to clients.
     pub(super) leases: BTreeSet<u64>,
 }
 
 impl Cluster {
     pub(super) fn start_clients(&mut self) {
-        // A group that is recovered from a lost quorum may forget a lease.
-        let leases_count = if self.scenario.has(Procedure::Recover) { 0 } else { LEASE_CLIENTS };
         self.sessions = (0..SESSIONS).map(|_| self.new_session()).collect();
         self.readers = (0..READERS).map(|at| self.new_reader(at)).collect();
-        self.lease_clients = (0..leases_count).map(|at| self.new_lease_client(at)).collect();
+        self.lease_clients = (0..LEASE_CLIENTS).map(|at| self.new_lease_client(at)).collect();
         let clients = (0..CLIENTS).map(Actor::Client).chain((0..SESSIONS).map(Actor::Session));
-        let clients = clients.chain((0..leases_count).map(Actor::LeaseClient)).chain((0..READERS).map(Actor::Reader));
+        let clients = clients.chain((0..LEASE_CLIENTS).map(Actor::LeaseClient)).chain((0..READERS).map(Actor::Reader));
         clients
             .chain([Actor::TokenIssuer, Actor::StreamChurner, Actor::LogFiller])
             .for_each(|actor| self.schedule_actor(actor, 1_000));

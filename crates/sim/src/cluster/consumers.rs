@@ -134,11 +134,19 @@ impl Cluster {
         })
     }
 
-    /// Releases a group from what it has done after an entry, and ends all sessions.
+    /// Releases a group from what it has done after an entry. The members of named consumers keep their sessions.
     pub(super) fn rewind_consumers(&mut self, group: GroupId, index: u64) {
         let Some(mut workload) = self.consumers.take() else { return };
-        workload.close_sessions(self, |_| true);
+        workload.close_sessions(self, |session| session.member().is_none());
         workload.history.rewind(group, |attempts| self.kept_end(attempts, index));
+        self.consumers = Some(workload);
+    }
+
+    /// Ends all sessions after a loss. A group that has kept its quorum after all then delivers the records again whose
+    /// cursors the clients have forgotten.
+    pub(super) fn close_consumer_sessions(&mut self) {
+        let Some(mut workload) = self.consumers.take() else { return };
+        workload.close_sessions(self, |_| true);
         self.consumers = Some(workload);
     }
 

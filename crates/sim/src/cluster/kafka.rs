@@ -23,7 +23,10 @@ impl Cluster {
             holder: Holder::ANONYMOUS,
         })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
-        let workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info);
+        let mut workload = KafkaWorkload::new(self.rng.below(u64::MAX), &self.routes, &info);
+        if self.scenario.has_rewinds() {
+            workload.abort_in_compacted_partition();
+        }
         for op in workload.setup_ops() {
             self.send_with_retries(&op)?;
         }
@@ -34,7 +37,10 @@ impl Cluster {
 
     pub(super) fn drive_kafka(&mut self) {
         self.schedule_actor(Actor::Kafka, POLL_US);
-        self.drive_compactors();
+        if !self.is_compaction_paused() {
+            self.drive_compactors();
+        }
+        self.drive_rewind_tasks();
         let Some(workload) = &mut self.kafka else { return };
         for (call, op) in workload.poll(self.now_us) {
             let node = self.connect(call.connection(), op.replica_group().expect("a Kafka request belongs to a group"));
@@ -79,31 +85,9 @@ impl Cluster {
         self.on_kafka_reply(call, reply).expect("an unknown outcome violates no rule");
     }
 
-    /// Lets the clients finish their work after a quarter of the run, because they accept no loss of records. Returns
-    /// true once they have stopped, and `kafka_end` has the entries that a recovery must keep.
-    pub(super) fn stop_kafka_early(&mut self) -> bool {
-        let Some(workload) = self.kafka.as_mut().filter(|_| self.kafka_end.is_empty()) else { return true };
-        let is_open = |it: &PendingClusterRequest| matches!(it, PendingClusterRequest::Kafka(it) if !it.is_long_poll());
-        match workload.phase() {
-            WorkloadPhase::Running if self.now_us > self.scenario.minutes * 60_000_000 / 4 => {
-                workload.set_phase(WorkloadPhase::Settling);
-            }
-            WorkloadPhase::Settling if workload.unfinished_work().is_none() => {
-                workload.set_phase(WorkloadPhase::Stopped);
-            }
-            WorkloadPhase::Stopped if !self.pending.values().any(is_open) => {
-                self.kafka_end = self.groups().map(|group| (group, self.oracle.applied_index(group))).collect();
-            }
-            WorkloadPhase::Running | WorkloadPhase::Settling | WorkloadPhase::Stopped => {}
-        }
-        !self.kafka_end.is_empty()
-    }
-
     /// Verifies that the clients finish their work once the faults have ended, and then stops them.
     pub(super) fn finish_kafka(&mut self) -> Result<(), ScenarioViolation> {
-        let Some(workload) = self.kafka.as_mut().filter(|it| it.phase() != WorkloadPhase::Stopped) else {
-            return Ok(());
-        };
+        let Some(workload) = &mut self.kafka else { return Ok(()) };
         workload.set_phase(WorkloadPhase::Settling);
         let until_us = self.now_us + SETTLE_US_MAX;
         while let Some(work) = self.kafka.as_ref().and_then(KafkaWorkload::unfinished_work) {

@@ -5,6 +5,9 @@
 //! time no other client is granted the lease and the holder's token stays current, even across leader changes. No
 //! append is acknowledged with a token whose lease is known to have ended, and no record is stored under a different
 //! token than it was sent with.
+//!
+//! A rewind voids the guarantees of all holders, who do not notice. The lease that the group keeps still fences the
+//! earlier ones, and all rules hold for the grants and renewals that follow.
 
 use engine::event::{LeaseInfo, LeaseRequest, Op, Reply};
 use model::lease::{LeaseDuration, LeaseHolder};
@@ -288,6 +291,29 @@ impl Cluster {
         match valid_throughout.find(|held| Some(held.generation) != generation) {
             Some(held) => Err(violation!("s{stream} reported lease {reported:?}, but the valid lease is {held:?}")),
             None => Ok(()),
+        }
+    }
+
+    /// Forgets the leases of a stream that its group has granted, renewed or released after an entry.
+    pub(super) fn rewind_lease(&mut self, stream: usize, index: u64) {
+        let history = &mut self.streams[stream];
+        let kept = history.lease_marks.rewind(index).copied().unwrap_or_default();
+        let kept_end = history.acked_end;
+        history.lease = kept;
+        history.leases.retain(|generation| *generation <= kept.0);
+        let clients = self.lease_clients.iter_mut().filter(|client| client.stream == stream);
+        clients.filter_map(|client| client.held.as_mut()).for_each(|held| held.until_us = 0);
+        for request in self.pending.values_mut() {
+            if let PendingClusterRequest::Lease(op) = request
+                && self.lease_clients[op.client].stream == stream
+            {
+                op.known_lease = op.known_lease.min(kept);
+                op.acked_before = op.acked_before.min(kept_end);
+            } else if let PendingClusterRequest::Fenced(context, fence) = request
+                && context.stream == stream
+            {
+                fence.has_ended &= kept > (fence.generation, false);
+            }
         }
     }
 

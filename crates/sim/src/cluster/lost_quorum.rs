@@ -1,9 +1,8 @@
 //! The recovery of data groups that have lost their quorum for good (`millrace-sim --operator recover`).
 //!
 //! Most voters of a group die at once, often after another one has fallen behind. Their groups may then lose
-//! acknowledged appends, but only those that no surviving voter had applied. Group 0 keeps its quorum.
-
-use std::collections::BTreeMap;
+//! acknowledged appends, but only those that no surviving voter had applied. Group 0 keeps its quorum. All clients
+//! stay active.
 
 use model::{GroupId, NodeId};
 use replication::control::{ClusterRequest, Group, Recovery, RecoveryMode};
@@ -13,7 +12,7 @@ use super::clients::LONG_STREAM;
 use super::oracle::is_quorum;
 use super::stalled_group::Isolation;
 use super::{Cluster, NodeEvent};
-use crate::payload::Attempt;
+use crate::kafka::KafkaWorkload;
 
 /// The progress of one loss. The lists of numbers are the lost machines.
 #[derive(Debug)]
@@ -21,6 +20,12 @@ pub(super) enum LossStep {
     Serving,
     /// The other operators pause, so that the cluster can become healthy by this time.
     Preparing {
+        until_us: u64,
+    },
+    /// Compaction pauses until this time, so that the compacted partition collects enough aborted transactions for
+    /// pages. Its group is doomed next.
+    Aborting {
+        group: GroupId,
         until_us: u64,
     },
     /// A group loses its quorum once the cluster is healthy after this time. Until then, one voter may be isolated.
@@ -32,7 +37,7 @@ pub(super) enum LossStep {
     Lost(Vec<usize>, Vec<(GroupId, u64)>),
     /// Some group still has a member on these machines.
     Recovering(Vec<usize>),
-    /// One of them runs again, with its old directory.
+    /// One of them runs again, with its old directory, at least until the open transactions have been ended.
     Returned(Vec<usize>),
 }
 
@@ -40,7 +45,7 @@ impl Cluster {
     /// Performs one step. Returns the delay before the next one, in microseconds.
     pub(super) fn continue_loss(&mut self) -> u64 {
         let (next, after_us) = match std::mem::replace(&mut self.loss, LossStep::Serving) {
-            LossStep::Serving if self.has_faults && self.stop_kafka_early() => {
+            LossStep::Serving if self.has_faults => {
                 self.restore_all_nodes();
                 self.mount_drives();
                 (LossStep::Preparing { until_us: self.now_us + PATIENCE_US }, POLL_US)
@@ -48,17 +53,21 @@ impl Cluster {
             LossStep::Preparing { until_us } if self.has_faults && self.now_us < until_us => {
                 (if self.is_ready_for_loss() { self.doom_group() } else { LossStep::Preparing { until_us } }, POLL_US)
             }
+            LossStep::Aborting { group, until_us } if self.has_faults => {
+                let is_due = self.now_us >= until_us;
+                (if is_due { self.isolate_member(group) } else { LossStep::Aborting { group, until_us } }, POLL_US)
+            }
             LossStep::Doomed { group, from_us } if self.has_faults && self.now_us < from_us + PATIENCE_US => {
                 let lost = (self.now_us >= from_us).then(|| self.lose_quorum(group)).flatten();
                 lost.map_or((LossStep::Doomed { group, from_us }, POLL_US), |lost| (lost, LAST_REPLY_US))
             }
             LossStep::Serving => (LossStep::Serving, POLL_US),
-            LossStep::Preparing { .. } | LossStep::Doomed { .. } => {
+            LossStep::Preparing { .. } | LossStep::Aborting { .. } | LossStep::Doomed { .. } => {
                 self.isolation = None;
                 (LossStep::Serving, self.rng.between(3_000_000, 10_000_000))
             }
             LossStep::Lost(lost, kept) => {
-                kept.into_iter().for_each(|(group, index)| self.forget_appends_after(group, index));
+                kept.into_iter().for_each(|(group, index)| self.forget_entries_after(group, index));
                 self.isolation = None;
                 (LossStep::Recovering(lost), POLL_US)
             }
@@ -66,11 +75,13 @@ impl Cluster {
                 self.power_on(lost[0]);
                 (LossStep::Returned(lost), self.rng.between(1_000_000, 5_000_000))
             }
-            step @ LossStep::Recovering(_) => (step, POLL_US),
-            LossStep::Returned(lost) => {
+            LossStep::Returned(lost) if self.are_rewinds_handled() => {
                 lost.into_iter().for_each(|node| self.wipe(node));
+                self.kafka.iter_mut().for_each(KafkaWorkload::on_rewinds_handled);
+                self.close_consumer_sessions();
                 (LossStep::Serving, self.rng.between(3_000_000, 10_000_000))
             }
+            step @ (LossStep::Recovering(_) | LossStep::Returned(_)) => (step, POLL_US),
         };
         self.loss = next;
         after_us
@@ -86,6 +97,10 @@ impl Cluster {
         matches!(self.loss, LossStep::Lost(..) | LossStep::Recovering(_))
     }
 
+    pub(super) const fn is_compaction_paused(&self) -> bool {
+        matches!(self.loss, LossStep::Aborting { .. })
+    }
+
     /// Returns true if all nodes run, all groups are redundant, and group 0 can lose two voters.
     fn is_ready_for_loss(&self) -> bool {
         self.oracle.configuration(GroupId::METADATA).voters().count() == 5
@@ -96,11 +111,19 @@ impl Cluster {
 
     /// Chooses the group that will lose its quorum, and usually lets one of its members fall behind first.
     fn doom_group(&mut self) -> LossStep {
+        if let Some(group) = self.kafka.as_ref().map(KafkaWorkload::compacted_group).filter(|_| self.rng.one_in(2)) {
+            return LossStep::Aborting { group, until_us: self.now_us + ABORTING_US };
+        }
         let any = self.rng.pick(self.routes.data_groups());
         let group = self.rng.pick(&[any, self.target(LONG_STREAM).group]);
         if self.rng.one_in(3) {
             return LossStep::Doomed { group, from_us: self.now_us };
         }
+        self.isolate_member(group)
+    }
+
+    /// Lets one member of a group fall behind, for long enough that the others compact, merge and delete chunks.
+    fn isolate_member(&mut self, group: GroupId) -> LossStep {
         let node = self.rng.pick(&self.member_nodes(group));
         self.note(node, format_args!("falls behind in {group:?}"));
         self.isolation = Some(Isolation { group, recipient: Some(node) });
@@ -116,12 +139,11 @@ impl Cluster {
         let ids: Vec<_> = lost.iter().map(|node| self.nodes[*node].id()).collect();
         let kept: Vec<_> = self.groups().skip(1).filter_map(|it| Some((it, self.kept_index(it, &ids)?))).collect();
         let keeps_controller = is_quorum(self.oracle.configuration(GroupId::METADATA), |id| !ids.contains(&id));
-        let keeps_kafka = kept.iter().all(|(group, index)| self.kafka_end.get(group) <= Some(index));
-        if !self.is_ready_for_loss() || !keeps_controller || !keeps_kafka {
+        if !self.is_ready_for_loss() || !keeps_controller {
             return None;
         }
         lost.iter().for_each(|node| self.power_off(*node));
-        kept.iter().for_each(|(group, index)| self.forget_appends_after(*group, *index));
+        kept.iter().for_each(|(group, index)| self.forget_entries_after(*group, *index));
         Some(LossStep::Lost(lost, kept))
     }
 
@@ -163,38 +185,12 @@ impl Cluster {
             self.schedule_on(node, 0, NodeEvent::Stop);
         }
     }
-
-    /// Releases a group from the appends after an entry. Its clients start again, because sequence numbers may repeat.
-    pub(super) fn forget_appends_after(&mut self, group: GroupId, index: u64) {
-        self.oracle.acknowledged.clear();
-        for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
-            let end = self.kept_end(&self.streams[stream].acked, index);
-            let history = &mut self.streams[stream];
-            history.acked.retain(|first, _| *first < end);
-            history.read.retain(|first, _| *first < end);
-            history.acked_end = end;
-            // The survivor also applies entries that the lost nodes had overwritten.
-            history.rejected.clear();
-            history.inputs.clear();
-            self.restart_sessions(stream);
-            self.restart_readers(stream);
-            self.restart_writers(stream);
-        }
-        self.rewind_consumers(group, index);
-    }
-
-    /// Returns a sequence number that a stream reaches with the entries up to `index`. `attempts` are its known
-    /// batches, by first sequence number.
-    pub(super) fn kept_end(&self, attempts: &BTreeMap<u64, Attempt>, index: u64) -> u64 {
-        let is_kept = |&(first, attempt): &(&u64, &Attempt)| {
-            self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)
-        };
-        attempts.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1)
-    }
 }
 
 const POLL_US: u64 = 500_000;
 /// The time after which the operator gives up waiting for a healthy cluster.
 const PATIENCE_US: u64 = 30_000_000;
+/// The time for about twice as many aborted transactions as a page needs.
+const ABORTING_US: u64 = 16_000_000;
 /// The time in which all replies of a dead node have arrived, even through a paused one.
 const LAST_REPLY_US: u64 = 4_000_000;

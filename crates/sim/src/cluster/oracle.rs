@@ -55,8 +55,8 @@ pub(super) struct ClusterOracle {
 struct GroupHistory {
     /// The term and the node of the leader that was verified last.
     leader: Option<(u64, usize)>,
-    /// The highest index that a replica has applied.
-    applied_index: u64,
+    /// The highest index that a replica has had in its log.
+    written_index: u64,
     /// The committed configurations, by index. It is never empty.
     configurations: BTreeMap<u64, Configuration>,
     /// Every replica that the group has had.
@@ -91,9 +91,9 @@ impl ClusterOracle {
         self.history(group).configurations.values().next_back().expect("every group starts with its initial members")
     }
 
-    /// Returns the highest index that any replica of a group has applied.
-    pub(super) fn applied_index(&self, group: GroupId) -> u64 {
-        self.history(group).applied_index
+    /// Returns the highest index that any replica of a group has had. No reply so far depends on a later entry.
+    pub(super) fn written_index(&self, group: GroupId) -> u64 {
+        self.history(group).written_index
     }
 
     fn history(&self, group: GroupId) -> &GroupHistory {

@@ -12,6 +12,9 @@ impl Cluster {
         if !self.scenario.has(Procedure::Grow) {
             (self.initial_members.len()..self.nodes.len()).for_each(|node| self.power_on(node));
         }
+        if self.scenario.has_rewinds() {
+            self.drive_marks();
+        }
         let backups = (self.scenario.kind == ScenarioKind::Operator(Procedure::Scale)).then_some(Procedure::Backups);
         for procedure in self.scenario.procedures().chain(backups) {
             let after_us = self.rng.between(3_000_000, 10_000_000);

@@ -122,6 +122,11 @@ impl Scenario {
         self.procedures().any(|it| it == procedure)
     }
 
+    /// Returns true if an operator rewinds the history of groups.
+    pub(super) fn has_rewinds(&self) -> bool {
+        self.has(Procedure::Recover)
+    }
+
     /// Returns true if the cluster has more nodes than can be initial members. It then gets more groups, and less load.
     pub(super) const fn is_large(&self) -> bool {
         self.nodes_count > INITIAL_MEMBERS_MAX

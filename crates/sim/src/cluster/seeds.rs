@@ -104,6 +104,8 @@ counts! {
     recoveries,
     /// Orders for a recovery that were replaced before their node had executed them.
     void_orders,
+    /// Parts of transactions that were aborted after a rewind, without their coordinator's decision.
+    aborted_parts,
     kills,
     partitions,
     pauses,
@@ -276,6 +278,7 @@ impl ClusterCounts {
         println!("{configurations} configurations, {joins} nodes joined, {removals} removed, {recoveries} recoveries");
         if *recoveries > 0 {
             println!("{} orders for a recovery were repeated", self.void_orders);
+            println!("{} parts of transactions were aborted after a rewind", self.aborted_parts);
         }
         let is_swarm = matches!(scenario.kind, ScenarioKind::Swarm(_));
         if scenario.has_tier || is_swarm {

@@ -18,6 +18,8 @@ pub(super) struct Admin {
     routes: Routes,
     /// The IDs that the basin has had, in order.
     basins: Vec<BasinId>,
+    /// The number of those whose purge a rewind may have lost.
+    unchecked_count: usize,
 }
 
 /// The context of an administrative request.
@@ -30,7 +32,11 @@ pub(crate) enum AdminCall {
 
 impl Admin {
     pub(super) const fn new(routes: Routes) -> Self {
-        Self { routes, basins: Vec::new() }
+        Self { routes, basins: Vec::new(), unchecked_count: 0 }
+    }
+
+    pub(super) const fn on_rewind(&mut self) {
+        self.unchecked_count = self.basins.len();
     }
 
     pub(super) fn next_request(&self, rng: &mut Rng) -> (AdminCall, Op) {
@@ -67,7 +73,8 @@ impl Admin {
         let GroupResponse::Groups(page) = group_response(reply)? else {
             return Err(violation!("a coordinator cannot list its groups"));
         };
-        match page.items.iter().find(|listing| self.basins[..known_count - 1].contains(&listing.key.basin())) {
+        let purged = self.basins.get(self.unchecked_count..known_count - 1).unwrap_or_default();
+        match page.items.iter().find(|listing| purged.contains(&listing.key.basin())) {
             Some(listing) => Err(violation!("{:?} has outlived its basin", listing.key)),
             None => Ok(()),
         }

@@ -7,6 +7,9 @@
 //! - the last value of each key survives, unless it is trimmed;
 //! - no record stays after a later record of its key has been removed, so a deleted key never returns;
 //! - no record is removed within the minimum lag, and no tombstone before its retention has ended.
+//!
+//! After a rewind, the writer probes for the tail, and reads the records of which it does not know whether they are
+//! kept. A key whose newest record is lost may then be missing (ADR 0088).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,10 +22,11 @@ use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
 use model::record::{BatchBuilder, Span};
 use model::stored::{StoredRecord, StoredRecords};
-use model::{Batch, Failure, Holder, Rejected, Routes, Slot, StreamConfig, StreamName};
+use model::{Batch, Failure, GroupId, Holder, Rejected, Routes, Slot, StreamConfig, StreamName};
 use records::{DEFAULT_KEY_HEADER, NewRecord, Rules, TOMBSTONE_HEADER, build_batch, validate};
 
 use super::CLOCK_SKEW_MS;
+use crate::rewind::{Marks, Rewind};
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -41,7 +45,20 @@ pub(crate) struct CompactedHistory {
     trimmed: u64,
     /// The records below this offset were needed for a removal that a read has shown.
     compacted_end: u64,
+    acknowledged_ends: Marks<u64>,
+    probe: Option<Probe>,
     pub(crate) removed_count: u64,
+}
+
+/// The search for the records that a rewind has kept.
+#[derive(Clone, Copy)]
+struct Probe {
+    /// The offset after the last record that is known to be kept.
+    end: u64,
+    /// The tail, once a refused append has revealed it. Unlike a read, that waits until the group accepts writes.
+    tail: Option<u64>,
+    /// The offset of the next read.
+    next: u64,
 }
 
 struct SentRecord {
@@ -53,13 +70,15 @@ struct SentRecord {
     successor: Option<u64>,
     /// The time at which a reply first lacked the record.
     missed_us: Option<u64>,
+    /// True if a rewind has lost its successor, for which compaction may have removed it.
+    may_be_missing: bool,
 }
 
 /// The context of a read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompactedRead {
     pub(crate) from: u64,
-    sent_us: u64,
+    pub(crate) sent_us: u64,
 }
 
 /// The result of a successful read.
@@ -95,6 +114,8 @@ impl CompactedHistory {
             producer: ProducerSequence { id: 1, epoch: 0, sequence: 0 },
             trimmed: 0,
             compacted_end: 0,
+            acknowledged_ends: Marks::default(),
+            probe: None,
             removed_count: 0,
         }
     }
@@ -108,7 +129,65 @@ impl CompactedHistory {
     }
 
     pub(crate) const fn is_idle(&self) -> bool {
-        self.unacknowledged.is_none()
+        self.unacknowledged.is_none() && self.probe.is_none()
+    }
+
+    /// Returns true from a rewind until the probes have found out what it has kept.
+    pub(crate) const fn is_probing(&self) -> bool {
+        self.probe.is_some()
+    }
+
+    pub(crate) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        let end = self.probe.map_or(self.acknowledged_end(), |probe| probe.end);
+        self.acknowledged_ends.push(written_index(self.target.group), end);
+    }
+
+    /// Starts to probe. The rewind must be one of the partition's group.
+    pub(crate) fn rewind(&mut self, rewind: Rewind) {
+        let end = self.acknowledged_ends.rewind(rewind.index).copied().unwrap_or(0);
+        self.probe = Some(Probe { end, tail: None, next: end });
+        self.unacknowledged = None;
+        self.log.values_mut().for_each(|record| record.missed_us = None);
+    }
+
+    /// Returns the next request after a rewind. No write may be in flight.
+    pub(crate) fn probe_op(&self) -> Option<Op> {
+        let probe = self.probe?;
+        if probe.tail.is_some() {
+            return Some(self.read(0, probe.next).1);
+        }
+        let batch = s2_batch([SentRecord::new(0, None, 0)].iter());
+        Some(Op::Append(Append { match_seq_num: Some(UNREACHED_OFFSET), ..Append::new(self.target.clone(), batch) }))
+    }
+
+    /// Checks the reply to [`Self::probe_op`]. After the last one, it drops the lost records from the history.
+    pub(crate) fn on_probed(&mut self, reply: Reply) -> Result<(), ScenarioViolation> {
+        let Some(mut probe) = self.probe else { return Ok(()) };
+        let name = &self.target.stream;
+        let tail = match (probe.tail, reply) {
+            (_, Reply::Failed(Failure::Unavailable(_))) => return Ok(()),
+            (None, Reply::Failed(Failure::Rejected(Rejected::SeqNumMismatch(tail)))) => tail,
+            (None, reply) => return Err(violation!("after a rewind, a conditional append to {name} gets {reply:?}")),
+            (Some(tail), reply) => {
+                let (present, next, _) = self.check_values(CompactedRead { from: probe.next, sent_us: 0 }, reply)?;
+                probe.end = present.last().map_or(probe.end, |offset| offset + 1);
+                probe.next = next;
+                tail
+            }
+        };
+        if tail < probe.end {
+            return Err(violation!("a rewind must keep {name} up to offset {}, but its tail is {tail}", probe.end));
+        }
+        self.probe = (probe.next < tail).then_some(Probe { tail: Some(tail), ..probe });
+        if self.probe.is_none() {
+            for record in self.log.values_mut() {
+                record.may_be_missing |= record.successor >= Some(probe.end);
+            }
+            self.tail = tail;
+            self.trimmed = self.trimmed.min(tail);
+            self.truncate(probe.end);
+        }
+        Ok(())
     }
 
     /// Returns the unacknowledged batch or else a new one, with its first offset.
@@ -137,7 +216,7 @@ impl CompactedHistory {
     }
 
     pub(crate) fn trim_op(&mut self, rng: &mut Rng) -> Op {
-        let acknowledged = self.unacknowledged.as_ref().map_or(self.tail, |(first, _)| *first);
+        let acknowledged = self.acknowledged_end();
         let distance_max = rng.pick(&[10, 1_000, 1_000, 5_000]);
         let up_to = acknowledged.saturating_sub(rng.below(distance_max));
         self.trimmed = self.trimmed.max(up_to);
@@ -219,7 +298,16 @@ impl CompactedHistory {
             return Err(violation!("{name} was compacted up to {compacted_end}, but is restored only up to {tail}"));
         }
         // The last records that a pass relied on may be expired tombstones. `verify` rejects any other absence.
-        let end = end.max(self.compacted_end);
+        self.truncate(end.max(self.compacted_end));
+        self.verify(now_us, send)
+    }
+
+    fn acknowledged_end(&self) -> u64 {
+        self.unacknowledged.as_ref().map_or(self.tail, |(first, _)| *first)
+    }
+
+    /// Drops the records from `end` on, and continues with a new producer ID.
+    fn truncate(&mut self, end: u64) {
         self.log.retain(|offset, _| *offset < end);
         for record in self.log.values_mut() {
             record.successor = record.successor.filter(|offset| *offset < end);
@@ -228,7 +316,6 @@ impl CompactedHistory {
         self.last_offsets = self.log.iter().map(|(offset, record)| (record.key, *offset)).collect();
         self.unacknowledged = None;
         self.producer = ProducerSequence { id: self.producer.id + 1, epoch: 0, sequence: 0 };
-        self.verify(now_us, send)
     }
 
     /// Checks the records of a reply. Returns their offsets, the offset at which to continue, and the tail.
@@ -263,7 +350,7 @@ impl CompactedHistory {
         let record = self.log.get_mut(&offset).expect("the offset is in the log");
         let is_first_miss = record.missed_us.is_none();
         record.missed_us.get_or_insert(now_us);
-        if offset < self.trimmed || !is_first_miss {
+        if offset < self.trimmed || !is_first_miss || record.may_be_missing {
             return Ok(());
         }
         let age_ms = (now_us - record.sent_us) / 1000 + CLOCK_SKEW_MS;
@@ -293,7 +380,7 @@ impl CompactedHistory {
         if let Some(previous) = self.last_offsets.insert(key, self.tail) {
             self.log.get_mut(&previous).expect("the offset is in the log").successor = Some(self.tail);
         }
-        self.log.insert(self.tail, SentRecord { key, value, sent_us: now_us, successor: None, missed_us: None });
+        self.log.insert(self.tail, SentRecord::new(key, value, now_us));
         self.tail += 1;
     }
 
@@ -325,6 +412,10 @@ impl CompactedHistory {
 }
 
 impl SentRecord {
+    const fn new(key: u16, value: Option<Vec<u8>>, sent_us: u64) -> Self {
+        Self { key, value, sent_us, successor: None, missed_us: None, may_be_missing: false }
+    }
+
     fn matches(&self, stored: &StoredRecord<'_>) -> bool {
         let header = |wanted: &[u8]| stored.headers().find(|(name, _)| *name == wanted).map(|(_, value)| value);
         let value = header(TOMBSTONE_HEADER).is_none().then_some(stored.body);
@@ -361,3 +452,6 @@ fn limits() -> ReadLimits {
 }
 
 const TOPIC_ID: TopicId = TopicId(2);
+
+/// An offset beyond any tail.
+const UNREACHED_OFFSET: u64 = 1 << 60;

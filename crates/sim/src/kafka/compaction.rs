@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use engine::compaction::{Compactor, PassError, Progress};
 use engine::event::{BasinInfo, Op, PassFilter, Reply};
 use model::config::CompactionConfig;
-use model::{Failure, Routes};
+use model::{Failure, GroupId, Routes};
 
 use super::compacted::{CompactedHistory, CompactedRead};
+use crate::rewind::Rewind;
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -28,6 +29,8 @@ pub(crate) enum CompactionCall {
     /// A batch for a partition, with its first offset.
     Write(usize, u64),
     Read(usize, CompactedRead),
+    /// A probe after a rewind, with the time at which it was sent.
+    Probe(usize, u64),
     /// A request of a compactor, with its number.
     Compactor(CompactorId, u64),
     Trim,
@@ -44,6 +47,10 @@ struct Partition {
     sweep: (u64, bool),
     /// The number of consecutive complete sweeps that found no superseded record, since the last write.
     clean_sweeps: u32,
+    /// The number of writes and probes without a reply.
+    in_flight: usize,
+    /// The replies to reads and probes from before this time are from another history.
+    valid_from_us: u64,
 }
 
 #[derive(Default)]
@@ -61,7 +68,7 @@ impl CompactionWorkload {
             let config =
                 CompactionConfig { min_lag_ms, tombstone_retention_ms: TOMBSTONE_RETENTION_MS, ..eager_config() };
             let history = CompactedHistory::new(routes, basin, index, config);
-            Partition { history, write_at_us: 0, sweep: (0, false), clean_sweeps: 0 }
+            Partition { history, write_at_us: 0, sweep: (0, false), clean_sweeps: 0, in_flight: 0, valid_from_us: 0 }
         };
         let partitions = [0, MIN_LAG_MS].into_iter().enumerate().map(partition).collect();
         let rng = Rng::new(seed ^ 0x636f_6d70);
@@ -77,12 +84,22 @@ impl CompactionWorkload {
         self.now_us = now_us + super::POLL_US;
         let rng = &mut self.rng;
         let mut requests = Vec::new();
-        for (at, Partition { history, write_at_us, sweep, clean_sweeps }) in self.partitions.iter_mut().enumerate() {
+        for (at, partition) in self.partitions.iter_mut().enumerate() {
+            let Partition { history, write_at_us, sweep, clean_sweeps, in_flight, .. } = partition;
+            if history.is_probing() {
+                if *in_flight == 0 && now_us >= *write_at_us {
+                    requests.extend(history.probe_op().map(|op| (CompactionCall::Probe(at, now_us), op)));
+                    *write_at_us = now_us + WRITE_PAUSE_US;
+                    *in_flight += 1;
+                }
+                continue;
+            }
             if now_us >= *write_at_us && (is_running || !history.is_idle()) {
                 let (first, op) = history.write(now_us, rng);
                 requests.push((CompactionCall::Write(at, first), op));
                 *write_at_us = now_us + WRITE_TIMEOUT_US;
                 *clean_sweeps = 0;
+                *in_flight += 1;
             }
             if rng.one_in(20) {
                 let (call, op) = history.read(now_us, if rng.one_in(3) { history.random_offset(rng) } else { sweep.0 });
@@ -121,10 +138,21 @@ impl CompactionWorkload {
     pub(crate) fn on_reply(&mut self, call: CompactionCall, reply: Reply) -> Result<(), ScenarioViolation> {
         match call {
             CompactionCall::Write(at, first) => {
-                let Partition { history, write_at_us, .. } = &mut self.partitions[at];
-                history.on_written(first, &reply)?;
+                let Partition { history, write_at_us, in_flight, .. } = &mut self.partitions[at];
+                *in_flight -= 1;
+                if !history.is_probing() {
+                    history.on_written(first, &reply)?;
+                }
                 *write_at_us = self.now_us + self.rng.delay_us(WRITE_PAUSE_US);
             }
+            CompactionCall::Probe(at, sent_us) => {
+                let Partition { history, in_flight, valid_from_us, .. } = &mut self.partitions[at];
+                *in_flight -= 1;
+                if sent_us >= *valid_from_us {
+                    history.on_probed(reply)?;
+                }
+            }
+            CompactionCall::Read(at, call) if call.sent_us < self.partitions[at].valid_from_us => {}
             CompactionCall::Read(at, call) => {
                 let Partition { history, sweep, clean_sweeps, .. } = &mut self.partitions[at];
                 let outcome = history.on_read(self.now_us, call, reply)?.filter(|_| call.from == sweep.0);
@@ -139,6 +167,19 @@ impl CompactionWorkload {
             CompactionCall::Trim => {}
         }
         Ok(())
+    }
+
+    pub(crate) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        self.partitions.iter_mut().for_each(|partition| partition.history.mark(written_index));
+    }
+
+    pub(crate) fn rewind(&mut self, rewind: Rewind) {
+        for partition in self.partitions.iter_mut().filter(|it| it.history.target.group == rewind.group) {
+            partition.history.rewind(rewind);
+            partition.sweep = (0, false);
+            partition.clean_sweeps = 0;
+            partition.valid_from_us = self.now_us;
+        }
     }
 
     /// Returns true if every batch is acknowledged and every superseded record is removed.

@@ -21,6 +21,7 @@ use self::member::Member;
 use self::topics::Topics;
 use super::group::group_response;
 use super::transient_failure;
+use crate::rewind::Rewind;
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -103,6 +104,17 @@ impl GroupWorkload {
     /// Returns true if each subscribed partition has had exactly one owner since the workload stopped running.
     pub(super) const fn is_settled(&self) -> bool {
         self.is_settled
+    }
+
+    /// Allows for a coordinator that has forgotten which partitions the members own now.
+    pub(super) fn rewind(&mut self, rewind: Rewind) {
+        if rewind.group != self.group {
+            return;
+        }
+        for process in &mut self.processes {
+            process.taken = None;
+            process.member.owned.values_mut().for_each(|received| *received = None);
+        }
     }
 
     /// Returns the requests that are due. Members and topics change only if `is_running`.

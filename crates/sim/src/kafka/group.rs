@@ -16,6 +16,7 @@ use model::kafka::{ErrorCode, TopicName};
 use model::{Failure, GroupId, Outcome, Routes, Slot};
 
 use super::partition::{TOPIC_ID, TOPIC_NAME};
+use crate::rewind::{Marks, Rewind};
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -30,7 +31,14 @@ pub(super) struct GroupHistory {
     leaders: BTreeMap<i32, String>,
     /// The tag of the assignment of each generation.
     assignments: BTreeMap<i32, Bytes>,
+    marks: Marks<GroupMark>,
     pub(super) commits_count: u64,
+}
+
+#[derive(Clone, Default)]
+struct GroupMark {
+    latest: BTreeMap<u32, usize>,
+    generation: i32,
 }
 
 struct Commit {
@@ -66,6 +74,7 @@ impl GroupHistory {
             latest: BTreeMap::new(),
             leaders: BTreeMap::new(),
             assignments: BTreeMap::new(),
+            marks: Marks::default(),
             commits_count: 0,
         }
     }
@@ -77,6 +86,24 @@ impl GroupHistory {
     /// Returns the latest generation that any member has joined.
     pub(super) fn generation(&self) -> i32 {
         self.leaders.last_key_value().map_or(0, |(generation, _)| *generation)
+    }
+
+    pub(super) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        let mark = GroupMark { latest: self.latest.clone(), generation: self.generation() };
+        self.marks.push(written_index(self.group), mark);
+    }
+
+    /// Forgets the commits and the generations that a rewind may lose.
+    pub(super) fn rewind(&mut self, rewind: Rewind) {
+        if rewind.group != self.group {
+            return;
+        }
+        let kept = self.marks.rewind(rewind.index).cloned().unwrap_or_default();
+        self.leaders.retain(|generation, _| *generation <= kept.generation);
+        self.assignments.retain(|generation, _| *generation < kept.generation);
+        self.latest = kept.latest;
+        // The survivor also applies entries that the lost nodes had overwritten.
+        self.commits.iter_mut().for_each(|commit| commit.is_refused = false);
     }
 
     pub(super) fn op(&self, op: GroupOp) -> Op {

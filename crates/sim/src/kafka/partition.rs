@@ -15,10 +15,11 @@ use engine::event::{
 use model::claim::CreateToken;
 use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
-use model::{Failure, Holder, Routes, Slot, StreamConfig, StreamName};
+use model::{Failure, GroupId, Holder, Routes, Slot, StreamConfig, StreamName};
 use records::{NewRecord, RecordReader, Rules, build_batch, parse_marker, validate};
 
 use crate::payload::{self, RecordSpec};
+use crate::rewind::{Marks, Rewind};
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -32,6 +33,7 @@ pub(crate) struct PartitionHistory {
     placed: BTreeMap<u64, usize>,
     /// The highest trim point that any client requested.
     trimmed: u64,
+    known_ends: Marks<u64>,
     pub(crate) acks_count: u64,
     pub(crate) repeated_acks_count: u64,
 }
@@ -73,6 +75,7 @@ impl PartitionHistory {
             records: Vec::new(),
             placed: BTreeMap::new(),
             trimmed: 0,
+            known_ends: Marks::default(),
             acks_count: 0,
             repeated_acks_count: 0,
         }
@@ -167,7 +170,8 @@ impl PartitionHistory {
         }
         let read = self.expect_read(reply)?;
         let name = self.target.stream.clone();
-        self.check_end(read.tail.seq_num, call.known_end)?;
+        // The known end decreases only in a rewind.
+        self.check_end(read.tail.seq_num, call.known_end.min(self.known_end()))?;
         let mut offsets = BTreeSet::new();
         for batch in kafka_batches(&read.frames).filter(|batch| parse_marker(batch).is_none()) {
             offsets.extend(self.place_batch(batch)?);
@@ -216,6 +220,25 @@ impl PartitionHistory {
             Some((offset, _)) => Err(violation!("a restore changed offset {offset} of {}", self.target.stream)),
             None => Ok(()),
         }
+    }
+
+    pub(crate) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        let end = self.known_end();
+        self.known_ends.push(written_index(self.target.group), end);
+    }
+
+    /// Forgets the offsets that a rewind may lose. Later reads place the records again that it has kept.
+    pub(crate) fn rewind(&mut self, rewind: Rewind) {
+        if rewind.group != self.target.group {
+            return;
+        }
+        let kept_end = self.known_ends.rewind(rewind.index).copied().unwrap_or(0);
+        let forgotten = self.placed.split_off(&kept_end);
+        forgotten.values().for_each(|number| self.records[*number].offset = None);
+    }
+
+    pub(crate) fn offset_of(&self, number: usize) -> Option<u64> {
+        self.records[number].offset
     }
 
     /// Checks that a current tail covers every offset that a client has seen.

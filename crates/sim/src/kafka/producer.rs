@@ -13,6 +13,7 @@ use model::{Failure, Rejected};
 use registry::{RegistryRequest, RegistryResponse};
 
 use super::partition::PartitionHistory;
+use crate::rewind::Rewind;
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -22,6 +23,8 @@ pub(super) struct Producer {
     next: Option<ProducerSequence>,
     /// The batches from the oldest unacknowledged one on.
     window: VecDeque<SentBatch>,
+    /// True if a rewind may have lost acknowledged batches of its ID, so that the partition refuses the next one.
+    may_have_gap: bool,
 }
 
 struct SentBatch {
@@ -44,11 +47,15 @@ pub(crate) enum ProducerCall {
 
 impl Producer {
     pub(super) const fn new(partition: usize) -> Self {
-        Self { partition, next: None, window: VecDeque::new() }
+        Self { partition, next: None, window: VecDeque::new(), may_have_gap: false }
     }
 
     pub(super) fn is_idle(&self) -> bool {
         self.window.is_empty()
+    }
+
+    pub(super) fn rewind(&mut self, rewind: Rewind, partitions: &[PartitionHistory]) {
+        self.may_have_gap |= partitions[self.partition].target().group == rewind.group;
     }
 
     /// Returns the attempts that are due. Starts new batches only if `is_running`.
@@ -97,7 +104,7 @@ impl Producer {
                 partitions[self.partition].on_acknowledged(records, appended.start.seq_num)
             }
             (ProducerCall::Produce { records, is_oldest }, Reply::Failed(Failure::Rejected(Rejected::Kafka(code)))) => {
-                self.check_refusal(&records, is_oldest, code)
+                self.on_refused(&records, is_oldest, code)
             }
             (call, reply) => Err(violation!("unexpected reply to {call:?}: {reply:?}")),
         }
@@ -126,15 +133,25 @@ impl Producer {
             return Err(violation!("unexpected response to a request for a producer ID: {response:?}"));
         };
         let id = id.cast_unsigned();
+        self.may_have_gap &= self.next.is_some();
         self.next.get_or_insert(ProducerSequence { id, epoch: 0, sequence: 0 });
         if ids.insert(id) { Ok(()) } else { Err(violation!("producer ID {id} was issued twice")) }
     }
 
     /// A batch may be refused if it overtook an earlier one, or if the producer has moved on since the attempt.
-    fn check_refusal(&self, records: &Range<usize>, is_oldest: bool, code: ErrorCode) -> Result<(), ScenarioViolation> {
+    fn on_refused(
+        &mut self,
+        records: &Range<usize>,
+        is_oldest: bool,
+        code: ErrorCode,
+    ) -> Result<(), ScenarioViolation> {
         let is_current = self.window.iter().any(|batch| batch.records == *records);
         let is_out_of_order = code == ErrorCode::OutOfOrderSequenceNumber && !(is_current && is_oldest);
         if is_out_of_order || (code == ErrorCode::InvalidProducerEpoch && !is_current) {
+            return Ok(());
+        }
+        if code == ErrorCode::OutOfOrderSequenceNumber && self.may_have_gap {
+            *self = Self::new(self.partition);
             return Ok(());
         }
         Err(violation!(

@@ -8,6 +8,9 @@
 //! - a stable offset is that of the latest committed transaction ([`offsets`]);
 //! - after the faults, every transaction completes, the last stable offset reaches the tail, and compaction removes all
 //!   markers and aborted records.
+//!
+//! A rewind may fence any producer, and may split the transactions whose markers it does not keep in all partitions.
+//! Even those never become visible unless their producer has requested the commit.
 
 mod abort_burst;
 mod call;
@@ -27,19 +30,22 @@ use std::fmt;
 use coordinators::CoordinatorResponse;
 use coordinators::transactions::{ListRequest, TransactionRequest, TransactionResponse, TransactionVersion};
 use engine::event::{BasinInfo, Op, Reply, Target};
-use model::kafka::TransactionOutcome;
+use engine::tasks::rewinds::{BasinPartitions, Partition};
+use model::kafka::{TopicName, TransactionOutcome};
 use model::{BasinId, GroupId, Routes, Unavailable};
 use registry::RegistryRequest;
 
 use self::abort_burst::{AbortBursts, BurstCall};
 use self::call::TransactionCall;
 use self::consumer::{CommittedConsumer, FetchCall};
-use self::histories::{Histories, PARTITIONS};
+use self::histories::{COMPACTED, Histories, PARTITIONS};
 use self::markers::{MarkerCall, MarkerTask};
 use self::offsets::OffsetFetch;
 use self::producer::TransactionalProducer;
 use self::reader::{CommittedReader, FetchProgress};
+use super::partition::{TOPIC_ID, TOPIC_NAME};
 use super::{Connection, transient_failure};
+use crate::rewind::Rewind;
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -110,6 +116,48 @@ impl TransactionWorkload {
 
     pub(crate) fn targets(&self) -> impl Iterator<Item = Target> {
         self.histories.partitions.iter().map(|partition| partition.history.target().clone())
+    }
+
+    /// Returns the partitions, as a server finds them in the registry.
+    pub(super) fn partitions(&self) -> BasinPartitions {
+        let topic = TopicName::try_from(TOPIC_NAME).expect("valid");
+        let partitions = self.histories.partitions.iter().map(|partition| {
+            let index = u32::try_from(partition.index).expect("a few partitions");
+            let target = partition.history.target().clone();
+            ((TOPIC_ID, index), Partition { topic: topic.clone(), target, is_in_class: false })
+        });
+        let name = self.histories.partitions[0].history.target().basin.clone();
+        BasinPartitions { id: self.basin, name, partitions: partitions.collect() }
+    }
+
+    pub(super) fn abort_in_compacted_partition(&mut self) {
+        self.bursts = AbortBursts::new(COMPACTED);
+    }
+
+    pub(super) fn compacted_group(&self) -> GroupId {
+        self.histories.partitions[COMPACTED].history.target().group
+    }
+
+    pub(super) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        self.histories.partitions.iter_mut().for_each(|partition| partition.mark(written_index));
+    }
+
+    /// Forgets what a rewind may lose. Any group can have a coordinator, so it affects all unfinished transactions.
+    pub(super) fn rewind(&mut self, rewind: Rewind) {
+        let Histories { ledger, partitions, offsets, is_rewinding, .. } = &mut self.histories;
+        *is_rewinding = true;
+        offsets.forget_stored();
+        for (partition, consumer) in partitions.iter_mut().zip(&mut self.consumers) {
+            partition.rewind(rewind, ledger);
+            if partition.history.target().group == rewind.group {
+                consumer.on_rewind();
+            }
+        }
+        self.producers.iter_mut().for_each(TransactionalProducer::on_rewind);
+    }
+
+    pub(super) const fn on_rewinds_handled(&mut self) {
+        self.histories.is_rewinding = false;
     }
 
     /// Returns the requests that are due. Unless `is_running`, each producer stops after one more commit.

@@ -131,8 +131,8 @@ impl History {
 
     /// Forgets what a recovery of `group` may lose. `kept_end` returns the end of a stream's batches that it must keep.
     pub(super) fn rewind(&mut self, group: GroupId, kept_end: impl Fn(&BTreeMap<u64, Attempt>) -> u64) {
-        // The Kafka partitions have no known batches, and lose no record.
-        for (key, stream) in self.streams.iter_mut().filter(|(key, it)| key.0 == group && !it.attempts.is_empty()) {
+        // The Kafka partitions have no known batches, so they may lose anything.
+        for (key, stream) in self.streams.iter_mut().filter(|(key, _)| key.0 == group) {
             let end = kept_end(&stream.attempts);
             stream.truncate(end);
             let cursors = self.subscribers.values_mut().filter_map(|subscriber| subscriber.delivered.get_mut(key));

@@ -98,7 +98,7 @@ impl Cluster {
         self.counts.recoveries += 1;
         self.threaten_recovery(recovery);
         if recovery.survivor.is_none() {
-            self.forget_appends_after(group, 0);
+            self.forget_entries_after(group, 0);
         }
         Ok(())
     }

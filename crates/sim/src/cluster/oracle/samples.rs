@@ -86,6 +86,7 @@ impl Cluster {
         for replica in machine.replica_reports() {
             let ReplicaReport { group, term, applied_index: index, .. } = replica;
             let history = &mut oracle.groups[group.0 as usize];
+            history.written_index = history.written_index.max(replica.last_index);
             if replica.is_leader && history.leader.replace((term, node)) != Some((term, node)) {
                 let leader = *oracle.leaders.entry((group, term)).or_insert(node);
                 if leader != node {
@@ -95,7 +96,6 @@ impl Cluster {
             if !replica.is_exact || index < history.forced_index {
                 continue;
             }
-            history.applied_index = history.applied_index.max(index);
             let checked = checked.entry(group).or_default();
             let has_advanced = std::mem::replace(&mut checked.seen, index) != index;
             let is_due =

@@ -59,6 +59,14 @@ impl CommittedConsumer {
         self.reader.pages_count = pages_count;
     }
 
+    /// Starts again, because the partition may be shorter. It ignores the reply to its latest request.
+    pub(super) fn on_rewind(&mut self) {
+        self.end_fetch();
+        let latest = self.latest;
+        self.on_restore();
+        self.latest = latest;
+    }
+
     /// Returns the next request, if one is due. `is_quiet` is true once all transactions are complete.
     pub(super) fn poll(&mut self, is_quiet: bool, histories: &Histories) -> Option<(FetchCall, Op)> {
         if histories.now_us < self.due_us || self.is_finished() {

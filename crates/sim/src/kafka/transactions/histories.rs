@@ -13,6 +13,8 @@ pub(super) struct Histories {
     pub(super) offsets: OffsetHistory,
     /// The time of the latest poll.
     pub(super) now_us: u64,
+    /// True from a rewind until the transactions that it has left open are ended.
+    pub(super) is_rewinding: bool,
 }
 
 impl Histories {
@@ -24,6 +26,7 @@ impl Histories {
             partitions: (FIRST_INDEX..).zip(kinds).map(partition).collect(),
             offsets: OffsetHistory::new(routes, basin),
             now_us: 0,
+            is_rewinding: false,
         }
     }
 
@@ -34,6 +37,8 @@ impl Histories {
 }
 
 pub(super) const PARTITIONS: usize = 3;
+/// The position of the compacted partition among them.
+pub(super) const COMPACTED: usize = 2;
 
 /// The lower partitions of the topic belong to the idempotent producers.
 const FIRST_INDEX: usize = crate::kafka::PARTITIONS;

@@ -47,6 +47,8 @@ struct TransactionalId {
 struct Transaction {
     is_commit_requested: bool,
     observed: Option<(TransactionOutcome, Witness)>,
+    /// True if a rewind may have ended it differently in different participants.
+    may_be_split: bool,
 }
 
 impl Ledger {
@@ -99,9 +101,14 @@ impl Ledger {
         self.transactions[transaction].is_commit_requested = true;
     }
 
-    /// Returns true if a commit was requested, and no client has observed an abort.
+    pub(super) fn allow_split(&mut self, transaction: usize) {
+        self.transactions[transaction].may_be_split = true;
+    }
+
+    /// Returns true if a commit was requested, and no client has observed an abort of all its parts.
     pub(super) fn may_have_committed(&self, transaction: usize) -> bool {
-        self.transactions[transaction].is_commit_requested && !self.has_outcome(transaction, TransactionOutcome::Abort)
+        let Transaction { is_commit_requested, may_be_split, .. } = self.transactions[transaction];
+        is_commit_requested && (may_be_split || !self.has_outcome(transaction, TransactionOutcome::Abort))
     }
 
     /// Records an observation, and checks it against the producer's request and the first observation.
@@ -111,12 +118,12 @@ impl Ledger {
         outcome: TransactionOutcome,
         witness: Witness,
     ) -> Result<(), ScenarioViolation> {
-        let Transaction { is_commit_requested, observed } = &mut self.transactions[transaction];
+        let Transaction { is_commit_requested, observed, may_be_split } = &mut self.transactions[transaction];
         if outcome == TransactionOutcome::Commit && !*is_commit_requested {
             return Err(violation!("{witness} shows transaction {transaction}, which was not committed"));
         }
         let (first, first_witness) = *observed.get_or_insert((outcome, witness));
-        if first != outcome {
+        if first != outcome && !*may_be_split {
             return Err(violation!(
                 "transaction {transaction} ends with {first:?} according to {first_witness}, but with {outcome:?} \
                  according to {witness}"

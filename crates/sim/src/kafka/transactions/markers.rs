@@ -3,7 +3,8 @@
 use coordinators::consumer_groups::{GroupRequest, GroupResponse};
 use coordinators::transactions::{MarkerDelivery, Participant, TransactionRequest, TransactionResponse};
 use engine::event::{Op, Reply};
-use model::GroupId;
+use model::kafka::ErrorCode;
+use model::{Failure, GroupId, Rejected};
 
 use super::histories::Histories;
 use super::transaction_response;
@@ -61,7 +62,10 @@ impl MarkerTask {
                 }
             }
             MarkerCall::Write(poll, delivery) => {
-                let is_done = transient_failure(&reply).is_none() && is_written(reply)?;
+                let in_doubt = Rejected::Kafka(ErrorCode::ConcurrentTransactions);
+                let is_in_doubt = matches!(&reply, Reply::Failed(Failure::Rejected(it)) if *it == in_doubt);
+                let must_retry = transient_failure(&reply).is_some() || (is_in_doubt && histories.is_rewinding);
+                let is_done = !must_retry && is_written(reply)?;
                 let request = TransactionRequest::ReportMarker { delivery: *delivery, is_done };
                 self.due.push((MarkerCall::Report(poll), Op::transaction(self.group, request)));
             }

@@ -8,13 +8,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use engine::event::{BasinInfo, Op, Reply};
-use model::Routes;
 use model::kafka::{BatchHeader, ProducerSequence, TransactionOutcome};
+use model::{GroupId, Routes};
 use records::{build_transactional_batch, parse_marker};
 
 use super::ledger::{Ledger, Witness};
 use crate::kafka::compaction::eager_config;
 use crate::kafka::partition::{PartitionHistory, kafka_batches};
+use crate::rewind::{Marks, Rewind};
 use crate::rng::Rng;
 use crate::violation::{ScenarioViolation, violation};
 
@@ -27,6 +28,11 @@ pub(super) struct TransactionalPartition {
     transactions: Vec<usize>,
     /// The offsets of records that a restore kept without a commit marker. It may have aborted them in this partition.
     unmarked: BTreeSet<u64>,
+    /// The offsets of records whose successors a rewind may have lost, after compaction had relied on them.
+    superseded: BTreeSet<u64>,
+    /// The highest offset that a consumer has reached. All transactions below it have their markers.
+    consumed_end: u64,
+    consumed_ends: Marks<u64>,
 }
 
 impl TransactionalPartition {
@@ -34,7 +40,16 @@ impl TransactionalPartition {
         let is_compacted = kind == PartitionKind::Compacted;
         let history = PartitionHistory::new(routes, basin, index);
         let history = if is_compacted { history.with_compaction(eager_config()) } else { history };
-        Self { index, history, is_compacted, transactions: Vec::new(), unmarked: BTreeSet::new() }
+        Self {
+            index,
+            history,
+            is_compacted,
+            transactions: Vec::new(),
+            unmarked: BTreeSet::new(),
+            superseded: BTreeSet::new(),
+            consumed_end: 0,
+            consumed_ends: Marks::default(),
+        }
     }
 
     /// Builds a batch of a transaction. Returns the numbers of its records, and an operation without a guard.
@@ -56,6 +71,7 @@ impl TransactionalPartition {
         delivered: &[&Bytes],
         ledger: &mut Ledger,
     ) -> Result<(), ScenarioViolation> {
+        self.consumed_end = self.consumed_end.max(offsets.end);
         let mut received = BTreeSet::new();
         for batch in delivered {
             received.extend(self.history.place_batch(batch)?);
@@ -71,6 +87,28 @@ impl TransactionalPartition {
             ledger.observe(self.transactions[number], outcome, Witness::Record(self.index, offset))?;
         }
         Ok(())
+    }
+
+    pub(super) fn mark(&mut self, written_index: &impl Fn(GroupId) -> u64) {
+        self.history.mark(written_index);
+        self.consumed_ends.push(written_index(self.history.target().group), self.consumed_end);
+    }
+
+    /// Forgets what a rewind of any group may lose, and releases the transactions that may lack their marker here.
+    pub(super) fn rewind(&mut self, rewind: Rewind, ledger: &mut Ledger) {
+        if rewind.group == self.history.target().group {
+            self.consumed_end = self.consumed_ends.rewind(rewind.index).copied().unwrap_or(0);
+            let kept = self.history.placed_in(0..self.consumed_end);
+            let absent = kept.filter(|(offset, number)| self.may_be_absent(*offset, *number, ledger));
+            let superseded = absent.map(|(offset, _)| offset).collect();
+            self.superseded = superseded;
+            self.history.rewind(rewind);
+        }
+        for (number, transaction) in self.transactions.iter().enumerate() {
+            if self.history.offset_of(number).is_none_or(|offset| offset >= self.consumed_end) {
+                ledger.allow_split(*transaction);
+            }
+        }
     }
 
     /// Replaces the known records with those of a restored partition.
@@ -98,6 +136,7 @@ impl TransactionalPartition {
         };
         self.history.may_be_trimmed(offset)
             || self.unmarked.contains(&offset)
+            || self.superseded.contains(&offset)
             || (self.is_compacted && self.history.placed_in(offset + 1..u64::MAX).any(supersedes))
     }
 }

@@ -1,7 +1,7 @@
 //! A transactional producer of either version, together with the worker that verifies its writes (KIP-890).
 //!
 //! The producer repeats each step until it gets a definite response, and ignores some responses, as if the connection
-//! had been lost. A definite error needs a cause: another producer with the same ID, a timeout or a restore.
+//! had been lost. A definite error needs a cause: another producer with the same ID, a timeout or a rewind.
 
 use std::collections::VecDeque;
 
@@ -45,6 +45,8 @@ struct Session {
     /// The time from which the coordinator may abort the current transaction.
     expires_us: u64,
     is_before_restore: bool,
+    /// True if a recovery, or the task that follows it, may have fenced the producer or lost its batches.
+    may_be_fenced: bool,
 }
 
 impl TransactionalProducer {
@@ -83,6 +85,13 @@ impl TransactionalProducer {
         self.steps = self.steps.iter().map(Step::restarted).collect();
         self.new_producer_id = None;
         self.is_finished = false;
+    }
+
+    /// Notes a recovery. No request of a worker lasts until its end, so all verifications start again.
+    pub(super) fn on_rewind(&mut self) {
+        self.session.iter_mut().for_each(|session| session.may_be_fenced = true);
+        self.steps = self.steps.iter().map(Step::restarted).collect();
+        self.last_call += 1;
     }
 
     /// Returns the next request, if one is due. Unless `is_running`, the producer stops after one more commit.
@@ -145,7 +154,7 @@ impl TransactionalProducer {
                 self.steps.pop_front();
             }
             StepResult::Producer(producer) => {
-                self.on_producer(&call, producer)?;
+                self.on_producer(&call, producer, histories)?;
                 self.is_finished = !is_running && matches!(call.step, Step::End(TransactionOutcome::Commit));
                 self.due_us = histories.now_us + rng.delay_us(PAUSE_US);
             }
@@ -200,13 +209,20 @@ impl TransactionalProducer {
     }
 
     /// Handles the success of InitProducerId or EndTxn.
-    fn on_producer(&mut self, call: &TransactionCall, producer: ProducerEpoch) -> Result<(), ScenarioViolation> {
+    fn on_producer(
+        &mut self,
+        call: &TransactionCall,
+        producer: ProducerEpoch,
+        histories: &Histories,
+    ) -> Result<(), ScenarioViolation> {
         self.steps.pop_front();
         self.new_producer_id = None;
         let numbering = Numbering::new(producer);
         match (call.ticket, &mut self.session) {
             (Some(ticket), session) => {
-                *session = Some(Session { numbering, ticket, expires_us: u64::MAX, is_before_restore: false });
+                let may_be_fenced = histories.is_rewinding;
+                *session =
+                    Some(Session { numbering, ticket, expires_us: u64::MAX, is_before_restore: false, may_be_fenced });
             }
             // Only with version 2 can the coordinator know that the request is a retry.
             (None, Some(session)) if session.is_before_restore && self.version == TransactionVersion::V1 => {
@@ -230,9 +246,10 @@ impl TransactionalProducer {
         let session = self.session.take().filter(|_| !matches!(step, Step::Init));
         self.steps.clear();
         let Some(session) = session else { return Ok(()) };
-        if session.is_before_restore || !histories.ledger.is_sole_producer(*id, session.ticket) {
+        let is_sole_producer = histories.ledger.is_sole_producer(*id, session.ticket);
+        if session.is_before_restore || session.may_be_fenced || !is_sole_producer {
             // A zombie that started again would fence its successor.
-            self.id = if session.is_before_restore { *id } else { histories.ledger.new_id() };
+            self.id = if session.is_before_restore || is_sole_producer { *id } else { histories.ledger.new_id() };
             self.new_producer_id = None;
             return Ok(());
         }

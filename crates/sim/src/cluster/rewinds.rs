@@ -1,0 +1,75 @@
+//! The effect of a rewind on the clients and their oracles. See [`crate::rewind`].
+
+use std::collections::BTreeMap;
+
+use model::GroupId;
+
+use super::{Actor, Cluster, PendingClusterRequest};
+use crate::payload::Attempt;
+use crate::rewind::Rewind;
+
+impl Cluster {
+    /// Marks the knowledge of the oracles.
+    pub(super) fn drive_marks(&mut self) {
+        if !self.has_faults && !self.is_loss_in_progress() {
+            return;
+        }
+        self.schedule_actor(Actor::Marks, MARK_INTERVAL_US);
+        for stream in 0..self.streams.len() {
+            let index = self.oracle.written_index(self.target(stream).group);
+            let history = &mut self.streams[stream];
+            history.lease_marks.push(index, history.lease);
+        }
+        if let Some(workload) = &mut self.kafka {
+            workload.mark(&|group| self.oracle.written_index(group));
+        }
+    }
+
+    /// Releases a group from all that it has done after an entry. The clients that remember sequence numbers start
+    /// again, because those may repeat. All others stay active.
+    pub(super) fn forget_entries_after(&mut self, group: GroupId, index: u64) {
+        self.note(0, format_args!("and all others may lose the entries of {group:?} after {index}"));
+        self.oracle.acknowledged.clear();
+        for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
+            self.rewind_stream(stream, index);
+        }
+        self.rewind_consumers(group, index);
+        if let Some(workload) = &mut self.kafka {
+            workload.rewind(Rewind { group, index });
+        }
+    }
+
+    /// Returns a sequence number that a stream reaches with the entries up to `index`. `attempts` are its known
+    /// batches, by first sequence number.
+    pub(super) fn kept_end(&self, attempts: &BTreeMap<u64, Attempt>, index: u64) -> u64 {
+        let is_kept = |&(first, attempt): &(&u64, &Attempt)| {
+            self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)
+        };
+        attempts.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1)
+    }
+
+    fn rewind_stream(&mut self, stream: usize, index: u64) {
+        let end = self.kept_end(&self.streams[stream].acked, index);
+        let history = &mut self.streams[stream];
+        history.acked.retain(|first, _| *first < end);
+        history.read.retain(|first, _| *first < end);
+        history.acked_end = end;
+        // The survivor also applies entries that the lost nodes had overwritten.
+        history.rejected.clear();
+        history.inputs.clear();
+        for request in self.pending.values_mut() {
+            use PendingClusterRequest::{Append, Fenced, Tail};
+            if let Append(context) | Fenced(context, _) | Tail(context) = request
+                && context.stream == stream
+            {
+                context.acked_before = context.acked_before.min(end);
+            }
+        }
+        self.rewind_lease(stream, index);
+        self.restart_sessions(stream);
+        self.restart_readers(stream);
+        self.restart_writers(stream);
+    }
+}
+
+const MARK_INTERVAL_US: u64 = 100_000;
