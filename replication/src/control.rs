@@ -19,6 +19,7 @@ mod controller;
 mod group;
 mod map;
 mod message;
+mod metadata_recovery;
 mod node;
 mod node_names;
 mod part;
@@ -40,6 +41,9 @@ pub use self::map::{ClusterMap, Outage};
 pub use self::message::{
     ClusterRequest, ClusterResponse, ControllerStatus, DriveReport, GroupLoad, GroupRecovery, Heartbeat, Install,
     NodeUsage, QueuedMove, RecoveryMode, RecoveryPlan, Survivor,
+};
+pub use self::metadata_recovery::{
+    METADATA_ELECTION_WAIT_MS, MetadataPeer, MetadataRecoveryError, check_metadata_survivor, order_metadata_recovery,
 };
 pub use self::node::{InitialMember, Lifecycle, Node, NodeFacts, Removal, next_epoch};
 pub use self::part::{InvalidPart, Part};

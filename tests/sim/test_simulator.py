@@ -95,6 +95,11 @@ def test_a_group_recovers_although_its_order_becomes_void():
 
 
 @pytest.mark.full
+def test_group_0_is_lost_and_recovered():
+    assert re.search(r"^[1-9]\d* recoveries of group 0", simulate("--operator recover --seeds 1..7 --minutes 2"), re.M)
+
+
+@pytest.mark.full
 @pytest.mark.exclusive
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize(

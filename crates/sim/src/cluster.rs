@@ -21,7 +21,7 @@ use engine::event::{Op, Reply};
 use engine::shard::ShardConfig;
 use model::placement::Placement;
 use model::{BasinId, GroupId, NodeId, Routes};
-use replication::control::ClusterRequest;
+use replication::control::{ClusterRequest, Recovery};
 
 use self::backups::BackupStep;
 use self::classes::StandardStreams;
@@ -72,6 +72,7 @@ mod lasting;
 mod layout;
 mod leases;
 mod lifecycle;
+mod lost_metadata;
 mod lost_quorum;
 mod move_steps;
 mod network;
@@ -140,6 +141,9 @@ enum NodeEvent {
     CloseShard(usize),
     /// The epoch that the agent has requested is durable.
     EpochDurable(u64),
+    /// Group 0 has had time for an election since the start of a node that is ordered to recover it.
+    DecideMetadataRecovery,
+    ForceMetadataRecovery(Box<Recovery>),
     /// The process exits, even if it is paused.
     Stop,
 }
@@ -428,6 +432,8 @@ impl Cluster {
             NodeEvent::LostState => self.move_to_next_epoch(node),
             NodeEvent::DriveFailed(drive) => self.fail_drive(node, drive),
             NodeEvent::CloseShard(shard) => self.close_shard(node, shard)?,
+            NodeEvent::DecideMetadataRecovery => self.decide_metadata_recovery(node),
+            NodeEvent::ForceMetadataRecovery(recovery) => self.force_metadata_recovery(node, *recovery),
             NodeEvent::EpochDurable(epoch) => self.on_epoch_durable(node, epoch),
         }
         Ok(())

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use engine::driver::Leaders;
 use engine::event::Op;
 use futures_util::StreamExt as _;
@@ -17,7 +17,10 @@ use node::shard_client::ShardClient;
 use peers::Peers;
 use peers::handshake::NodeStatus;
 use peers::identity::Identity;
-use replication::control::{ClusterMap, NodeFacts, Recovery, ReplicaCommand, ReplicaPhase, ReplicaStatus};
+use replication::control::{
+    ClusterMap, METADATA_ELECTION_WAIT_MS, MetadataPeer, NodeFacts, Recovery, ReplicaCommand, ReplicaPhase,
+    ReplicaStatus, order_metadata_recovery,
+};
 use replication::membership::Store;
 
 use crate::node_address::{StatusError, fetch_member_status};
@@ -59,21 +62,11 @@ pub(crate) fn metadata_replica(leaders: &Leaders) -> Option<ReplicaStatus> {
     replicas.find(|replica| replica.state.group == GroupId::METADATA && replica.state.phase == ReplicaPhase::Complete)
 }
 
-/// Repeats the checks, because the order may be old, and because this node may have been all that the quorum lacked.
 async fn decide(peers: &Peers, store: Store) -> anyhow::Result<Recovery> {
     tokio::time::sleep(ELECTION_WAIT).await;
     let map = peers.map();
-    let (statuses, _) = survey(&map, peers.me, &peers.identity).await?;
-    let ReplicaStatus { state, has_leader, .. } =
-        metadata_replica(&peers.leaders).context("this node has no complete replica")?;
-    if has_leader {
-        bail!("Raft group 0 has a leader");
-    }
-    check_survivor(&map, (state.last_term, state.last_index), &statuses)?;
-    let group = map.group(GroupId::METADATA).context("this node has no cluster map")?;
-    let term = state.term.max(group.report.term);
-    let index = state.last_index.max(group.configuration().index);
-    Ok(Recovery::after(store, Some(state.id), term, index, state.configuration.revision.max(group.target().revision)))
+    let (others, _) = survey(&map, peers.me, &peers.identity).await?;
+    Ok(order_metadata_recovery(&map, store, metadata_replica(&peers.leaders).as_ref(), &others)?)
 }
 
 /// Repeats the command until the replica leads under its new ID. It shows that ID before it is durable.
@@ -88,74 +81,35 @@ async fn force(peers: &Peers, shard_client: &ShardClient, recovery: Recovery) {
     }
 }
 
-/// Returns the statuses of the other nodes, and the nodes that do not respond.
+/// Returns the replicas of group 0 on the other nodes, and the nodes that do not respond.
 pub async fn survey(
     map: &ClusterMap,
     me: NodeId,
     identity: &Identity,
-) -> anyhow::Result<(Vec<NodeStatus>, Vec<NodeFacts>)> {
+) -> anyhow::Result<(Vec<MetadataPeer>, Vec<NodeFacts>)> {
     let others = map.nodes().map(|node| &node.facts).filter(|node| node.id != me);
     let fetches = others.map(|node| async move { (node, fetch_member_status(node, Some(identity)).await) });
     let mut responses = stream::iter(fetches).buffered(FETCHES_MAX);
-    let mut statuses = Vec::new();
+    let mut replicas = Vec::new();
     let mut unreachable = Vec::new();
     while let Some((node, status)) = responses.next().await {
         match status {
-            Ok(status) => statuses.push(status),
+            Ok(status) => replicas.push(metadata_peer(&status)),
             Err(StatusError::Unreachable(_)) => unreachable.push(node.clone()),
             Err(StatusError::CertificateRejected(reason)) => {
                 bail!("node {} may be running: {reason}", map.node_name(node.id))
             }
         }
     }
-    Ok((statuses, unreachable))
+    Ok((replicas, unreachable))
 }
 
-/// Checks that no running node leads group 0, or has a log that is newer than the term and index in `position`.
-///
-/// The other nodes keep their applied state, so it must not be ahead of the survivor's log.
-pub fn check_survivor(map: &ClusterMap, position: (u64, u64), others: &[NodeStatus]) -> anyhow::Result<()> {
-    if let Some(leader) = others.iter().find(|node| node.led_groups.iter().any(|led| led.group == GroupId::METADATA.0))
-    {
-        bail!("Raft group 0 has a leader, node {}, so it needs no recovery", map.node_name(leader.id));
-    }
-    if let Some(best) =
-        others.iter().filter(|node| node.metadata_position > Some(position)).max_by_key(|node| node.metadata_position)
-    {
-        bail!(
-            "node {} has a newer log of Raft group 0. Start this node again, and recover on that one",
-            map.node_name(best.id)
-        );
-    }
-    Ok(())
+fn metadata_peer(status: &NodeStatus) -> MetadataPeer {
+    let is_leader = status.led_groups.iter().any(|led| led.group == GroupId::METADATA.0);
+    MetadataPeer { node: status.id, is_leader, position: status.metadata_position }
 }
 
-/// The time that group 0 gets to elect a leader after this node has started.
-const ELECTION_WAIT: Duration = Duration::from_secs(5);
+const ELECTION_WAIT: Duration = Duration::from_millis(METADATA_ELECTION_WAIT_MS);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of nodes that are queried at once.
 const FETCHES_MAX: usize = 64;
-
-#[cfg(test)]
-mod tests {
-    use peers::handshake::LedGroup;
-    use peers::identity::Fingerprint;
-
-    use super::*;
-
-    fn node(id: u64, metadata_position: Option<(u64, u64)>) -> NodeStatus {
-        NodeStatus { metadata_position, ..NodeStatus::new(NodeId(id), Fingerprint([0; 32]), 8) }
-    }
-
-    #[test]
-    fn only_the_newest_log_may_recover_a_group_without_a_leader() {
-        let map = &ClusterMap::default();
-        check_survivor(map, (3, 10), &[node(1, Some((3, 10))), node(2, Some((2, 99))), node(3, None)]).unwrap();
-        let error = check_survivor(map, (3, 10), &[node(1, Some((3, 11))), node(2, Some((4, 9)))]).unwrap_err();
-        assert!(error.to_string().contains("node 0000000000000002 has a newer log"));
-        let led = LedGroup { group: 0, term: 3, lag_entries: 0, lag_ms: 0, in_sync_replicas: 2, transferring_to: None };
-        assert!(
-            check_survivor(map, (3, 10), &[NodeStatus { led_groups: vec![led], ..node(1, Some((3, 10))) }]).is_err()
-        );
-    }
-}

@@ -34,9 +34,10 @@ impl Cluster {
     pub(super) fn poll_agent(&mut self, node: usize) -> Result<(), ScenarioViolation> {
         let now = self.agent_time(node);
         let now_us = self.now_us;
+        let recovers_metadata = self.nodes[node].directory.recovers_metadata;
         let Process { agent: Some(task), worker, statuses, .. } = self.process(node) else { return Ok(()) };
         task.is_poll_scheduled = false;
-        if now_us < task.stalled_until_us {
+        if now_us < task.stalled_until_us || recovers_metadata {
             return Ok(());
         }
         let actions = task.agent.poll(now, &worker.routing.map, statuses);

@@ -139,6 +139,9 @@ impl Cluster {
         let Some(mut workload) = self.consumers.take() else { return };
         workload.close_sessions(self, |session| session.member().is_none());
         workload.history.rewind(group, |attempts| self.kept_end(attempts, index));
+        if group == GroupId::METADATA {
+            workload.consumers.values_mut().for_each(NamedConsumer::on_registry_rewound);
+        }
         self.consumers = Some(workload);
     }
 

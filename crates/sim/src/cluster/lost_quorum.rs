@@ -1,8 +1,9 @@
-//! The recovery of data groups that have lost their quorum for good (`millrace-sim --operator recover`).
+//! The recovery of groups that have lost their quorum for good (`millrace-sim --operator recover`).
 //!
 //! Most voters of a group die at once, often after another one has fallen behind. Their groups may then lose
-//! acknowledged appends, but only those that no surviving voter had applied. Group 0 keeps its quorum. All clients
-//! stay active.
+//! acknowledged appends, but only those that no surviving voter had applied. All clients stay active.
+//!
+//! If group 0 loses its quorum too, the operator [recovers it](super::lost_metadata) first.
 
 use model::{GroupId, NodeId};
 use replication::control::{ClusterRequest, Group, Recovery, RecoveryMode};
@@ -35,6 +36,8 @@ pub(super) enum LossStep {
     },
     /// Replies of the lost machines may still be on their way. Each affected group keeps the entries up to its index.
     Lost(Vec<usize>, Vec<(GroupId, u64)>),
+    /// Group 0 has no leader.
+    RecoveringMetadata(Vec<usize>),
     /// Some group still has a member on these machines.
     Recovering(Vec<usize>),
     /// One of them runs again, with its old directory, at least until the open transactions have been ended.
@@ -67,10 +70,12 @@ impl Cluster {
                 (LossStep::Serving, self.rng.between(3_000_000, 10_000_000))
             }
             LossStep::Lost(lost, kept) => {
+                let has_controller = kept.iter().all(|(group, _)| *group != GroupId::METADATA);
                 kept.into_iter().for_each(|(group, index)| self.forget_entries_after(group, index));
                 self.isolation = None;
-                (LossStep::Recovering(lost), POLL_US)
+                (if has_controller { LossStep::Recovering(lost) } else { LossStep::RecoveringMetadata(lost) }, POLL_US)
             }
+            LossStep::RecoveringMetadata(lost) if self.recover_metadata() => (LossStep::Recovering(lost), POLL_US),
             LossStep::Recovering(lost) if self.recover(&lost) => {
                 self.power_on(lost[0]);
                 (LossStep::Returned(lost), self.rng.between(1_000_000, 5_000_000))
@@ -81,7 +86,9 @@ impl Cluster {
                 self.close_consumer_sessions();
                 (LossStep::Serving, self.rng.between(3_000_000, 10_000_000))
             }
-            step @ (LossStep::Recovering(_) | LossStep::Returned(_)) => (step, POLL_US),
+            step @ (LossStep::RecoveringMetadata(_) | LossStep::Recovering(_) | LossStep::Returned(_)) => {
+                (step, POLL_US)
+            }
         };
         self.loss = next;
         after_us
@@ -94,7 +101,7 @@ impl Cluster {
 
     /// Returns true from the loss of a quorum until no group has a member on a lost machine.
     pub(super) const fn has_lost_nodes(&self) -> bool {
-        matches!(self.loss, LossStep::Lost(..) | LossStep::Recovering(_))
+        matches!(self.loss, LossStep::Lost(..) | LossStep::RecoveringMetadata(_) | LossStep::Recovering(_))
     }
 
     pub(super) const fn is_compaction_paused(&self) -> bool {
@@ -111,6 +118,9 @@ impl Cluster {
 
     /// Chooses the group that will lose its quorum, and usually lets one of its members fall behind first.
     fn doom_group(&mut self) -> LossStep {
+        if self.rng.one_in(4) {
+            return self.doom_metadata();
+        }
         if let Some(group) = self.kafka.as_ref().map(KafkaWorkload::compacted_group).filter(|_| self.rng.one_in(2)) {
             return LossStep::Aborting { group, until_us: self.now_us + ABORTING_US };
         }
@@ -122,6 +132,20 @@ impl Cluster {
         self.isolate_member(group)
     }
 
+    /// Cuts off the nodes that will survive, so that they miss the last entries of group 0.
+    fn doom_metadata(&mut self) -> LossStep {
+        let lost = self.metadata_majority();
+        for node in (0..self.nodes.len()).filter(|node| !lost.contains(node)) {
+            self.partition(node, 2 * POLL_US);
+        }
+        LossStep::Doomed { group: GroupId::METADATA, from_us: self.now_us }
+    }
+
+    fn metadata_majority(&self) -> Vec<usize> {
+        let voters = self.oracle.configuration(GroupId::METADATA).voters();
+        voters.filter_map(|id| self.find_node(id)).take(3).collect()
+    }
+
     /// Lets one member of a group fall behind, for long enough that the others compact, merge and delete chunks.
     fn isolate_member(&mut self, group: GroupId) -> LossStep {
         let node = self.rng.pick(&self.member_nodes(group));
@@ -130,16 +154,21 @@ impl Cluster {
         LossStep::Doomed { group, from_us: self.now_us + self.rng.between(15_000_000, 25_000_000) }
     }
 
-    /// Kills most voters of a data group, or all of them, if the cluster is ready for that.
+    /// Kills most voters of a group, or all of them, if the cluster is ready for that.
     fn lose_quorum(&mut self, group: GroupId) -> Option<LossStep> {
         let mut lost = self.member_nodes(group);
         let majority_count = lost.len() / 2 + 1;
         lost.retain(|node| self.isolation.is_none_or(|isolation| !isolation.drops(group, *node)));
         lost.truncate(majority_count + usize::from(self.rng.one_in(4)));
+        let is_metadata = group == GroupId::METADATA;
+        if is_metadata {
+            lost = self.metadata_majority();
+        }
         let ids: Vec<_> = lost.iter().map(|node| self.nodes[*node].id()).collect();
-        let kept: Vec<_> = self.groups().skip(1).filter_map(|it| Some((it, self.kept_index(it, &ids)?))).collect();
+        let affected = self.groups().skip(usize::from(!is_metadata));
+        let kept: Vec<_> = affected.filter_map(|it| Some((it, self.kept_index(it, &ids)?))).collect();
         let keeps_controller = is_quorum(self.oracle.configuration(GroupId::METADATA), |id| !ids.contains(&id));
-        if !self.is_ready_for_loss() || !keeps_controller {
+        if !self.is_ready_for_loss() || keeps_controller == is_metadata {
             return None;
         }
         lost.iter().for_each(|node| self.power_off(*node));

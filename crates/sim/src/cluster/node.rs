@@ -9,7 +9,7 @@ use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{GroupId, NodeId, ShardId};
-use replication::control::{ClusterMap, DriveState, InitialMember, NodeFacts, next_epoch};
+use replication::control::{ClusterMap, DriveState, InitialMember, METADATA_ELECTION_WAIT_MS, NodeFacts, next_epoch};
 use replication::membership::Store;
 
 use super::durable_log::DurableLog;
@@ -56,6 +56,8 @@ pub(super) struct Directory {
     pub(super) is_corrupt: bool,
     /// The epoch in the backup from which the directory was restored, if it was.
     pub(super) restored_epoch: Option<u64>,
+    /// True if the operator has ordered the node to recover group 0.
+    pub(super) recovers_metadata: bool,
 }
 
 #[derive(Clone)]
@@ -138,7 +140,16 @@ impl Directory {
     fn empty(node: NodeId, drives: NodeDrives) -> Self {
         let store = Store { node, epoch: 0 };
         let shards = vec![ShardFiles::empty(); drives.layout.shards.len()];
-        Self { store, epoch: 0, drives, cached_map: None, shards, is_corrupt: false, restored_epoch: None }
+        Self {
+            store,
+            epoch: 0,
+            drives,
+            cached_map: None,
+            shards,
+            is_corrupt: false,
+            restored_epoch: None,
+            recovers_metadata: false,
+        }
     }
 
     /// Returns true if the members of `store` are on this node, and are not silent.
@@ -305,6 +316,9 @@ impl Cluster {
             // A peer's handshake shows that the cluster has seen a later incarnation (ADR 0026).
             let after_us = self.rng.between(100_000, 2_000_000);
             self.schedule_on(node, after_us, NodeEvent::LostState);
+        }
+        if self.nodes[node].directory.recovers_metadata {
+            self.schedule_on(node, METADATA_ELECTION_WAIT_MS * 1000, NodeEvent::DecideMetadataRecovery);
         }
         self.check_all_shards()?;
         self.check_recovered_replicas(node)

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::event::Reply;
 use model::{GroupId, NodeId};
-use replication::control::ClusterMap;
+use replication::control::{ClusterMap, Recovery};
 use replication::membership::{Configuration, Member, MemberId, Role, Store};
 
 pub(crate) use self::samples::CheckInterval;
@@ -94,6 +94,14 @@ impl ClusterOracle {
     /// Returns the highest index that any replica of a group has had. No reply so far depends on a later entry.
     pub(super) fn written_index(&self, group: GroupId) -> u64 {
         self.history(group).written_index
+    }
+
+    /// Records an order to recover a group. It replaces any earlier order that was not executed.
+    pub(super) fn force(&mut self, group: GroupId, recovery: &Recovery) {
+        let history = self.history_mut(group);
+        history.forced_index = recovery.index;
+        history.configurations.retain(|index, _| *index < recovery.index);
+        history.record(recovery.configuration());
     }
 
     fn history(&self, group: GroupId) -> &GroupHistory {

@@ -15,6 +15,7 @@ impl Cluster {
             return;
         }
         self.schedule_actor(Actor::Marks, MARK_INTERVAL_US);
+        self.tokens.mark(self.oracle.written_index(GroupId::METADATA), self.now_us);
         for stream in 0..self.streams.len() {
             let index = self.oracle.written_index(self.target(stream).group);
             let history = &mut self.streams[stream];
@@ -32,6 +33,9 @@ impl Cluster {
         self.oracle.acknowledged.clear();
         for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
             self.rewind_stream(stream, index);
+        }
+        if group == GroupId::METADATA {
+            self.tokens.rewind(index);
         }
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {

@@ -102,6 +102,7 @@ counts! {
     removals,
     /// Groups that were recovered from a lost quorum.
     recoveries,
+    metadata_recoveries,
     /// Orders for a recovery that were replaced before their node had executed them.
     void_orders,
     /// Parts of transactions that were aborted after a rewind, without their coordinator's decision.
@@ -276,7 +277,8 @@ impl ClusterCounts {
         let Self { forwarded, outcome_queries, follower_reads, configurations, joins, removals, recoveries, .. } = self;
         println!("{forwarded} requests forwarded, {outcome_queries} outcome queries, {follower_reads} follower reads");
         println!("{configurations} configurations, {joins} nodes joined, {removals} removed, {recoveries} recoveries");
-        if *recoveries > 0 {
+        if recoveries + self.metadata_recoveries > 0 {
+            println!("{} recoveries of group 0", self.metadata_recoveries);
             println!("{} orders for a recovery were repeated", self.void_orders);
             println!("{} parts of transactions were aborted after a rewind", self.aborted_parts);
         }

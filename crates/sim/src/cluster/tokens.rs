@@ -15,15 +15,32 @@ use model::{AccessToken, Failure, GroupId, Scope, SecretHash, TokenId};
 use super::process::Process;
 use super::worker::Destination;
 use super::{Actor, Cluster, PendingClusterRequest};
+use crate::rewind::Marks;
 use crate::violation::{ScenarioViolation, violation};
 
 /// Acknowledged token changes, each with its acknowledgement time. IDs are never reused.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct TokenHistory {
     active: BTreeMap<TokenId, u64>,
     revoked: BTreeMap<TokenId, u64>,
     /// The nodes for which a revocation waits.
     leaseholders: Leaseholders,
+    /// The times of the marks, in microseconds.
+    marked_us: Marks<u64>,
+}
+
+impl TokenHistory {
+    pub(super) fn mark(&mut self, written_index: u64, now_us: u64) {
+        self.marked_us.push(written_index, now_us);
+    }
+
+    /// Forgets the changes that group 0 may have made after an entry.
+    pub(super) fn rewind(&mut self, index: u64) {
+        let kept_us = self.marked_us.rewind(index).copied().unwrap_or(0);
+        self.active.retain(|_, at_us| *at_us < kept_us);
+        self.revoked.retain(|_, at_us| *at_us < kept_us);
+        self.leaseholders = Leaseholders::default();
+    }
 }
 
 /// An in-flight token operation, with its start time in microseconds.

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use cluster::control::load_member;
-use cluster::recover::{check_survivor, survey};
+use cluster::recover::survey;
 use engine::driver::{StartError, inspect_directory};
 use model::GroupId;
 use peers::cluster_file::ClusterFile;
-use replication::control::NodeFacts;
+use replication::control::{NodeFacts, check_metadata_survivor};
 
 /// A checked plan to make a stopped node the only voter of group 0.
 #[derive(Debug)]
@@ -42,8 +42,8 @@ impl MetadataRecovery {
         let own = own.filter(|_| map.node(me).is_some()).context(
             "this node was removed, or has no complete replica of Raft group 0. Run this command on another node",
         )?;
-        let (statuses, unreachable) = survey(map, me, &identity).await?;
-        check_survivor(map, (own.last_term, own.last_index), &statuses)?;
+        let (peers, unreachable) = survey(map, me, &identity).await?;
+        check_metadata_survivor(map, (own.last_term, own.last_index), &peers)?;
         Ok(Self { data: data.to_owned(), unreachable })
     }
 

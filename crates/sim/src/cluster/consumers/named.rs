@@ -52,6 +52,14 @@ impl NamedConsumer {
     pub(super) fn key(&self) -> Option<ConsumerKey> {
         self.id.map(|id| ConsumerKey { basin: self.basin.id, id })
     }
+
+    /// Requests the deletion of a temporary consumer, because group 0 may have lost its creation.
+    pub(super) const fn on_registry_rewound(&mut self) {
+        if !self.is_permanent && self.id.is_some() {
+            self.deleted_at_us = 0;
+            self.next_request_us = 0;
+        }
+    }
 }
 
 impl ConsumerWorkload {

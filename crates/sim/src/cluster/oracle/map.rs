@@ -92,9 +92,7 @@ impl Cluster {
         if !self.has_lost_nodes() {
             return Err(violation!("the controller orders {recovery:?} for {group:?}, but no node is lost"));
         }
-        let history = self.oracle.history_mut(group);
-        history.forced_index = recovery.index;
-        history.record(recovery.configuration());
+        self.oracle.force(group, recovery);
         self.counts.recoveries += 1;
         self.threaten_recovery(recovery);
         if recovery.survivor.is_none() {
