@@ -39,6 +39,8 @@ def split_seeds(mode, first, default_end, end):
         *split_seeds("--operator recover --minutes 1", 1, 2, 3),
         pytest.param("--operator recover --kafka --tier --seeds 1..3 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator recover --kafka --consumers --seeds 1..2 --minutes 1", marks=pytest.mark.full),
+        *split_seeds("--operator copies --minutes 1", 1, 2, 5),
+        pytest.param("--operator copies --nodes 3 --multi-shard --seeds 1..3 --minutes 2", marks=pytest.mark.full),
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         # It found a void order for a recovery, but its history has changed since; see the next test.

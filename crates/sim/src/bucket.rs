@@ -10,7 +10,9 @@ use engine::shard::{TieredGroup, load_recent_batches};
 use model::GroupId;
 use table::Row;
 use tiering::inventory::{CatalogObject, InventoryStore, load_group, split_catalogs_and_notes, superseded_catalogs};
-use tiering::{Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, expect_ready, note_name};
+use tiering::{
+    Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, chunk_name, expect_ready, note_name,
+};
 
 use crate::faulty_put;
 use crate::rng::Rng;
@@ -112,6 +114,12 @@ impl Bucket {
     /// Deletes the chunks.
     pub(crate) fn delete(&mut self, group: GroupId, ids: &[ChunkId]) {
         ids.iter().for_each(|id| self.chunks.delete(group, *id));
+    }
+
+    /// Returns the names of all objects.
+    pub(crate) fn names(&self) -> BTreeSet<String> {
+        let chunks = self.chunks.objects().map(|(group, id, _)| chunk_name(group, id));
+        chunks.chain(self.catalogs.keys().chain(self.notes.keys()).map(|(_, name)| name.clone())).collect()
     }
 
     /// Returns true if the group has a catalog.

@@ -47,7 +47,8 @@ pub struct SimArgs {
     /// The work that an operator does on a cluster while faults continue
     #[arg(long, value_name = "PROCEDURE", conflicts_with_all = ["classes", "restore", "list"])]
     pub operator: Option<Procedure>,
-    /// Let each seed choose among a tier, Kafka, consumers, writers, several shards, drives, resizing and recovery
+    /// Let each seed choose among a tier, Kafka, consumers, writers, several shards, drives, resizing, recovery and
+    /// old copies
     #[arg(long, conflicts_with_all = ["classes", "operator", "list", "lasting", "stalled_group", "races", "restore"])]
     pub swarm: bool,
     /// Apply one lasting bucket or network fault to a cluster with a tier, and check that appends continue meanwhile
@@ -174,6 +175,8 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
 
 /// Runs any scenario other than that of a single node.
 fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
+    let has_unsupported_clients = args.operator == Some(Procedure::Copies) && (args.kafka || args.consumers);
+    anyhow::ensure!(!has_unsupported_clients, "`--operator copies` runs without `--kafka` and `--consumers`");
     let kind = match args.operator {
         Some(procedure) => ScenarioKind::Operator(procedure),
         None if args.swarm => ScenarioKind::Swarm(SwarmProcedures::default()),

@@ -28,6 +28,7 @@ use self::classes::StandardStreams;
 use self::clients::{RequestContext, StreamOutcomes};
 use self::connections::{Connection, ConnectionEvent};
 use self::consumers::{ConsumerCall, ConsumerWorkload, FollowedStream};
+use self::copies::CopyStep;
 use self::disk_full::LogFiller;
 use self::leases::{FenceContext, LeaseClient, PendingLeaseOp};
 use self::lifecycle::StreamChurner;
@@ -60,8 +61,10 @@ mod clients;
 mod connections;
 mod consumers;
 mod convergence;
+mod copies;
 mod corruption;
 mod disk_full;
+mod divergence;
 mod drive_faults;
 mod drives;
 mod durable_log;
@@ -83,6 +86,7 @@ mod process;
 mod races;
 mod readers;
 mod report;
+mod restored_cluster;
 mod rewind_task;
 mod rewinds;
 mod scale;
@@ -90,6 +94,7 @@ pub(crate) mod scenario;
 mod seeds;
 mod sessions;
 mod shards;
+mod skips;
 mod stalled_group;
 #[cfg(feature = "mutations")]
 mod tampering;
@@ -237,6 +242,7 @@ struct Cluster {
     step_trigger: StepTrigger,
     backup: BackupStep,
     loss: LossStep,
+    copies: CopyStep,
 
     basin: Option<BasinId>,
     pending: BTreeMap<u64, PendingClusterRequest>,
@@ -299,6 +305,7 @@ impl Cluster {
             step_trigger: StepTrigger::new(&mut rng),
             backup: BackupStep::Idle,
             loss: LossStep::Serving,
+            copies: CopyStep::Idle,
             basin: None,
             pending: BTreeMap::new(),
             replies: BTreeMap::new(),

@@ -10,6 +10,7 @@ use model::config::BasinConfig;
 use model::{BasinId, BasinName, Failure, FencingToken, GroupId, Holder, Slot, StreamName, Unavailable};
 
 use super::scenario::STREAMS;
+use super::skips::Skips;
 use super::worker::Destination;
 use super::{Actor, Cluster, PendingClusterRequest, to_usize};
 use crate::kafka::transient_failure;
@@ -62,6 +63,7 @@ pub(super) struct StreamOutcomes {
     pub(super) lease_marks: Marks<KnownLease>,
     /// Generations of all leases granted to clients.
     pub(super) leases: BTreeSet<u64>,
+    pub(super) skips: Skips,
 }
 
 impl Cluster {
@@ -266,6 +268,11 @@ impl Cluster {
         if history.rejected.contains(&attempt) {
             return Err(violation!(
                 "attempt {attempt} was acknowledged after an earlier input of its session was rejected"
+            ));
+        }
+        if let Some(seen_end) = history.skips.find_reissue(attempt, first) {
+            return Err(violation!(
+                "s{stream} assigned {first} after a rewind, although clients had seen the numbers up to {seen_end}"
             ));
         }
         if let Some(other) = history.acked.insert(first, attempt) {

@@ -52,7 +52,12 @@ pub(super) struct StoredAppend {
 
 impl DurableLog {
     pub(super) fn new(geometry: Geometry) -> Self {
-        let end = LogEnd { end: geometry.start(SegmentNo(1)), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
+        Self::starting_at(geometry, SegmentNo(1))
+    }
+
+    /// Returns an empty log whose first extent is in `segment`, as after a restore.
+    pub(super) fn starting_at(geometry: Geometry, segment: SegmentNo) -> Self {
+        let end = LogEnd { end: geometry.start(segment), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
         Self {
             geometry,
             end,

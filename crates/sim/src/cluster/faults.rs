@@ -18,7 +18,7 @@ impl Cluster {
         let mean_us_for = |procedure| match procedure {
             Procedure::Backups => FAULT_INTERVAL_US,
             Procedure::Grow | Procedure::Scale => 1_000_000,
-            Procedure::Recover | Procedure::Drives => 3_000_000,
+            Procedure::Recover | Procedure::Drives | Procedure::Copies => 3_000_000,
         };
         let mean_us = self.scenario.procedures().map(mean_us_for).max().unwrap_or(FAULT_INTERVAL_US);
         let after_us = self.rng.delay_us(mean_us);
@@ -64,7 +64,7 @@ impl Cluster {
         self.note(node, format_args!("pauses for {} ms (only shard: {shard:?})", for_us / 1000));
     }
 
-    fn stop_gracefully(&mut self, node: usize, within_us: u64) {
+    pub(super) fn stop_gracefully(&mut self, node: usize, within_us: u64) {
         self.note(node, format_args!("shuts down"));
         let shards: Vec<_> = self.running_shards(node).map(|(shard, _)| shard).collect();
         shards.into_iter().for_each(|shard| self.deliver(node, shard, 0, Event::Drain));
@@ -88,8 +88,9 @@ impl Cluster {
     ///
     /// Runs that fill the logs are exempt, because a group on two full logs cannot admit a new replica.
     fn lose_state(&mut self, node: usize) {
-        let has_own_losses =
-            [Procedure::Backups, Procedure::Recover, Procedure::Drives].into_iter().any(|it| self.scenario.has(it));
+        let has_own_losses = self.scenario.has_rewinds()
+            || self.scenario.has(Procedure::Backups)
+            || self.scenario.has(Procedure::Drives);
         let node = self.corrupt_node.unwrap_or(node);
         if has_own_losses || self.log_filler.is_some() || self.rng.one_in(2) || !self.claim_loss(node) {
             return;

@@ -11,6 +11,7 @@ use model::{Failure, GroupId};
 use replication::control::{ClusterRequest, Setting};
 
 use super::clients::StreamOutcomes;
+use super::divergence::skipped_count;
 use super::node::ShardFiles;
 use super::worker::Destination;
 use super::{Cluster, PendingClusterRequest};
@@ -176,23 +177,12 @@ impl Cluster {
 
     /// Simulates the loss of all disks, and verifies that the tier has every acknowledged record.
     fn verify_restore(&mut self) -> Result<(), ScenarioViolation> {
-        let config = ShardConfig {
-            membership: NodeMembership::standalone(),
-            routes: self.routes.clone(),
-            ..self.nodes[0].config.clone()
-        };
-        if !config.has_tier {
+        if !self.scenario.has_tier {
             return Ok(());
         }
         // Leave time for the upload of the records that the earlier checks have appended.
         self.run_for(3 * HEAL_US)?;
-        let tier = self.tier.clone();
-        let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
-        let (log, _) = noted_basins(&groups)
-            .and_then(|basins| restore(&config, groups, &basins, Skip::NONE))
-            .map_err(ScenarioViolation)?;
-        let disk = Disk::restored(config.segment_bytes, tier, log);
-        let mut scratch = RecoveredShard::recover(config, &disk, self.now(0))?;
+        let (mut scratch, disk) = self.restore_scratch_shard()?;
         for stream in 0..self.streams.len() {
             let send =
                 |_: &mut Self, op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
@@ -207,6 +197,21 @@ impl Cluster {
         let send = |op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
         let verified = self.kafka.as_mut().map_or(Ok(()), |workload| workload.verify(send));
         verified.map_err(|violation| violation!("after a restore: {violation}"))
+    }
+
+    /// Restores all groups from a copy of the tier into one shard, which only serves reads.
+    pub(super) fn restore_scratch_shard(&self) -> Result<(RecoveredShard, Disk), ScenarioViolation> {
+        let config = ShardConfig {
+            membership: NodeMembership::standalone(),
+            routes: self.routes.clone(),
+            ..self.nodes[0].config.clone()
+        };
+        let tier = self.tier.clone();
+        let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
+        let (log, _) =
+            noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
+        let disk = Disk::restored(config.segment_bytes, tier, log);
+        Ok((RecoveredShard::recover(config, &disk, self.now(0))?, disk))
     }
 
     pub(super) fn verify_stream(&mut self, stream: usize) -> Result<(), ScenarioViolation> {
@@ -226,7 +231,7 @@ impl Cluster {
 
     /// Reads a stream and returns the first sequence number of each attempt in it. Returns `None` if the read is
     /// rejected and no append was acknowledged.
-    fn read_all(
+    pub(super) fn read_all(
         &mut self,
         stream: usize,
         mut send: impl FnMut(&mut Self, Op) -> Result<Reply, ScenarioViolation>,
@@ -235,6 +240,7 @@ impl Cluster {
         let mut from = 0;
         let mut current_token = None;
         let mut next = None;
+        let mut gaps = Vec::new();
         loop {
             let limits = ReadLimits { batches: 16, ..ReadLimits::default() };
             let read = Read::new(self.target(stream), ReadStart::SeqNum(from), limits);
@@ -249,8 +255,12 @@ impl Cluster {
                 for record in StoredRecords::new(run) {
                     let record = record.map_err(|error| violation!("s{stream}: {error:?}"))?;
                     let number = record.position.seq_num;
-                    if next.replace(number + 1).is_some_and(|next| next != number) {
-                        return Err(violation!("s{stream} has a gap before record {number}"));
+                    if let Some(expected) = next.replace(number + 1).filter(|expected| *expected != number) {
+                        gaps.push(expected..number);
+                        let skips = &self.streams[stream].skips;
+                        if !skips.explain(&gaps, skipped_count().into()) {
+                            return Err(violation!("s{stream} has the gaps {gaps:?}, but its rewinds allow {skips:?}"));
+                        }
                     }
                     if let Some(command) = record.command() {
                         if let Command::Fence(token) = command {

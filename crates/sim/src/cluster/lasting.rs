@@ -30,6 +30,11 @@ pub(super) struct Outage {
     delay_us: u64,
 }
 
+impl Outage {
+    /// Every bucket refuses all requests at once.
+    pub(super) const REFUSED: Self = Self { access: BucketAccess::NONE, delay_us: 2_000 };
+}
+
 /// The kinds of lasting fault. Consecutive seeds take them in turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LastingFault {

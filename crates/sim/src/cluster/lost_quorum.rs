@@ -48,7 +48,7 @@ impl Cluster {
     /// Performs one step. Returns the delay before the next one, in microseconds.
     pub(super) fn continue_loss(&mut self) -> u64 {
         let (next, after_us) = match std::mem::replace(&mut self.loss, LossStep::Serving) {
-            LossStep::Serving if self.has_faults => {
+            LossStep::Serving if self.has_faults && self.are_copies_at_rest() => {
                 self.restore_all_nodes();
                 self.mount_drives();
                 (LossStep::Preparing { until_us: self.now_us + PATIENCE_US }, POLL_US)

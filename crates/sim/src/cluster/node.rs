@@ -89,8 +89,8 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
         if scenario.has(Procedure::Drives) {
             base.segments_max = DRIVE_SEGMENTS;
         }
-        if scenario.has(Procedure::Recover) {
-            // Chunks must be merged and deleted within the time for which a survivor falls behind.
+        if scenario.has_rewinds() {
+            // Chunks must be merged and deleted within the time for which a survivor falls behind, or a copy ages.
             base.tier_flush_us = 1_000_000;
         }
         let mut directory = Directory::empty(id, drives);
@@ -380,7 +380,7 @@ impl Cluster {
         self.tick_forwarder(node)?;
         self.refresh_statuses(node)?;
         self.tick_agent(node);
-        Ok(())
+        self.check_halt()
     }
 }
 

@@ -32,6 +32,7 @@ use crate::payload::Attempt;
 use crate::violation::{ScenarioViolation, violation};
 
 /// Everything that the nodes of a run have shown so far.
+#[derive(Clone)]
 pub(super) struct ClusterOracle {
     /// Indexed by group ID.
     groups: Vec<GroupHistory>,
@@ -51,10 +52,12 @@ pub(super) struct ClusterOracle {
     pub(super) changed_us: u64,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct GroupHistory {
     /// The term and the node of the leader that was verified last.
     leader: Option<(u64, usize)>,
+    /// The highest index that a replica has applied.
+    applied_index: u64,
     /// The highest index that a replica has had in its log.
     written_index: u64,
     /// The committed configurations, by index. It is never empty.
@@ -69,6 +72,7 @@ struct GroupHistory {
     forbidden_pre_votes: BTreeMap<(u64, NodeId, NodeId), bool>,
 }
 
+#[derive(Clone)]
 struct MemberHistory {
     store: Store,
     has_acknowledged: bool,
@@ -89,6 +93,16 @@ impl ClusterOracle {
     /// Returns the latest configuration that any replica of a group has applied.
     pub(super) fn configuration(&self, group: GroupId) -> &Configuration {
         self.history(group).configurations.values().next_back().expect("every group starts with its initial members")
+    }
+
+    /// Returns the highest term in which a group has had a leader.
+    pub(super) fn term(&self, group: GroupId) -> u64 {
+        self.leaders.range((group, 0)..=(group, u64::MAX)).next_back().map_or(0, |((_, term), _)| *term)
+    }
+
+    /// Returns the highest index that any replica of a group has applied.
+    pub(super) fn applied_index(&self, group: GroupId) -> u64 {
+        self.history(group).applied_index
     }
 
     /// Returns the highest index that any replica of a group has had. No reply so far depends on a later entry.

@@ -30,6 +30,7 @@ impl Cluster {
             Procedure::Backups => self.continue_backup(),
             Procedure::Recover => Some(self.continue_loss()),
             Procedure::Drives => Some(self.operate_drives()),
+            Procedure::Copies => self.continue_copies().map_err(|problem| self.violation = Some(problem)).ok(),
         };
         if let Some(after_us) = after_us {
             self.schedule_actor(Actor::Operator(procedure), after_us);
@@ -59,7 +60,11 @@ impl Cluster {
         let until_us = self.now_us + FINISH_SECONDS_MAX * 1_000_000;
         while !self.scenario.procedures().all(|procedure| self.is_complete(procedure)) {
             if self.now_us >= until_us {
-                return Err(violation!("the operator is not done after {FINISH_SECONDS_MAX} s: {:?}", self.loss));
+                let open: Vec<_> = self.scenario.procedures().filter(|it| !self.is_complete(*it)).collect();
+                let loss = &self.loss;
+                return Err(violation!(
+                    "the operator has not finished {open:?} after {FINISH_SECONDS_MAX} s: {loss:?}"
+                ));
             }
             self.run_for(1_000_000)?;
         }
@@ -72,6 +77,7 @@ impl Cluster {
             Procedure::Grow => self.nodes.iter().all(|node| node.is_powered),
             Procedure::Scale => self.zone_outage.is_none(),
             Procedure::Recover => !self.is_loss_in_progress(),
+            Procedure::Copies => self.are_copies_settled(),
         }
     }
 }

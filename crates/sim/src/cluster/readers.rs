@@ -158,7 +158,9 @@ impl Cluster {
         }
         // The server repeats a read at the leader if the follower's copy is corrupt.
         let is_corrupt_copy = self.readers[at].uses_followers && matches!(reply, Reply::Failed(Failure::Corrupt(_)));
-        if is_corrupt_copy || matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
+        // Old copies of the directories list chunks that the abandoned history has deleted.
+        let may_lack_chunk = !self.are_copies_settled() && matches!(reply, Reply::Failed(Failure::Corrupt(_)));
+        if is_corrupt_copy || may_lack_chunk || matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
             self.reconnect_reader(at);
             return Ok(());
         }
@@ -174,8 +176,10 @@ impl Cluster {
         let stream = reader.stream;
         let history = &mut self.streams[reader.stream];
         let advance = |next: &mut u64, at: u64| {
-            // A gap is allowed only if it was trimmed.
-            let is_next = at == *next || (at > *next && at <= history.trimmed);
+            // A gap is allowed only if it was trimmed, or if a rewind has skipped it. The final read checks its place.
+            let untrimmed = history.trimmed.clamp(*next, at.max(*next));
+            let is_skipped = || history.skips.may_have_gaps() && history.acked.range(untrimmed..at).next().is_none();
+            let is_next = at == *next || (at > *next && (at <= history.trimmed || is_skipped()));
             let before = std::mem::replace(next, at);
             if is_next {
                 Ok(())

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use model::GroupId;
 
+use super::divergence::skipped_count;
 use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload::Attempt;
 use crate::rewind::Rewind;
@@ -31,7 +32,7 @@ impl Cluster {
     pub(super) fn forget_entries_after(&mut self, group: GroupId, index: u64) {
         self.note(0, format_args!("and all others may lose the entries of {group:?} after {index}"));
         self.oracle.acknowledged.clear();
-        for stream in (0..self.streams.len()).filter(|it| self.target(*it).group == group).collect::<Vec<_>>() {
+        for stream in self.streams_of(group) {
             self.rewind_stream(stream, index);
         }
         if group == GroupId::METADATA {
@@ -40,6 +41,14 @@ impl Cluster {
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {
             workload.rewind(Rewind { group, index });
+        }
+    }
+
+    /// Notes that the streams of a group skip sequence numbers now, at the end of the records that they keep.
+    pub(super) fn expect_skips(&mut self, group: GroupId) {
+        for stream in self.streams_of(group) {
+            let history = &mut self.streams[stream];
+            history.skips.expect(history.acked_end, skipped_count().into(), self.last_token);
         }
     }
 
@@ -52,9 +61,15 @@ impl Cluster {
         attempts.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1)
     }
 
+    fn streams_of(&self, group: GroupId) -> Vec<usize> {
+        (0..self.streams.len()).filter(|stream| self.target(*stream).group == group).collect()
+    }
+
     fn rewind_stream(&mut self, stream: usize, index: u64) {
         let end = self.kept_end(&self.streams[stream].acked, index);
         let history = &mut self.streams[stream];
+        let read_end = history.read.last_key_value().map_or(0, |(first, _)| first + 1);
+        history.skips.on_rewind(history.acked_end.max(read_end));
         history.acked.retain(|first, _| *first < end);
         history.read.retain(|first, _| *first < end);
         history.acked_end = end;

@@ -42,7 +42,7 @@ pub(crate) enum ScenarioKind {
 }
 
 /// The procedures that a seed of the swarm has drawn.
-pub(crate) type SwarmProcedures = [Option<Procedure>; 3];
+pub(crate) type SwarmProcedures = [Option<Procedure>; 4];
 
 /// The work of an operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -57,12 +57,14 @@ pub enum Procedure {
     Recover,
     /// Fail, unmount, replace and add the drives of nodes
     Drives,
+    /// Put old copies of all data directories back, with a tier. One server, or at least three nodes
+    Copies,
 }
 
 impl Procedure {
     const fn nodes_min(self) -> u16 {
         match self {
-            Self::Grow | Self::Backups | Self::Drives => 3,
+            Self::Grow | Self::Backups | Self::Drives | Self::Copies => 3,
             Self::Recover => 7,
             Self::Scale => 9,
         }
@@ -77,31 +79,37 @@ impl Scenario {
         let nodes_count = match kind {
             ScenarioKind::Faults if self.is_multi_shard => nodes_count.max(3),
             ScenarioKind::Faults => nodes_count,
+            ScenarioKind::Operator(Procedure::Copies) if nodes_count == 1 => 1,
             ScenarioKind::Operator(procedure) => nodes_count.max(procedure.nodes_min()),
             ScenarioKind::Swarm(_) => return self.draw_swarm(seed),
             ScenarioKind::Lasting | ScenarioKind::StalledGroup => nodes_count.clamp(3, INITIAL_MEMBERS_MAX),
             ScenarioKind::Races => INITIAL_MEMBERS_MAX,
         };
         let kind = if grows { ScenarioKind::Operator(Procedure::Grow) } else { kind };
-        let has_tier = has_tier || kind == ScenarioKind::Lasting;
+        let has_tier = has_tier || kind == ScenarioKind::Lasting || self.has(Procedure::Copies);
         Self { kind, nodes_count, has_tier, ..self }
     }
 
     /// Enables each feature with a chance of one half, in addition to those that are enabled already (Groce et al.,
     /// "Swarm Testing", ISSTA '12).
+    ///
+    /// One seed in four puts old copies back, in place of drives, resizing, Kafka and consumers.
     fn draw_swarm(self, seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x7377_6172);
         let procedures = [Procedure::Drives, Procedure::Scale, Procedure::Recover];
-        let procedures = procedures.map(|procedure| rng.one_in(2).then_some(procedure));
+        let [drives, scale, recover] = procedures.map(|procedure| rng.one_in(2).then_some(procedure));
+        let has_copies = Rng::new(seed ^ 0x636f_7069_6573).one_in(4) && !self.has_kafka && !self.has_consumers;
+        let procedures =
+            if has_copies { [None, None, recover, Some(Procedure::Copies)] } else { [drives, scale, recover, None] };
         let nodes_min = procedures.into_iter().flatten().map(Procedure::nodes_min).max().unwrap_or(3);
         Self {
             kind: ScenarioKind::Swarm(procedures),
             nodes_count: self.nodes_count.max(nodes_min),
             minutes: self.minutes,
-            has_tier: rng.one_in(2) || self.has_tier,
-            has_kafka: rng.one_in(2) || self.has_kafka,
+            has_tier: rng.one_in(2) || self.has_tier || has_copies,
+            has_kafka: (rng.one_in(2) || self.has_kafka) && !has_copies,
             has_writers: rng.one_in(2) || self.has_writers,
-            has_consumers: rng.one_in(2) || self.has_consumers,
+            has_consumers: (rng.one_in(2) || self.has_consumers) && !has_copies,
             is_multi_shard: rng.one_in(2) || self.is_multi_shard,
         }
     }
@@ -109,10 +117,10 @@ impl Scenario {
     /// Returns the procedures that operators work on.
     pub(super) fn procedures(&self) -> impl Iterator<Item = Procedure> + use<> {
         let procedures = match self.kind {
-            ScenarioKind::Operator(procedure) => [Some(procedure), None, None],
+            ScenarioKind::Operator(procedure) => [Some(procedure), None, None, None],
             ScenarioKind::Swarm(procedures) => procedures,
             ScenarioKind::Faults | ScenarioKind::Lasting | ScenarioKind::StalledGroup | ScenarioKind::Races => {
-                [None; 3]
+                [None; 4]
             }
         };
         procedures.into_iter().flatten()
@@ -124,7 +132,7 @@ impl Scenario {
 
     /// Returns true if an operator rewinds the history of groups.
     pub(super) fn has_rewinds(&self) -> bool {
-        self.has(Procedure::Recover)
+        self.has(Procedure::Recover) || self.has(Procedure::Copies)
     }
 
     /// Returns true if the cluster has more nodes than can be initial members. It then gets more groups, and less load.

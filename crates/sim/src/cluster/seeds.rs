@@ -107,6 +107,16 @@ counts! {
     void_orders,
     /// Parts of transactions that were aborted after a rewind, without their coordinator's decision.
     aborted_parts,
+    /// Times at which all nodes got old copies of their directories.
+    copies_returned,
+    /// Such times after which all groups passed the abandoned term and index before they reached the bucket.
+    histories_passed,
+    /// Deployments that halted, because their bucket had another history.
+    halts,
+    /// Halts after which the operator kept the local history.
+    histories_abandoned,
+    /// Restores from the tier on which the run continued.
+    restores,
     kills,
     partitions,
     pauses,
@@ -145,7 +155,8 @@ impl Scenario {
             }?;
             cluster.check_all_shards()
         })
-        .err();
+        .err()
+        .map(|problem| cluster.explain_divergence(problem));
         let mut report = String::new();
         if violation.is_some() {
             report = format!("{scenario:?}\n");
@@ -281,6 +292,11 @@ impl ClusterCounts {
             println!("{} recoveries of group 0", self.metadata_recoveries);
             println!("{} orders for a recovery were repeated", self.void_orders);
             println!("{} parts of transactions were aborted after a rewind", self.aborted_parts);
+        }
+        let Self { copies_returned, histories_passed, halts, histories_abandoned, restores, .. } = self;
+        if copies_returned + restores > 0 {
+            println!("{copies_returned} returns on old copies, {histories_passed} beyond the abandoned term and index");
+            println!("{halts} halts, {histories_abandoned} kept their own history; {restores} restores from the tier");
         }
         let is_swarm = matches!(scenario.kind, ScenarioKind::Swarm(_));
         if scenario.has_tier || is_swarm {

@@ -96,6 +96,7 @@ impl Cluster {
             if !replica.is_exact || index < history.forced_index {
                 continue;
             }
+            history.applied_index = history.applied_index.max(index);
             let checked = checked.entry(group).or_default();
             let has_advanced = std::mem::replace(&mut checked.seen, index) != index;
             let is_due =
