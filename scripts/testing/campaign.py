@@ -26,6 +26,7 @@ MODES = [
     "--multi-shard --minutes 1",
     "--multi-shard --tier --minutes 1",
     "--swarm --minutes 2",
+    "--swarm --tier --minutes 3",
     "--swarm --consumers --minutes 2",
     "--swarm --kafka --tier --minutes 2",
     "--operator grow --nodes 5 --minutes 1",

@@ -102,6 +102,13 @@ def test_group_0_is_lost_and_recovered():
 
 
 @pytest.mark.full
+def test_a_cluster_survives_several_kinds_of_rewind():
+    output = simulate("--operator copies --nodes 3 --seeds 3..7 --minutes 3")
+    for count in ["returns on old copies", "restores from the tier", "rewinds confirmed"]:
+        assert re.search(rf"\b[1-9]\d* {count}", output), count
+
+
+@pytest.mark.full
 @pytest.mark.exclusive
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize(

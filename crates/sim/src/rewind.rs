@@ -12,6 +12,8 @@ pub(crate) struct Rewind {
     pub(crate) group: GroupId,
     /// The last entry that the group is certain to keep. It may keep later ones. With 0, it may start empty.
     pub(crate) index: u64,
+    /// True if its streams skip the sequence numbers of the lost records.
+    pub(crate) skips: bool,
 }
 
 /// The values that a part of an oracle has had, each with an index that covers it.

@@ -10,6 +10,7 @@
 //! - in any scenario, a deployment halts only if the bucket has an object that was written after its copies.
 //!
 //! The operator of a halted deployment keeps either the local history, or [the bucket's](super::restored_cluster).
+//! Sometimes all nodes are lost and restored without any copies. These rewinds follow each other in any order.
 
 use std::collections::BTreeSet;
 
@@ -154,6 +155,11 @@ impl Cluster {
     }
 
     fn begin_rewind(&mut self) -> (CopyStep, u64) {
+        if self.rng.one_in(3) {
+            self.note(0, format_args!("and all others are lost"));
+            self.power_off_all();
+            return (CopyStep::Restoring(Acknowledged::new()), LAST_MESSAGE_US);
+        }
         let powered: Vec<_> = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_powered).collect();
         if self.rng.one_in(2) {
             return self.take_copies(powered);

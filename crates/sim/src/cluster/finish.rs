@@ -191,12 +191,32 @@ impl Cluster {
             if let Some(lost) = history.find_lost(&history.acked, &found) {
                 return Err(violation!("an acknowledged append to s{stream} is missing from the tier: {lost}"));
             }
+            if self.scenario.has_rewinds() {
+                self.verify_nothing_returns(stream, &found)?;
+            }
         }
         self.verify_restored_claims(&mut scratch, &disk)?;
         // The Kafka clients stopped many flush intervals ago, so the tier has all that they wrote.
         let send = |op| scratch.execute(&disk, op).ok_or_else(|| violation!("a read is blocked on a write"));
         let verified = self.kafka.as_mut().map_or(Ok(()), |workload| workload.verify(send));
         verified.map_err(|violation| violation!("after a restore: {violation}"))
+    }
+
+    /// Verifies that the tier has no untrimmed attempt that the cluster lacks, such as one that a rewind has lost.
+    fn verify_nothing_returns(
+        &mut self,
+        stream: usize,
+        restored: &BTreeMap<Attempt, u64>,
+    ) -> Result<(), ScenarioViolation> {
+        let served = self.read_all(stream, |cluster, op| cluster.send_with_retries(&op))?.unwrap_or_default();
+        let mut untrimmed = restored.iter().filter(|(_, first)| **first >= self.streams[stream].trimmed);
+        match untrimmed.find(|(attempt, first)| served.get(*attempt) != Some(*first)) {
+            Some((attempt, first)) => Err(violation!(
+                "a restore of s{stream} has attempt {attempt} at {first}, but the cluster has it at {:?}",
+                served.get(attempt)
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Restores all groups from a copy of the tier into one shard, which only serves reads.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::GroupId;
+use model::lineage::restores_between;
 
 use super::divergence::skipped_count;
 use super::{Actor, Cluster, PendingClusterRequest};
@@ -10,12 +11,15 @@ use crate::payload::Attempt;
 use crate::rewind::Rewind;
 
 impl Cluster {
-    /// Marks the knowledge of the oracles.
+    /// Marks the knowledge of the oracles, and sometimes confirms the latest rewind.
     pub(super) fn drive_marks(&mut self) {
         if !self.has_faults && !self.is_loss_in_progress() {
             return;
         }
         self.schedule_actor(Actor::Marks, MARK_INTERVAL_US);
+        if self.rng.one_in(MARKS_PER_CONFIRMATION) {
+            self.confirm_restore();
+        }
         self.tokens.mark(self.oracle.written_index(GroupId::METADATA), self.now_us);
         for stream in 0..self.streams.len() {
             let index = self.oracle.written_index(self.target(stream).group);
@@ -40,7 +44,7 @@ impl Cluster {
         }
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {
-            workload.rewind(Rewind { group, index });
+            workload.rewind(Rewind { group, index, skips: skipped_count() > 0 });
         }
     }
 
@@ -59,6 +63,21 @@ impl Cluster {
             self.holders(*attempt, *first).first().is_some_and(|(_, stored)| stored.index <= index)
         };
         attempts.iter().rfind(is_kept).map_or(0, |(first, _)| first + 1)
+    }
+
+    /// Releases the objects from before the latest rewind, as `millrace tier confirm-restore` does.
+    fn confirm_restore(&mut self) {
+        if !self.are_copies_at_rest() || self.has_lost_nodes() || !self.is_tier_current() {
+            return;
+        }
+        for group in self.groups() {
+            let term = self.tier.catalog_term(group);
+            let earlier = self.tier.confirmed_terms.insert(group, term).unwrap_or(0);
+            if restores_between(earlier, term) > 0 {
+                self.counts.confirmations += 1;
+                self.note(0, format_args!("confirms the rewind of {group:?} in term {term}"));
+            }
+        }
     }
 
     fn streams_of(&self, group: GroupId) -> Vec<usize> {
@@ -92,3 +111,5 @@ impl Cluster {
 }
 
 const MARK_INTERVAL_US: u64 = 100_000;
+/// About half of the rewinds are confirmed before the next one.
+const MARKS_PER_CONFIRMATION: u64 = 200;

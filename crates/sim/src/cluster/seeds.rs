@@ -117,6 +117,8 @@ counts! {
     histories_abandoned,
     /// Restores from the tier on which the run continued.
     restores,
+    /// Rewinds of a group that the operator has confirmed.
+    confirmations,
     kills,
     partitions,
     pauses,
@@ -302,7 +304,7 @@ impl ClusterCounts {
         if scenario.has_tier || is_swarm {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
-            println!("{} chunks copied by survivors", self.adopted);
+            println!("{} chunks copied by survivors, {} rewinds confirmed", self.adopted, self.confirmations);
             println!("{} appends to Standard streams acknowledged", self.standard_acks);
         }
         if scenario.has_writers || is_swarm {

@@ -34,6 +34,8 @@ pub(crate) struct PartitionHistory {
     /// The highest trim point that any client requested.
     trimmed: u64,
     known_ends: Marks<u64>,
+    /// The entries of `placed` that a rewind may have lost. No other record may get their offsets.
+    retired: BTreeMap<u64, usize>,
     pub(crate) acks_count: u64,
     pub(crate) repeated_acks_count: u64,
 }
@@ -76,6 +78,7 @@ impl PartitionHistory {
             placed: BTreeMap::new(),
             trimmed: 0,
             known_ends: Marks::default(),
+            retired: BTreeMap::new(),
             acks_count: 0,
             repeated_acks_count: 0,
         }
@@ -235,6 +238,12 @@ impl PartitionHistory {
         let kept_end = self.known_ends.rewind(rewind.index).copied().unwrap_or(0);
         let forgotten = self.placed.split_off(&kept_end);
         forgotten.values().for_each(|number| self.records[*number].offset = None);
+        if rewind.index == 0 {
+            // The partition may start at 0 in a new stream.
+            self.retired.clear();
+        } else if rewind.skips {
+            self.retired.extend(forgotten);
+        }
     }
 
     pub(crate) fn offset_of(&self, number: usize) -> Option<u64> {
@@ -307,6 +316,9 @@ impl PartitionHistory {
 
     fn place(&mut self, number: usize, offset: u64) -> Result<(), ScenarioViolation> {
         let name = &self.target.stream;
+        if let Some(other) = self.retired.get(&offset).filter(|other| **other != number) {
+            return Err(violation!("a rewind reissues offset {offset} of {name}: record {number} replaces {other}"));
+        }
         if let Some(first) = self.records[number].offset.replace(offset).filter(|first| *first != offset) {
             return Err(violation!("record {number} of {name} has both offset {first} and offset {offset}"));
         }

@@ -21,6 +21,7 @@ use model::stored::StoredRecords;
 use super::sharing::{Receipt, Sharing};
 use super::stream_key::{StreamKey, key_of};
 use crate::cluster::Cluster;
+use crate::cluster::divergence::skipped_count;
 use crate::payload::{self, Attempt};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -46,6 +47,8 @@ pub(super) struct StreamHistory {
     /// The highest trim point that was requested.
     pub(super) trimmed: u64,
     pub(super) may_be_deleted: bool,
+    /// True if a rewind may have skipped some of its sequence numbers.
+    may_have_gaps: bool,
 }
 
 /// A named consumer or an unnamed subscription.
@@ -304,6 +307,12 @@ impl StreamHistory {
             self.trimmed = u64::MAX;
         }
         self.may_be_deleted |= end == 0;
+        self.may_have_gaps = skipped_count() > 0;
+    }
+
+    /// Returns true if the sequence numbers from `from` to `to` may be the gap of a rewind.
+    fn may_be_skipped(&self, from: u64, to: u64) -> bool {
+        self.may_have_gaps && from < to && self.attempts.range(from..to).next().is_none()
     }
 
     fn place(&mut self, seq_num: u64, attempt: Attempt) -> Result<(), ScenarioViolation> {
@@ -313,16 +322,19 @@ impl StreamHistory {
         }
     }
 
-    /// Verifies that events cover the sequence numbers from `next` on. Only with Kafka may some have no record.
+    /// Verifies that events cover the sequence numbers from `next` on. Without Kafka, only skipped ones have no record.
     fn check_events(&mut self, mut next: u64, events: &[Event], is_kafka: bool) -> Result<(), ScenarioViolation> {
         for event in events {
             let end = event.next_seq_num();
             let is_valid = match event {
-                Event::Trimmed(range) => range.start == next && (is_kafka || end <= self.trimmed),
-                Event::Batch(batch) if batch.runs.is_empty() => is_kafka,
+                Event::Trimmed(range) => {
+                    let is_trimmed = is_kafka || end <= self.trimmed;
+                    range.start == next && (is_trimmed || self.may_be_skipped(next.max(self.trimmed), end))
+                }
+                Event::Batch(batch) if batch.runs.is_empty() => is_kafka || self.may_be_skipped(next, end),
                 Event::Batch(batch) => {
                     let records_end = self.check_records(next, &batch.runs, is_kafka)?;
-                    records_end == end || (is_kafka && records_end < end)
+                    records_end == end || (is_kafka && records_end < end) || self.may_be_skipped(records_end, end)
                 }
             };
             if !is_valid || end <= next {
@@ -343,7 +355,7 @@ impl StreamHistory {
         for record in runs.iter().flat_map(|run| StoredRecords::new(run)) {
             let record = record.map_err(|error| violation!("{error:?}"))?;
             let seq_num = record.position.seq_num;
-            if seq_num < next || (seq_num > next && !is_kafka) {
+            if seq_num < next || (seq_num > next && !is_kafka && !self.may_be_skipped(next, seq_num)) {
                 return Err(violation!("record {seq_num} is delivered in place of {next}"));
             }
             next = seq_num + 1;

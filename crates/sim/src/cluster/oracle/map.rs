@@ -11,6 +11,7 @@ use replication::control::{ClusterMap, Group, Node, Reason, Recovery, Removal};
 use replication::membership::Store;
 
 use crate::cluster::Cluster;
+use crate::cluster::divergence::skipped_count;
 use crate::cluster::move_steps::MoveStep;
 use crate::cluster::node::zone_of;
 use crate::violation::{ScenarioViolation, violation};
@@ -97,6 +98,9 @@ impl Cluster {
         self.threaten_recovery(recovery);
         if recovery.survivor.is_none() {
             self.forget_entries_after(group, 0);
+        }
+        if skipped_count() > 0 {
+            self.expect_skips(group);
         }
         Ok(())
     }
