@@ -26,7 +26,7 @@ use model::Failure;
 
 pub use self::backups::{BeginRestore, PauseCommits};
 pub use self::basins::{CreateBasin, EnsureBasin, ReconfigureBasin};
-pub use self::cluster::AppliedIndex;
+pub use self::cluster::{AppliedIndex, DescribeLineage};
 pub use self::consumers::{CommitPositions, Committed, ConsumerCall, ListRanges, RangePage};
 pub use self::kafka::{CheckTransaction, DescribeProducers, GroupCoordinator, TransactionCoordinator, TrimStream};
 pub use self::leases::{AcquireLease, Acquisition, InspectLease, ReleaseLease, RenewLease};

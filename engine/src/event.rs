@@ -33,7 +33,7 @@ pub use self::layout::{ReplicaLag, StoredRange, StreamLayout};
 pub use self::producers::ProducersAction;
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{
-    AppendTimes, Appended, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
+    AppendTimes, Appended, LineageStatus, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
 };
 pub use self::request::{
     Append, ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op,
@@ -50,6 +50,7 @@ pub use crate::format::peer::PeerMessage;
 pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
-    AdoptedChange, AdoptedClaim, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, History, HistoryCheck, LeaderId, Listing, SegmentRange,
-    TierDone, TierJob, UploadJob, UploadedChunk, VerifiedFrames,
+    AdoptedChange, AdoptedClaim, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams,
+    History, HistoryCheck, LeaderId, Listing, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk,
+    VerifiedFrames,
 };

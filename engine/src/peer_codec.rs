@@ -37,12 +37,12 @@ use replication::control::{ClusterRequest, ClusterResponse, ReplicaCommand};
 
 pub use self::delta::DeltaCodec;
 use crate::event::{
-    Abandonment, LeaderId,
-    AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead, GroupEnvelope,
-    GroupMessage, GroupQuery, LastAdministrator, LeadershipCommand, LeaseRequest, Losses, Op, Origin, PeerMessage,
-    Produce, ProducersAction, ProducersRequest, Provision, Read, ReadBatch, ReadStart, ReplicaLag, Reply,
-    RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId, ShardHeartbeat, StoredRange, StreamLayout,
-    StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode, WatchedStream, WholeFrames,
+    Abandonment, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead,
+    GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest,
+    LineageStatus, Losses, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read,
+    ReadBatch, ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId,
+    ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
+    WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -267,7 +267,7 @@ choices!(Op {
     100 Cluster(request);
     101 Replica(command);
 });
-choices!(GroupQuery { 1 Statuses { streams, aborted_from }; 2 Storage(scope); });
+choices!(GroupQuery { 1 Statuses { streams, aborted_from }; 2 Storage(scope); 3 Lineage; });
 choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
 choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); 3 LackKafkaListener(is_lacking); });
 
@@ -367,6 +367,7 @@ choices!(Reply {
     8 Streams(streams, has_more);
     96 GroupStreams(streams, has_more);
     9 StorageUsage(stored);
+    18 Lineage(status);
     10 Basin(info, provision);
     11 Lease(lease);
     12 LeaseHeld(lease);
@@ -386,6 +387,7 @@ fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas, base, own });
+fields!(LineageStatus { unsaved_age_ms, is_rewinding, trimmed, trimmed_count });
 fields!(ReplicaLag { id, is_leader, lag_entries });
 fields!(StoredRange { start, end, disk_start, tier_end });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });

@@ -280,7 +280,7 @@ fn replies() -> Vec<Reply> {
         Unavailable::Busy { retry_after_ms: 5 },
         Unavailable::NotLeader,
         Unavailable::LeaderUnreachable,
-        Unavailable::Halted(model::Halt::Diverged),
+        Unavailable::Halted(Halt::Diverged),
     ];
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));
     let times = AppendTimes { arrived_us: 1, admitted_us: 2, submitted_us: 3, durable_us: 4 };

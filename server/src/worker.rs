@@ -253,6 +253,13 @@ async fn serve(
         spawn_essential("consumer reconciler", async move {
             own.services.run_consumer_reconciler(&own.metrics.consumers).await;
         });
+        if !settings.tier.is_empty() {
+            let own = Rc::clone(&worker);
+            let interval = Duration::from_secs(settings.tier_flush_secs.max(1));
+            spawn_essential("recovery point", async move {
+                own.services.publish_recovery_points(own.health.tier(), interval).await;
+            });
+        }
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {
             spawn_essential("claim cleanup", async move { worker.services.release_orphaned_claims().await });

@@ -450,6 +450,32 @@ impl Bucket {
         create(self, &format!("{ABANDONMENTS}/{term:016x}-{skipped:08x}"), Bytes::new()).await
     }
 
+    /// Returns a time before which this tier has every acknowledged change, in Unix milliseconds, if one is stored.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn recovery_point(&self) -> Result<Option<u64>, TierError> {
+        match self.get_object(RECOVERY_POINT).await {
+            Ok(text) => Ok(str::from_utf8(&text).ok().and_then(|text| text.strip_suffix('\n')?.parse().ok())),
+            Err(TierError::Lost(_)) => Ok(None),
+            Err(error @ TierError::Unavailable(_)) => Err(error),
+        }
+    }
+
+    /// Replaces the value of [`Bucket::recovery_point`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn set_recovery_point(&self, time_ms: u64) -> Result<(), TierError> {
+        self.admit(Operation::Put).await?;
+        increment(&REQUESTS.writes);
+        let put = self.store.put(&self.path(RECOVERY_POINT), format!("{time_ms}\n").into()).await;
+        let put = put.map_err(|error| TierError::Unavailable(format!("{RECOVERY_POINT}: {}", error_chain(&error))));
+        self.monitor.record(Operation::Put, put.map(drop))
+    }
+
     /// Lists the names of all objects under the prefix, recursively.
     ///
     /// # Errors
@@ -653,6 +679,8 @@ const INITIAL_TAIL_BYTES: u64 = 256 << 10;
 /// Number of concurrent conditional PUTs in a probe.
 const PROBE_WRITERS: u8 = 4;
 const OWNERS: &str = "owner";
+/// The only object that is ever overwritten.
+const RECOVERY_POINT: &str = "recovery-point";
 const CONFIRMED: &str = "confirmed";
 const ABANDONMENTS: &str = "abandon";
 const ABANDONMENT_AGE_MAX: Duration = Duration::from_secs(900);

@@ -308,6 +308,10 @@ mod tests {
             Ok(Vec::new())
         }
 
+        async fn read_header(&self, _: GroupId, _: ChunkId) -> Result<Bytes, TierError> {
+            unreachable!("the folder has no chunks")
+        }
+
         async fn read_frames(&self, _: GroupId, _: Chunk) -> Result<Bytes, TierError> {
             unreachable!("the folder has no chunks")
         }

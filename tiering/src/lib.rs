@@ -48,7 +48,9 @@ mod transport;
 #[cfg(feature = "bucket")]
 pub mod zones;
 
-pub use chunk::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, HEADER_BYTES, OpenChunk, ROW_BYTES, applied_index_in, extend_row};
+pub use chunk::{
+    Chunk, ChunkBuilder, ChunkId, ChunkOptions, HEADER_BYTES, OpenChunk, ROW_BYTES, applied_index_in, extend_row,
+};
 pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, create};

@@ -311,7 +311,9 @@ impl From<Unavailable> for ApiError {
             // it were, the code that leaves the outcome unknown is the safe choice.
             Unavailable::Storage | Unavailable::SessionPoisoned => (Code::Storage, None),
             Unavailable::Conflict => (Code::TransactionConflict, None),
-            Unavailable::NotLeader | Unavailable::TokensStale | Unavailable::Rewinding => (Code::HotServer, Some(ELECTION_RETRY_MS)),
+            Unavailable::NotLeader | Unavailable::TokensStale | Unavailable::Rewinding => {
+                (Code::HotServer, Some(ELECTION_RETRY_MS))
+            }
             Unavailable::TierTimeout | Unavailable::LeaderUnreachable => (Code::Unavailable, None),
         };
         Self { retry_after_ms, ..Self::new(code, message) }

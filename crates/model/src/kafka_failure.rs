@@ -52,7 +52,11 @@ impl ErrorCode {
             }
             // Clients resend the request after this code, which is safe only if it had no effect.
             Failure::Unavailable(
-                Unavailable::NotLeader | Unavailable::Draining | Unavailable::TokensStale | Unavailable::Halted(_) | Unavailable::Rewinding,
+                Unavailable::NotLeader
+                | Unavailable::Draining
+                | Unavailable::TokensStale
+                | Unavailable::Halted(_)
+                | Unavailable::Rewinding,
             ) => Self::NotController,
             Failure::Unavailable(Unavailable::LogFull | Unavailable::TierBehind | Unavailable::Storage)
             | Failure::Corrupt(_)

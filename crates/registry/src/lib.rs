@@ -40,7 +40,7 @@ pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicC
 pub use self::network_policies::has_policy;
 pub use self::refusal::{RefusalReason, RegistryRefusal};
 use self::rewinds::rewind_report_key;
-pub use self::rewinds::{AbortedPart, RewindReport};
+pub use self::rewinds::{AbortedPart, RewindReport, TrimmedStreams};
 pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
 use self::rows::{
     broker_key, broker_prefix, feature_level_key, last_backup_key, next_counter, read, removed_broker_id_key,

@@ -42,6 +42,15 @@ pub struct AbortedPart {
     pub first_offset: Option<u64>,
 }
 
+/// The streams that the latest rewinds of some groups have trimmed, because their chunks were gone.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrimmedStreams {
+    /// Some of them, as `BASIN/STREAM`.
+    pub names: Vec<String>,
+    /// The number of all of them.
+    pub count: u64,
+}
+
 impl RewindReport {
     /// The maximum number of parts that a report lists. The server's log has all of them.
     pub const LISTED_MAX: usize = 100;

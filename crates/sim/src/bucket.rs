@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Abandonment, AdoptedChange, AdoptionJob, CatalogNote, CatalogPart, History, HistoryCheck, Listing};
+use engine::event::{
+    Abandonment, AdoptedChange, AdoptionJob, CatalogNote, CatalogPart, History, HistoryCheck, Listing,
+};
 use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches};
 use model::GroupId;
@@ -140,6 +142,12 @@ impl Bucket {
     /// Returns the term of the newest catalog of a group, or 0.
     pub(crate) fn catalog_term(&self, group: GroupId) -> u64 {
         self.catalogs_of(group).0.first().map_or(0, |newest| newest.term)
+    }
+
+    /// Returns the highest term of a catalog or a chunk of these groups.
+    pub(crate) fn highest_term(&self, groups: impl Iterator<Item = GroupId>) -> u64 {
+        let of_group = |group| self.chunks.chunk_ids(group).map(|id| id.term).fold(self.catalog_term(group), u64::max);
+        groups.map(of_group).max().unwrap_or(0)
     }
 
     /// Returns the chunks that the newest catalog of a group lists.

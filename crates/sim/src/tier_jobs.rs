@@ -101,7 +101,9 @@ impl Disk {
                 tier.counts.uploaded_bytes += merged.as_ref().map_or(0, |chunk| chunk.bytes);
                 TierDone::Merged(fail_if(fails, merged))
             }
-            TierJob::CheckHistory(check) => TierDone::HistoryChecked(check.leader, fail_if(fails, tier.check_history(&check))),
+            TierJob::CheckHistory(check) => {
+                TierDone::HistoryChecked(check.leader, fail_if(fails, tier.check_history(&check)))
+            }
             TierJob::ReadAbandonment(leader) => TierDone::AbandonmentRead(leader, fail_if(fails, Ok(tier.abandonment))),
             TierJob::SetDiverged(_) => panic!("a false alarm has halted a deployment that runs on no old copy"),
             TierJob::Adopt(job) => TierDone::Adopted(job.leader, fail_if(fails, tier.adopt(&job))),

@@ -6,7 +6,7 @@ use registry::{RegistryRequest, RegistryResponse};
 use replication::control::{ClusterRequest, ClusterResponse};
 
 use super::Call;
-use crate::event::{Op, Reply};
+use crate::event::{GroupQuery, LineageStatus, Op, Reply};
 
 impl Call for RegistryRequest {
     type Output = RegistryResponse;
@@ -54,5 +54,21 @@ impl Call for AppliedIndex {
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
         if let Reply::Applied(index) = reply { Ok(index) } else { Err(reply.into()) }
+    }
+}
+
+/// Returns a Raft group's relation to the tier, on its leader.
+#[derive(Debug, Clone, Copy)]
+pub struct DescribeLineage(pub GroupId);
+
+impl Call for DescribeLineage {
+    type Output = LineageStatus;
+
+    fn into_op(self) -> Op {
+        Op::QueryGroup { group: self.0, query: GroupQuery::Lineage }
+    }
+
+    fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
+        if let Reply::Lineage(status) = reply { Ok(*status) } else { Err(reply.into()) }
     }
 }

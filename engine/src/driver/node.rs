@@ -202,10 +202,11 @@ impl Node {
     /// Returns the most recently published statistics of each shard.
     #[must_use]
     pub fn stats(&self) -> Vec<ShardStats> {
-        let now_us = self.shared.clock.mono_us();
+        let now = self.shared.clock.now();
         let with_tier_lag = |stats: ShardStats| {
-            let lag_us = stats.tier_pending_since_us.map_or(0, |since_us| now_us.saturating_sub(since_us));
-            ShardStats { tier_lag_seconds: lag_us.div_ceil(1_000_000), ..stats }
+            let lag_us = stats.tier_pending_since_us.map_or(0, |since_us| now.mono_us.saturating_sub(since_us));
+            let lag_ms = stats.tier_unsaved_since_ms.map_or(0, |since_ms| now.wall_ms.saturating_sub(since_ms));
+            ShardStats { tier_lag_seconds: lag_us.div_ceil(1000).max(lag_ms).div_ceil(1000), ..stats }
         };
         let shards_count = self.report.placement.shards_count.into();
         self.shared.published_stats.iter().take(shards_count).map(PublishedStats::stats).map(with_tier_lag).collect()

@@ -193,6 +193,10 @@ impl StateMachine for TestMachine {
                 unreachable!("the test machine emits no table or tier jobs")
             }
             Event::SegmentRemoved(_) => unreachable!("the test machine deletes no segments"),
+            Event::Group {
+                message: GroupMessage::Diverged(..) | GroupMessage::Abandon(_) | GroupMessage::Abandoned(..),
+                ..
+            } => unreachable!("the test machine has no tier"),
             Event::Allowance(_) | Event::Halt(_) => {}
             Event::CheckpointWritten => {
                 if let Some(part) = self.checkpoint_parts.pop() {

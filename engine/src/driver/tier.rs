@@ -21,7 +21,7 @@ use super::index_builder::TableReadahead;
 use super::io::limit::IoLimit;
 use super::io::segment_files::{LogDir, OpenMode, SegmentFiles, open_log_file};
 use super::mailbox::Inbox;
-use crate::event::{BucketAccess, Event, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk};
+use crate::event::{Event, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk};
 use crate::log::SegmentNo;
 use crate::log::buffer::BufferPool;
 

@@ -58,6 +58,8 @@ pub enum Reply {
     /// share an index entry with readable ones. An index entry covers up to 256 KiB of log, or more when index memory
     /// is short.
     StorageUsage(Vec<(BasinId, u64)>),
+    /// A group's relation to the tier.
+    Lineage(Box<LineageStatus>),
     /// The basin, and whether it was created or updated.
     Basin(BasinInfo, Provision),
     /// The current lease, if there is one.
@@ -87,6 +89,20 @@ pub enum Reply {
     Cluster(Box<ClusterResponse>),
     /// The operation failed. The failure indicates whether it may have taken effect.
     Failed(Failure),
+}
+
+/// What a group has yet to save in the tier, and the state of its latest rewind.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LineageStatus {
+    /// The age of the oldest acknowledged change that a restore would lack, or 0 if there is none. `None` if the leader
+    /// has only an estimate.
+    pub unsaved_age_ms: Option<u64>,
+    /// True until the group accepts writes after a rewind.
+    pub is_rewinding: bool,
+    /// Some of the streams that the latest rewind has trimmed, because their chunks were gone.
+    pub trimmed: Vec<(BasinId, model::StreamName)>,
+    /// The number of all such streams.
+    pub trimmed_count: u64,
 }
 
 /// The acknowledgement of a durable append (S2's `AppendAck`).

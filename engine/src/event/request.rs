@@ -328,6 +328,8 @@ pub enum GroupQuery {
     },
     /// The group's part of [`Op::MeterStorage`].
     Storage(UsageScope),
+    /// The group's relation to the tier, in `Reply::Lineage`. Only the leader knows it.
+    Lineage,
 }
 
 /// A read for a replica that need not lead (Ongaro's dissertation, section 6.4).

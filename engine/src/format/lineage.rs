@@ -23,6 +23,8 @@ pub struct Lineage {
     pub trimmed: Vec<StreamId>,
     /// The number of all streams that the latest rewind has trimmed.
     pub trimmed_count: u64,
+    /// Set while the tier is unusually far behind: the time of the oldest change that it lacks, in Unix milliseconds.
+    pub unsaved_since_ms: Option<u64>,
 }
 
 /// The end of a group's own objects in the tier. Every object states the term and the applied index of its writer.
@@ -99,6 +101,8 @@ pub enum LineageOp {
     NoteTrim(StreamId),
     /// Only in group 0: the IDs of basins continue after this one.
     SkipBasinIds(u64),
+    /// Sets [`Lineage::unsaved_since_ms`].
+    NoteUnsaved(Option<u64>),
 }
 
 impl TierWriter {
@@ -115,8 +119,15 @@ impl TierWriter {
 
 impl Lineage {
     /// The lineage of a new group.
-    pub const NEW: Self =
-        Self { writer: None, rewind: None, conflict: None, abandoned_term: 0, trimmed: Vec::new(), trimmed_count: 0 };
+    pub const NEW: Self = Self {
+        writer: None,
+        rewind: None,
+        conflict: None,
+        abandoned_term: 0,
+        trimmed: Vec::new(),
+        trimmed_count: 0,
+        unsaved_since_ms: None,
+    };
 
     /// Returns the lineage of a group that a restore continues after `term`. The restore has skipped its numbers.
     #[must_use]
@@ -153,7 +164,9 @@ impl Lineage {
     /// Applies an operation of an entry with this term.
     pub fn apply(&mut self, entry_term: u64, op: LineageOp) {
         match op {
-            LineageOp::BeginWriting => self.writer = Some(TierWriter { term: entry_term, last_index: TierWriter::OPEN }),
+            LineageOp::BeginWriting => {
+                self.writer = Some(TierWriter { term: entry_term, last_index: TierWriter::OPEN })
+            }
             LineageOp::SetConflict(conflict) => self.conflict = Some(conflict),
             LineageOp::Abandon { order, term, generation: _ } => {
                 let stage = RewindStage::Skipping(0);
@@ -168,6 +181,7 @@ impl Lineage {
                 self.trimmed.extend((self.trimmed.len() < TRIMMED_LISTED_MAX).then_some(stream));
             }
             LineageOp::SkipBasinIds(_) => {}
+            LineageOp::NoteUnsaved(since_ms) => self.unsaved_since_ms = since_ms,
         }
     }
 
@@ -184,7 +198,7 @@ impl Lineage {
             put_pair(w.u64(term).u32(skipped_count), kept);
         }
         put_conflict(w, self.conflict);
-        w.u64(self.abandoned_term).u64(self.trimmed_count);
+        w.u64(self.abandoned_term).u64(self.unsaved_since_ms.unwrap_or(0)).u64(self.trimmed_count);
         for stream in &self.trimmed {
             w.u64(stream.0);
         }
@@ -198,10 +212,11 @@ impl Lineage {
         };
         let conflict = get_conflict(r)?;
         let abandoned_term = r.u64()?;
+        let unsaved_since_ms = get_time(r)?;
         let trimmed_count = r.u64()?;
         let listed_count = trimmed_count.min(TRIMMED_LISTED_MAX as u64);
         let trimmed = (0..listed_count).map(|_| r.u64().map(StreamId)).collect::<Result<_, _>>()?;
-        Ok(Self { writer, rewind, conflict, abandoned_term, trimmed, trimmed_count })
+        Ok(Self { writer, rewind, conflict, abandoned_term, trimmed, trimmed_count, unsaved_since_ms })
     }
 }
 
@@ -228,6 +243,9 @@ impl LineageOp {
             Self::SkipBasinIds(last_id) => {
                 w.u8(6).u64(last_id);
             }
+            Self::NoteUnsaved(since_ms) => {
+                w.u8(7).u64(since_ms.unwrap_or(0));
+            }
         }
     }
 
@@ -239,6 +257,7 @@ impl LineageOp {
             4 => Self::Advance(get_stage(r)?),
             5 => Self::NoteTrim(StreamId(r.u64()?)),
             6 => Self::SkipBasinIds(r.u64()?),
+            7 => Self::NoteUnsaved(get_time(r)?),
             _ => return Err(Malformed),
         })
     }
@@ -257,6 +276,10 @@ fn get_pair(r: &mut Reader<'_>) -> Result<Option<(u64, u64)>, Malformed> {
         1 => Ok(Some((r.u64()?, r.u64()?))),
         _ => Err(Malformed),
     }
+}
+
+fn get_time(r: &mut Reader<'_>) -> Result<Option<u64>, Malformed> {
+    Ok(Some(r.u64()?).filter(|time_ms| *time_ms > 0))
 }
 
 fn put_stage(w: &mut Writer, stage: Option<RewindStage>) {
@@ -356,6 +379,8 @@ mod tests {
             LineageOp::SetConflict(Conflict::Abandoning(ORDER)),
             LineageOp::Abandon { order: ORDER, term: ORDER.term + 1, generation: 3 },
             LineageOp::SkipBasinIds(8),
+            LineageOp::NoteUnsaved(Some(5)),
+            LineageOp::NoteUnsaved(None),
             LineageOp::Advance(Some(RewindStage::Adopting)),
             LineageOp::Advance(Some(RewindStage::Publishing)),
             LineageOp::Advance(None),

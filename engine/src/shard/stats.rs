@@ -129,6 +129,8 @@ pub struct ShardStats {
     pub tier_lag_seconds: u64,
     /// The time since which records may be missing from the tier, on the clock of `Now::mono_us`.
     pub tier_pending_since_us: Option<u64>,
+    /// The time since which other changes, or those of earlier leaders, may be missing from it, in Unix milliseconds.
+    pub tier_unsaved_since_ms: Option<u64>,
     /// True if a tier is configured.
     pub has_tier: bool,
     /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.

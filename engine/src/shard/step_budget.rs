@@ -64,7 +64,7 @@ impl StepKind {
                 | Op::Probe { .. }
                 | Op::AwaitApplied { .. }
                 | Op::Leadership(_)
-                | Op::QueryGroup { query: GroupQuery::Statuses { .. }, .. }
+                | Op::QueryGroup { query: GroupQuery::Statuses { .. } | GroupQuery::Lineage, .. }
                 | Op::FollowerRead(_)
                 | Op::ResolveForwarded(_) => Self::Read,
                 Op::ListStreams { .. }

@@ -41,7 +41,7 @@ pub(crate) struct MemoryDisk {
     /// The latest catalog of each group in the tier, possibly incomplete.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
     /// The operator's order in the bucket.
-    pub(crate) abandonment: Option<crate::event::Abandonment>,
+    pub(crate) abandonment: Option<Abandonment>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
     /// The term up to which an operator has confirmed restores.
     pub(crate) confirmed_term: u64,

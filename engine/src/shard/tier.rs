@@ -20,6 +20,7 @@ mod idle_groups;
 mod merge;
 mod purge;
 mod scrub;
+mod unsaved;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -52,6 +53,7 @@ use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
+use crate::shard::tier::unsaved::Unsaved;
 use crate::stream::op::ControlOp;
 
 /// The local tier state of one group. The replicated state is in the group's `TieredState`.
@@ -60,6 +62,7 @@ struct GroupTier {
     /// The last catalog that this process has written, or has failed to write.
     last_catalog: Option<LastCatalog>,
     catalog_changes: CatalogChanges,
+    unsaved: Unsaved,
     /// Set if the last merge of chunks failed.
     merge_backoff: Option<MergeBackoff>,
     /// For each chunk, a stream known to have live records in it.
@@ -98,6 +101,8 @@ pub(crate) struct Tier {
     filling: (Option<SegmentNo>, Option<u64>),
     /// The same time for each closed segment that is not completely in the tier.
     pending_since: BTreeMap<SegmentNo, u64>,
+    /// The earliest time for the next [`Self::poll_unsaved`].
+    unsaved_check_us: u64,
 }
 
 /// The state of a group's upload.
@@ -169,6 +174,7 @@ impl Tier {
             backpressure: TierBackpressure::default(),
             filling: (None, None),
             pending_since: BTreeMap::new(),
+            unsaved_check_us: 0,
         }
     }
 
@@ -199,6 +205,7 @@ impl Tier {
             backpressure: _,
             filling: _,
             pending_since: _,
+            unsaved_check_us: _,
         } = self;
         per_group.remove(group.slot);
         uploads.retain(|id, upload| *id != group.id || upload.awaits_result());

@@ -157,7 +157,14 @@ impl Group {
         let configuration = Configuration::of_initial_members(initial_members);
         let voters = configuration.members.iter().map(|member| member.store).collect();
         let target = Target { revision: 0, voters, learners: Vec::new(), leader };
-        let assignment = Assignment { target, reason: Reason::Nodes, revised_ms: 0, recovery: None, lost: Vec::new(), skipped_count: 0 };
+        let assignment = Assignment {
+            target,
+            reason: Reason::Nodes,
+            revised_ms: 0,
+            recovery: None,
+            lost: Vec::new(),
+            skipped_count: 0,
+        };
         Self::new(id, assignment, Report { leader, term: 0, configuration, in_sync: initial_members.to_vec() })
     }
 

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::anyhow;
+use api::json::rfc3339;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::skip::SkipArgs;
 use cli::{drive, sizing};
@@ -190,6 +191,11 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
                    if those buckets are lost";
         return exit_with_error(EXIT_SETTINGS, error);
     }
+    // The objects that are read later have at least the changes before this time.
+    let recovery_point_ms = match runtime.block_on(bucket.recovery_point()) {
+        Ok(time_ms) => time_ms.filter(|_| backup.is_none()),
+        Err(error) => return exit_with_error(EXIT_SYSTEM, &error),
+    };
     let source =
         TierSource { args, url, runtime: &runtime, bucket: &bucket, express: &express, is_backup: backup.is_some() };
     let LoadedTier { groups, target, predecessor, native_count } = match source.load(&mut config) {
@@ -231,7 +237,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
              repeat recent revocations",
             backup.manifest.started_at
         )),
-        None => report::print_recovery_point(log, &streams, &catalog_ages),
+        None => report::print_recovery_point(log, &streams, recovery_point_ms),
     }
     report::print_streams(log, &streams, args.streams);
     // An idle group has an old catalog and has lost nothing, so the newest catalog shows when the uploads ended.
@@ -267,7 +273,7 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
     let result = json!({
         "data": data, "tier": url, "streams_count": streams.len(),
         "chunks_count": chunks_count, "newest_record_at": report::newest_record_time(&streams),
-        "skipped_seq_nums": args.skip.skip_seq_nums,
+        "complete_before": recovery_point_ms.map(rfc3339), "skipped_seq_nums": args.skip.skip_seq_nums,
         "error": completeness.as_ref().err().map(|error| format!("{error:#}")), "lost_objects": losses,
         "affected_streams": report::affected_streams(&streams), "restored_as_native_count": native_count,
         "backup": backup.map(|backup| backup.manifest.summary(&backup.name)),

@@ -203,7 +203,7 @@ pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
 
 /// Releases the objects from before the restore that each group's newest catalog descends from. First verifies the
 /// chunks that the restore has adopted.
-async fn confirm_restore(bucket: &Bucket, args: &ConfirmArgs) -> anyhow::Result<Report> {
+async fn confirm_restore(bucket: &Arc<Bucket>, args: &ConfirmArgs) -> anyhow::Result<Report> {
     let mut restored = Vec::new();
     let mut adopted = Vec::new();
     for id in bucket.list_groups().await? {

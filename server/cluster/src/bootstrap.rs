@@ -148,6 +148,7 @@ impl Bootstrap {
                 | HandshakeRequest::History { .. }
                 | HandshakeRequest::UsageQuery
                 | HandshakeRequest::RewindReport
+                | HandshakeRequest::TrimmedStreams { .. }
                 | HandshakeRequest::UsageTransfer,
             ) => HandshakeResponse::Rejected { reason },
             // Members that look for an earlier node would fill the log.

@@ -17,7 +17,7 @@ use peers::cluster_file::ClusterFile;
 use peers::handshake::{HandshakeRequest, HandshakeResponse, NodeStatus};
 use peers::identity::Identity;
 use peers::initial_cluster::ClusterId;
-pub use registry::RewindReport;
+pub use registry::{RewindReport, TrimmedStreams};
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, Group, Node, NodeFacts, Refusal};
 
 use self::endpoint::{EndpointClient, NO_QUORUM_HINT};
@@ -153,6 +153,19 @@ impl ControlClient {
             |group: &Group| group.assignment.recovery.is_none_or(|it| it.term <= report.rewind_of(group.id.0));
         let is_current = self.map.groups().skip(1).all(is_covered);
         Ok(is_current.then_some(report))
+    }
+
+    /// Returns the streams that the recoveries of these groups have trimmed, or `None` until all of them accept writes.
+    ///
+    /// # Errors
+    ///
+    /// A message for the operator, if no member responds.
+    pub async fn trimmed_streams(&self, groups: Vec<u32>) -> anyhow::Result<Option<TrimmedStreams>> {
+        let Transport::MemberKey(client) = &self.transport else { bail!("a recovery requires --data") };
+        let response = client.exchange_with_any(&HandshakeRequest::TrimmedStreams { groups }).await;
+        let response = response.map_err(|error| request_error(&error))?;
+        let HandshakeResponse::TrimmedStreams { trimmed } = response else { return Err(response.into_error().into()) };
+        Ok(trimmed)
     }
 
     /// Fetches the status of a member.

@@ -109,6 +109,10 @@ impl PeerServer {
             HandshakeRequest::RewindReport => {
                 HandshakeResponse::RewindReport((**self.worker.services.router.registry_view().rewind_report()).clone())
             }
+            HandshakeRequest::TrimmedStreams { groups } => {
+                let trimmed = self.worker.services.trimmed_by_rewinds(groups.into_iter().map(GroupId).collect()).await;
+                HandshakeResponse::TrimmedStreams { trimmed }
+            }
             HandshakeRequest::UsageQuery => {
                 send_handshake(&mut stream, &HandshakeResponse::Done).await?;
                 return cluster::serve_peer_query(self.worker.services.usage_client.local(), &mut stream).await;

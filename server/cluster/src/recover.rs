@@ -74,7 +74,7 @@ async fn force(peers: &Peers, shard_client: &ShardClient, recovery: Recovery) {
     let is_done = |replica: ReplicaStatus| replica.state.id.0 == recovery.index && replica.has_leader;
     while !metadata_replica(&peers.leaders).is_some_and(is_done) {
         if let Some(shard) = peers.leaders.shard_of(GroupId::METADATA) {
-            let command = ReplicaCommand::Force { group: GroupId::METADATA, recovery };
+            let command = ReplicaCommand::Force { group: GroupId::METADATA, recovery, skipped_count: 0 };
             shard_client.send_local_when_ready(None, shard, Op::Replica(Box::new(command))).await.await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

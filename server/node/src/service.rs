@@ -13,6 +13,7 @@ pub mod encryption;
 mod feature_level;
 mod grants;
 pub mod leases;
+mod lineage;
 mod listing;
 mod network_policies;
 mod rate_limits;

@@ -13,7 +13,7 @@ use engine::peer_codec::EncodedFrame;
 use engine::shard::LedGroupStatus;
 use model::NodeId;
 use registry::FEATURE_LEVEL_BASE;
-use registry::RewindReport;
+use registry::{RewindReport, TrimmedStreams};
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, ControllerStatus};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -82,6 +82,11 @@ pub enum HandshakeRequest {
     },
     /// Requests the report on the transactions that the latest restore or recovery has ended. Members only.
     RewindReport,
+    /// Requests the streams that the recoveries of these Raft groups have trimmed. Members only.
+    TrimmedStreams {
+        /// The IDs of the groups.
+        groups: Vec<u32>,
+    },
     /// Opens a peer connection between two members.
     Connect(ConnectRequest),
 }
@@ -140,6 +145,7 @@ impl HandshakeResponse {
             | Self::Admitted { .. }
             | Self::Control { .. }
             | Self::RewindReport(_)
+            | Self::TrimmedStreams { .. }
             | Self::Done
             | Self::Connected { .. }
             | Self::StaleDirectory { .. } => io::Error::other("the node sent an unexpected response"),
@@ -174,6 +180,11 @@ pub enum HandshakeResponse {
     },
     /// The response to [`HandshakeRequest::RewindReport`].
     RewindReport(RewindReport),
+    /// The response to [`HandshakeRequest::TrimmedStreams`].
+    TrimmedStreams {
+        /// `None` until all of the groups accept writes.
+        trimmed: Option<TrimmedStreams>,
+    },
     /// The cluster cannot handle the request now, but may in a few seconds.
     Unavailable {
         /// A message for the operator.

@@ -241,6 +241,7 @@ impl Peers {
             HandshakeResponse::Node(_)
             | HandshakeResponse::Joined
             | HandshakeResponse::RewindReport(_)
+            | HandshakeResponse::TrimmedStreams { .. }
             | HandshakeResponse::Admitted { .. }
             | HandshakeResponse::Control { .. }
             | HandshakeResponse::Unavailable { .. }

@@ -13,6 +13,7 @@ use telemetry::version;
 ///
 /// - 10: Millrace 0.5.0.
 /// - 11: Millrace 0.6.0.
+/// - 12: Millrace 0.7.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct ProtocolVersions {
     min: u16,
@@ -42,7 +43,7 @@ impl ProtocolVersions {
         if let Some(version) = engine::driver::faults::peer_protocol() {
             return Self { min: version, max: version };
         }
-        Self { min: 11, max: 11 }
+        Self { min: 12, max: 12 }
     }
 
     fn overlaps(self, other: Self) -> bool {

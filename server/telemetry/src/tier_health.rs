@@ -30,6 +30,8 @@ pub struct TierHealth {
     has_rejected_bucket: AtomicBool,
     is_superseded: AtomicBool,
     is_diverged: AtomicBool,
+    /// The latest recovery point that this node has determined, in Unix milliseconds.
+    recovery_point_ms: watch::Sender<u64>,
     /// Set while another node of the cluster has a different tier, or none.
     mismatch: Mutex<Option<TierMismatch>>,
 }
@@ -44,6 +46,16 @@ pub struct TierMismatch {
 }
 
 impl TierHealth {
+    /// Records that the tier has every change that was acknowledged before this time, in Unix milliseconds.
+    pub fn set_recovery_point(&self, time_ms: u64) {
+        self.recovery_point_ms.send_replace(time_ms);
+    }
+
+    /// Returns a receiver for the values of [`Self::set_recovery_point`].
+    pub fn recovery_points(&self) -> watch::Receiver<u64> {
+        self.recovery_point_ms.subscribe()
+    }
+
     /// Records the identity of the tier bucket, or an empty string if there is no tier.
     pub fn set_bucket_identity(&self, bucket_identity: String) {
         self.bucket_identity.get_or_init(|| bucket_identity);

@@ -60,7 +60,8 @@ impl TierContext {
                 return Err(TierError::Unavailable("the earlier parts of the catalog upload are missing".to_owned()));
             }
         };
-        let put = upload.writer.put(part.bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
+        let put =
+            upload.writer.put(part.bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
         put.map_err(|error| TierError::Unavailable(error.to_string()))?;
         if !is_last {
             self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, upload);
@@ -77,7 +78,13 @@ impl TierContext {
     }
 
     /// Deletes a group's superseded objects in the tier, whose `folder` is known, and in the Express buckets.
-    async fn delete_old_catalogs(self: &Arc<Self>, group: GroupId, index: u64, term: u64, folder: Folder) -> Result<(), TierError> {
+    async fn delete_old_catalogs(
+        self: &Arc<Self>,
+        group: GroupId,
+        index: u64,
+        term: u64,
+        folder: Folder,
+    ) -> Result<(), TierError> {
         self.delete_superseded(self.read_cache.bucket(), group, index, term, folder).await?;
         for zone in self.express.buckets() {
             // Skip a zone that is unreachable.

@@ -18,21 +18,18 @@ mod upload;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
-use engine::event::{
-    CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames,
-};
-use model::{GroupId, ShardId, StreamId};
+use engine::event::{CatalogNote, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames};
+use model::{GroupId, StreamId};
 use node::settings::Settings;
 use rustix::fs::{FallocateFlags, fallocate};
 use telemetry::tier_health::{TierHealth, TierOperation};
 use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::disk_cache::DiskCache;
-use tiering::failures::Operation;
 use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::progress::{self, Progress};
 use tiering::read_cache::ReadCache;
@@ -47,7 +44,7 @@ use crate::catalog::CatalogWriters;
 use crate::check::BucketCheck;
 use crate::concurrency::ConcurrencyLimiter;
 use crate::health_probe::LastProbe;
-use crate::listing::{SMALL_READ_CONCURRENCY, for_each_concurrently};
+use crate::listing::SMALL_READ_CONCURRENCY;
 use crate::low_priority::{ChunkUploader, run_at_low_priority};
 use crate::memory::ChunkMemory;
 pub use crate::ownership::TierClaim;
@@ -215,6 +212,7 @@ impl Tier {
         threads.spawn(tier.admit_tier());
         let poll_secs = settings.tier_flush_secs.clamp(OWNER_POLL_SECS_MIN, OWNER_POLL_SECS_MAX);
         threads.spawn(Arc::clone(&context).poll_owner(Duration::from_secs(poll_secs)));
+        threads.spawn(Arc::clone(&context).store_recovery_points());
         for zone in zones {
             let context = Arc::clone(&context);
             threads.spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await });

@@ -1,4 +1,4 @@
-//! The jobs that compare a group's log with the history in the tier (ADRs 0088 and 0098).
+//! The jobs that relate a group's log to the history in the tier (ADRs 0088, 0098 and 0099).
 
 use std::sync::Arc;
 
@@ -22,6 +22,15 @@ impl TierContext {
         request.complete(TierDone::HistoryChecked(check.leader, result));
     }
 
+    pub(crate) async fn store_recovery_points(self: Arc<Self>) {
+        let mut points = self.health.recovery_points();
+        while points.changed().await.is_ok() {
+            let time_ms = *points.borrow_and_update();
+            // If this fails, the bucket keeps an earlier time, which is still true.
+            let _ = self.guarded(self.read_cache.bucket().set_recovery_point(time_ms)).await;
+        }
+    }
+
     pub(crate) async fn read_abandonment(self: Arc<Self>, leader: LeaderId, request: TierRequest) {
         let order = self.read_cache.bucket().abandonment().await;
         let order = order.map(|order| order.map(|(term, skipped_count)| Abandonment { term, skipped_count }));
@@ -34,7 +43,11 @@ impl TierContext {
         let bucket = Arc::new(self.read_cache.bucket().clone());
         let store = BucketStore(&bucket);
         let upload = |id, object: Vec<u8>| {
-            self.upload_limiter.run(self.uploader.create(chunk_name(group, id), object.into(), request.io_limit.clone()))
+            self.upload_limiter.run(self.uploader.create(
+                chunk_name(group, id),
+                object.into(),
+                request.io_limit.clone(),
+            ))
         };
         let result = self.guarded(job.perform(&store, self.packing.compression, upload)).await;
         if let Err(error) = &result {

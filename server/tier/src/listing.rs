@@ -92,6 +92,10 @@ impl InventoryStore for WithoutChunks<'_> {
         Ok(Vec::new())
     }
 
+    async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
+        self.0.read_header(group, id).await
+    }
+
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
         self.0.read_frames(group, chunk).await
     }

@@ -97,14 +97,10 @@ impl Cluster {
                 self.choose_history(abandoned)
             }
             CopyStep::Abandoning if !self.is_halted() && self.is_tier_current() => {
+                self.tier.abandonment = None;
                 (CopyStep::Idle, self.rng.between(POLL_US, PAUSE_US_MAX))
             }
-            CopyStep::Abandoning => {
-                if self.is_halted() {
-                    self.abandon_tier_history();
-                }
-                (CopyStep::Abandoning, POLL_US)
-            }
+            CopyStep::Abandoning => (CopyStep::Abandoning, POLL_US),
             CopyStep::Restoring(abandoned) => {
                 self.restore_cluster(&abandoned)?;
                 (CopyStep::Idle, self.rng.between(POLL_US, PAUSE_US_MAX))

@@ -1,18 +1,33 @@
-//! The interface between the simulator and the engine's handling of a history that the bucket has and the log lacks.
+//! The halt of a deployment whose bucket has a history that its log lacks, and the operator's order that ends it.
+
+use engine::event::{Abandonment, Event};
+use model::Halt;
+use model::lineage::{RESTORE_TERM_STEP, SKIPPED_DEFAULT};
 
 use super::Cluster;
 
 impl Cluster {
-    /// Returns true if the deployment has halted, because its bucket has a history that its log lacks.
-    pub(super) const fn is_halted(&self) -> bool {
-        false
+    /// Returns true if some running node has halted, because its bucket has a history that its log lacks.
+    pub(super) fn is_halted(&self) -> bool {
+        self.nodes.iter().filter_map(|node| node.process.as_ref()).any(|process| process.is_diverged)
     }
 
-    /// Sends the operator's command that keeps the local history. The caller repeats it while the deployment is halted.
-    pub(super) const fn abandon_tier_history(&mut self) {}
+    /// Halts or resumes all shards of a node, as its tier service does.
+    pub(super) fn set_diverged(&mut self, node: usize, is_diverged: bool) {
+        self.process(node).is_diverged = is_diverged;
+        for shard in 0..self.process(node).shards.len() {
+            self.deliver(node, shard, HALT_DELAY_US, Event::Halt(is_diverged.then_some(Halt::Diverged)));
+        }
+    }
+
+    /// Leaves the order of `millrace tier abandon` in the bucket.
+    pub(super) fn abandon_tier_history(&mut self) {
+        let term = self.tier.highest_term(self.groups()) + RESTORE_TERM_STEP;
+        self.tier.abandonment = Some(Abandonment { term, skipped_count: SKIPPED_COUNT });
+    }
 }
 
-/// Returns the sequence numbers that each stream of a group skips in a rewind.
-pub(super) const fn skipped_count() -> u32 {
-    0
-}
+/// The sequence numbers that each stream of a group skips in a rewind.
+pub(super) const SKIPPED_COUNT: u32 = SKIPPED_DEFAULT;
+/// The time after which the shards of a node notice its halt.
+const HALT_DELAY_US: u64 = 1_000;

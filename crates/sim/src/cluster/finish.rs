@@ -11,7 +11,7 @@ use model::{Failure, GroupId};
 use replication::control::{ClusterRequest, Setting};
 
 use super::clients::StreamOutcomes;
-use super::divergence::skipped_count;
+use super::divergence::SKIPPED_COUNT;
 use super::node::ShardFiles;
 use super::worker::Destination;
 use super::{Cluster, PendingClusterRequest};
@@ -228,8 +228,9 @@ impl Cluster {
         };
         let tier = self.tier.clone();
         let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
-        let (log, _) =
-            noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
+        let (log, _) = noted_basins(&groups)
+            .and_then(|basins| restore(&config, groups, &basins, Skip::NONE))
+            .map_err(ScenarioViolation)?;
         let disk = Disk::restored(config.segment_bytes, tier, log);
         Ok((RecoveredShard::recover(config, &disk, self.now(0))?, disk))
     }
@@ -278,7 +279,7 @@ impl Cluster {
                     if let Some(expected) = next.replace(number + 1).filter(|expected| *expected != number) {
                         gaps.push(expected..number);
                         let skips = &self.streams[stream].skips;
-                        if !skips.explain(&gaps, skipped_count().into()) {
+                        if !skips.explain(&gaps, SKIPPED_COUNT.into()) {
                             return Err(violation!("s{stream} has the gaps {gaps:?}, but its rewinds allow {skips:?}"));
                         }
                     }

@@ -98,7 +98,7 @@ impl Cluster {
         };
         let done = if let TierJob::Probe = job {
             TierDone::Probed(access)
-        } else if access.tier || matches!(job, TierJob::SetDiverged(_)) {
+        } else if access.tier {
             return false;
         } else {
             let Some(failed) = job.failure(slow_down_error()) else { return true };

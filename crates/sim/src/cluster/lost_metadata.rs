@@ -60,7 +60,7 @@ impl Cluster {
             return self.drop_metadata_order(node);
         }
         if let Some(shard) = self.process(node).worker.routing.shard_of(GroupId::METADATA) {
-            let command = ReplicaCommand::Force { group: GroupId::METADATA, recovery };
+            let command = ReplicaCommand::Force { group: GroupId::METADATA, recovery, skipped_count: 0 };
             let token = self.token_for(node, Requester::Nobody);
             self.send_to_shard(node, shard, token, None, Op::Replica(Box::new(command)));
         }

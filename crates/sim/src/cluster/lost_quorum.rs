@@ -10,6 +10,7 @@ use replication::control::{ClusterRequest, Group, Recovery, RecoveryMode};
 use replication::membership::Role;
 
 use super::clients::LONG_STREAM;
+use super::divergence::SKIPPED_COUNT;
 use super::oracle::is_quorum;
 use super::stalled_group::Isolation;
 use super::{Cluster, NodeEvent};
@@ -196,7 +197,11 @@ impl Cluster {
         let lacks_quorum = |group| !is_quorum(self.oracle.configuration(group), |id| !ids.contains(&id));
         let has_orders = self.oracle.map.groups().any(|group| group.pending_recovery().is_some());
         if has_orders || self.groups().any(lacks_quorum) || !lost.iter().all(|node| self.is_removed(*node)) {
-            self.command(ClusterRequest::Recover { lost: ids, mode: RecoveryMode::ExecuteWithEmptyGroups });
+            self.command(ClusterRequest::Recover {
+                lost: ids,
+                mode: RecoveryMode::ExecuteWithEmptyGroups,
+                skipped_count: SKIPPED_COUNT,
+            });
             return false;
         }
         self.groups().all(|group| {

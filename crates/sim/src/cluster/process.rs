@@ -30,6 +30,8 @@ pub(super) struct Process {
     /// The decoded form of those rows.
     pub(super) registry: RegistryView,
     pub(super) paused_until_us: u64,
+    /// True while the node is halted, because its bucket has another history.
+    pub(super) is_diverged: bool,
 }
 
 /// One shard, and the state of its driver.
@@ -137,6 +139,7 @@ impl Process {
             published_rows: BTreeMap::new(),
             registry: RegistryView::default(),
             paused_until_us: 0,
+            is_diverged: false,
         }
     }
 }

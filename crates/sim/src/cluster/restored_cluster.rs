@@ -11,7 +11,7 @@ use model::GroupId;
 use model::lineage::restores_between;
 use replication::control::{ClusterMap, InitialMember, NodeFacts};
 
-use super::divergence::skipped_count;
+use super::divergence::SKIPPED_COUNT;
 use super::durable_log::DurableLog;
 use super::node::{ShardFiles, shard_id};
 use super::oracle::ClusterOracle;
@@ -85,10 +85,12 @@ impl Cluster {
     fn restore_logs(&mut self) -> Result<(), ScenarioViolation> {
         let mut groups: Vec<_> = self.groups().map(|id| self.tier.group(id)).collect();
         let basins = noted_basins(&groups).map_err(ScenarioViolation)?;
+        let at_s = u32::try_from(self.now(0).wall_ms / 1000).expect("the simulated time fits");
+        let skip = engine::shard::Skip { count: SKIPPED_COUNT, at_s };
         for shard in 0..self.nodes[0].directory.shards.len() {
             let config = self.shard_config(0, shard);
             let own = groups.extract_if(.., |group| config.routes.initial_shard(group.id) == Some(shard_id(shard)));
-            let (log, _) = restore(&config, own.collect(), &basins, skipped_count()).map_err(ScenarioViolation)?;
+            let (log, _) = restore(&config, own.collect(), &basins, skip).map_err(ScenarioViolation)?;
             let first = log.segments.first().expect("a restored log continues in a segment").0;
             let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
             let mut durable_log = DurableLog::starting_at(Geometry { segment_bytes: SEGMENT_BYTES }, first);

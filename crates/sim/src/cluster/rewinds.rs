@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::GroupId;
 use model::lineage::restores_between;
 
-use super::divergence::skipped_count;
+use super::divergence::SKIPPED_COUNT;
 use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload::Attempt;
 use crate::rewind::Rewind;
@@ -44,7 +44,7 @@ impl Cluster {
         }
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {
-            workload.rewind(Rewind { group, index, skips: skipped_count() > 0 });
+            workload.rewind(Rewind { group, index, skips: SKIPPED_COUNT > 0 });
         }
     }
 
@@ -52,7 +52,7 @@ impl Cluster {
     pub(super) fn expect_skips(&mut self, group: GroupId) {
         for stream in self.streams_of(group) {
             let history = &mut self.streams[stream];
-            history.skips.expect(history.acked_end, skipped_count().into(), self.last_token);
+            history.skips.expect(history.acked_end, SKIPPED_COUNT.into(), self.last_token);
         }
     }
 

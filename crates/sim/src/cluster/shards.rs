@@ -216,7 +216,9 @@ impl Cluster {
     }
 
     fn start_io(&mut self, node: usize, shard: usize, work: DiskJob) {
-        if self.fail_in_outage(node, shard, &work) {
+        if let DiskJob::Tier(TierJob::SetDiverged(is_diverged)) = work {
+            return self.set_diverged(node, is_diverged);
+        } else if self.fail_in_outage(node, shard, &work) {
             return;
         }
         let is_slow = self.nodes[node].slow_until_us > self.now_us;

@@ -131,6 +131,7 @@ impl SingleNodeSim {
             | Reply::Producers(_)
             | Reply::Coordinator(_)
             | Reply::Cluster(_)
+            | Reply::Lineage(_)
             | Reply::NotAppended { .. }
             | Reply::Done => self.check_success(node, token, pending, reply),
         }
@@ -675,6 +676,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Producers(_) => "producers",
         Reply::Coordinator(_) => "coordinator",
         Reply::Cluster(_) => "cluster",
+        Reply::Lineage(_) => "lineage",
         Reply::NotAppended { .. } => "not appended",
         Reply::Failed(Failure::Redirect(_)) => "elsewhere",
         Reply::Failed(Failure::Rejected(_)) => "rejected",
@@ -706,7 +708,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         | Reply::Consumer(_)
         | Reply::Restoring(_) => [token, 0, 0],
         Reply::Stream(..) | Reply::StreamConfig(_) | Reply::Basin(..) | Reply::Done | Reply::Failed(_) => [token, 0, 0],
-        Reply::Cluster(_) | Reply::NotAppended { .. } => [token, 0, 0],
+        Reply::Cluster(_) | Reply::Lineage(_) | Reply::NotAppended { .. } => [token, 0, 0],
     }
 }
 

@@ -189,7 +189,7 @@ impl Dispatcher {
                     let is_uploaded = change.released.is_empty()
                         && step.groups[slot].uploads.uploaded_through() >= self.indexer.tables().indexed_through();
                     if needs_prompt_catalog(&op, reply.is_some(), is_uploaded) {
-                        self.tier.request_catalog(slot);
+                        self.tier.request_catalog(slot, step.now);
                     }
                     if step.groups[slot].leader_state.is_some() {
                         step.cx.stats.unread_records_deleted_total += change.unread_count;
@@ -239,7 +239,7 @@ impl Dispatcher {
         }
         // Commands change the stream's row, and a compaction pass waits for a catalog with its base.
         if !op.commands.is_empty() || stream.is_some_and(|stream| stream.is_base) {
-            self.tier.request_catalog(slot);
+            self.tier.request_catalog(slot, step.now);
         }
         stream.into_iter().for_each(|stream| self.subscriptions.on_stream_changed(&step.groups[slot], stream));
         let tail = stream.map_or(op.end, |stream| stream.tail);

@@ -6,7 +6,7 @@
 use model::GroupId;
 use model::planted_bugs::planted;
 
-use crate::event::{FollowerRead, GroupQuery, Op, Read, ReplyTo, Request, Watch, WatchMode, WatchedStream};
+use crate::event::{FollowerRead, GroupQuery, Op, Read, Reply, ReplyTo, Request, Watch, WatchMode, WatchedStream};
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::not_leader_reply;
@@ -21,6 +21,11 @@ impl Dispatcher {
                 self.reader.watch(step, to, Watch { streams, mode });
             }
             GroupQuery::Storage(scope) => step.meter_storage(to, scope, Some(group)),
+            GroupQuery::Lineage => {
+                let led = step.groups.slot(group).filter(|slot| step.groups[*slot].leader_state.is_some());
+                let status = led.map(|slot| Box::new(self.tier.lineage_status(step, slot)));
+                step.effects.reply(to, status.map_or_else(not_leader_reply, Reply::Lineage));
+            }
         }
     }
 

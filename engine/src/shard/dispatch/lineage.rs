@@ -29,6 +29,7 @@ use crate::stream::op::ControlOp;
 impl Dispatcher {
     /// Starts the work of a replica that has just begun to lead.
     pub(super) fn on_leadership_gained(&mut self, step: &Step<'_>, slot: GroupSlot) {
+        self.tier.on_leadership_gained(step, slot);
         let group = &step.groups[slot];
         let may_be_old_copy = self.lineage.unled.remove(&slot) && group.needs_tier_check(&step.cx.config);
         if may_be_old_copy || group.applied.lineage.rewind.is_some() {
@@ -61,7 +62,9 @@ impl Dispatcher {
     pub(super) fn poll_lineages(&mut self, step: &mut Step<'_>) {
         self.publish_divergence(step);
         // The budget of a checkpoint step has no room for other work.
-        if self.lineage.at_us.is_none_or(|at_us| step.now.mono_us < at_us) || step.cx.work.last().0 == StepKind::Checkpoint {
+        if self.lineage.at_us.is_none_or(|at_us| step.now.mono_us < at_us)
+            || step.cx.work.last().0 == StepKind::Checkpoint
+        {
             return;
         }
         self.lineage.at_us = None;
@@ -125,14 +128,14 @@ impl Dispatcher {
     }
 
     /// Returns true if a group's leader can stage this many bytes now.
-    pub(super) fn may_stage(&mut self, step: &mut Step<'_>, slot: GroupSlot, bytes: usize) -> bool {
+    pub(super) fn make_room_to_stage(&mut self, step: &mut Step<'_>, slot: GroupSlot, bytes: usize) -> bool {
         self.replicator.leader_transfer().transferee_of(slot).is_none() && self.ensure_extent_space(step, bytes)
     }
 
     /// Stages an operation, after which the leader waits until it is applied. Returns the time of a retry instead if
     /// that is not possible now. Like the entries of uploads, it may use the last space of the log.
     pub(super) fn stage_lineage_op(&mut self, step: &mut Step<'_>, slot: GroupSlot, op: LineageOp) -> Option<u64> {
-        if !self.may_stage(step, slot, CONTROL_BYTES_MAX) {
+        if !self.make_room_to_stage(step, slot, CONTROL_BYTES_MAX) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         let index = step.groups[slot].next_index();
@@ -247,7 +250,8 @@ fn start_check(step: &mut Step<'_>, slot: GroupSlot) {
     let group = &mut step.groups[slot];
     let leader = LeaderId { group: group.id, term: group.replica.term() };
     // Version 0.6.0 recorded no writer, so any of its terms may have written.
-    let writer = group.applied.lineage.writer.unwrap_or(TierWriter { term: leader.term - 1, last_index: TierWriter::OPEN });
+    let writer =
+        group.applied.lineage.writer.unwrap_or(TierWriter { term: leader.term - 1, last_index: TierWriter::OPEN });
     let writer = TierWriter { last_index: writer.last_index.min(group.applied_index), ..writer };
     let chunks = group.applied.tiered.chunks.snapshot();
     let leader_state = group.leader_state();

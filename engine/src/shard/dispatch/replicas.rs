@@ -107,7 +107,9 @@ impl Dispatcher {
         for (id, change) in std::mem::take(&mut self.changes.pending) {
             let next = match change {
                 Change::Create(state) => self.create_replica(step, id, state),
-                Change::Force(recovery, skipped_count) if !change.has_work(id, step.groups) => self.force_replica(step, id, &recovery, skipped_count),
+                Change::Force(recovery, skipped_count) if !change.has_work(id, step.groups) => {
+                    self.force_replica(step, id, &recovery, skipped_count)
+                }
                 Change::Remove => {
                     let slot = step.groups.slot(id).expect("a replica stays until it has been purged");
                     let member = step.groups[slot].replica.member_state().id;

@@ -28,6 +28,7 @@ use crate::shard::dispatch::lineage::STAGE_RETRY_US;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::lineage_work::AdoptionStep;
 use crate::shard::groups::lookup::StreamRef;
+use crate::shard::groups::now_s;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
@@ -80,7 +81,8 @@ impl Dispatcher {
         let group = &step.groups[slot];
         let id = group.id;
         let streams_max = if planted!(count > 0, RecoveryReusesSeqNums => false) { SKIPPED_STREAMS_MAX } else { 0 };
-        let streams: Vec<_> = group.applied.streams.streams_from_slot(from).take(streams_max).map(|(_, it)| it.id).collect();
+        let streams: Vec<_> =
+            group.applied.streams.streams_from_slot(from).take(streams_max).map(|(_, it)| it.id).collect();
         let Some(last) = streams.last() else {
             return self.stage_lineage_op(step, slot, LineageOp::Advance(Some(RewindStage::Adopting)));
         };
@@ -89,7 +91,7 @@ impl Dispatcher {
         step.groups[slot].leader_state().lineage.is_out_of_space = !has_space && !step.cx.config.has_tier;
         if !has_space {
             return Some(step.now.mono_us + WAIT_US);
-        } else if !self.may_stage(step, slot, streams.len() * FRAME_HEADER_BYTES + CONTROL_BYTES_MAX) {
+        } else if !self.make_room_to_stage(step, slot, streams.len() * FRAME_HEADER_BYTES + CONTROL_BYTES_MAX) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         for stream in &streams {
@@ -97,7 +99,7 @@ impl Dispatcher {
             let Some(first) = view.filter(|view| has_client_seq_nums(view.applied)).map(|view| view.next()) else {
                 continue;
             };
-            let gaps = skip_frames(id, *stream, first, u64::from(count), step.now.wall_s());
+            let gaps = skip_frames(id, *stream, first, u64::from(count), now_s(step.now));
             let frames: Vec<_> = gaps.map(|gap| (gap, Bytes::new())).collect();
             step.stage_frames(StreamRef { slot, id: *stream }, &frames, BatchReply::NoReply);
         }
@@ -128,8 +130,9 @@ impl Dispatcher {
     /// because each early close uses up a segment.
     fn close_segment_for_rewinds(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         let now_us = step.now.mono_us;
-        let mut led = step.groups.iter().filter(|group| group.leader_state.is_some() && !group.is_commit_stalled(now_us));
-        let is_skipping = led.any(|group| group.applied.lineage.rewind.is_some_and(|it| matches!(it.stage, RewindStage::Skipping(_))));
+        let led = step.groups.iter().filter(|group| group.leader_state.is_some() && !group.is_commit_stalled(now_us));
+        let is_skipping =
+            led.filter_map(|group| group.applied.lineage.rewind).any(|it| matches!(it.stage, RewindStage::Skipping(_)));
         let is_pending = step.log.segments().current().is_some_and(|it| step.groups[slot].uploads.is_pending(it));
         let is_ready = step.log.segments().has_ready() && step.log.writer().may_seal();
         if is_pending && is_ready && !is_skipping && !self.tier.has_tier_backlog(step) {
@@ -145,7 +148,7 @@ impl Dispatcher {
         rewind: Rewind,
         changes: &mut VecDeque<AdoptedChange>,
     ) -> Option<u64> {
-        if !self.may_stage(step, slot, (2 * CHANGES_MAX + 1) * CONTROL_BYTES_MAX) {
+        if !self.make_room_to_stage(step, slot, (2 * CHANGES_MAX + 1) * CONTROL_BYTES_MAX) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         let slice: Vec<_> = changes.drain(..changes.len().min(CHANGES_MAX)).collect();
@@ -161,7 +164,7 @@ impl Dispatcher {
     }
 
     fn finish_adoption(&mut self, step: &mut Step<'_>, slot: GroupSlot) -> Option<u64> {
-        if !self.may_stage(step, slot, 2 * CONTROL_BYTES_MAX) {
+        if !self.make_room_to_stage(step, slot, 2 * CONTROL_BYTES_MAX) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         if step.groups[slot].id == GroupId::METADATA {
@@ -197,7 +200,8 @@ fn describe_streams(
         return Some(step.now.mono_us);
     }
     let leader = LeaderId { group: group.id, term: group.replica.term() };
-    let job = AdoptionJob { leader, rewind, chunks: group.applied.tiered.chunks.snapshot(), streams: Arc::new(streams) };
+    let job =
+        AdoptionJob { leader, rewind, chunks: group.applied.tiered.chunks.snapshot(), streams: Arc::new(streams) };
     group.leader_state().lineage.awaits_job = true;
     step.effects.push(Effect::Tier(TierJob::Adopt(job)));
     None
@@ -207,7 +211,11 @@ fn describe_streams(
 fn stage_change(step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind, change: &AdoptedChange) -> bool {
     match change {
         AdoptedChange::AddChunk(chunk) => {
-            step.stage_control(slot, ControlOp::ChangeChunks { put: Some(*chunk), up_to: 0, removed: Vec::new() }, None);
+            step.stage_control(
+                slot,
+                ControlOp::ChangeChunks { put: Some(*chunk), up_to: 0, removed: Vec::new() },
+                None,
+            );
         }
         AdoptedChange::RemoveChunk(id) => {
             step.stage_control(slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: vec![*id] }, None);

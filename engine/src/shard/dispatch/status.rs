@@ -80,6 +80,7 @@ impl Shard {
             tier_pending_upload_bytes,
             tier_only_bytes: indexer.tables().tier_only_bytes(&self.log),
             tier_pending_since_us: tier.pending_since_us(),
+            tier_unsaved_since_ms: tier.unsaved_since_ms(&self.cx.config, &self.groups),
             has_tier: self.cx.config.has_tier,
             steps_total: self.cx.work.steps_total(),
             longest_steps: LongestSteps { work: self.cx.work.longest(), ..LongestSteps::default() },

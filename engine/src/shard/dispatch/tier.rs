@@ -34,6 +34,9 @@ impl Dispatcher {
         }
         self.close_segment_if_due(step);
         self.tier.poll_catalogs(step, &self.checkpointer);
+        if self.tier.poll_unsaved(step) {
+            self.lineage.wake();
+        }
         let orphans = self.tier.collect_garbage(step, &self.indexer);
         self.confirm_orphans(step, orphans);
         self.tier.merge_chunks(step);

@@ -22,7 +22,10 @@ impl Group {
             // The chunk list, the lineage and the configuration are exact at the applied index, and an origin changes no
             // state.
             StagedOp::Control(
-                ControlOp::ChangeChunks { .. } | ControlOp::ChangeLineage(_) | ControlOp::Reconfigure(_) | ControlOp::Origin { .. },
+                ControlOp::ChangeChunks { .. }
+                | ControlOp::ChangeLineage(_)
+                | ControlOp::Reconfigure(_)
+                | ControlOp::Origin { .. },
                 _,
             ) => {
                 return Ok(true);

@@ -205,7 +205,11 @@ impl Step<'_> {
             let header = FrameHeader { group, stream, arrived_s: now_s(self.now), ..*header };
             let frame = self.log.put_frame(header, payload);
             let op = batch_op(&frame.header, payload, frame.offset as usize).expect("the caller validated the frame");
-            let reply = if position + 1 == frames.len() { std::mem::replace(&mut to, BatchReply::NoReply) } else { BatchReply::NoReply };
+            let reply = if position + 1 == frames.len() {
+                std::mem::replace(&mut to, BatchReply::NoReply)
+            } else {
+                BatchReply::NoReply
+            };
             self.stage_batch_frame(slot, &frame, op, reply, times);
         }
     }

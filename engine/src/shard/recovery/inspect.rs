@@ -145,7 +145,7 @@ impl Shard {
     #[must_use]
     pub fn digest(&self, group: GroupId) -> u32 {
         let Some(slot) = self.groups.slot(group) else { return 0 };
-        let AppliedState { streams, metadata, tokens, tiered, keyed_rows } = &self.groups[slot].applied;
+        let AppliedState { streams, metadata, tokens, tiered, keyed_rows, lineage } = &self.groups[slot].applied;
         let mut sum = 0;
         let mut add = |part: String| sum = crc32c::crc32c_append(sum, part.as_bytes());
         for (_, s) in streams.streams_from_slot(0).filter(|(_, stream)| !streams.is_purging(stream.basin)) {
@@ -166,7 +166,7 @@ impl Shard {
         }
         metadata.iter().for_each(|basin| add(format!("{basin:?}")));
         tokens.iter().for_each(|token| add(format!("{token:?}")));
-        add(format!("{tiered:?} {:?}", self.groups[slot].replica.configuration()));
+        add(format!("{tiered:?} {lineage:?} {:?}", self.groups[slot].replica.configuration()));
         let row_parts = keyed_rows.after(None).flat_map(|(key, value)| [key, value]);
         row_parts.fold(sum, |sum, part| crc32c::crc32c_append(sum, part))
     }

@@ -211,7 +211,8 @@ pub fn restore(
         let lineage = if id.is_class_group() { Lineage::NEW } else { Lineage::restored(term) };
         // The catalog's `valid_from` is a position in the lost log.
         let valid_from = Lsn(0);
-        let group = GroupRow { applied_index: index, hard_state, end_index: index, generation, valid_from, lineage, ..row };
+        let group =
+            GroupRow { applied_index: index, hard_state, end_index: index, generation, valid_from, lineage, ..row };
         file.push(PieceKind::Group, group.encode());
         applied.push((id, index));
         copy_unchanged_pieces(

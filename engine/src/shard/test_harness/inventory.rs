@@ -15,7 +15,11 @@ use crate::shard::checkpoint::page::SnapshotPage;
 
 impl MemoryDisk {
     /// Performs an adoption, and stores its copies of chunks.
-    pub(super) fn adopt(&mut self, job: &AdoptionJob, compression: Compression) -> Result<Vec<AdoptedChange>, TierError> {
+    pub(super) fn adopt(
+        &mut self,
+        job: &AdoptionJob,
+        compression: Compression,
+    ) -> Result<Vec<AdoptedChange>, TierError> {
         let mut copies = Vec::new();
         let upload = |id, object| {
             copies.push((id, object));

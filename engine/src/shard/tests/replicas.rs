@@ -30,7 +30,7 @@ fn remove(id: MemberId) -> ReplicaCommand {
 /// Returns the order that makes `survivor` on `node` the only voter.
 fn force(nodes: &Nodes, node: u64, survivor: Option<MemberId>) -> ReplicaCommand {
     let recovery = Recovery::after(nodes.store(node), survivor, 100, 1000, 1000);
-    ReplicaCommand::Force { group: nodes.group, recovery }
+    ReplicaCommand::Force { group: nodes.group, recovery, skipped_count: 0 }
 }
 
 fn write_segment(nodes: &mut Nodes) {

@@ -48,8 +48,8 @@ pub(super) struct LastCatalog {
 /// The changes that a group has applied since its latest catalog started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct CatalogChanges {
-    /// True if a restore learns of some change only from a catalog.
-    is_urgent: bool,
+    /// The time of the first change of which a restore learns only from a catalog, in Unix milliseconds.
+    urgent_since_ms: Option<u64>,
     /// The size of the new chunks in bytes. A restore may have to download them.
     pub(super) chunks_bytes: u64,
 }
@@ -62,9 +62,9 @@ impl GroupTier {
 
     /// Returns true if the group's changes can wait for a later catalog.
     fn may_defer_catalog(&self, term: u64, now_us: u64) -> bool {
-        let CatalogChanges { is_urgent, chunks_bytes } = self.catalog_changes;
+        let CatalogChanges { urgent_since_ms, chunks_bytes } = self.catalog_changes;
         let is_current = |last: LastCatalog| last.index > 0 && last.term == term && now_us < last.overdue_us;
-        !is_urgent && self.last_catalog.is_some_and(|last| is_current(last) && chunks_bytes < last.bytes)
+        urgent_since_ms.is_none() && self.last_catalog.is_some_and(|last| is_current(last) && chunks_bytes < last.bytes)
     }
 }
 
@@ -116,8 +116,10 @@ impl Tier {
     }
 
     /// Records that a group has applied a change that its next catalog must not defer.
-    pub(crate) fn request_catalog(&mut self, slot: GroupSlot) {
-        self.per_group[slot].catalog_changes.is_urgent = true;
+    pub(crate) fn request_catalog(&mut self, slot: GroupSlot, now: Now) {
+        let state = &mut self.per_group[slot];
+        state.catalog_changes.urgent_since_ms.get_or_insert(now.wall_ms);
+        state.unsaved.changes_since_ms.get_or_insert(now.wall_ms);
     }
 
     /// Starts the next catalog upload if a group has changed.
@@ -159,7 +161,8 @@ impl Tier {
         let newest = &mut step.groups[slot].leader_state().lineage.newest_catalog;
         let predecessor = needs_check.then_some(*newest);
         *newest = (term, index).max(*newest);
-        self.catalogs.upload = Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, bytes: 0 });
+        self.catalogs.upload =
+            Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, bytes: 0 });
         self.write_catalog(step, checkpointer);
     }
 
@@ -215,6 +218,10 @@ impl Tier {
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         if let Some(state) = self.per_group.get_mut(*slot) {
             state.last_catalog = Some(LastCatalog { index, term: *term, bytes: *bytes, next_us, overdue_us });
+            if index > 0 {
+                state.unsaved.changes_since_ms = state.catalog_changes.urgent_since_ms;
+                self.unsaved_check_us = 0;
+            }
         }
         self.catalogs.upload = None;
         // Another group may have changed too.

@@ -360,7 +360,7 @@ impl Tier {
         self.retain_orphans(step.groups, slot, &mut orphans);
         orphans.truncate(ORPHANS_MAX);
         if !orphans.is_empty() {
-            self.request_catalog(slot);
+            self.request_catalog(slot, step.now);
         }
         self.garbage.drop_objects(slot, index, orphans);
     }

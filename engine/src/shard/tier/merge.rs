@@ -142,7 +142,8 @@ impl Tier {
                 continue;
             }
             let id = group.allocate_chunk_id().expect("this node leads the group");
-            let merge = ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, live_streams: kept };
+            let merge =
+                ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, live_streams: kept };
             step.effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
             merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
             merger.pending_rewrite = pending_rewrite;

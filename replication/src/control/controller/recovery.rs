@@ -20,7 +20,12 @@ use crate::membership::{Configuration, Member, MemberId, Role, Target};
 /// The inactive replicas of one group, on the nodes that are up.
 type Remains<'a> = Vec<(&'a Node, &'a ReplicaState)>;
 
-pub(super) fn recover(state: &mut State, lost: &[NodeId], mode: RecoveryMode, skipped_count: u32) -> Result<RecoveryPlan, Refusal> {
+pub(super) fn recover(
+    state: &mut State,
+    lost: &[NodeId],
+    mode: RecoveryMode,
+    skipped_count: u32,
+) -> Result<RecoveryPlan, Refusal> {
     if !state.has_listened() || !state.is_informed() {
         return Err(Refusal::NotReady);
     }
@@ -147,8 +152,14 @@ fn order(state: &mut State, group: GroupId, recovery: Recovery, skipped_count: u
     let Recovery { store, revision, .. } = recovery;
     let target = Target { revision, voters: vec![store], learners: Vec::new(), leader: store.node };
     let revised_ms = state.now().wall_ms;
-    let assignment =
-        Assignment { target, reason: Reason::Recovery, revised_ms, recovery: Some(recovery), lost: Vec::new(), skipped_count };
+    let assignment = Assignment {
+        target,
+        reason: Reason::Recovery,
+        revised_ms,
+        recovery: Some(recovery),
+        lost: Vec::new(),
+        skipped_count,
+    };
     state.write(Record::Assignment(group, assignment));
 }
 

@@ -178,7 +178,7 @@ fn recovery_is_refused_until_the_offline_drives_are_given_up() {
     let mut world = cluster(&["a", "b", "c"]);
     [1, 2].into_iter().for_each(|node| set_state(&mut world, node, 1, DriveState::Failed));
     world.run(15);
-    let request = ClusterRequest::Recover { lost: Vec::new(), mode: RecoveryMode::Execute };
+    let request = ClusterRequest::Recover { lost: Vec::new(), mode: RecoveryMode::Execute, skipped_count: 0 };
     assert!(matches!(world.request(request.clone()), Err(Refusal::DriveOffline { .. })));
     for node in [1, 2] {
         world.node(node).shards[1].replicas.clear();
@@ -208,7 +208,7 @@ fn recovery_is_refused_if_only_the_predecessors_of_the_offline_members_are_back(
         set_state(&mut world, node, 2, DriveState::Missing);
     }
     world.run(15);
-    let request = ClusterRequest::Recover { lost: Vec::new(), mode: RecoveryMode::Execute };
+    let request = ClusterRequest::Recover { lost: Vec::new(), mode: RecoveryMode::Execute, skipped_count: 0 };
     assert!(matches!(world.request(request), Err(Refusal::DriveOffline { .. })));
 }
 

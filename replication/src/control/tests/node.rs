@@ -177,7 +177,7 @@ impl TestNode {
                 assert!(!is_member || (is_partial && truth.leader.is_none()), "a member of {group:?} is removed");
                 replica.state.phase = ReplicaPhase::Removing;
             }
-            ReplicaCommand::Force { group, recovery } => {
+            ReplicaCommand::Force { group, recovery, .. } => {
                 let survivor = self.shards[shard].replicas.get(&group).map(|replica| replica.state.id);
                 let voter = replica(group, MemberId(recovery.index), recovery.store.epoch);
                 if survivor == recovery.survivor && self.insert(shard, voter) {

@@ -119,7 +119,8 @@ fn a_part_whose_node_is_lost_before_it_reports_is_not_emptied_and_can_join_again
     let mut cluster = Cluster::new();
     cluster.join(2, part(2)).unwrap();
     cluster.run(15, &[1]);
-    let recover = ClusterRequest::Recover { lost: vec![NodeId(2)], mode: RecoveryMode::ExecuteWithEmptyGroups };
+    let recover =
+        ClusterRequest::Recover { lost: vec![NodeId(2)], mode: RecoveryMode::ExecuteWithEmptyGroups, skipped_count: 0 };
     let Ok(ClusterResponse::Recovery(plan)) = cluster.request(recover) else { panic!("no plan") };
     assert!(plan.groups.is_empty());
     cluster.join(4, part(2)).unwrap();

@@ -8,7 +8,7 @@ use crate::control::{
 };
 
 fn recover(world: &mut World, lost: &[u64], mode: RecoveryMode) -> Result<RecoveryPlan, Refusal> {
-    let request = ClusterRequest::Recover { lost: lost.iter().copied().map(NodeId).collect(), mode };
+    let request = ClusterRequest::Recover { lost: lost.iter().copied().map(NodeId).collect(), mode, skipped_count: 0 };
     let ClusterResponse::Recovery(plan) = world.request(request)? else { panic!() };
     Ok(plan)
 }
@@ -114,7 +114,7 @@ fn all_nodes_agree_again_after_group_0_is_recovered_from_an_old_replica() {
     let survivor = node.replica(GroupId(0)).map(|replica| replica.state.id);
     let recovery =
         Recovery::after(node.facts.store(), survivor, group.term, group.last_index, group.configuration.revision);
-    node.execute(0, ReplicaCommand::Force { group: GroupId(0), recovery }, &mut world.groups);
+    node.execute(0, ReplicaCommand::Force { group: GroupId(0), recovery, skipped_count: 0 }, &mut world.groups);
     world.map = old;
     world.groups[0].leader = None;
     world.settle();

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 use std::process::ExitCode;
-use std::time::{Duration, SystemTime};
 
 use api::json::rfc3339;
 use cli::exit::{EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
@@ -51,18 +50,14 @@ pub(super) fn newest_record_time(streams: &[RestoredStream]) -> Option<String> {
     newest_s.map(|seconds| rfc3339(u64::from(seconds) * 1000))
 }
 
-/// Prints the time up to which records and metadata are restored. `catalog_ages` starts with the metadata group.
-pub(super) fn print_recovery_point(log: Log, streams: &[RestoredStream], catalog_ages: &[Option<Duration>]) {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let written_at = |age: Option<Duration>| {
-        age.map_or_else(|| "unknown".to_owned(), |age| rfc3339(now.saturating_sub(age).as_secs() * 1000))
-    };
+/// Prints the time before which nothing is lost, which is in Unix milliseconds.
+pub(super) fn print_recovery_point(log: Log, streams: &[RestoredStream], recovery_point_ms: Option<u64>) {
+    let point = recovery_point_ms.map_or_else(
+        || "unknown, because no server has recorded one in this tier".to_owned(),
+        |time_ms| format!("{}; nothing that was acknowledged before it is lost", rfc3339(time_ms)),
+    );
     let newest = newest_record_time(streams).unwrap_or_else(|| "none".to_owned());
-    log.line(format!(
-        "recovery point: newest record {newest}, newest stream catalog {}, basins and access tokens {}",
-        written_at(catalog_ages.iter().skip(1).flatten().min().copied()),
-        written_at(catalog_ages.first().copied().flatten())
-    ));
+    log.line(format!("recovery point: {point}\nnewest restored record: {newest}"));
     log.line(
         "warning: access tokens that were revoked after the recovery point are valid again; repeat recent revocations",
     );

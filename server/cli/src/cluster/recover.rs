@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use cluster::control::{ControlClient, RewindReport, refusal_of};
+use cluster::control::{ControlClient, RewindReport, TrimmedStreams, refusal_of};
 use commands::output::{self, CommandError, OutputArgs, Table, format_count};
 use commands::progress;
 use model::NodeId;
@@ -19,6 +19,7 @@ use serde_json::json;
 use super::metadata_recovery::MetadataRecovery;
 use super::remove::{find_nodes, name_nodes};
 use super::watch::Watch;
+use crate::skip::SkipArgs;
 
 /// Arguments of `millrace cluster recover`.
 #[derive(Debug, clap::Args)]
@@ -29,11 +30,13 @@ pub(super) struct RecoverArgs {
     lost: Vec<String>,
     /// Recover Raft group 0 from the replica in --data. That node must be stopped, and completes the recovery when it
     /// starts
-    #[arg(long, conflicts_with_all = ["lost", "allow_empty_groups"])]
+    #[arg(long, conflicts_with_all = ["lost", "allow_empty_groups", "skip_seq_nums"])]
     metadata: bool,
     /// Restart the Raft groups that have no surviving replica without any streams
     #[arg(long = "allow-empty-raft-groups", alias = "allow-empty-groups")]
     allow_empty_groups: bool,
+    #[command(flatten)]
+    skip: SkipArgs,
     /// Only print what the recovery would do
     #[arg(long)]
     dry_run: bool,
@@ -77,6 +80,9 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
     if has_work {
         show(output, &describe_plan(client.map(), &groups, &to_remove))?;
     }
+    if !groups.is_empty() {
+        show(output, &format!("In these Raft groups, {}\n", args.skip.describe(None)))?;
+    }
     let down = client.map().nodes().filter(|node| node.is_down()).map(|node| node.facts.id);
     let unnamed: Vec<_> = down.filter(|node| !lost.contains(node)).collect();
     if !unnamed.is_empty() {
@@ -95,6 +101,7 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
         NO_WORK_MESSAGE.to_owned()
     };
     let is_executed = has_work && !args.dry_run;
+    let trimmed = if args.dry_run { TrimmedStreams::default() } else { await_rewinds(&mut client, &groups).await? };
     let report = if args.dry_run { RewindReport::default() } else { await_transactions(&mut client).await? };
     let result = json!({
         "message": message,
@@ -103,8 +110,11 @@ async fn recover_data(data: &Path, args: &RecoverArgs, output: OutputArgs) -> an
         "groups": groups,
         "aborted_transactions": report.aborted,
         "aborted_transactions_count": report.aborted_count,
+        "skipped_seq_nums": args.skip.skip_seq_nums,
+        "trimmed_streams": trimmed.names,
+        "trimmed_streams_count": trimmed.count,
     });
-    output.print(&result, || describe_aborted(&report) + &message)
+    output.print(&result, || describe_trimmed(&trimmed) + &describe_aborted(&report) + &message)
 }
 
 /// Returns the groups that a recovery would affect. It waits until the controller has marked `lost` as down.
@@ -112,7 +122,7 @@ async fn plan(client: &ControlClient, lost: &[NodeId]) -> anyhow::Result<Vec<Gro
     let started = Instant::now();
     let _progress = progress::spinner("planning the recovery");
     loop {
-        let error = match request(client, lost, RecoveryMode::DryRun).await {
+        let error = match request(client, lost, RecoveryMode::DryRun, 0).await {
             Ok(plan) => return Ok(plan.groups),
             Err(error) => error,
         };
@@ -152,7 +162,8 @@ async fn confirm_and_execute(
     let mode = if args.allow_empty_groups { RecoveryMode::ExecuteWithEmptyGroups } else { RecoveryMode::Execute };
     let mut started = Vec::new();
     loop {
-        let batch = request(client, lost, mode).await.context("the recovery is incomplete; run this command again")?;
+        let batch = request(client, lost, mode, args.skip.skip_seq_nums).await;
+        let batch = batch.context("the recovery is incomplete; run this command again")?;
         started.extend(batch.groups);
         if batch.remaining_count == 0 {
             return await_recovery(client, &before, &started).await;
@@ -180,7 +191,7 @@ async fn await_recovery(
     while let count @ 1.. = client.map().groups().filter(is_pending).count() {
         let mut line = format!("waiting for {} to serve again", format_count(count as u64, "Raft group"));
         let had_order = |it: &GroupRecovery| client.map().group(it.group).is_some_and(|group| is_pending(&group));
-        match request(client, &[], RecoveryMode::DryRun).await {
+        match request(client, &[], RecoveryMode::DryRun, 0).await {
             Ok(plan) if plan.groups.iter().any(had_order) => {
                 let message =
                     "the recovery is incomplete, because a node has restarted or failed before doing its part";
@@ -195,6 +206,22 @@ async fn await_recovery(
     Ok(())
 }
 
+/// Waits until the `recovered` groups accept writes. If there are none, an interrupted run may have recovered any group.
+async fn await_rewinds(client: &mut ControlClient, recovered: &[GroupRecovery]) -> anyhow::Result<TrimmedStreams> {
+    let is_wanted = |group: &&Group| {
+        group.assignment.recovery.is_some() && (recovered.is_empty() || recovered.iter().any(|it| it.group == group.id))
+    };
+    let groups: Vec<_> = client.map().groups().filter(is_wanted).map(|group| group.id.0).collect();
+    let mut watch = Watch::new();
+    loop {
+        if let Some(trimmed) = client.trimmed_streams(groups.clone()).await? {
+            return Ok(trimmed);
+        }
+        let line = "waiting for the recovered Raft groups to accept writes; they need their tier, if there is one";
+        watch.poll(client, line.to_owned()).await?;
+    }
+}
+
 /// Waits until the cluster has ended the transactions that its latest recovery has left open.
 async fn await_transactions(client: &mut ControlClient) -> anyhow::Result<RewindReport> {
     let mut watch = Watch::new();
@@ -206,8 +233,13 @@ async fn await_transactions(client: &mut ControlClient) -> anyhow::Result<Rewind
     }
 }
 
-async fn request(client: &ControlClient, lost: &[NodeId], mode: RecoveryMode) -> anyhow::Result<RecoveryPlan> {
-    let response = client.request(ClusterRequest::Recover { lost: lost.to_vec(), mode }).await?;
+async fn request(
+    client: &ControlClient,
+    lost: &[NodeId],
+    mode: RecoveryMode,
+    skipped_count: u32,
+) -> anyhow::Result<RecoveryPlan> {
+    let response = client.request(ClusterRequest::Recover { lost: lost.to_vec(), mode, skipped_count }).await?;
     let ClusterResponse::Recovery(plan) = response else { bail!("the controller sent an unexpected response") };
     Ok(plan)
 }
@@ -237,6 +269,19 @@ fn describe_plan(map: &ClusterMap, groups: &[GroupRecovery], lost: &[NodeId]) ->
     }
     let count = format_count(groups.len() as u64, "Raft group");
     format!("{text}It continues {count} without a quorum:\n\n{}\n{DATA_WARNING}", table.render())
+}
+
+fn describe_trimmed(trimmed: &TrimmedStreams) -> String {
+    if trimmed.count == 0 {
+        return String::new();
+    }
+    let count = format_count(trimmed.count, "stream");
+    let mut text = format!("The recovery has trimmed {count}, because the tier no longer has their oldest records:\n");
+    text.extend(trimmed.names.iter().map(|name| format!("  {}\n", output::escape(name))));
+    if trimmed.count > trimmed.names.len() as u64 {
+        text += "The logs of the surviving nodes name the others.\n";
+    }
+    text
 }
 
 fn describe_aborted(report: &RewindReport) -> String {
@@ -272,9 +317,8 @@ fn show(output: OutputArgs, plan: &str) -> anyhow::Result<()> {
 }
 
 const DATA_WARNING: &str = "\
-Acknowledged records that a survivor lacks are lost, and their sequence numbers are used again. The same holds for
-fencing tokens, trims, Kafka offsets and transaction markers. To find the Raft group of a stream, run
-`millrace cluster status --stream BASIN/STREAM`.
+Acknowledged records that a survivor lacks are lost. So are such fencing tokens, trims, Kafka offsets and transaction
+markers. To find the Raft group of a stream, run `millrace cluster status --stream BASIN/STREAM`.
 Open Kafka transactions end as their coordinators decided. If that is no longer known, they are aborted and listed, and
 their producers are fenced.
 ";

@@ -177,7 +177,7 @@ fn cluster_change(router: &Router, request: &ClusterRequest) -> Option<Change> {
         ClusterRequest::Recover { mode: RecoveryMode::DryRun, .. }
         | ClusterRequest::Heartbeat(_)
         | ClusterRequest::Status => return None,
-        ClusterRequest::Recover { lost, mode } => {
+        ClusterRequest::Recover { lost, mode, .. } => {
             let allows_empty_groups = *mode == RecoveryMode::ExecuteWithEmptyGroups;
             ("recover-cluster", json!({ "lost": names(lost), "allows_empty_groups": allows_empty_groups }))
         }

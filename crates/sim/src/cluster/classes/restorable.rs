@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::event::{Event, Op, Reply, Target, TierDone, TierJob};
-use engine::shard::{noted_basins, restore};
+use engine::shard::{Skip, noted_basins, restore};
 use model::{GroupId, NamePrefix, StreamId};
 
 use super::{ClassSim, NAME_SHARD};
@@ -88,8 +88,9 @@ impl ClassSim {
         }
         let config = self.shard_config(NAME_SHARD);
         let groups: Vec<_> = self.raft_groups().map(|id| self.tier.group(id)).collect();
-        let (log, _) =
-            noted_basins(&groups).and_then(|basins| restore(&config, groups, &basins, 0)).map_err(ScenarioViolation)?;
+        let (log, _) = noted_basins(&groups)
+            .and_then(|basins| restore(&config, groups, &basins, Skip::NONE))
+            .map_err(ScenarioViolation)?;
         // No record is read, so the restored shard needs no chunks.
         let disk = Disk::restored(config.segment_bytes, Bucket::default(), log);
         let mut restored = RecoveredShard::recover(config, &disk, self.now(0))?;

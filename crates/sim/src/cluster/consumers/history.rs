@@ -21,7 +21,7 @@ use model::stored::StoredRecords;
 use super::sharing::{Receipt, Sharing};
 use super::stream_key::{StreamKey, key_of};
 use crate::cluster::Cluster;
-use crate::cluster::divergence::skipped_count;
+use crate::cluster::divergence::SKIPPED_COUNT;
 use crate::payload::{self, Attempt};
 use crate::violation::{ScenarioViolation, violation};
 
@@ -307,7 +307,7 @@ impl StreamHistory {
             self.trimmed = u64::MAX;
         }
         self.may_be_deleted |= end == 0;
-        self.may_have_gaps = skipped_count() > 0;
+        self.may_have_gaps = SKIPPED_COUNT > 0;
     }
 
     /// Returns true if the sequence numbers from `from` to `to` may be the gap of a rewind.

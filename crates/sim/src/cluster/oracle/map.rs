@@ -11,7 +11,7 @@ use replication::control::{ClusterMap, Group, Node, Reason, Recovery, Removal};
 use replication::membership::Store;
 
 use crate::cluster::Cluster;
-use crate::cluster::divergence::skipped_count;
+use crate::cluster::divergence::SKIPPED_COUNT;
 use crate::cluster::move_steps::MoveStep;
 use crate::cluster::node::zone_of;
 use crate::violation::{ScenarioViolation, violation};
@@ -99,7 +99,7 @@ impl Cluster {
         if recovery.survivor.is_none() {
             self.forget_entries_after(group, 0);
         }
-        if skipped_count() > 0 {
+        if SKIPPED_COUNT > 0 {
             self.expect_skips(group);
         }
         Ok(())

@@ -164,7 +164,8 @@ where
                 }
                 let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
                 let select = |part, seq_nums: Range<u64>| {
-                    let copies = targets_of(part).filter_map(|id| FrameCopy::into_holes(&self.holes, id, seq_nums.clone()));
+                    let copies =
+                        targets_of(part).filter_map(|id| FrameCopy::into_holes(&self.holes, id, seq_nums.clone()));
                     copies.collect::<Vec<_>>()
                 };
                 let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;

@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_listed_chunk_wins_over_an_unlisted_one_with_the_same_row() {
         let [first, end] = [0, 5].map(|seq_num| Position { seq_num, timestamp: 1 });
-        let frame = raw_frames::gap_frames(GroupId(1), StreamId(7), first, end).next().expect("one frame");
+        let frame = raw_frames::gap_frames(GroupId(1), model::StreamId(7), first, end).next().expect("one frame");
         let row = row_for_frame(&frame, &[]);
         let candidate = |offset, is_listed| Candidate {
             row: Row { location: FileOffset { offset, ..row.location }, ..row },

@@ -50,7 +50,11 @@ fn survivor_of(mut leader: Rig, continue_alone: impl FnOnce(&mut Rig)) -> Rig {
 fn force(survivor: &mut Rig) {
     let store = membership(1, 1).store;
     let recovery = Recovery::after(store, Some(MemberId::of_initial_member(NodeId(1))), 100, 1000, 1000);
-    survivor.request(Op::Replica(Box::new(ReplicaCommand::Force { group: target("s").group, recovery })));
+    survivor.request(Op::Replica(Box::new(ReplicaCommand::Force {
+        group: target("s").group,
+        recovery,
+        skipped_count: 0,
+    })));
     survivor.advance_time(5_000);
 }
 

@@ -159,8 +159,14 @@ impl Nodes {
         let voters = voters.iter().map(|node| self.store(*node)).collect();
         let revision = self.version.max(self.configuration().revision) + 1;
         let target = Target { revision, voters, learners: Vec::new(), leader };
-        let assignment =
-            Assignment { target, reason: Reason::Operator, revised_ms: 0, recovery: None, lost: Vec::new() };
+        let assignment = Assignment {
+            target,
+            reason: Reason::Operator,
+            revised_ms: 0,
+            recovery: None,
+            lost: Vec::new(),
+            skipped_count: 0,
+        };
         self.put_row(3, postcard::to_extend(&(self.group.0, assignment), Vec::new()));
         self.run(1000);
         let leader = NodeId(self.leader());
