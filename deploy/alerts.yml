@@ -447,7 +447,7 @@ groups:
           summary: >-
             The tier is {{ $value | humanizeDuration }} behind shard {{ $labels.shard }} of {{ $labels.instance }}
           description: >-
-            A restore from the bucket would lose the records of this period. Keep this threshold above twice
+            A restore from the bucket would lose the changes of this period. Keep this threshold above twice
             tier-flush-secs.
 
       - alert: MillraceTierBacklog

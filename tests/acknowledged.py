@@ -101,6 +101,20 @@ class Acknowledged:
                 bodies.append(record["body"])
         return bodies
 
+    def read_across_gaps(self, node, name):
+        """Returns the bodies of all records of a stream by sequence number, as a reader gets them after a skip."""
+        stream, bodies = self.stream(node, name), {}
+        tail = wait_until(lambda: attempt(lambda: stream.send("GET", "/records/tail")), f"the tail of {name}", 60)
+        while (start := max(bodies, default=-1) + 1) < tail.json()["tail"]["seq_num"]:
+            batch = wait_until(lambda: attempt(lambda: stream.read(seq_num=start)), f"a read of {name}", 60)
+            assert batch.json()["records"], f"{name} has no record from {start}"
+            bodies |= {record["seq_num"]: record["body"] for record in batch.json()["records"]}
+        return bodies
+
+    def check_exactly(self, node):
+        """Checks that each stream has the acknowledged records and no others. Each must end with a record."""
+        assert {name: self.read_across_gaps(node, name) for name in self.records} == self.records
+
     def check(self, node):
         """Checks through `node` that each acknowledged record is stored once, at its sequence number."""
         for name, records in self.records.items():

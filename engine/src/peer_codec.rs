@@ -387,7 +387,7 @@ fields!(Appended { start, end, tail, stream, class, times } without trim_point);
 fields!(AppendTimes { arrived_us, admitted_us, submitted_us, durable_us });
 fields!(ReadBatch { runs, records_count, metered_bytes, last, arrived_s });
 fields!(StreamLayout { info, config, class, group, tail, stored_bytes, replicas, base, own });
-fields!(LineageStatus { unsaved_age_ms, is_rewinding, trimmed, trimmed_count });
+fields!(LineageStatus { applied_index, unsaved_age_ms, is_rewinding, trimmed, trimmed_count });
 fields!(ReplicaLag { id, is_leader, lag_entries });
 fields!(StoredRange { start, end, disk_start, tier_end });
 fields!(LeaseInfo { holder, duration, generation, expires_in_ms });

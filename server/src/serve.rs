@@ -101,7 +101,11 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         .context("cannot serve health checks during startup")
         .map_err(exit(EXIT_SYSTEM))?;
     let settings = &with_peer_address(settings, &startup).map_err(bad_settings)?;
-    let mut config = NodeConfig { accept_data_loss: loaded.accept_data_loss, ..node_config(settings) };
+    let mut config = NodeConfig {
+        accept_data_loss: loaded.accept_data_loss,
+        skipped_after_loss: loaded.skip_seq_nums,
+        ..node_config(settings)
+    };
     config.shards_default = settings.data_shards_count(loaded.shards_count);
     let tier_health = Arc::new(TierHealth::default());
     let tier = Tier::open(settings, &tier_health).map_err(bad_settings)?;

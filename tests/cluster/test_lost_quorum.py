@@ -16,6 +16,8 @@ from raw_subscription import Subscription, commit, create_consumer
 LOG_MIB = 128
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
 STREAMS = {f"s{number}": {} for number in range(12)}
+SKIPPED = 2_000_000_000
+DENSE = ("--skip-seq-nums", "0")
 WRITTEN = "millrace_shard_extent_bytes_total"
 
 
@@ -63,6 +65,7 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
 
         assert sorted(cluster.manage("recover", "--yes", *lost_peers)["lost"]) == lost_ids
         acknowledged.append_to_all(survivor)
+        assert all(sorted(records) == [0, SKIPPED + 1] for records in acknowledged.records.values())
         wait_until(lambda: "only one replica" in " ".join(cluster.status()["warnings"]), "the status warns")
         # Together, these two would be a quorum of the old configuration.
         for node in lost:
@@ -70,7 +73,7 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
         for node in lost:
             node.process.wait(60)
             assert "It was declared lost" in node.log() and list(node.data.glob("log/*/*.seg"))
-        acknowledged.check(survivor)
+        acknowledged.check_exactly(survivor)
 
 
 @pytest.mark.full
@@ -100,7 +103,34 @@ def test_a_survivor_that_fell_behind_keeps_the_records_whose_chunks_were_merged(
         successor, _ = cluster.grow(2)
         cluster.wait_until_healthy()
         cluster.move_leader(f"{acknowledged.basin}/s", successor)
-        acknowledged.check(successor)
+        acknowledged.check_exactly(successor)
+
+
+@pytest.mark.full
+def test_a_recovery_keeps_a_standard_stream_that_was_created_while_the_survivor_was_down(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "1"])
+    cluster.groups_count = 1
+    with cluster:
+        survivor, *lost = cluster.nodes
+        standard = {"storage_class": "standard"}
+        in_old_basin = Acknowledged(survivor, {"older": standard})
+        cluster.wait([survivor])
+        survivor.kill()
+        in_old_basin.create(lost[0], "newer", standard)
+        in_new_basin = Acknowledged(lost[0], {"newest": standard})
+        for acknowledged in (in_old_basin, in_new_basin):
+            acknowledged.append_to_all(lost[0])
+        for node in lost:
+            node.kill()
+
+        assert cluster.command("recover", "--metadata", "--yes", "--data", survivor.data).returncode == 0
+        survivor.spawn()
+        assert cluster.manage("recover", "--yes", *(node.peer for node in lost))["trimmed_streams"] == []
+        for acknowledged in (in_old_basin, in_new_basin):
+            acknowledged.append_to_all(survivor)
+            acknowledged.check(survivor)
+        taken = RetryingBasin(survivor.target, in_old_basin.basin).send("POST", "/streams", {"stream": "newer"})
+        assert taken.status == 409, taken
 
 
 @pytest.mark.full
@@ -123,7 +153,7 @@ def test_a_recovery_without_the_metadata_group_rejects_the_cursors_of_lost_recor
         for node in lost:
             node.kill()
         survivor.spawn()
-        cluster.manage("recover", "--yes", *(node.peer for node in lost))
+        cluster.manage("recover", "--yes", *DENSE, *(node.peer for node in lost))
 
         # This record has the sequence number of the lost one.
         del acknowledged.records[names[1]][1]
@@ -152,7 +182,7 @@ def test_only_the_groups_of_two_lost_nodes_are_recovered_and_rebuilt(tmp_path, d
         wait_until(lambda: cluster.passes(first, "/caughtupz"), "all replicas are caught up")
         for node in lost:
             node.kill()
-        recovered = cluster.manage("recover", "--yes", *(node.peer for node in lost))
+        recovered = cluster.manage("recover", "--yes", *DENSE, *(node.peer for node in lost))
         assert {group["group"] for group in recovered["groups"]} == groups[lost[0]] & groups[lost[1]]
         cluster.forget(*lost)
         acknowledged.append_to_all(first)
@@ -188,7 +218,7 @@ def test_a_group_without_a_survivor_restarts_empty_only_on_request(tmp_path, dri
             node.kill()
         peers = [node.peer for node in lost]
         assert "no surviving replica; nothing was changed" in cluster.refusal("recover", "--yes", *peers)
-        cluster.manage("recover", "--yes", "--allow-empty-raft-groups", *peers)
+        cluster.manage("recover", "--yes", *DENSE, "--allow-empty-raft-groups", *peers)
         cluster.forget(*lost)
         cluster.wait_until_healthy()
         for group in set.intersection(*(groups[node] for node in lost)):
@@ -214,7 +244,7 @@ def test_a_recovery_whose_order_has_become_void_fails_and_can_be_repeated(tmp_pa
         cluster.nodes = [*others, host, *lost]
         for node in lost:
             node.kill()
-        recover = ("recover", "--yes", "--allow-empty-raft-groups", *(node.peer for node in lost))
+        recover = ("recover", "--yes", *DENSE, "--allow-empty-raft-groups", *(node.peer for node in lost))
         wait_until(lambda: cluster.try_manage(*recover, "--dry-run").returncode == 0, "a plan", 120)
 
         host.process.send_signal(signal.SIGSTOP)
@@ -227,7 +257,7 @@ def test_a_recovery_whose_order_has_become_void_fails_and_can_be_repeated(tmp_pa
         if host.peer in result.stderr and "incomplete" not in result.stderr:
             pytest.skip("the controller has marked the host as down before the command could send its order")
         assert result.returncode == 2 and "again, but without the lost nodes" in result.stderr, result
-        repeated = cluster.manage("recover", "--yes", "--allow-empty-raft-groups")
+        repeated = cluster.manage("recover", "--yes", *DENSE, "--allow-empty-raft-groups")
         assert [group["survivor"] for group in repeated["groups"]] == [None]
         cluster.forget(*lost)
         cluster.wait_until_healthy()

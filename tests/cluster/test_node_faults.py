@@ -81,7 +81,7 @@ def test_two_stale_nodes_serve_only_after_the_operator_accepts_the_loss(cluster)
     first.kill()
     cluster.command("recover", "--metadata", "--yes", "--data", first.data).check_returncode()
     first.spawn()
-    recovered = cluster.manage("recover", "--yes")
+    recovered = cluster.manage("recover", "--yes", "--skip-seq-nums", "0")
     assert recovered["lost"] == []
     assert {group["survivor"]["node"] for group in recovered["groups"]} == {cluster.member(first)["id"]}
     wait_until_healthy(cluster)

@@ -182,7 +182,8 @@ class CorruptedCopy:
         this start and the next.
         """
         self.flip_in_log(0.5)
-        with Millrace(self.data, self.original.driver, [*ARGUMENTS, "--accept-data-loss"]) as server:
+        arguments = [*ARGUMENTS, "--accept-data-loss", "--skip-seq-nums", "0"]
+        with Millrace(self.data, self.original.driver, arguments) as server:
             output = self.check_prefix(server, missing_max=sys.maxsize)
             surviving = [read(server, self.original.basin_name, name) for name in ("one", "two")]
         if not any(surviving):

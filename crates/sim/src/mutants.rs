@@ -145,9 +145,13 @@ impl MutantScenario {
             // Without a tier, few tables live long enough to be merged.
             let has_tier = mutation == Mutation::EarlierReplicaRowsLive;
             Self::Cluster(Scenario { kind: ScenarioKind::Races, has_tier, is_multi_shard, ..cluster })
-        } else if [Mutation::RecoveryKeepsStaleChunks, Mutation::CursorSurvivesRecovery].contains(&mutation) {
-            let has_tier = mutation == Mutation::RecoveryKeepsStaleChunks;
-            Self::Cluster(Scenario { minutes: 2, has_tier, has_consumers: !has_tier, ..operated(Procedure::Recover) })
+        } else if mutation == Mutation::CursorSurvivesRecovery {
+            Self::Cluster(Scenario { minutes: 2, has_tier: false, has_consumers: true, ..operated(Procedure::Recover) })
+        } else if RECOVERY_BUGS.contains(&mutation) {
+            let has_kafka = mutation == Mutation::AdoptedPageMissed;
+            Self::Cluster(Scenario { minutes: 2, has_tier: true, has_kafka, ..operated(Procedure::Recover) })
+        } else if COPY_BUGS.contains(&mutation) {
+            Self::Cluster(Scenario { nodes_count: 1, minutes: 3, has_tier: true, ..operated(Procedure::Copies) })
         } else if mutation == Mutation::TermUsedBeforeDurable {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
@@ -330,6 +334,17 @@ const RACE_BUGS: [Mutation; 11] = [
     Mutation::OldReportAccepted,
     Mutation::TransferBeforeDemotionSkipped,
 ];
+/// The bugs that need the recovery of a lost quorum, with a tier.
+const RECOVERY_BUGS: [Mutation; 5] = [
+    Mutation::RecoveryKeepsStaleChunks,
+    Mutation::RecoveryTrimsByAbsence,
+    Mutation::RecoveryForgetsClaims,
+    Mutation::RecoveryReusesSeqNums,
+    Mutation::AdoptedPageMissed,
+];
+/// The bugs that need old copies of all directories, or one disaster after another.
+const COPY_BUGS: [Mutation; 3] =
+    [Mutation::AppendPrecedesSkipInTier, Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
 /// The bugs that need replicas to move, or nodes to be down for long.
 const SCALE_BUGS: [Mutation; 13] = [
     Mutation::OldHalfIgnored,

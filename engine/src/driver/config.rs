@@ -135,6 +135,8 @@ pub struct NodeConfig {
     pub default_retention: RetentionPolicy,
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
+    /// See [`ShardConfig::skipped_after_loss`].
+    pub skipped_after_loss: u32,
     /// The identity of this node, and the initial members of its cluster.
     pub membership: NodeMembership,
     /// The cluster map with which the node starts: the initial map, or a cached one. It is empty on a single server.
@@ -171,6 +173,7 @@ impl NodeConfig {
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
+            skipped_after_loss: model::lineage::SKIPPED_DEFAULT,
             membership: NodeMembership::standalone(),
             cluster_map: ClusterMap::default(),
         }
@@ -268,6 +271,7 @@ impl NodeConfig {
             default_class: self.default_class,
             default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,
+            skipped_after_loss: self.skipped_after_loss,
         }
     }
 

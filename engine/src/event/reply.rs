@@ -94,6 +94,8 @@ pub enum Reply {
 /// What a group has yet to save in the tier, and the state of its latest rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LineageStatus {
+    /// The index of the last entry that the leader has applied.
+    pub applied_index: u64,
     /// The age of the oldest acknowledged change that a restore would lack, or 0 if there is none. `None` if the leader
     /// has only an estimate.
     pub unsaved_age_ms: Option<u64>,

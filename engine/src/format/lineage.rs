@@ -42,7 +42,7 @@ pub struct Rewind {
     /// The term after which the group continues. No leader has it.
     pub term: u64,
     /// The number of sequence numbers that each stream skips.
-    pub skipped_count: u32,
+    pub skipped_count: u64,
     /// The term and index of the last entry before the rewind, if the tier's history shares all committed entries up to
     /// it. `None` after an [`Abandonment`], where each history has entries that the other lacks.
     pub kept: Option<(u64, u64)>,
@@ -169,9 +169,10 @@ impl Lineage {
             }
             LineageOp::SetConflict(conflict) => self.conflict = Some(conflict),
             LineageOp::Abandon { order, term, generation: _ } => {
-                let stage = RewindStage::Skipping(0);
-                self.begin_rewind(Rewind { term, skipped_count: order.skipped_count, kept: None, stage });
-                self.abandoned_term = order.term;
+                // The other history may have rewound too, and has then issued the numbers beyond a single skip.
+                let skipped_count = u64::from(order.skipped_count) * restores_between(entry_term, term).max(1);
+                self.begin_rewind(Rewind { term, skipped_count, kept: None, stage: RewindStage::Skipping(0) });
+                self.abandoned_term = self.abandoned_term.max(order.term);
             }
             LineageOp::Advance(stage) => {
                 self.rewind = self.rewind.zip(stage).map(|(rewind, stage)| Rewind { stage, ..rewind });
@@ -195,7 +196,7 @@ impl Lineage {
         put_pair(w, self.writer.map(|writer| (writer.term, writer.last_index)));
         put_stage(w, self.rewind.map(|rewind| rewind.stage));
         if let Some(Rewind { term, skipped_count, kept, stage: _ }) = self.rewind {
-            put_pair(w.u64(term).u32(skipped_count), kept);
+            put_pair(w.u64(term).u64(skipped_count), kept);
         }
         put_conflict(w, self.conflict);
         w.u64(self.abandoned_term).u64(self.unsaved_since_ms.unwrap_or(0)).u64(self.trimmed_count);
@@ -207,7 +208,7 @@ impl Lineage {
     pub(crate) fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let writer = get_pair(r)?.map(|(term, last_index)| TierWriter { term, last_index });
         let rewind = match get_stage(r)? {
-            Some(stage) => Some(Rewind { term: r.u64()?, skipped_count: r.u32()?, kept: get_pair(r)?, stage }),
+            Some(stage) => Some(Rewind { term: r.u64()?, skipped_count: r.u64()?, kept: get_pair(r)?, stage }),
             None => None,
         };
         let conflict = get_conflict(r)?;
@@ -368,6 +369,14 @@ mod tests {
         lineage.begin_rewind(Rewind { term: 2 * ORDER.term, skipped_count: 0, kept: Some((5, 5)), stage });
         assert_eq!(lineage.rewind, Some(Rewind { term: 2 * ORDER.term, skipped_count: 7, kept: None, stage }));
         assert_eq!(lineage.trimmed, [StreamId(4)]);
+    }
+
+    #[test]
+    fn an_abandonment_also_passes_the_skips_of_the_other_history() {
+        let mut lineage = Lineage::NEW;
+        let order = Abandonment { term: 3 * RESTORE_TERM_STEP + 9, ..ORDER };
+        lineage.apply(5, LineageOp::Abandon { order, term: order.term, generation: 1 });
+        assert_eq!(lineage.rewind.map(|rewind| rewind.skipped_count), Some(21));
     }
 
     #[test]

@@ -75,6 +75,9 @@ pub struct ShardConfig {
     pub default_retention: RetentionPolicy,
     /// Truncates the log before a corrupt extent instead of failing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
+    /// The sequence numbers that each stream skips at a start with [`Self::accept_data_loss`]. Every shard rewinds then,
+    /// even an intact one, because a Kafka transaction can span shards.
+    pub skipped_after_loss: u32,
 }
 
 impl ShardConfig {
@@ -111,6 +114,7 @@ impl ShardConfig {
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
+            skipped_after_loss: model::lineage::SKIPPED_DEFAULT,
         }
     }
 

@@ -257,6 +257,15 @@ impl Rig {
         Self::recover_with(config(), disk)
     }
 
+    /// Recovers a disk as `--accept-data-loss` does, and completes the rewind that follows.
+    pub(crate) fn recover_accepting_loss(disk: MemoryDisk, skipped_count: u32) -> (Self, RecoverySummary) {
+        let config = ShardConfig { accept_data_loss: true, skipped_after_loss: skipped_count, ..config() };
+        let (mut rig, summary) = Self::recover_with(config, disk).expect("the loss is accepted");
+        rig.settle();
+        rig.advance_time(100);
+        (rig, summary)
+    }
+
     pub(crate) fn recover_with(
         config: ShardConfig,
         disk: MemoryDisk,

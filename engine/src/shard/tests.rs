@@ -21,6 +21,7 @@ mod identity;
 mod indivisible;
 mod keyed_rows;
 mod lease;
+mod lineage;
 mod log_suffix;
 mod markers;
 mod partition;

@@ -28,6 +28,7 @@ use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 use commands::retention::Retention;
 use commands::size::ByteSize;
 use engine::driver::recorded_groups;
+use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
 use peers::compression::PeerCompression;
 use serde::Deserialize;
 use telemetry::log::LogFormat;
@@ -473,10 +474,15 @@ struct ActionFlags {
     /// or 2 (invalid)
     #[arg(long)]
     check_config: bool,
-    /// Start despite a corrupt log by truncating it before the corruption. All later records are lost. Applies to one
-    /// start only, so it has no environment variable or file key
+    /// Start despite a corrupt log by truncating it before the corruption. All later records are lost, and every
+    /// stream skips sequence numbers. Applies to one start only, so it has no environment variable or file key
     #[arg(long, hide_short_help = true)]
     accept_data_loss: bool,
+    /// With --accept-data-loss, the number of sequence numbers that each stream skips, so that new records do not get
+    /// the numbers of lost ones. 0 keeps the numbers dense
+    #[arg(long, value_name = "N", default_value_t = SKIPPED_DEFAULT, requires = "accept_data_loss")]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(SKIPPED_MAX)))]
+    skip_seq_nums: u32,
 }
 
 impl FromArgMatches for ServeArgs {
@@ -534,6 +540,8 @@ pub struct LoadedSettings {
     pub check_config: bool,
     /// True with `--accept-data-loss`, which truncates a corrupt log before the corruption.
     pub accept_data_loss: bool,
+    /// The value of `--skip-seq-nums`.
+    pub skip_seq_nums: u32,
 }
 
 impl LoadedSettings {
@@ -584,7 +592,7 @@ impl ServeArgs {
             resolved.push(info.resolve(&mut settings, &self.matches, environment, fallback)?);
         }
         settings.root_token.read(&settings.root_token_file)?;
-        let ActionFlags { config, print_config, json, check_config, accept_data_loss } = self.extra;
+        let ActionFlags { config, print_config, json, check_config, accept_data_loss, skip_seq_nums } = self.extra;
         let will_serve = !print_config && !check_config;
         settings.advertise.default_to_name_of(&settings.listen);
         settings.listen.resolve("listen", will_serve)?;
@@ -608,6 +616,7 @@ impl ServeArgs {
             json,
             check_config,
             accept_data_loss,
+            skip_seq_nums,
         })
     }
 }

@@ -158,8 +158,14 @@ impl Dispatcher {
         step.groups.iter().for_each(|group| self.timer.note_consumers(group, step.now));
         self.replicator.start_outcome_cache(step);
         step.groups.publish_all_chunks(&step.cx.config, step.effects);
-        for slot in step.groups.slots().filter(|slot| step.groups[*slot].leader_state.is_some()) {
+        for slot in step.groups.slots() {
+            if step.groups[slot].leader_state.is_none() {
+                continue;
+            }
             self.on_leadership_gained(step, slot);
+            if step.cx.config.accept_data_loss {
+                self.rewind_after_loss(step, slot);
+            }
         }
         self.tick_replicas(step);
         step.log.request_seal();

@@ -38,6 +38,13 @@ impl Dispatcher {
         self.lineage.wake();
     }
 
+    /// Rewinds a group of a single server whose operator has accepted the loss of the end of its history.
+    pub(super) fn rewind_after_loss(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        let order = Abandonment { term: 0, skipped_count: step.cx.config.skipped_after_loss };
+        queue_abandonment(step, slot, order);
+        self.lineage.hold(slot, step.now.mono_us);
+    }
+
     /// Halts the shard, or resumes it. Another deployment may have written to the tier during the halt.
     pub(super) fn on_halt(&mut self, step: &mut Step<'_>, halt: Option<Halt>) {
         step.cx.halt = halt;
@@ -243,7 +250,9 @@ fn needs_hold(step: &Step<'_>, slot: GroupSlot) -> bool {
     let Some(leader_state) = &group.leader_state else { return false };
     let lineage = &group.applied.lineage;
     let is_checking = leader_state.lineage.check == TierCheck::Due && group.needs_tier_check(&step.cx.config);
-    lineage.conflict.is_none() && (is_checking || lineage.rewind.is_some())
+    let is_changing =
+        leader_state.lineage.queued().is_some() || group.applied_index < leader_state.lineage.staged_index;
+    lineage.conflict.is_none() && (is_checking || is_changing || lineage.rewind.is_some())
 }
 
 fn start_check(step: &mut Step<'_>, slot: GroupSlot) {

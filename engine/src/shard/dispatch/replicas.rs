@@ -137,7 +137,8 @@ impl Dispatcher {
         let slot = self.slot_or_new(step, id);
         let group = &mut step.groups[slot];
         let kept = Some((group.applied_term, group.applied_index));
-        let rewind = Rewind { term: recovery.term, skipped_count, kept, stage: RewindStage::Skipping(0) };
+        let rewind =
+            Rewind { term: recovery.term, skipped_count: skipped_count.into(), kept, stage: RewindStage::Skipping(0) };
         group.applied.lineage.begin_rewind(rewind);
         group.force(recovery, step.log.applied_end());
         // As after a restore, clients and chunks may have IDs that only the lost replicas knew.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{BasinInfo, GroupId};
+use model::{BasinInfo, GroupId, Position, StreamId};
 
 use crate::event::{AdoptedChange, AdoptedClaim, AdoptionJob, Effect, LeaderId, TierJob};
 use crate::format::frame::FRAME_HEADER_BYTES;
@@ -77,10 +77,13 @@ impl Dispatcher {
     }
 
     /// Appends a gap to each of the next streams, from the table slot `from` on.
-    fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, count: u32) -> Option<u64> {
+    fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, count: u64) -> Option<u64> {
         let group = &step.groups[slot];
         let id = group.id;
-        let streams_max = if planted!(count > 0, RecoveryReusesSeqNums => false) { SKIPPED_STREAMS_MAX } else { 0 };
+        let frames_count = skip_frames(id, StreamId(0), Position::default(), count, 0).count();
+        let stream_bytes = frames_count * FRAME_HEADER_BYTES;
+        let streams_max =
+            if planted!(count > 0, RecoveryReusesSeqNums => false) { GAP_FRAMES_MAX.div_ceil(frames_count) } else { 0 };
         let streams: Vec<_> =
             group.applied.streams.streams_from_slot(from).take(streams_max).map(|(_, it)| it.id).collect();
         let Some(last) = streams.last() else {
@@ -91,7 +94,7 @@ impl Dispatcher {
         step.groups[slot].leader_state().lineage.is_out_of_space = !has_space && !step.cx.config.has_tier;
         if !has_space {
             return Some(step.now.mono_us + WAIT_US);
-        } else if !self.make_room_to_stage(step, slot, streams.len() * FRAME_HEADER_BYTES + CONTROL_BYTES_MAX) {
+        } else if !self.make_room_to_stage(step, slot, streams.len() * stream_bytes + CONTROL_BYTES_MAX) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         for stream in &streams {
@@ -99,7 +102,7 @@ impl Dispatcher {
             let Some(first) = view.filter(|view| has_client_seq_nums(view.applied)).map(|view| view.next()) else {
                 continue;
             };
-            let gaps = skip_frames(id, *stream, first, u64::from(count), now_s(step.now));
+            let gaps = skip_frames(id, *stream, first, count, now_s(step.now));
             let frames: Vec<_> = gaps.map(|gap| (gap, Bytes::new())).collect();
             step.stage_frames(StreamRef { slot, id: *stream }, &frames, BatchReply::NoReply);
         }
@@ -266,8 +269,8 @@ fn stage_basin(step: &mut Step<'_>, rewind: Rewind, info: &BasinInfo) {
 
 /// A step continues a rewind only while its work is below this.
 const STEP_WORK_MAX: u64 = 512;
-/// The maximum number of streams that skip in one entry.
-const SKIPPED_STREAMS_MAX: usize = 128;
+/// The number of gap frames after which no further stream skips in the same entry.
+const GAP_FRAMES_MAX: usize = 128;
 /// The maximum number of streams that one step describes.
 const DESCRIBED_STREAMS_MAX: usize = 512;
 /// The maximum number of adopted changes in one entry.

@@ -92,10 +92,10 @@ fn corruption_of_durable_data_fails_with_file_and_stream_names() {
     for part in ["0000000000000001.seg", "precious", "--accept-data-loss"] {
         assert!(error.contains(part), "{error}");
     }
-    let (mut rig, recovered) =
-        Rig::recover_with(ShardConfig { accept_data_loss: true, ..config() }, disk).expect("accepted");
+    let (mut rig, recovered) = Rig::recover_accepting_loss(disk, 1000);
     assert!(recovered.discarded_corruption.is_some());
-    assert!(matches!(rig.append("precious", &[b"again"]), Reply::Appended(_)));
+    let Reply::Appended(appended) = rig.append("precious", &[b"again"]) else { panic!("the append has failed") };
+    assert!(appended.start.seq_num >= 1000, "{appended:?}");
     Rig::recover(rig.disk).expect("the log is intact after truncation");
 }
 
@@ -112,8 +112,7 @@ fn corruption_at_a_segment_start_is_attributed_to_that_segment() {
         disk.segments.get_mut(&SegmentNo(2)).expect("exists")[offset] ^= 1;
         let error = Rig::recover(disk.clone()).err().expect("recovery should fail").text;
         assert!(error.contains("segment 0000000000000002.seg"), "{part}: {error}");
-        let accepting = ShardConfig { accept_data_loss: true, ..config() };
-        let (mut rig, _) = Rig::recover_with(accepting, disk).expect("accepted");
+        let (mut rig, _) = Rig::recover_accepting_loss(disk, 0);
         let remaining = rig.read_all("s", 0).len();
         rig.append("s", &[b"again"]);
         let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact after truncation");
@@ -132,8 +131,7 @@ fn log_can_be_truncated_in_an_indexed_segment() {
     assert!(rig.disk.list.is_some() && rig.shard.log.segments().current() > Some(SegmentNo(3)));
     let mut disk = rig.disk;
     disk.segments.get_mut(&SegmentNo(2)).expect("the segment exists")[4 << 20] ^= 1;
-    let accepting = ShardConfig { accept_data_loss: true, ..config() };
-    let (mut rig, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
+    let (mut rig, recovered) = Rig::recover_accepting_loss(disk, 0);
     assert!(recovered.discarded_corruption.is_some() && recovered.new_table_list.is_some());
     let remaining = rig.read_all("s", 0).len();
     assert!((8..16).contains(&remaining), "{remaining}");
@@ -162,8 +160,7 @@ fn id_assigned_in_a_truncated_entry_is_not_reused() {
     let (segment, offset) = find_body(&rig.disk, b"lost-basin");
     let mut disk = rig.disk.clone();
     disk.segments.get_mut(&segment).expect("exists")[offset] ^= 1;
-    let accepting = ShardConfig { accept_data_loss: true, ..config() };
-    let (mut accepted, recovered) = Rig::recover_with(accepting, disk).expect("accepted");
+    let (mut accepted, recovered) = Rig::recover_accepting_loss(disk, 0);
     assert!(recovered.discarded_corruption.is_some());
     // The run that accepted the loss may not have assigned any ID.
     let (mut later, _) = Rig::recover(accepted.disk.clone()).expect("the log is intact after truncation");

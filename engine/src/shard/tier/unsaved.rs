@@ -55,6 +55,7 @@ impl Tier {
             && self.per_group[slot].unsaved.inherited_since_ms.is_none();
         let trimmed = lineage.trimmed.iter().filter_map(|id| group.applied.streams.get(*id));
         LineageStatus {
+            applied_index: group.applied_index,
             unsaved_age_ms: is_known.then(|| self.unsaved_age_ms(group, step.now)),
             is_rewinding: lineage.rewind.is_some(),
             trimmed: trimmed.map(|stream| (stream.basin, stream.name.clone())).collect(),

@@ -106,8 +106,8 @@ enum Command {
     ///
     /// Use this command only if most replicas of a Raft group can never return. It removes the lost nodes, which can
     /// never rejoin, and continues each Raft group from its newest surviving replica. Acknowledged records that this
-    /// replica lacks are lost, and their sequence numbers are used again. The command first prints what it would do,
-    /// and prompts for confirmation. Safe to rerun if interrupted.
+    /// replica lacks are lost, so its streams skip sequence numbers. The command first prints what it would do, and
+    /// prompts for confirmation. Safe to rerun if interrupted.
     ///
     /// If Raft group 0 has no quorum either, recover it first: stop one surviving node, run this command with
     /// --metadata on its data directory, and start it again.

@@ -23,6 +23,7 @@ pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
     text.extend(status.warnings.iter().map(|warning| format!("warning: {}\n", escape(warning))));
     text.extend(status.cluster.iter().map(|cluster| format!("\ncluster {}\n", escape(cluster))));
     text.extend(status.placement.iter().map(|placement| render_settings(status, placement)));
+    text.extend(render_recovery_point(&status.nodes));
     text += &render_zones(&status.nodes);
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     nodes.sort_by(|a, b| a.zone.cmp(&b.zone));
@@ -68,6 +69,14 @@ fn render_settings(status: &ClusterStatus, placement: &ReplicaPlacement) -> Stri
         format_count(status.groups_count.into(), "Raft group"),
         format_bytes(placement.move_bytes_per_sec)
     )
+}
+
+/// Renders what a restore would lose, if there is a tier.
+fn render_recovery_point(nodes: &[ClusterNode]) -> Option<String> {
+    let lag_secs = nodes.iter().filter_map(|node| node.tier).map(|tier| tier.lag_secs).max()?;
+    let is_complete = nodes.iter().all(|node| node.tier.is_some() || node.leads.is_empty());
+    let note = if is_complete { "" } else { " (some leaders have not reported)" };
+    Some(format!("a restore from the tier would lose the changes of the last {lag_secs} s{note}\n"))
 }
 
 /// Renders the totals of each zone after an empty line, unless the table of the nodes already shows them.

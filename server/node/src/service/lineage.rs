@@ -31,21 +31,23 @@ impl Services {
     ///
     /// An idle deployment publishes nothing, because each value costs a request to the bucket.
     pub async fn publish_recovery_points(&self, tier: &TierHealth, interval: Duration) {
-        let mut was_idle = false;
+        // The sum of the applied indexes at the last recovery point, if the tier then had all changes.
+        let mut saved_indexes = None;
         loop {
             tokio::time::sleep(interval).await;
             if self.router.leaders().term_if_local(GroupId::METADATA).is_none() {
-                was_idle = false;
+                saved_indexes = None;
                 continue;
             }
             let asked_ms = now_ms();
             let Ok(statuses) = self.describe_lineages(self.router.leaders().groups().collect()).await else { continue };
             let oldest = statuses.iter().try_fold(0, |oldest, status| Some(status.unsaved_age_ms?.max(oldest)));
             let Some(age_ms) = oldest else { continue };
-            if age_ms > 0 || !was_idle {
+            let indexes = Some(statuses.iter().map(|status| status.applied_index).sum::<u64>());
+            if indexes != saved_indexes {
                 tier.set_recovery_point(asked_ms.saturating_sub(age_ms));
             }
-            was_idle = age_ms == 0;
+            saved_indexes = indexes.filter(|_| age_ms == 0);
         }
     }
 

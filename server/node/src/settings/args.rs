@@ -40,8 +40,14 @@ impl SettingsArgs {
     /// See [`ServeArgs::load`].
     pub fn load(&self) -> anyhow::Result<LoadedSettings> {
         let config = self.0.get_one::<PathBuf>("config").cloned();
-        let extra =
-            ActionFlags { config, print_config: false, json: false, check_config: true, accept_data_loss: false };
+        let extra = ActionFlags {
+            config,
+            print_config: false,
+            json: false,
+            check_config: true,
+            accept_data_loss: false,
+            skip_seq_nums: 0,
+        };
         ServeArgs { extra, matches: self.0.clone() }.load()
     }
 }

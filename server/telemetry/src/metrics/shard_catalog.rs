@@ -348,8 +348,8 @@ const TIER: &[ShardMetric] = &[
     metric(
         "millrace_shard_tier_lag_seconds",
         Gauge,
-        "Age of the oldest record that may not be in the tier yet, in seconds. A restore would lose the newer \
-         records (the current RPO).",
+        "Age of the oldest acknowledged change that a restore from the tier may lack, in seconds (the current RPO). \
+         It covers records, streams, basins, access tokens and Kafka offsets, but not the commits of named consumers.",
         |s| s.tier_lag_seconds,
     ),
     metric(

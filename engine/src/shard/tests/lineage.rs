@@ -1,0 +1,88 @@
+//! A server on an old copy of its disk, and the age of the changes that its tier lacks.
+
+use model::lineage::RESTORE_TERM_STEP;
+use model::{Failure, Halt, Unavailable};
+
+use super::tier::{rig, tiered};
+use crate::event::{Abandonment, GroupQuery, Op, Reply};
+use crate::shard::test_harness::{MemoryDisk, Rig, spec, target};
+
+const FLUSH_MS: u64 = 65_000;
+
+fn start(disk: MemoryDisk) -> Rig {
+    let mut rig = Rig::recover_with(tiered(), disk).expect("the log is intact").0;
+    rig.settle();
+    rig.advance_time(1000);
+    rig
+}
+
+/// Returns a copy with one record, and the bucket of a later time.
+fn old_copy() -> MemoryDisk {
+    let mut rig = rig();
+    rig.append("s", &[b"kept"]);
+    let copy = rig.disk.clone();
+    rig.append("s", &[b"abandoned"]);
+    rig.advance_time(FLUSH_MS);
+    MemoryDisk { tier: rig.disk.tier, catalogs: rig.disk.catalogs, ..copy }
+}
+
+fn is_halted(rig: &mut Rig) -> bool {
+    matches!(rig.append("s", &[b"new"]), Reply::Failed(Failure::Unavailable(Unavailable::Halted(Halt::Diverged))))
+}
+
+fn unsaved_age_ms(rig: &mut Rig) -> Option<u64> {
+    let reply = rig.request(Op::QueryGroup { group: target("s").group, query: GroupQuery::Lineage });
+    let Reply::Lineage(status) = reply else { panic!("{reply:?}") };
+    status.unsaved_age_ms
+}
+
+#[test]
+fn an_old_copy_stays_halted_across_a_restart_and_writes_nothing() {
+    let disk = old_copy();
+    let catalog = disk.catalogs[&target("s").group].clone();
+    let mut rig = start(start(disk).disk);
+    assert!(is_halted(&mut rig));
+    rig.advance_time(FLUSH_MS);
+    assert_eq!(rig.disk.catalogs[&target("s").group], catalog);
+}
+
+#[test]
+fn an_old_copy_that_abandons_the_other_history_skips_its_numbers() {
+    let mut rig = start(old_copy());
+    rig.disk.abandonment = Some(Abandonment { term: RESTORE_TERM_STEP + 1, skipped_count: 100 });
+    rig.advance_time(20_000);
+    assert!(!is_halted(&mut rig));
+    let records: Vec<_> = start(rig.disk).read_all("s", 0).into_iter().map(|(at, body)| (at.seq_num, body)).collect();
+    assert_eq!(records, [(0, b"kept".to_vec()), (101, b"new".to_vec())]);
+}
+
+#[test]
+fn a_record_and_a_new_stream_each_count_until_the_tier_has_them() {
+    let changes: [fn(&mut Rig) -> Reply; 2] = [
+        |rig| rig.request(Op::CreateStream { target: target("s"), spec: spec(), request_key: None }),
+        |rig| rig.append("s", &[b"record"]),
+    ];
+    let mut rig = rig();
+    rig.advance_time(1000);
+    for change in changes {
+        assert_eq!(unsaved_age_ms(&mut rig), Some(0));
+        change(&mut rig);
+        rig.advance_time(5000);
+        assert!(matches!(unsaved_age_ms(&mut rig), Some(4990..=5010)));
+        rig.advance_time(FLUSH_MS);
+    }
+    assert_eq!(unsaved_age_ms(&mut rig), Some(0));
+}
+
+#[test]
+fn the_age_of_a_long_outage_survives_a_restart() {
+    let mut rig = rig();
+    rig.advance_time(1000);
+    rig.is_tier_down = true;
+    rig.append("s", &[b"unsaved"]);
+    let appended_ms = rig.now.wall_ms;
+    rig.advance_time(3 * FLUSH_MS);
+    let restarted = Rig::recover_with(tiered(), rig.disk).expect("the log is intact").0;
+    let since_ms = restarted.shard.stats().tier_unsaved_since_ms.expect("the record is not in the tier");
+    assert!(since_ms.abs_diff(appended_ms) < 1000, "{since_ms} instead of {appended_ms}");
+}
