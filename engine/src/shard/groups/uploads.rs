@@ -24,6 +24,9 @@ pub(crate) struct UploadProgress {
     /// An upper bound during a suspended snapshot install: segments before this one have no data after this entry. They
     /// need not have all data up to it.
     bound: Option<(SegmentNo, u64)>,
+    /// The first known entry after some segments of unknown content, with its segment. It is an upper bound for them.
+    /// That segment's last entry is one too, but stays ahead of the tier for as long as appends continue.
+    first_known: Option<(SegmentNo, u64)>,
 }
 
 impl UploadProgress {
@@ -38,6 +41,7 @@ impl UploadProgress {
                 with_records: BTreeSet::new(),
             },
             bound: None,
+            first_known: None,
         }
     }
 
@@ -98,6 +102,7 @@ impl UploadProgress {
     /// tier, because the cleaner may have moved records of any entry to any of them, even after the checkpoint.
     pub(crate) fn restart_tracking(&mut self, current: SegmentNo) {
         self.row.last_entries.clear();
+        self.first_known = None;
         self.row.tracked_from = SegmentNo(current.0 + 1);
     }
 
@@ -110,13 +115,18 @@ impl UploadProgress {
         while let Some(later) = self.row.last_entries.last_entry().filter(|last| *last.key() > segment) {
             later.remove();
         }
+        self.first_known.take_if(|(first, _)| index.is_none() || segment < *first);
+        if self.first_known.is_none() && self.last_entry(SegmentNo(segment.0.saturating_sub(1))).is_none() {
+            self.first_known = index.map(|index| (segment, index));
+        }
         self.row.last_entries.insert(segment, index.unwrap_or(UploadRow::UNKNOWN));
     }
 
     fn upper_bound(&self, segment: SegmentNo) -> Option<u64> {
         let mut later = self.row.last_entries.range(segment..).map(|(_, index)| *index);
-        let bound = self.bound.filter(|(before, _)| segment < *before).map(|(_, index)| index);
-        self.last_entry(segment).or_else(|| later.find(|index| *index != UploadRow::UNKNOWN)).or(bound)
+        let index_of = |bound: Option<(SegmentNo, u64)>| bound.filter(|(before, _)| segment < *before).map(|it| it.1);
+        let known = self.last_entry(segment).or_else(|| index_of(self.first_known));
+        known.or_else(|| later.find(|index| *index != UploadRow::UNKNOWN)).or_else(|| index_of(self.bound))
     }
 }
 
@@ -193,6 +203,15 @@ mod tests {
         let mut progress = progress();
         progress.row.tracked_from = SegmentNo(7);
         assert_eq!(pending_at(&mut progress, 10), [4, 5, 6]);
+    }
+
+    #[test]
+    fn segments_of_unknown_content_do_not_wait_for_the_appends_that_follow_them() {
+        let mut progress = progress();
+        progress.restart_tracking(SegmentNo(6));
+        (40..50).for_each(|index| progress.set_last_entry(SegmentNo(6), Some(index)));
+        assert_eq!(pending_at(&mut progress, 39), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(pending_at(&mut progress, 40), [6]);
     }
 
     #[test]
