@@ -33,7 +33,7 @@ def new_cluster(tmp_path, driver):
 
 
 def restore_into(node, location, *options):
-    succeeded(restore(location, node.data, "--skip-seq-nums", 0, *options, shards=1))
+    succeeded(restore(location, node.data, *options, shards=1))
 
 
 def wait_for_log(node, text):

@@ -198,7 +198,7 @@ def test_incomplete_listings_and_folder_markers_do_not_change_a_restore(lab, str
         lab.bucket.objects[key.rpartition("/")[0] + "/"] = b"", time.time()
     restored = lab.restore("restored")
     assert (restored.returncode, restored.stderr) == (0, "") and "16 streams" in restored.stdout, restored
-    assert re.search(r"recovery point: newest record 20\d\d-", restored.stdout) and "revoked" in restored.stdout
+    assert re.search(r"newest restored record: 20\d\d-", restored.stdout) and "revoked" in restored.stdout
     assert "segments of 32 MiB" in lab.run("inspect", lab.folder / "restored").stdout
     with lab.server("restored") as server:
         assert all(reopen(server, stream).read(seq_num=0).json()["records"][0]["body"] == "kept" for stream in streams)

@@ -967,7 +967,7 @@ type TierBacklog struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The bytes of the segments that are not completely in the tier.
 	PendingBytes uint64 `protobuf:"varint,1,opt,name=pending_bytes,json=pendingBytes,proto3" json:"pending_bytes,omitempty"`
-	// The age of the oldest acknowledged change that a restore may lack, in seconds.
+	// The age of the oldest change that may be missing from the tier, in seconds.
 	LagSecs       uint64 `protobuf:"varint,2,opt,name=lag_secs,json=lagSecs,proto3" json:"lag_secs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2142,7 +2142,7 @@ pub struct TierBacklog {
     /// The bytes of the segments that are not completely in the tier.
     #[prost(uint64, tag = "1")]
     pub pending_bytes: u64,
-    /// The age of the oldest acknowledged change that a restore may lack, in seconds.
+    /// The age of the oldest change that may be missing from the tier, in seconds.
     #[prost(uint64, tag = "2")]
     pub lag_secs: u64,
 }

@@ -194,7 +194,7 @@ pub struct DiskUsage {
 pub struct TierBacklog {
     /// The bytes of the segments that are not completely in the tier.
     pub pending_bytes: u64,
-    /// The age of the oldest acknowledged change that a restore may lack, in seconds.
+    /// The age of the oldest change that may be missing from the tier, in seconds.
     pub lag_secs: u64,
 }
 

@@ -136,7 +136,7 @@ impl Groups {
         self.tracks_uploads = true;
         for (id, row) in rows {
             if let Some(slot) = self.slot(id) {
-                self.groups[slot].uploads = UploadProgress { row, bound: None };
+                self.groups[slot].uploads = UploadProgress { row, bound: None, first_known: None };
             }
         }
     }

@@ -7,7 +7,7 @@ use super::tier::{rig, tiered};
 use crate::event::{Abandonment, GroupQuery, Op, Reply};
 use crate::shard::test_harness::{MemoryDisk, Rig, spec, target};
 
-const FLUSH_MS: u64 = 65_000;
+const FLUSH_MS: u64 = 10_000;
 
 fn start(disk: MemoryDisk) -> Rig {
     let mut rig = Rig::recover_with(tiered(), disk).expect("the log is intact").0;
@@ -67,8 +67,8 @@ fn a_record_and_a_new_stream_each_count_until_the_tier_has_them() {
     for change in changes {
         assert_eq!(unsaved_age_ms(&mut rig), Some(0));
         change(&mut rig);
-        rig.advance_time(5000);
-        assert!(matches!(unsaved_age_ms(&mut rig), Some(4990..=5010)));
+        rig.advance_time(2000);
+        assert!(matches!(unsaved_age_ms(&mut rig), Some(1990..=2010)));
         rig.advance_time(FLUSH_MS);
     }
     assert_eq!(unsaved_age_ms(&mut rig), Some(0));
@@ -78,7 +78,7 @@ fn a_record_and_a_new_stream_each_count_until_the_tier_has_them() {
 fn the_age_of_a_long_outage_survives_a_restart() {
     let mut rig = rig();
     rig.advance_time(1000);
-    rig.is_tier_down = true;
+    rig.held_uploads = Some(Vec::new());
     rig.append("s", &[b"unsaved"]);
     let appended_ms = rig.now.wall_ms;
     rig.advance_time(3 * FLUSH_MS);
