@@ -70,7 +70,7 @@ def test_empty_nodes_on_a_used_tier_wait_for_the_restored_one(tmp_path, acknowle
     cluster = new_cluster("--tier", tier)
     first, _, restored = cluster.nodes
     # This fills the tier, and gives it an owner.
-    succeeded(restore(tmp_path / "backups", tmp_path / "unused", "--skip-seq-nums", 0, "--tier", tier, shards=1))
+    succeeded(restore(tmp_path / "backups", tmp_path / "unused", "--tier", tier, shards=1))
     cluster.spawn_seeds(*cluster.nodes)
     wait_for_log(first, "run `millrace restore`")
     assert not any(map(has_cluster, cluster.nodes))

@@ -209,7 +209,7 @@ def make_restored(folder):
         upload_before_rewind(lost, folder)
     shutil.rmtree(lost.data)
     options = ["--force", "--yes", "--skip-seq-nums", SKIPPED_COUNT, "--from-express", express_urls(folder)]
-    backups.succeeded(backups.restore(f"file:{folder}/bucket", folder / "data", *options))
+    backups.succeeded(backups.restore(f"file:{folder}/bucket", folder / "data", *options, dense=False))
     with FixtureNode(folder, arguments=arguments) as server:
         assert Client(server, BASIN).stream("idle").tail()["seq_num"] == 1 + SKIPPED_COUNT
         return finish_rewind(server, folder)
