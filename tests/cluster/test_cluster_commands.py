@@ -104,7 +104,7 @@ def test_without_a_quorum_a_command_waits_and_then_explains_how_to_see_the_statu
 
 
 def test_no_token_permits_a_recovery(cluster):
-    request = {"control": {"Recover": {"lost": [], "mode": "DryRun"}}}
+    request = {"control": {"Recover": {"lost": [], "mode": "DryRun", "skipped_count": 0}}}
     assert "only a cluster member" in post(cluster.nodes[0], "/admin/cluster/commands", request)["reason"]
 
 

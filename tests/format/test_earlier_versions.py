@@ -29,7 +29,6 @@ CLUSTERS = [
     *(("0.5.0", name) for name in ("cluster-init", "cluster-join", "cluster-grown")),
     pytest.param("0.6.0", "cluster", marks=pytest.mark.full),
 ]
-KEEP_TAILS = ["--skip-seq-nums", 0]
 
 
 def unpack(version, name, folder):
@@ -92,7 +91,7 @@ def check_tier_continues(server, folder):
 
 def restore_tier(folder, needs_confirmation=False):
     # `--force` makes the test independent of the age of the objects.
-    options = ["--force", *KEEP_TAILS, "--from-express", express_urls(folder)]
+    options = ["--force", "--from-express", express_urls(folder)]
     arguments = [f"file:{folder}/bucket", folder / "restored", *options]
     if needs_confirmation:
         return restore_after_confirmation(*arguments)
@@ -157,7 +156,7 @@ def test_a_cluster_from_cluster_init_adds_a_node_once_one_member_has_a_join_secr
 @pytest.mark.parametrize("kind", ["full", "incremental"])
 def test_a_backup_is_restored(tmp_path, driver, version, kind):
     expected = unpack(version, "backups", tmp_path)[kind]
-    restore_after_confirmation(tmp_path / "backups", tmp_path / "data", *KEEP_TAILS, "--backup", expected["name"])
+    restore_after_confirmation(tmp_path / "backups", tmp_path / "data", "--backup", expected["name"])
     with FixtureNode(tmp_path, driver) as server:
         check_single_server(server, expected)
 

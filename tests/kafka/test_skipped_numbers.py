@@ -144,7 +144,8 @@ def test_transactions_that_are_open_at_a_skip_are_aborted(site):
         producer.write(topic, [b"open"])
         site.restore()
     assert site.node.values(topic) == [b"0", b"1", b"2"]
-    assert [entry for _, entry in PartitionReader(site.node, topic).log()].count("abort") == 3
+    log = [entry for _, entry in PartitionReader(site.node, topic).log()]
+    assert [following for entry, following in zip(log, log[1:]) if entry == b"open"] == ["abort"] * 3
 
 
 @pytest.mark.full

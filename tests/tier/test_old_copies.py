@@ -7,6 +7,7 @@ import time
 import pytest
 
 import backups
+import guides
 import raw_http
 from acknowledged import Acknowledged
 from millrace_cluster import Cluster
@@ -90,7 +91,8 @@ def check_new_history_is_restorable(old, tmp_path, driver):
 
 
 @pytest.mark.smoke
-def test_a_server_halts_until_the_operator_abandons_the_later_history(old, tmp_path, driver):
+@pytest.mark.guide("guides/restore.md", "Choose a history")
+def test_a_server_halts_until_the_operator_abandons_the_later_history(guide, old, tmp_path, driver):
     before = objects(tmp_path)
     old.server.start_halted()
     rejected = old.local.stream(old.server, "orders").append("rejected")
@@ -99,8 +101,7 @@ def test_a_server_halts_until_the_operator_abandons_the_later_history(old, tmp_p
     old.local.check(old.server)
     assert objects(tmp_path) == before
 
-    result = run("tier", "abandon", f"file:{tmp_path}/tier", "--accept-data-loss")
-    assert result == {"groups_count": 3, "skipped_seq_nums": SKIPPED}
+    guides.shell(guide.script(), tmp_path, {"s3://my-bucket/millrace": f"file:{tmp_path}/tier"})
     check_new_history_is_restorable(old, tmp_path, driver)
 
 
@@ -139,7 +140,8 @@ def test_a_whole_cluster_on_snapshots_halts_and_continues_its_own_history(tmp_pa
         for node in cluster.nodes:
             node.spawn()
         wait_until(lambda: all(node.is_halted() for node in cluster.nodes), "all nodes halt", 60)
-        run("tier", "abandon", f"file:{tmp_path}/tier", "--accept-data-loss")
+        result = run("tier", "abandon", f"file:{tmp_path}/tier", "--accept-data-loss")
+        assert result == {"groups_count": 5, "skipped_seq_nums": SKIPPED}
         cluster.wait_until_healthy()
         acknowledged.append_to_all(first)
         assert all(sorted(records) == [0, SKIPPED + 1] for records in acknowledged.records.values())

@@ -177,7 +177,7 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
         without_tier.start()
 
     shutil.rmtree(tmp_path / "data")
-    assert "--force" in restore(bucket, tmp_path / "data").stderr, "the tier may still be in use"
+    assert "--take-over" in restore(bucket, tmp_path / "data").stderr, "the tier may still be in use"
     restored = restore(bucket, tmp_path / "data", "--force", "--streams")
     assert restored.returncode == 0, restored.stderr
     assert restore(bucket, tmp_path / "data", "--force").returncode != 0, (

@@ -2,7 +2,7 @@
 //!
 //! While raft-rs 0.7.0 probes a follower, it accepts a rejection of an entry that the follower has acknowledged since.
 //! It then lowers `nextIndex` to `matchIndex` or below, and sends entries again. That is safe, but new entries reach
-//! the follower only after a heartbeat. The leader therefore ignores such a rejection.
+//! the follower only after a heartbeat. The leader therefore ignores such a rejection of a committed entry.
 //!
 //! The upstream fix (<https://github.com/tikv/raft-rs/pull/557>) never lowers `nextIndex` that far, which Millrace
 //! cannot adopt. A follower that installs a snapshot discards acknowledged entries, and the snapshot may end before
@@ -13,7 +13,7 @@ use crate::membership::MemberId;
 use crate::message::Message;
 
 impl Replica {
-    /// Returns whether a response rejects a committed entry that its sender has acknowledged, and cannot have discarded.
+    /// Returns whether a response rejects a committed entry that its sender has acknowledged and cannot have discarded.
     ///
     /// A follower that has lost such an entry in another way learns that from a heartbeat, and becomes silent. No
     /// heartbeat reveals the loss of an uncommitted entry, so the leader must send that one again.
