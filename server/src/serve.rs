@@ -114,6 +114,12 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         certificates.add(peer_tls).map_err(exit(EXIT_SYSTEM))?;
     }
     startup.set_stage("waiting to join a cluster");
+    if loaded.accept_data_loss {
+        tracing::warn!(
+            skipped = loaded.skip_seq_nums,
+            "--accept-data-loss: every Native stream skips sequence numbers"
+        );
+    }
     // A new cluster node serves no requests until it has joined its cluster.
     let listen_name = loaded.settings.peer_listen.name();
     let mode = ClusterMode::resolve(settings, listen_name, &mut config, tier_health.bucket_identity().as_deref())

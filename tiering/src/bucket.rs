@@ -423,15 +423,13 @@ impl Bucket {
     }
 
     /// Returns the term and the number of skipped sequence numbers of the latest order to abandon this tier's history.
-    /// An order expires, so that one which an interrupted command has left does not decide a later conflict.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
     pub async fn abandonment(&self) -> Result<Option<(u64, u32)>, TierError> {
         let parse = |object: &ObjectMeta| {
-            let age = SystemTime::now().duration_since(object.last_modified.into()).unwrap_or_default();
-            let (term, skipped) = object.location.filename().filter(|_| age < ABANDONMENT_AGE_MAX)?.split_once('-')?;
+            let (term, skipped) = object.location.filename()?.split_once('-')?;
             Some((u64::from_str_radix(term, 16).ok()?, u32::from_str_radix(skipped, 16).ok()?))
         };
         Ok(self.list_folder(ABANDONMENTS).await?.objects.iter().filter_map(parse).max())
@@ -683,7 +681,6 @@ const OWNERS: &str = "owner";
 const RECOVERY_POINT: &str = "recovery-point";
 const CONFIRMED: &str = "confirmed";
 const ABANDONMENTS: &str = "abandon";
-const ABANDONMENT_AGE_MAX: Duration = Duration::from_secs(900);
 const LOCATION_ID: &str = "place";
 /// Part size of a catalog's multipart upload. Smaller catalogs use a single PUT.
 const CATALOG_PART_BYTES: usize = 8 << 20;

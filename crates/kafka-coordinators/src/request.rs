@@ -55,7 +55,7 @@ impl CoordinatorRequest {
                 Self::Groups(request) => {
                     matches!(request, GroupRequest::Group(_, GroupOp::Delete | GroupOp::DeleteOffsets(_)))
                 }
-                Self::Transactions(request) => !matches!(request.op(), None | Some(TransactionOp::Describe { .. })),
+                Self::Transactions(request) => !matches!(request.op(), None | Some(TransactionOp::Describe)),
             }
     }
 

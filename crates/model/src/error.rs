@@ -152,8 +152,8 @@ impl Halt {
             }
             Self::Diverged => {
                 "this deployment is halted, because its tier has a history that its log lacks; keep the tier's history \
-                 with `millrace restore --take-over`, or the local one with `millrace tier abandon` (see \"Restore a \
-                 copied directory\" in the restore guide)"
+                 with `millrace restore --take-over`, or the local one with `millrace tier abandon` (see \"Choose a \
+                 history\" in the restore guide)"
             }
         }
     }

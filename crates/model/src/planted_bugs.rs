@@ -444,7 +444,6 @@ mutations! {
     RecoveryTrimsByAbsence, "recovery-trims-by-absence", "engine/src/shard/recovery/adoption/chunks.rs", "A recovery trims the records that a newer catalog lacks, although their chunks still exist";
     RecoveryForgetsClaims, "recovery-forgets-claims", "engine/src/shard/recovery/adoption.rs", "A recovery hides a Standard stream that was created while the survivor was behind";
     RecoveryReusesSeqNums, "recovery-reuses-seq-nums", "engine/src/shard/dispatch/rewind.rs", "A recovery skips no sequence numbers";
-    AppendPrecedesSkipInTier, "append-precedes-skip-in-tier", "engine/src/shard/groups/lineage.rs", "A rewound group acknowledges appends before the tier has its first catalog";
     AdoptedPageMissed, "adopted-page-missed", "engine/src/read/committed.rs", "A reader fails on a list of aborted transactions that the lost replicas have compacted";
     ForeignHistoryIgnored, "foreign-history-ignored", "engine/src/shard/dispatch/lineage.rs", "A leader on an old copy writes to a tier that has a later history";
     ForeignChunkIgnored, "foreign-chunk-ignored", "engine/src/shard/recovery/history_check.rs", "A leader on an old copy looks for a later history only in catalogs and notes";

@@ -342,9 +342,8 @@ const RECOVERY_BUGS: [Mutation; 5] = [
     Mutation::RecoveryReusesSeqNums,
     Mutation::AdoptedPageMissed,
 ];
-/// The bugs that need old copies of all directories, or one disaster after another.
-const COPY_BUGS: [Mutation; 3] =
-    [Mutation::AppendPrecedesSkipInTier, Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
+/// The bugs that need old copies of all directories.
+const COPY_BUGS: [Mutation; 2] = [Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
 /// The bugs that need replicas to move, or nodes to be down for long.
 const SCALE_BUGS: [Mutation; 13] = [
     Mutation::OldHalfIgnored,

@@ -141,7 +141,10 @@ impl Lineage {
     pub fn begin_rewind(&mut self, mut rewind: Rewind) {
         match self.rewind {
             Some(unfinished) if unfinished.stage != RewindStage::Publishing => {
-                rewind.skipped_count = rewind.skipped_count.max(unfinished.skipped_count);
+                // The other history may have completed that skip, and issued the numbers after it.
+                if let RewindStage::Skipping(_) = unfinished.stage {
+                    rewind.skipped_count += unfinished.skipped_count;
+                }
                 rewind.kept = rewind.kept.min(unfinished.kept);
             }
             Some(_) | None => {
@@ -169,8 +172,7 @@ impl Lineage {
             }
             LineageOp::SetConflict(conflict) => self.conflict = Some(conflict),
             LineageOp::Abandon { order, term, generation: _ } => {
-                // The other history may have rewound too, and has then issued the numbers beyond a single skip.
-                let skipped_count = u64::from(order.skipped_count) * restores_between(entry_term, term).max(1);
+                let skipped_count = u64::from(order.skipped_count) * u64::from(rewinds_between(entry_term, term));
                 self.begin_rewind(Rewind { term, skipped_count, kept: None, stage: RewindStage::Skipping(0) });
                 self.abandoned_term = self.abandoned_term.max(order.term);
             }
@@ -264,6 +266,12 @@ impl LineageOp {
     }
 }
 
+/// Returns the number of rewinds that a group passes when it moves from `own_term` to the `term` of a rewind. It has
+/// missed all but the last, and each of them has skipped sequence numbers and stream IDs that it must skip too.
+pub(crate) fn rewinds_between(own_term: u64, term: u64) -> u32 {
+    u32::try_from(restores_between(own_term, term)).unwrap_or(u32::MAX).clamp(1, MISSED_REWINDS_MAX)
+}
+
 fn put_pair(w: &mut Writer, pair: Option<(u64, u64)>) {
     w.u8(u8::from(pair.is_some()));
     if let Some((term, index)) = pair {
@@ -323,6 +331,8 @@ fn get_abandonment(r: &mut Reader<'_>) -> Result<Abandonment, Malformed> {
     Ok(Abandonment { term: r.u64()?, skipped_count: r.u32()? })
 }
 
+/// The gaps of one stream must fit into an entry, whatever term an order names.
+const MISSED_REWINDS_MAX: u32 = 64;
 /// The number of trimmed streams that a group lists. The log of the leader's node names all of them.
 pub const TRIMMED_LISTED_MAX: usize = 100;
 
@@ -366,8 +376,8 @@ mod tests {
         lineage.apply(1, LineageOp::Abandon { order: ORDER, term: ORDER.term, generation: 1 });
         lineage.apply(2, LineageOp::NoteTrim(StreamId(4)));
         let stage = RewindStage::Skipping(0);
-        lineage.begin_rewind(Rewind { term: 2 * ORDER.term, skipped_count: 0, kept: Some((5, 5)), stage });
-        assert_eq!(lineage.rewind, Some(Rewind { term: 2 * ORDER.term, skipped_count: 7, kept: None, stage }));
+        lineage.begin_rewind(Rewind { term: 2 * ORDER.term, skipped_count: 7, kept: Some((5, 5)), stage });
+        assert_eq!(lineage.rewind, Some(Rewind { term: 2 * ORDER.term, skipped_count: 14, kept: None, stage }));
         assert_eq!(lineage.trimmed, [StreamId(4)]);
     }
 

@@ -224,6 +224,9 @@ fn restore_tier(args: &RestoreArgs, url: &str, backup: Option<&FoundBackup>, mut
             &format!("cannot record the tier's previous owner in the data directory: {error}"),
         );
     }
+    // Lost objects can hold changes of any age.
+    let is_complete = losses.is_empty() && streams.iter().all(|stream| stream.lost == 0);
+    let recovery_point_ms = recovery_point_ms.filter(|_| is_complete);
     let data = (!args.dry_run).then(|| config.dir.display().to_string());
     let contents =
         format!("{} and {}", pluralize(streams.len() as u64, "stream"), pluralize(chunks_count as u64, "chunk"));

@@ -63,8 +63,8 @@ enum TierCommand {
     /// Undo a takeover: return the tier to an earlier owner, which resumes within a minute. Stop the current owner
     /// first
     HandBack(HandBackArgs),
-    /// Let a deployment that runs on old copies of its directories continue. Everything that was written after the copy
-    /// is LOST. To keep the history in the tier instead, run `millrace restore`
+    /// Let a deployment that runs on old copies of its directories continue. The Native records and other changes
+    /// after the copy are LOST. To keep the history in the tier instead, run `millrace restore`
     Abandon(AbandonArgs),
 }
 

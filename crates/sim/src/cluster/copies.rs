@@ -97,10 +97,12 @@ impl Cluster {
                 self.choose_history(abandoned)
             }
             CopyStep::Abandoning if !self.is_halted() && self.is_tier_current() => {
-                self.tier.abandonment = None;
                 (CopyStep::Idle, self.rng.between(POLL_US, PAUSE_US_MAX))
             }
-            CopyStep::Abandoning => (CopyStep::Abandoning, POLL_US),
+            CopyStep::Abandoning => {
+                self.abandon_tier_history();
+                (CopyStep::Abandoning, POLL_US)
+            }
             CopyStep::Restoring(abandoned) => {
                 self.restore_cluster(&abandoned)?;
                 (CopyStep::Idle, self.rng.between(POLL_US, PAUSE_US_MAX))
@@ -230,6 +232,8 @@ impl Cluster {
         self.note(0, format_args!("and all others keep their own history"));
         self.counts.histories_abandoned += 1;
         self.groups().for_each(|group| self.expect_skips(group));
+        // The previous order has stayed in the bucket, as after an interrupted command.
+        self.tier.abandonment = None;
         self.abandon_tier_history();
         (CopyStep::Abandoning, POLL_US)
     }

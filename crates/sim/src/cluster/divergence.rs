@@ -20,9 +20,10 @@ impl Cluster {
         }
     }
 
-    /// Leaves the order of `millrace tier abandon` in the bucket.
+    /// Gives or repeats the order of `millrace tier abandon`.
     pub(super) fn abandon_tier_history(&mut self) {
-        let term = self.tier.highest_term(self.groups()) + RESTORE_TERM_STEP;
+        let first_term = || self.tier.highest_term(self.groups()) + RESTORE_TERM_STEP;
+        let term = self.tier.abandonment.map_or_else(first_term, |earlier| earlier.term + 1);
         self.tier.abandonment = Some(Abandonment { term, skipped_count: SKIPPED_COUNT });
     }
 }

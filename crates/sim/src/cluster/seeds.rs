@@ -301,7 +301,7 @@ impl ClusterCounts {
             println!("{halts} halts, {histories_abandoned} kept their own history; {restores} restores from the tier");
         }
         let is_swarm = matches!(scenario.kind, ScenarioKind::Swarm(_));
-        if scenario.has_tier || is_swarm {
+        if self.chunks > 0 {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
             println!("{} chunks copied by survivors, {} rewinds confirmed", self.adopted, self.confirmations);

@@ -15,12 +15,12 @@ use model::{GroupId, Halt};
 use tiering::TierError;
 
 use crate::event::{Abandonment, Effect, GroupMessage, History, HistoryCheck, LeaderId, TierJob};
-use crate::format::lineage::{Conflict, LineageOp, TierWriter};
+use crate::format::lineage::{Conflict, LineageOp, TierWriter, rewinds_between};
 use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
-use crate::shard::groups::lineage_work::TierCheck;
+use crate::shard::groups::lineage_work::{SeenOrder, TierCheck};
 use crate::shard::groups::step::Step;
 use crate::shard::recovery::restore::GENERATIONS_SKIPPED;
 use crate::shard::step_budget::StepKind;
@@ -194,10 +194,16 @@ impl Dispatcher {
     }
 
     /// Accepts the operator's order if it covers the history that has halted the deployment.
+    ///
+    /// The command keeps changing its order, and only a change counts. An order that an interrupted command has left
+    /// must not decide a later conflict.
     pub(super) fn on_abandonment_read(step: &mut Step<'_>, slot: GroupSlot, order: Option<Abandonment>) {
         let group = &mut step.groups[slot];
         let applied_index = group.applied_index;
+        let seen = order.map_or(SeenOrder::Absent, SeenOrder::Present);
+        let earlier = std::mem::replace(&mut group.leader_state().lineage.seen_order, seen);
         if let Some(Conflict::Diverged(foreign_term)) = group.applied.lineage.conflict
+            && ![SeenOrder::Unknown, seen].contains(&earlier)
             && let Some(order) = order.filter(|it| it.term > foreign_term.max(group.applied.lineage.abandoned_term))
         {
             let work = &mut group.leader_state().lineage;
@@ -306,7 +312,11 @@ fn queue_abandonment(step: &mut Step<'_>, slot: GroupSlot, order: Abandonment) {
     let group = &mut step.groups[slot];
     let term = order.term.max(group.replica.term() + RESTORE_TERM_STEP);
     // The other history has created streams too, and clients and chunks may have their IDs.
-    let generation = group.applied.streams.generation().saturating_add(GENERATIONS_SKIPPED);
+    let generation = group
+        .applied
+        .streams
+        .generation()
+        .saturating_add(GENERATIONS_SKIPPED * rewinds_between(group.replica.term(), term));
     let applied_index = group.applied_index;
     group.leader_state().lineage.try_queue(applied_index, LineageOp::Abandon { order, term, generation });
 }

@@ -18,7 +18,7 @@ use replication::control::{ClusterMap, Recovery, ReplicaCommand};
 use replication::membership::{Member, MemberId, MemberState, Role};
 
 use crate::event::{Effect, Reply, ReplyTo};
-use crate::format::lineage::{Rewind, RewindStage};
+use crate::format::lineage::{Rewind, RewindStage, rewinds_between};
 use crate::shard::Dispatcher;
 use crate::shard::config::GROUPS_MAX;
 use crate::shard::dispatch::commit::WokenStreams;
@@ -137,13 +137,14 @@ impl Dispatcher {
         let slot = self.slot_or_new(step, id);
         let group = &mut step.groups[slot];
         let kept = Some((group.applied_term, group.applied_index));
-        let rewind =
-            Rewind { term: recovery.term, skipped_count: skipped_count.into(), kept, stage: RewindStage::Skipping(0) };
+        let rewinds_count = rewinds_between(group.applied_term, recovery.term);
+        let skipped_count = u64::from(skipped_count) * u64::from(rewinds_count);
+        let rewind = Rewind { term: recovery.term, skipped_count, kept, stage: RewindStage::Skipping(0) };
         group.applied.lineage.begin_rewind(rewind);
         group.force(recovery, step.log.applied_end());
         // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
         let streams = &mut group.applied.streams;
-        streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED));
+        streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED * rewinds_count));
         streams.doubt_open_transactions(recovery.index);
         Change::Saving
     }

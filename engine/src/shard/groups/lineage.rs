@@ -1,7 +1,6 @@
 //! Applies the changes to a group's lineage, and derives from it what the group's leader may do.
 
 use model::GroupId;
-use model::planted_bugs::planted;
 
 use crate::format::lineage::LineageOp;
 use crate::shard::config::ShardConfig;
@@ -58,7 +57,6 @@ impl Group {
         let is_out_of_space = self.leader_state.as_ref().is_some_and(|it| it.lineage.is_out_of_space);
         // In group 0, these writes include the revocation of tokens.
         let is_exempt = frees_space && (self.id == GroupId::METADATA || is_out_of_space);
-        let lineage = &self.applied.lineage;
-        planted!(lineage.rewind.is_some(), AppendPrecedesSkipInTier => lineage.is_unsettled()) && !is_exempt
+        self.applied.lineage.rewind.is_some() && !is_exempt
     }
 }

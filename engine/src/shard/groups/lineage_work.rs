@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use model::GroupId;
 
-use crate::format::lineage::LineageOp;
+use crate::format::lineage::{Abandonment, LineageOp};
 use crate::log::tier_job::{AdoptedChange, SurvivingStream};
 
 /// The progress of one leader.
@@ -26,11 +26,22 @@ pub(crate) struct LineageWork {
     pub(crate) next_us: u64,
     /// True while the tier performs a job for this work. A leader has one at a time.
     pub(crate) awaits_job: bool,
+    /// In group 0, the result of this leader's previous look for an order to abandon the tier's history.
+    pub(crate) seen_order: SeenOrder,
     /// In group 0, the data groups that have executed the current order to abandon the tier's history.
     pub(crate) rewound: BTreeSet<GroupId>,
     /// True while a full log keeps a rewind from skipping. Clients may then trim and delete streams.
     pub(crate) is_out_of_space: bool,
     pub(crate) adoption: AdoptionStep,
+}
+
+/// The result of a look for the operator's order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum SeenOrder {
+    #[default]
+    Unknown,
+    Absent,
+    Present(Abandonment),
 }
 
 /// A leader's comparison of the tier with its group's lineage.

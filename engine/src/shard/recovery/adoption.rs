@@ -34,7 +34,8 @@ impl AdoptionJob {
     ///
     /// # Errors
     ///
-    /// If the bucket is unavailable, or a chunk that must be copied is corrupt. The job can be repeated.
+    /// If the bucket is unavailable, or a chunk that must lose a transactional stream's records is corrupt. The job can
+    /// be repeated.
     pub async fn perform<F: Future<Output = Result<(), TierError>>>(
         &self,
         store: &impl InventoryStore,

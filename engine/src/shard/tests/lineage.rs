@@ -5,7 +5,8 @@ use model::{Failure, Halt, Unavailable};
 
 use super::tier::{rig, tiered};
 use crate::event::{Abandonment, GroupQuery, Op, Reply};
-use crate::shard::test_harness::{MemoryDisk, Rig, spec, target};
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, spec, target};
 
 const FLUSH_MS: u64 = 10_000;
 
@@ -54,6 +55,31 @@ fn an_old_copy_that_abandons_the_other_history_skips_its_numbers() {
     assert!(!is_halted(&mut rig));
     let records: Vec<_> = start(rig.disk).read_all("s", 0).into_iter().map(|(at, body)| (at.seq_num, body)).collect();
     assert_eq!(records, [(0, b"kept".to_vec()), (101, b"new".to_vec())]);
+}
+
+#[test]
+fn an_order_from_before_the_halt_has_no_effect() {
+    let abandonment = Some(Abandonment { term: RESTORE_TERM_STEP + 1, skipped_count: 100 });
+    let mut rig = start(MemoryDisk { abandonment, ..old_copy() });
+    rig.advance_time(20_000);
+    assert!(is_halted(&mut rig));
+}
+
+#[test]
+fn a_rewind_accepts_no_append_before_the_tier_has_its_skip() {
+    let mut rig = rig();
+    rig.append("s", &[b"kept"]);
+    let config = ShardConfig { accept_data_loss: true, ..tiered() };
+    let mut rig = Rig::recover_with(config, rig.disk).expect("the log is intact").0;
+    let catalog_before = rig.disk.catalogs.get(&target("s").group).cloned();
+    let mut tokens = Vec::new();
+    while !tokens.iter().any(|token| matches!(rig.replies.get(token), Some(Reply::Appended(_)))) {
+        assert!(tokens.len() < 5000, "the rewind has not ended");
+        tokens.push(rig.send(Op::Append(append_op("s", batch(&[b"new"])))));
+        rig.settle();
+        rig.advance_time(2);
+    }
+    assert_ne!(rig.disk.catalogs.get(&target("s").group).cloned(), catalog_before);
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub(super) fn newest_record_time(streams: &[RestoredStream]) -> Option<String> {
 /// Prints the time before which nothing is lost, which is in Unix milliseconds.
 pub(super) fn print_recovery_point(log: Log, streams: &[RestoredStream], recovery_point_ms: Option<u64>) {
     let point = recovery_point_ms.map_or_else(
-        || "unknown, because no server has recorded one in this tier".to_owned(),
+        || "unknown, because objects are lost or no server has recorded one".to_owned(),
         |time_ms| format!("{}; nothing that was acknowledged before it is lost", rfc3339(time_ms)),
     );
     let newest = newest_record_time(streams).unwrap_or_else(|| "none".to_owned());

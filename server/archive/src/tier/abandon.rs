@@ -1,7 +1,8 @@
 //! `millrace tier abandon`: lets a deployment that runs on old copies of its directories keep its own history.
 //!
 //! The command leaves an order in the bucket, for which the halted deployment polls. It therefore needs only the
-//! bucket's credentials, and works alike for a single server and a cluster.
+//! bucket's credentials, and works alike for a single server and a cluster. The deployment obeys only an order that
+//! changes, so one that an interrupted command has left has no effect.
 
 use std::time::{Duration, Instant};
 
@@ -27,31 +28,34 @@ pub(super) async fn abandon(bucket: &Bucket, skip: SkipArgs) -> anyhow::Result<R
         term = catalogs.iter().chain(&notes).map(|object| object.term).chain(chunk_terms).fold(term, u64::max);
     }
     term += RESTORE_TERM_STEP;
-    bucket.set_abandonment(Some((term, skipped_count))).await?;
     let groups_count = groups.len();
-    let waited = await_catalogs(bucket, groups, term).await;
+    let waited = repeat_order(bucket, groups, term, skipped_count).await;
     bucket.set_abandonment(None).await?;
     waited?;
     let text = format!(
-        "the deployment continues its own history\n{}\nthe objects of the other history stay until `millrace tier \
+        "the deployment continues its own history\n{}\nStandard and Express streams continue from their journals, \
+         without a skip\nthe objects of the other history stay until `millrace tier \
          confirm-restore`",
         skip.describe(None)
     );
     Ok(Report::new(json!({ "groups_count": groups_count, "skipped_seq_nums": skipped_count }), text))
 }
 
-/// Waits until each group has a catalog after `term`, for as long as some group makes progress.
-async fn await_catalogs(bucket: &Bucket, mut groups: Vec<GroupId>, term: u64) -> anyhow::Result<()> {
+/// Repeats the order until each group has a catalog after `term`, for as long as some group makes progress.
+async fn repeat_order(bucket: &Bucket, mut groups: Vec<GroupId>, term: u64, skipped_count: u32) -> anyhow::Result<()> {
     let progress = progress::items("waiting for the Raft groups to continue", Some(groups.len() as u64));
     let mut progressed_at = Instant::now();
+    let mut order_term = term;
     while !groups.is_empty() {
         if progressed_at.elapsed() > STALL_LIMIT {
             bail!(
-                "{} Raft groups have not continued. Check that the deployment runs with this tier, and that `/readyz` \
-                 reports another history in it. If its log shows that it is rewinding, it finishes by itself",
-                groups.len()
+                "the deployment has not continued. Check that it runs with this tier, and that `/readyz` reports \
+                 another history there; if it was not halted, nothing has changed. If it has accepted the order, it \
+                 finishes by itself once all Raft groups have a leader"
             );
         }
+        bucket.set_abandonment(Some((order_term, skipped_count))).await?;
+        order_term += 1;
         tokio::time::sleep(POLL_INTERVAL).await;
         for group in std::mem::take(&mut groups) {
             if bucket.list_catalogs(group).await?.0.first().is_some_and(|newest| newest.term > term) {

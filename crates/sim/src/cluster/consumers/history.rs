@@ -259,7 +259,7 @@ impl Subscriber {
         let earliest_max = if self.is_kafka { u64::MAX } else { stream.trimmed };
         let reinstalled_max = if self.rewound.contains(&key.0) { earliest_max } else { 0 };
         if let Some(highest) = self.resume_max.get(&key).map(|it| next.max(*it).max(reinstalled_max)) {
-            let is_valid = (next..=highest).contains(&from);
+            let is_valid = (next..=highest).contains(&from) || stream.may_be_skipped(highest, from);
             return if is_valid { Ok(()) } else { Err(violation!("delivery must continue in {next}..={highest}")) };
         }
         self.resume_max.insert(key, from);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use bytes::Bytes;
 use model::StreamId;
 use model::planted_bugs::planted;
 use table::Row;
@@ -54,6 +55,10 @@ where
         }
         self.skip_used_ids().await?;
         self.find_holes(&safe).await?;
+        if self.job.rewind.kept.is_none() {
+            // Both histories have continued, so the other one can have different records with the same numbers.
+            self.keep_needed(&dropped).await?;
+        }
         let unknown: Vec<_> = catalog.chunks.iter().copied().filter(|chunk| !own.contains(&chunk.id)).collect();
         let has_found_all = self.take_replacements(&unknown).await?;
         self.keep_needed(&dropped).await?;
@@ -107,9 +112,15 @@ where
                 if rows.iter().all(|row| starts.get(&row.key.stream).is_some_and(|start| self.fits(row, *start))) {
                     self.listed.push(chunk);
                 } else {
-                    let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
+                    let frames = self.store.read_frames(self.job.leader.group, chunk).await;
                     let select = |stream, seq_nums| FrameCopy::into_holes(&self.holes, stream, seq_nums);
-                    let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
+                    let copy = |frames: Bytes| {
+                        copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)
+                    };
+                    let Some(copy) = unless_lost(frames.and_then(copy))? else {
+                        has_found_all = false;
+                        continue;
+                    };
                     let copy = self.store_copy(copy).await?;
                     self.listed.extend(copy);
                 }
@@ -162,13 +173,15 @@ where
                 if rows.is_empty() {
                     continue;
                 }
-                let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
+                let frames = self.store.read_frames(self.job.leader.group, chunk).await;
                 let select = |part, seq_nums: Range<u64>| {
                     let copies =
                         targets_of(part).filter_map(|id| FrameCopy::into_holes(&self.holes, id, seq_nums.clone()));
                     copies.collect::<Vec<_>>()
                 };
-                let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
+                let copy =
+                    |frames: Bytes| copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select);
+                let Some(copy) = unless_lost(frames.and_then(copy))? else { continue };
                 copies.extend(self.store_copy(copy).await?);
                 for row in &rows {
                     targets_of(row.key.stream).for_each(|id| self.holes.fill(id, &seq_nums_of(row)));
@@ -235,6 +248,15 @@ where
         (self.upload)(chunk.id, object).await?;
         self.next_id.number += 1;
         Ok(Some(chunk))
+    }
+}
+
+/// Turns the loss of a chunk into `None`. One corrupt chunk must not keep all streams of its group unavailable.
+fn unless_lost<T>(result: Result<T, TierError>) -> Result<Option<T>, TierError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(TierError::Lost(_)) => Ok(None),
+        Err(error @ TierError::Unavailable(_)) => Err(error),
     }
 }
 
