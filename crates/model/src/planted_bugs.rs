@@ -441,10 +441,8 @@ mutations! {
     AbandonedChunksRestored, "abandoned-chunks-restored", "tiering/src/inventory.rs", "A second restore uses chunks that the first one abandoned";
     UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/gc.rs", "A restored server deletes chunks that it did not adopt";
     RecoveryKeepsStaleChunks, "recovery-keeps-stale-chunks", "engine/src/shard/recovery/adoption.rs", "A survivor keeps its chunk list, although the lost replicas have merged or deleted those chunks";
-    RecoveryTrimsByAbsence, "recovery-trims-by-absence", "engine/src/shard/recovery/adoption/chunks.rs", "A recovery trims the records that a newer catalog lacks, although their chunks still exist";
     RecoveryForgetsClaims, "recovery-forgets-claims", "engine/src/shard/recovery/adoption.rs", "A recovery hides a Standard stream that was created while the survivor was behind";
     RecoveryReusesSeqNums, "recovery-reuses-seq-nums", "engine/src/shard/dispatch/rewind.rs", "A recovery skips no sequence numbers";
-    AdoptedPageMissed, "adopted-page-missed", "engine/src/read/committed.rs", "A reader fails on a list of aborted transactions that the lost replicas have compacted";
     ForeignHistoryIgnored, "foreign-history-ignored", "engine/src/shard/dispatch/lineage.rs", "A leader on an old copy writes to a tier that has a later history";
     ForeignChunkIgnored, "foreign-chunk-ignored", "engine/src/shard/recovery/history_check.rs", "A leader on an old copy looks for a later history only in catalogs and notes";
     CursorSurvivesRecovery, "cursor-survives-recovery", "engine/src/shard/dispatch/consumers.rs", "A group accepts a cursor that it issued before it was recovered";

@@ -148,8 +148,7 @@ impl MutantScenario {
         } else if mutation == Mutation::CursorSurvivesRecovery {
             Self::Cluster(Scenario { minutes: 2, has_tier: false, has_consumers: true, ..operated(Procedure::Recover) })
         } else if RECOVERY_BUGS.contains(&mutation) {
-            let has_kafka = mutation == Mutation::AdoptedPageMissed;
-            Self::Cluster(Scenario { minutes: 2, has_tier: true, has_kafka, ..operated(Procedure::Recover) })
+            Self::Cluster(Scenario { minutes: 2, has_tier: true, ..operated(Procedure::Recover) })
         } else if COPY_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { nodes_count: 1, minutes: 3, has_tier: true, ..operated(Procedure::Copies) })
         } else if mutation == Mutation::TermUsedBeforeDurable {
@@ -335,13 +334,8 @@ const RACE_BUGS: [Mutation; 11] = [
     Mutation::TransferBeforeDemotionSkipped,
 ];
 /// The bugs that need the recovery of a lost quorum, with a tier.
-const RECOVERY_BUGS: [Mutation; 5] = [
-    Mutation::RecoveryKeepsStaleChunks,
-    Mutation::RecoveryTrimsByAbsence,
-    Mutation::RecoveryForgetsClaims,
-    Mutation::RecoveryReusesSeqNums,
-    Mutation::AdoptedPageMissed,
-];
+const RECOVERY_BUGS: [Mutation; 3] =
+    [Mutation::RecoveryKeepsStaleChunks, Mutation::RecoveryForgetsClaims, Mutation::RecoveryReusesSeqNums];
 /// The bugs that need old copies of all directories.
 const COPY_BUGS: [Mutation; 2] = [Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
 /// The bugs that need replicas to move, or nodes to be down for long.

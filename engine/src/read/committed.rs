@@ -19,7 +19,6 @@ use std::ops::Range;
 use bytes::Bytes;
 use coordinators::producers::{AbortedList, AbortedPage, AbortedRange};
 use model::kafka::BatchHeader;
-use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
 pub use self::page_cache::PageCache;
@@ -172,7 +171,7 @@ impl AbortedLookup {
             let is_compacted = |frame: &FrameHeader| {
                 frame.flags & FLAG_SPARSE != 0 && (frame.first_seq_num..frame.end_seq_num()).contains(&page.offset)
             };
-            if planted!(frames.list.first().is_some_and(|(frame, _)| is_compacted(frame)), AdoptedPageMissed => false) {
+            if frames.list.first().is_some_and(|(frame, _)| is_compacted(frame)) {
                 self.compacted = self.window.start..self.compacted.end.max(page.last_offset);
                 return Ok(());
             }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use model::Position;
 use model::kafka::{Compression, ProducerSequence};
+use model::stored::PayloadKind;
 use records::{NewRecord, build_transactional_batch};
 
 use super::*;
+use crate::format::frame::FrameKind;
 
 const STREAM: (GroupId, StreamId) = (GroupId(1), StreamId(1));
 const STABLE: u64 = 100_000;
@@ -100,4 +102,23 @@ fn a_missing_page_repeats_the_query_once() {
         lookup.on_status(50, status(0, STABLE, Some(list))).unwrap();
         assert_eq!(lookup.on_page(&WholeFrames::NONE, &mut cache), expected);
     }
+}
+
+#[test]
+fn a_page_whose_marker_was_compacted_is_not_missing_unless_an_original_batch_needs_it() {
+    let frames = |first_seq_num, flags, batch| {
+        let empty = FrameHeader::new(FrameKind::Batch, STREAM.0);
+        let payload_kind = PayloadKind::Kafka as u8;
+        let header = FrameHeader { first_seq_num, numbers_count: 20, flags, payload_kind, ..empty };
+        WholeFrames { list: vec![(header, batch)], ..WholeFrames::NONE }
+    };
+    let producer = ProducerSequence { id: 1, epoch: 0, sequence: 0 };
+    let batch =
+        || Bytes::from(build_transactional_batch(&[NewRecord::default()], Compression::None, producer).to_vec());
+    let mut cache = PageCache::default();
+    let mut lookup = queried(50, Vec::new(), vec![page(100, 10)]);
+    assert_eq!(lookup.on_page(&frames(90, FLAG_SPARSE, batch()), &mut cache), Ok(()));
+    assert_eq!(lookup.next_step(50, &cache), LookupStep::Read { end_seq_num: STABLE });
+    assert_eq!(lookup.check_frames(&frames(50, FLAG_SPARSE, batch())), Ok(()));
+    assert!(matches!(lookup.check_frames(&frames(50, 0, batch())), Err(LookupError::MissingPage(_))));
 }

@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use model::StreamId;
-use model::planted_bugs::planted;
 use table::Row;
 use tiering::inventory::InventoryStore;
 use tiering::{Chunk, ChunkId, Compression, TierError};
@@ -138,7 +137,7 @@ where
 
     /// Keeps the dropped chunks that still exist, and whose records are nowhere else.
     async fn keep_needed(&mut self, dropped: &[Chunk]) -> Result<(), TierError> {
-        for batch in planted!(dropped, RecoveryTrimsByAbsence => &dropped[..0]).chunks(INDEXES_MAX) {
+        for batch in dropped.chunks(INDEXES_MAX) {
             for (chunk, rows) in self.read_indexes(batch).await? {
                 if rows.iter().any(|row| self.holes.needs(row)) {
                     self.holes.fill_rows(&rows);

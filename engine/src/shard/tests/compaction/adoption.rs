@@ -15,6 +15,10 @@ fn start(disk: MemoryDisk) -> Rig {
 }
 
 fn new_leader() -> Rig {
+    compacted(leader_without_streams(), eager())
+}
+
+fn leader_without_streams() -> Rig {
     let mut rig = start(MemoryDisk::default());
     rig.request(Op::CreateBasin {
         basin: basin(),
@@ -22,7 +26,7 @@ fn new_leader() -> Rig {
         request_key: None,
         holder: Holder::ANONYMOUS,
     });
-    compacted(rig, eager())
+    rig
 }
 
 /// Writes each key to a chunk of its own.
@@ -113,4 +117,18 @@ fn a_trim_whose_chunks_are_deleted_is_repeated() {
     let mut survivor = survivor_of(leader, |leader| trim(leader, 2));
     force(&mut survivor);
     assert_eq!(continue_and_read(survivor), ["2 old", "3 old", "4 new"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_stream_that_the_newest_catalog_lacks_keeps_its_records() {
+    let mut leader = leader_without_streams();
+    leader.advance_time(6_000);
+    let catalogs = leader.disk.catalogs.clone();
+    assert!(catalogs.contains_key(&target("s").group));
+    let mut survivor = compacted(leader, eager());
+    append_chunks(&mut survivor, "a b", "old");
+    survivor.disk.catalogs = catalogs;
+    force(&mut survivor);
+    assert_eq!(continue_and_read(survivor), ["0 old", "1 old", "2 new"]);
 }
