@@ -91,7 +91,7 @@ pub enum Reply {
     Failed(Failure),
 }
 
-/// What a group has yet to save in the tier, and the state of its latest rewind.
+/// The age of a group's changes that the tier lacks, and the state of its latest rewind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LineageStatus {
     /// The index of the last entry that the leader has applied.

@@ -14,11 +14,11 @@ pub(super) struct Skips {
     /// For each rewind, the numbers at which its gap may start.
     starts: Vec<RangeInclusive<u64>>,
     /// The lowest sequence number for the attempts from after the latest rewind.
-    floor: Option<Floor>,
+    seen: Option<SeenEnd>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Floor {
+struct SeenEnd {
     seq_num: u64,
     /// The simulator's latest token at the rewind.
     last_token: u64,
@@ -28,7 +28,7 @@ impl Skips {
     /// Records that clients have seen the numbers below `end`. Until [`Self::expect`], those may be issued again.
     pub(super) fn on_rewind(&mut self, end: u64) {
         self.seen_end = self.seen_end.max(end);
-        self.floor = None;
+        self.seen = None;
     }
 
     /// Records that the stream skips `count` numbers now. It has records up to at least `kept_end`.
@@ -40,7 +40,7 @@ impl Skips {
             // The stream may be lost entirely, and then starts at 0 with a new ID.
             self.seen_end = 0;
         } else if count > 0 {
-            self.floor = Some(Floor { seq_num: self.seen_end, last_token });
+            self.seen = Some(SeenEnd { seq_num: self.seen_end, last_token });
         }
     }
 
@@ -58,8 +58,8 @@ impl Skips {
 
     /// Returns the end of the numbers that clients had seen before the latest rewind, if `attempt` repeats one.
     pub(super) fn find_reissue(&self, attempt: Attempt, first_seq_num: u64) -> Option<u64> {
-        let floor = self.floor.filter(|floor| (attempt & TOKEN_COUNTER_MASK) > floor.last_token)?;
-        (first_seq_num < floor.seq_num).then_some(floor.seq_num)
+        let seen = self.seen.filter(|seen| (attempt & TOKEN_COUNTER_MASK) > seen.last_token)?;
+        (first_seq_num < seen.seq_num).then_some(seen.seq_num)
     }
 }
 

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Each step is an ordinary entry, so a new leader continues where the last one stopped. Reads wait for the skip, or a
-//! reader beyond a tail would be told that its position is invalid. Writes wait for the catalog, or a second disaster
+//! reader beyond a tail would get an error for its position. Writes wait for the catalog, or a second disaster
 //! would issue their sequence numbers again. A restore skips and adopts offline, and starts with the catalog.
 
 use std::collections::VecDeque;

@@ -14,7 +14,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::tier::{Tier, leader_uploaded_through};
 
-/// What a leader has yet to save, other than its own records. The times are in Unix milliseconds.
+/// The changes that a leader has yet to save, other than its own records. The times are in Unix milliseconds.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Unsaved {
     /// The time of this leader's oldest change that a restore finds only in a catalog.

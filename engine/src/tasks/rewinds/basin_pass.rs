@@ -54,7 +54,7 @@ pub(super) enum BasinStep {
         after: Option<TransactionKey>,
         is_local: bool,
     },
-    /// Asks the first of the coordinators that may know the part.
+    /// Queries the first of the coordinators that may know the part.
     Judge(Found, VecDeque<TransactionKey>),
     /// Aborts an undecided transaction, so that its producer cannot commit the parts that have lost nothing.
     FenceIncomplete(TransactionDescription),
@@ -166,7 +166,7 @@ impl BasinPass {
             Phase::Load => {
                 for found in std::mem::take(&mut self.open) {
                     let judges = self.judges_of(&found.part);
-                    self.ask(found, judges);
+                    self.query_judge(found, judges);
                 }
                 Phase::Judge
             }
@@ -328,7 +328,7 @@ impl BasinPass {
         match response {
             None | Some(TransactionResponse::Judged(Verdict::Unknown)) => {
                 judges.pop_front();
-                self.ask(found, judges);
+                self.query_judge(found, judges);
             }
             Some(TransactionResponse::Judged(Verdict::Pending)) => {}
             Some(TransactionResponse::Judged(verdict)) => self.verdicts.push((found, verdict)),
@@ -346,7 +346,7 @@ impl BasinPass {
         }
     }
 
-    fn ask(&mut self, found: Found, judges: VecDeque<TransactionKey>) {
+    fn query_judge(&mut self, found: Found, judges: VecDeque<TransactionKey>) {
         if judges.is_empty() {
             self.verdicts.push((found, Verdict::Unknown));
         } else {

@@ -1,4 +1,4 @@
-//! Asks the leaders of all Raft groups how far they have got with the tier: for the recovery point that `millrace
+//! Queries the leaders of all Raft groups for their progress with the tier: for the recovery point that `millrace
 //! restore` prints (ADR 0099), and for the result of `millrace cluster recover`.
 
 use std::time::Duration;
@@ -39,13 +39,13 @@ impl Services {
                 saved_indexes = None;
                 continue;
             }
-            let asked_ms = now_ms();
+            let queried_ms = now_ms();
             let Ok(statuses) = self.describe_lineages(self.router.leaders().groups().collect()).await else { continue };
             let oldest = statuses.iter().try_fold(0, |oldest, status| Some(status.unsaved_age_ms?.max(oldest)));
             let Some(age_ms) = oldest else { continue };
             let indexes = Some(statuses.iter().map(|status| status.applied_index).sum::<u64>());
             if indexes != saved_indexes {
-                tier.set_recovery_point(asked_ms.saturating_sub(age_ms));
+                tier.set_recovery_point(queried_ms.saturating_sub(age_ms));
             }
             saved_indexes = indexes.filter(|_| age_ms == 0);
         }
