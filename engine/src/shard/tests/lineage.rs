@@ -108,7 +108,7 @@ fn the_age_of_a_long_outage_survives_a_restart() {
     rig.append("s", &[b"unsaved"]);
     let appended_ms = rig.now.wall_ms;
     rig.advance_time(3 * FLUSH_MS);
-    let restarted = Rig::recover_with(tiered(), rig.disk).expect("the log is intact").0;
+    let restarted = Rig::recover_at(tiered(), rig.disk, rig.now).expect("the log is intact").0;
     let since_ms = restarted.shard.stats().tier_unsaved_since_ms.expect("the record is not in the tier");
     assert!(since_ms.abs_diff(appended_ms) < 1000, "{since_ms} instead of {appended_ms}");
 }
