@@ -469,6 +469,8 @@ fn a_million_chunks_are_paged_through_snapshots_checkpoints_and_catalogs() {
         assert!(pair.snapshots_count() == 1 && chunks_of(&pair.learner.shard) == expected);
         let (restarted, _) = Shard::recover(pair.learner.shard.cx.config.clone(), &pair.learner.disk).expect("intact");
         assert!(chunks_of(&restarted) == expected);
+        // The first catalog was written before the list had these chunks.
+        pair.leader.advance_time(config().tier_flush_us / 1000);
         let listed = catalog::chunks(&pair.leader.disk.catalogs[&GROUP]).expect("a complete catalog");
         assert!(listed.len() > 999_000 && listed[500_000].id.number >= 500_000);
     });

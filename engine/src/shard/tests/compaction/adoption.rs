@@ -41,6 +41,13 @@ fn append_chunks(rig: &mut Rig, keys: &str, value: &str) {
 fn survivor_of(mut leader: Rig, continue_alone: impl FnOnce(&mut Rig)) -> Rig {
     let group = target("s").group;
     let mut survivor = start(leader.disk.clone());
+    // The rig keeps one catalog, so the survivor must write its first one before it gets the leader's.
+    survivor.advance_time(500);
+    // A start begins a term, and the lost history must have a later one than the survivor.
+    for _ in 0..2 {
+        leader = start(leader.disk);
+        leader.advance_time(500);
+    }
     continue_alone(&mut leader);
     leader.advance_time(600_000);
     let mut chunks = survivor.shard.groups[survivor.slot(group.0)].applied.tiered.chunks.iter();
