@@ -264,7 +264,7 @@ impl Subscriber {
         }
         self.resume_max.insert(key, from);
         let (skips, repeats) = match self.start {
-            ConsumerStart::Earliest => (from > earliest_max, false),
+            ConsumerStart::Earliest => (from > earliest_max && !stream.may_be_skipped(earliest_max, from), false),
             ConsumerStart::Now => {
                 (self.is_owed_below(stream, from), self.initial_ends.get(&key).is_some_and(|end| from < *end))
             }
