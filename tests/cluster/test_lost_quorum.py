@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from acknowledged import Acknowledged
+from backups import DENSE, SKIPPED
 from millrace_cluster import Cluster, RetryingBasin
 from millrace_drives import DriveCluster
 from millrace_process import wait_until
@@ -16,8 +17,6 @@ from raw_subscription import Subscription, commit, create_consumer
 LOG_MIB = 128
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", f"{LOG_MIB}MiB"]
 STREAMS = {f"s{number}": {} for number in range(12)}
-SKIPPED = 2_000_000_000
-DENSE = ("--skip-seq-nums", "0")
 WRITTEN = "millrace_shard_extent_bytes_total"
 
 

@@ -10,11 +10,11 @@ import backups
 import guides
 import raw_http
 from acknowledged import Acknowledged
+from backups import SKIPPED
 from millrace_cluster import Cluster
 from millrace_process import Millrace, wait_until
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
-SKIPPED = 2_000_000_000
 
 
 def tier_arguments(folder):
