@@ -41,6 +41,9 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--operator recover --kafka --consumers --seeds 1..2 --minutes 1", marks=pytest.mark.full),
         *split_seeds("--operator copies --minutes 1", 1, 2, 5),
         pytest.param("--operator copies --nodes 3 --multi-shard --seeds 1..3 --minutes 2", marks=pytest.mark.full),
+        # All nodes are lost again before the gaps of a restore are in the tier. A listed chunk has abandoned records.
+        "--operator copies --seed 1798751311016 --minutes 3",
+        pytest.param("--operator copies --nodes 3 --seed 1798751311003 --minutes 3", marks=pytest.mark.full),
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         # It found a void order for a recovery, but its history has changed since; see the next test.

@@ -6,6 +6,8 @@
 //!   records are kept, and reads inside the gap fail.
 //! - **An unfinished upload** otherwise. Chunks are uploaded concurrently, so a crash can leave chunk n+1 without chunk
 //!   n. The stream ends at the gap. A trim that no catalog records yet looks the same and is treated the same.
+//!
+//! Records whose numbers the catalog lists as skipped belong to an abandoned history, even in a chunk that it lists.
 
 use std::cmp::Reverse;
 
@@ -49,6 +51,15 @@ pub(super) struct AdoptedRows {
     pub(super) abandoned: Vec<Row>,
 }
 
+impl Candidate {
+    /// Returns true if an earlier rewind has skipped the records of this row. The frame of that skip may not have
+    /// reached the tier. A restore after the catalog may have issued the numbers again.
+    fn was_skipped_by(&self, stream: &Stream) -> bool {
+        let numbers = self.row.key.first_seq_num..self.row.end_seq_num;
+        self.restores_count == 0 && self.row.records_count > 0 && stream.skipped.records_in(numbers) == 0
+    }
+}
+
 impl Losses {
     /// Returns an arrival time and the place of a missing chunk with records from between two times (Unix seconds).
     fn chunk_between(&self, from_s: u32, to_s: u32) -> Option<(u32, FileOffset)> {
@@ -84,8 +95,9 @@ pub(super) fn adopt(
     losses: &Losses,
 ) -> AdoptedRows {
     sort_by_preference(&mut candidates);
+    let abandoned = candidates.extract_if(.., |it| it.was_skipped_by(stream)).map(|it| it.row).collect();
+    let mut adopted = AdoptedRows { abandoned, ..AdoptedRows::default() };
     let listed_end = candidates.iter().filter(|it| it.is_listed).map(|it| it.row.end_seq_num).max().unwrap_or(0);
-    let mut adopted = AdoptedRows::default();
     let mut end = Position { seq_num: stream.trim_point, timestamp: 0 };
     let mut arrived_s = 0;
     for Candidate { row, .. } in candidates {
