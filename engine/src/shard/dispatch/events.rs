@@ -229,10 +229,7 @@ impl Dispatcher {
     pub(super) fn dispatch_request(&mut self, step: &mut Step<'_>, request: Request) {
         let Request { reply_to: to, arrived_us, forwarded_by: _, op } = request;
         // An append is rejected later, which also ends its session.
-        // A halt can keep a rewind from ending, and the operator may need the records that only these disks have.
-        let is_hidden = |group| {
-            step.cx.halt.is_none() && step.groups.slot(group).is_some_and(|slot| step.groups[slot].hides_streams())
-        };
+        let is_hidden = |group| step.groups.slot(group).is_some_and(|it| step.groups[it].hides_streams(step.cx.halt));
         if !matches!(op, Op::Append(_) | Op::Probe { .. }) && op.group().is_some_and(is_hidden) {
             return step.effects.reply(to, Reply::Failed(Unavailable::Rewinding.into()));
         }

@@ -1,6 +1,6 @@
 //! Applies the changes to a group's lineage, and derives from it what the group's leader may do.
 
-use model::GroupId;
+use model::{GroupId, Halt};
 
 use crate::format::lineage::LineageOp;
 use crate::shard::config::ShardConfig;
@@ -47,9 +47,11 @@ impl Group {
     }
 
     /// Returns true if the group must not serve reads, because its tails are about to skip.
-    pub(crate) fn hides_streams(&self) -> bool {
+    ///
+    /// A halt can keep a rewind from ending, and the operator may then need the records that only these disks have.
+    pub(crate) fn hides_streams(&self, halt: Option<Halt>) -> bool {
         let is_out_of_space = self.leader_state.as_ref().is_some_and(|it| it.lineage.is_out_of_space);
-        self.applied.lineage.is_unsettled() && self.id != GroupId::METADATA && !is_out_of_space
+        self.applied.lineage.is_unsettled() && self.id != GroupId::METADATA && !is_out_of_space && halt.is_none()
     }
 
     /// Returns true if a rewind keeps the group from accepting a write. `frees_space` is true for a trim or a deletion.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use model::{Failure, Pool, Rejected, Unavailable};
+use model::{Failure, Halt, Pool, Rejected, Unavailable};
 
 use crate::event::{Reply, ReplyTo, StreamStatus, Target, Watch, WatchMode, WatchedStream};
 use crate::shard::context::Context;
@@ -77,7 +77,7 @@ fn statuses_of(
     cx.work.add(watch.streams.len() as u64 * STATUS_COST);
     let status = |watched: &WatchedStream| {
         let group = groups.slot(watched.target.group).map(|slot| &groups[slot]);
-        if group.is_some_and(|group| may_serve(group, watch.mode, allows_follower)) {
+        if group.is_some_and(|group| may_serve(group, watch.mode, allows_follower, cx.halt)) {
             status_of(cx, groups, &watched.target, watch.mode)
         } else {
             Err(Unavailable::NotLeader.into())
@@ -86,10 +86,10 @@ fn statuses_of(
     watch.streams.iter().map(status).collect()
 }
 
-fn may_serve(group: &Group, mode: WatchMode, allows_follower: bool) -> bool {
+fn may_serve(group: &Group, mode: WatchMode, allows_follower: bool, halt: Option<Halt>) -> bool {
     match mode {
         WatchMode::Replica => true,
-        _ if group.hides_streams() => false,
+        _ if group.hides_streams(halt) => false,
         // During a snapshot install, a missing range does not mean that the records are committed.
         WatchMode::Aborted { .. } => group.leader_state.is_some() || group.is_exact(),
         WatchMode::Poll | WatchMode::Wait | WatchMode::WaitStable | WatchMode::Measure => {
