@@ -138,8 +138,10 @@ impl TierHealth {
 
     /// Returns the tier's health conditions. A failure expires if the operation is not attempted again for a while.
     pub fn conditions(&self) -> impl Iterator<Item = String> + use<> {
-        let failed_at = *self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed_at = *self.failed_at.lock().unwrap_or_else(PoisonError::into_inner);
         let mismatch = self.mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        // A halted node refuses its own uploads, and the halt is reported instead.
+        failed_at[TierOperation::Upload as usize].take_if(|_| self.halt().is_some());
         let failing = failed_at.into_iter().zip(["uploads", "reads"]);
         let failing = failing.filter(|(at, _)| at.is_some_and(|at| at.elapsed() < FAILURE_REPORT_DURATION));
         let failing =
@@ -167,6 +169,14 @@ mod tests {
         assert_eq!(reported(), "tier uploads are failing: see the server log for the error");
         health.record_result(TierOperation::Upload, &Ok::<_, ()>(()));
         assert_eq!(reported(), "");
+    }
+
+    #[test]
+    fn halted_node_does_not_report_the_uploads_that_it_refuses() {
+        let health = TierHealth::default();
+        health.record_result(TierOperation::Upload, &Err::<(), _>(()));
+        health.set_superseded(true);
+        assert_eq!(health.conditions().count(), 0);
     }
 
     #[test]
