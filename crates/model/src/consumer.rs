@@ -18,6 +18,12 @@ pub const MEMBERS_PER_CONSUMER_MAX: usize = 256;
 pub const MEMBER_NAME_BYTES_MAX: usize = 128;
 /// The time in seconds after which a member that has sent no request is gone, if its consumer has another member.
 pub const MEMBER_SILENCE_SECS_MAX: u32 = 10;
+/// Maximum number of events that a member may declare to handle at once, and of the long jobs in its report.
+pub const MEMBER_CONCURRENCY_MAX: u32 = 1000;
+/// Maximum delay in milliseconds that a member may request for the retry of a stream.
+pub const RETRY_DELAY_MS_MAX: u32 = 3_600_000;
+/// Maximum length in bytes of the reason for a failure. A longer one is cut.
+pub const FAILURE_REASON_BYTES_MAX: usize = 256;
 
 /// A consumer's name: 1 to 128 bytes of UTF-8 without control characters, and neither `.` nor `..`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,15 +87,12 @@ pub struct MemberStatus {
     pub name: Arc<str>,
     /// The number of streams of which it has received records that are not committed.
     pub uncommitted_streams: u64,
-    /// True if it has lost its streams, because it has not committed within its commit timeout.
-    pub is_stalled: bool,
 }
 
 impl MemberStatus {
     /// Adds the member's status in another group.
     pub const fn merge(&mut self, other: &Self) {
         self.uncommitted_streams = self.uncommitted_streams.saturating_add(other.uncommitted_streams);
-        self.is_stalled |= other.is_stalled;
     }
 }
 
@@ -173,6 +176,8 @@ pub struct ConsumerLag {
     pub oldest_age_s: u32,
     /// The number of uncommitted records that were deleted with their streams, since the consumer's creation.
     pub deleted_records: u64,
+    /// The number of streams whose delivery has failed, and has not succeeded since.
+    pub failing_streams: u64,
     /// The number of members.
     pub members_count: u32,
     /// True if a group did not respond. The other fields do not include its streams.
@@ -186,6 +191,7 @@ impl ConsumerLag {
         records_behind: 0,
         oldest_age_s: 0,
         deleted_records: 0,
+        failing_streams: 0,
         members_count: 0,
         is_partial: true,
     };
@@ -196,6 +202,7 @@ impl ConsumerLag {
         self.records_behind = self.records_behind.saturating_add(other.records_behind);
         self.oldest_age_s = self.oldest_age_s.max(other.oldest_age_s);
         self.deleted_records = self.deleted_records.saturating_add(other.deleted_records);
+        self.failing_streams = self.failing_streams.saturating_add(other.failing_streams);
         self.members_count = self.members_count.max(other.members_count);
         self.is_partial |= other.is_partial;
     }
@@ -214,11 +221,71 @@ pub struct StreamLag {
     pub age_s: u32,
     /// The member that has the stream, if the consumer has any.
     pub member: Option<MemberId>,
+    /// The state of the stream's retries, if it is failing.
+    pub failure: Option<StreamFailure>,
+}
+
+/// A stream whose delivery has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamFailure {
+    /// The cause of the latest failure.
+    pub cause: FailureCause,
+    /// The number of times that the record at the position has failed.
+    pub attempts: u32,
+    /// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
+    pub retry_in_ms: u32,
+    /// The member's reason, or the error of the read. It may be empty.
+    pub reason: FailureReason,
+}
+
+/// The reason why the delivery of a stream has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FailureCause {
+    /// A member has reported the failure.
+    Reported,
+    /// An event was not committed within the commit timeout.
+    TimedOut,
+    /// Members have died or expired while they had the event.
+    MemberLost,
+    /// The stream cannot be read.
+    Unreadable,
+}
+
+/// The description of a failure: untrusted text of at most [`FAILURE_REASON_BYTES_MAX`] bytes, on one line.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FailureReason(Arc<str>);
+
+impl FailureReason {
+    /// Cuts `text` to the limit. Replaces the characters that could control a terminal, or reorder the text around it.
+    #[must_use]
+    pub fn new(text: &str) -> Self {
+        let is_unsafe = |it: char| it.is_control() || matches!(it, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        let kept = &text[..text.floor_char_boundary(FAILURE_REASON_BYTES_MAX)];
+        Self(kept.replace(is_unsafe, " ").into())
+    }
+
+    /// Returns the text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns true if another value shares the text of this one.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reason_is_cut_between_characters_and_cannot_control_a_terminal() {
+        assert_eq!(FailureReason::new("a\x1b[2J\nb\u{202e}").as_str(), "a [2J b ");
+        assert_eq!(FailureReason::new(&"日".repeat(1000)).as_str(), "日".repeat(85));
+    }
 
     #[test]
     fn consumer_names_are_short_printable_text() {
