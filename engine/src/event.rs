@@ -23,8 +23,9 @@ pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
 };
 pub use self::consumer::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, InstalledConsumer, MemberKey, MemberSession,
-    StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
+    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstalledConsumer,
+    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SessionNotice, StreamRange, StreamSelection, Turn,
+    TurnEnd, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

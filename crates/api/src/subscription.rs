@@ -1,28 +1,28 @@
 //! Wire formats of subscriptions: the request, the events, cursors and commits (docs/concepts/subscriptions.md).
 
+mod commit;
+mod cursor;
+
 use std::ops::Range;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use model::consumer::{CONSUMER_NAME_BYTES_MAX, MEMBER_NAME_BYTES_MAX, StreamPosition};
+use model::consumer::{CONSUMER_NAME_BYTES_MAX, Delivery, MEMBER_CONCURRENCY_MAX, MEMBER_NAME_BYTES_MAX};
 use model::stored::tail_field;
-use model::{Failure, GroupId, Position, StreamId, varint};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use model::{Failure, Position, varint};
 use serde_json::json;
 
+pub(crate) use self::commit::CommitRequest;
+pub use self::commit::{COMMIT_CURSORS_MAX, Commit, CommitResponse, CursorList, EventFailure, Report};
+pub use self::cursor::{Cursor, MAC_BYTES, SIGNED_BYTES};
 use crate::consumer::check_prefix;
 use crate::grpc::v1;
-use crate::json::strict::NoUnknownFields;
-use crate::json::{Object, bad_json, put_read_batch_fields, read_batch_bytes};
+use crate::json::{put_read_batch_fields, read_batch_bytes};
 use crate::json_writer::{Format, JsonWriter};
 use crate::query::{invalid, pairs, set_once};
 use crate::schema::{self, NameKind, Parameter};
 use crate::status::{ApiError, ErrorBody};
-
-/// Maximum number of cursors in one commit.
-pub const COMMIT_CURSORS_MAX: usize = 1000;
 
 /// The parameters of a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,10 +50,17 @@ pub struct MemberOptions {
     /// A name for operators, without control characters.
     pub name: String,
     commit_timeout_s: u32,
+    concurrency: u32,
 }
 
 impl MemberOptions {
-    /// Returns the time in seconds for which the member may have records without committing any.
+    /// Returns the number of events that the member handles at the same time.
+    #[must_use]
+    pub fn concurrency(&self) -> u32 {
+        self.concurrency.max(1)
+    }
+
+    /// Returns the time in seconds after which an uncommitted event fails.
     #[must_use]
     pub const fn commit_timeout_s(&self) -> u32 {
         if self.commit_timeout_s == 0 { COMMIT_TIMEOUT_SECS_DEFAULT } else { self.commit_timeout_s }
@@ -66,6 +73,11 @@ impl MemberOptions {
         }
         if self.commit_timeout_s > COMMIT_TIMEOUT_SECS_MAX {
             return Err(invalid(&format!("`commit_timeout_secs` must be at most {COMMIT_TIMEOUT_SECS_MAX}")));
+        }
+        if self.concurrency > MEMBER_CONCURRENCY_MAX {
+            return Err(invalid(&format!(
+                "`concurrency` must be at most {MEMBER_CONCURRENCY_MAX}; start more members"
+            )));
         }
         Ok(())
     }
@@ -83,6 +95,7 @@ impl SubscribeQuery {
         let mut id = None;
         let mut name = None;
         let mut commit_timeout_s = None;
+        let mut concurrency = None;
         let mut includes_commands = None;
         for pair in pairs(query) {
             let (key, value) = pair?;
@@ -92,6 +105,7 @@ impl SubscribeQuery {
                 "member_id" => set_once(&mut id, "member_id", &value)?,
                 "member_name" => set_once(&mut name, "member_name", &value)?,
                 "commit_timeout_secs" => set_once(&mut commit_timeout_s, "commit_timeout_secs", &value)?,
+                "concurrency" => set_once(&mut concurrency, "concurrency", &value)?,
                 "include_commands" => set_once(&mut includes_commands, "include_commands", &value)?,
                 "part" | "parts" => return Err(invalid(NO_PARTS)),
                 _ => {}
@@ -101,6 +115,7 @@ impl SubscribeQuery {
             id: id.unwrap_or_default(),
             name: name.unwrap_or_default(),
             commit_timeout_s: commit_timeout_s.unwrap_or(0),
+            concurrency: concurrency.unwrap_or(0),
         };
         Self::new(prefix, consumer, member, includes_commands.unwrap_or(false))
     }
@@ -111,9 +126,17 @@ impl SubscribeQuery {
     ///
     /// 422 `invalid` if it has no source, or if values conflict or are out of range.
     pub fn from_request(request: v1::SubscribeRequest) -> Result<Self, ApiError> {
-        let v1::SubscribeRequest { source, member_id, member_name, commit_timeout_secs, include_commands, .. } =
-            request;
-        let member = MemberOptions { id: member_id, name: member_name, commit_timeout_s: commit_timeout_secs };
+        let v1::SubscribeRequest {
+            source,
+            member_id,
+            member_name,
+            commit_timeout_secs,
+            concurrency,
+            include_commands,
+            ..
+        } = request;
+        let member =
+            MemberOptions { id: member_id, name: member_name, commit_timeout_s: commit_timeout_secs, concurrency };
         match source {
             Some(v1::subscribe_request::Source::Prefix(prefix)) => {
                 Self::new(Some(prefix), None, member, include_commands)
@@ -157,8 +180,13 @@ impl SubscribeQuery {
             ),
             Parameter::optional(
                 "commit_timeout_secs",
-                "With `consumer`: the time for which the member may have records without committing any.",
+                "With `consumer`: the seconds after which an event fails, unless it is committed or a long job.",
                 json!({ "type": "integer", "minimum": 0, "maximum": COMMIT_TIMEOUT_SECS_MAX, "default": 300 }),
+            ),
+            Parameter::optional(
+                "concurrency",
+                "With `consumer`: the number of events that the member handles at the same time.",
+                json!({ "type": "integer", "minimum": 0, "maximum": MEMBER_CONCURRENCY_MAX, "default": 1 }),
             ),
             Parameter::optional(
                 "include_commands",
@@ -176,7 +204,9 @@ impl SubscribeQuery {
     ) -> Result<Self, ApiError> {
         let source = match (prefix, consumer) {
             (Some(_), None) if member != MemberOptions::default() => {
-                return Err(invalid("`member_id`, `member_name` and `commit_timeout_secs` need a `consumer`"));
+                return Err(invalid(
+                    "`member_id`, `member_name`, `commit_timeout_secs` and `concurrency` need a `consumer`",
+                ));
             }
             (Some(prefix), None) => check_prefix(&prefix).map(|()| Source::Prefix(prefix))?,
             (None, Some(consumer)) => member.check().map(|()| Source::Consumer(consumer, member))?,
@@ -188,134 +218,6 @@ impl SubscribeQuery {
     }
 }
 
-/// A consumer's progress in one stream, with the proof that the server has issued it. It is opaque to clients.
-///
-/// ```text
-/// group: u32 | stream ID: u64 | next sequence number: u64 | generation: u32 | time: u32 | term: u32
-/// | MAC of the preceding bytes: 16 bytes
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cursor {
-    /// The group that holds the stream.
-    pub group: GroupId,
-    /// The position that the cursor commits.
-    pub position: StreamPosition,
-    /// The Raft term of the group when it granted the turn, which shows a later restore or recovery.
-    pub term: u32,
-    /// The message authentication code of [`Cursor::signed_bytes`].
-    pub mac: [u8; MAC_BYTES],
-}
-
-impl Cursor {
-    /// Decodes a cursor, without checking its MAC. Returns `None` if `bytes` has the wrong length.
-    #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (group, rest) = bytes.split_first_chunk()?;
-        let (stream, rest) = rest.split_first_chunk()?;
-        let (seq_num, rest) = rest.split_first_chunk()?;
-        let (generation, rest) = rest.split_first_chunk()?;
-        let (since_s, rest) = rest.split_first_chunk()?;
-        let (term, mac) = rest.split_first_chunk()?;
-        Some(Self {
-            group: GroupId(u32::from_be_bytes(*group)),
-            position: StreamPosition {
-                stream: StreamId(u64::from_be_bytes(*stream)),
-                seq_num: u64::from_be_bytes(*seq_num),
-                generation: u32::from_be_bytes(*generation),
-                since_s: u32::from_be_bytes(*since_s),
-            },
-            term: u32::from_be_bytes(*term),
-            mac: mac.try_into().ok()?,
-        })
-    }
-
-    /// Returns the bytes that a client receives.
-    #[must_use]
-    pub fn encode(&self) -> [u8; SIGNED_BYTES + MAC_BYTES] {
-        let mut bytes = [0; SIGNED_BYTES + MAC_BYTES];
-        bytes[..SIGNED_BYTES].copy_from_slice(&self.signed_bytes());
-        bytes[SIGNED_BYTES..].copy_from_slice(&self.mac);
-        bytes
-    }
-
-    /// Returns the bytes that the MAC covers.
-    #[must_use]
-    pub fn signed_bytes(&self) -> [u8; SIGNED_BYTES] {
-        let mut bytes = [0; SIGNED_BYTES];
-        bytes[..4].copy_from_slice(&self.group.0.to_be_bytes());
-        bytes[4..12].copy_from_slice(&self.position.stream.0.to_be_bytes());
-        bytes[12..20].copy_from_slice(&self.position.seq_num.to_be_bytes());
-        bytes[20..24].copy_from_slice(&self.position.generation.to_be_bytes());
-        bytes[24..28].copy_from_slice(&self.position.since_s.to_be_bytes());
-        bytes[28..].copy_from_slice(&self.term.to_be_bytes());
-        bytes
-    }
-}
-
-/// The cursors to commit.
-#[derive(Deserialize, JsonSchema)]
-pub(crate) struct CommitRequest {
-    /// Cursors from any session of the consumer. Each commits its own event and all earlier events of its stream.
-    #[schemars(length(max = 1000))]
-    #[serde(default)]
-    cursors: Vec<String>,
-    /// The ID of the member that commits, from the first `ping` of its session. The request shows that the member is
-    /// alive, also without cursors. It may be omitted if the consumer has no other member.
-    member_id: Option<String>,
-    #[serde(flatten)]
-    _unknown: NoUnknownFields,
-}
-
-/// A decoded commit.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Commit {
-    /// The cursors, whose MACs have not been checked.
-    pub cursors: Vec<Cursor>,
-    /// The ID of the member that commits, or empty.
-    pub member_id: String,
-}
-
-/// The result of a commit. The cursors that it does not list are committed.
-#[derive(Debug, Default, Serialize, JsonSchema)]
-pub struct CommitResponse {
-    /// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
-    pub deleted: Vec<u32>,
-    /// The indexes of those from before a seek of their stream. They changed nothing.
-    pub stale: Vec<u32>,
-}
-
-/// Decodes the JSON body of a commit.
-///
-/// # Errors
-///
-/// 400 `bad_json`, or the errors of [`decode_cursors`].
-pub fn parse_commit(body: &[u8]) -> Result<Commit, ApiError> {
-    let Object(request): Object<CommitRequest> = serde_json::from_slice(body).map_err(bad_json)?;
-    let cursors = decode_cursors(request.cursors.iter().map(|text| URL_SAFE_NO_PAD.decode(text).unwrap_or_default()))?;
-    Ok(Commit { cursors, member_id: request.member_id.unwrap_or_default() })
-}
-
-/// Decodes the cursors of a commit, without checking their MACs.
-///
-/// # Errors
-///
-/// 422 `invalid` if there are more than [`COMMIT_CURSORS_MAX`], or if one is malformed.
-pub fn decode_cursors(cursors: impl ExactSizeIterator<Item: AsRef<[u8]>>) -> Result<Vec<Cursor>, ApiError> {
-    if cursors.len() > COMMIT_CURSORS_MAX {
-        return Err(invalid(&format!("a commit may have at most {COMMIT_CURSORS_MAX} cursors; send several commits")));
-    }
-    cursors.enumerate().map(|(index, bytes)| Cursor::decode(bytes.as_ref()).ok_or_else(|| bad_cursor(index))).collect()
-}
-
-/// Returns the error for the cursor at `index` of a commit, which the server has not issued for this consumer.
-#[must_use]
-pub fn bad_cursor(index: usize) -> ApiError {
-    invalid(&format!(
-        "the cursor at index {index} was not issued for this consumer, so nothing was committed; send the cursors of \
-         its sessions unchanged"
-    ))
-}
-
 /// An event of one stream.
 #[derive(Debug, Clone)]
 pub struct StreamEvent<'a> {
@@ -323,8 +225,8 @@ pub struct StreamEvent<'a> {
     pub stream: &'a str,
     /// The stream's public ID.
     pub stream_id: u64,
-    /// The cursor that commits the event. Errors and the events of an unnamed subscription have none.
-    pub cursor: Option<Cursor>,
+    /// The cursor that commits the event, and its delivery. Errors and the events of an unnamed subscription have none.
+    pub delivery: Option<(Cursor, Delivery)>,
     /// The kind of the event, and its data.
     pub content: EventContent<'a>,
 }
@@ -356,8 +258,9 @@ impl<'a> StreamEvent<'a> {
         let mut head = Vec::with_capacity(self.stream.len() + HEAD_BYTES);
         put_bytes(&mut head, 1, self.stream.as_bytes());
         put_number(&mut head, 2, self.stream_id);
-        if let Some(cursor) = &self.cursor {
+        if let Some((cursor, delivery)) = &self.delivery {
             put_bytes(&mut head, 3, &cursor.encode());
+            put_delivery(&mut head, delivery);
         }
         let mut inner = Vec::new();
         let (field, runs): (u8, &'a [Bytes]) = match &self.content {
@@ -402,8 +305,9 @@ impl<'a> StreamEvent<'a> {
         json.raw("event: ").raw(name).raw("\ndata: {\"stream\":").string(self.stream);
         // JavaScript cannot represent every 64-bit integer as a number.
         json.raw(r#","stream_id":""#).number(self.stream_id).raw(r#"","#);
-        if let Some(cursor) = &self.cursor {
+        if let Some((cursor, delivery)) = &self.delivery {
             json.raw(r#""cursor":"#).string(&URL_SAFE_NO_PAD.encode(cursor.encode())).raw(",");
+            put_delivery_json(&mut json, delivery);
         }
         match &self.content {
             EventContent::Batch { end_seq_num, omitted_commands, tail, .. } => {
@@ -425,23 +329,58 @@ impl<'a> StreamEvent<'a> {
     }
 }
 
-/// Encodes a heartbeat as a `SubscribeResponse`. `member_id` may be empty.
+/// The IDs in the first heartbeat of a member's session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionIds {
+    /// The member's ID, in hexadecimal digits.
+    pub member: String,
+    /// The session's ID. It is below 2^53, so JavaScript can represent it.
+    pub session: u64,
+}
+
+/// Encodes a heartbeat as a `SubscribeResponse`.
 #[must_use]
-pub fn heartbeat_message(member_id: &str) -> Vec<u8> {
+pub fn heartbeat_message(ids: Option<&SessionIds>) -> Vec<u8> {
     let mut heartbeat = Vec::new();
-    if !member_id.is_empty() {
-        put_bytes(&mut heartbeat, 1, member_id.as_bytes());
+    if let Some(SessionIds { member, session }) = ids {
+        put_bytes(&mut heartbeat, 1, member.as_bytes());
+        put_number(&mut heartbeat, 2, *session);
     }
     let mut message = Vec::new();
     put_bytes(&mut message, 7, &heartbeat);
     message
 }
 
-/// Encodes a heartbeat as a server-sent event. `member_id` is empty or hexadecimal.
+/// Encodes a heartbeat as a server-sent event.
 #[must_use]
-pub fn sse_ping(now_ms: u64, member_id: &str) -> String {
-    let member = if member_id.is_empty() { String::new() } else { format!(r#","member_id":"{member_id}""#) };
-    format!("event: ping\ndata: {{\"timestamp\":{now_ms}{member}}}\n\n")
+pub fn sse_ping(now_ms: u64, ids: Option<&SessionIds>) -> String {
+    let ids = ids.map(|ids| format!(r#","member_id":"{}","session_id":{}"#, ids.member, ids.session));
+    format!("event: ping\ndata: {{\"timestamp\":{now_ms}{}}}\n\n", ids.unwrap_or_default())
+}
+
+fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
+    let Delivery { attempt, weight, report_after, is_at_position, is_urgent, generation } = *delivery;
+    let values = [attempt, weight, report_after, is_at_position.into(), is_urgent.into(), generation];
+    out.extend([(10 << 3) | LENGTH_DELIMITED, 0]);
+    let start = out.len();
+    for (field, value) in (1..).zip(values).filter(|(_, value)| *value != 0) {
+        put_number(out, field, value.into());
+    }
+    out[start - 1] = u8::try_from(out.len() - start).expect("six small fields need a length of one byte");
+}
+
+fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
+    json.raw(r#""delivery":{"attempt":"#).number(delivery.attempt.into());
+    json.raw(r#","weight":"#).number(delivery.weight.into());
+    json.raw(r#","report_after":"#).number(delivery.report_after.into());
+    json.raw(r#","generation":"#).number(delivery.generation.into());
+    if delivery.is_at_position {
+        json.raw(r#","at_position":true"#);
+    }
+    if delivery.is_urgent {
+        json.raw(r#","commit_now":true"#);
+    }
+    json.raw("},");
 }
 
 fn message_of(error: &ApiError) -> &str {
@@ -459,14 +398,10 @@ fn put_number(out: &mut Vec<u8>, field: u8, value: u64) {
     varint::push(out, value);
 }
 
-/// The size of a cursor's MAC in bytes.
-pub const MAC_BYTES: usize = 16;
-/// The size of the rest of a cursor in bytes.
-pub const SIGNED_BYTES: usize = 32;
 /// The protobuf wire type of strings and messages.
 const LENGTH_DELIMITED: u8 = 2;
 /// Enough for the fields of a batch event other than its name and records.
-const HEAD_BYTES: usize = 128;
+const HEAD_BYTES: usize = 192;
 /// Kafka's `max.poll.interval.ms` has the same default.
 const COMMIT_TIMEOUT_SECS_DEFAULT: u32 = 300;
 const COMMIT_TIMEOUT_SECS_MAX: u32 = 86_400;

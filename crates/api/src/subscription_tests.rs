@@ -1,5 +1,7 @@
 //! Tests of the wire formats of subscriptions.
 
+use model::consumer::{EventOrigin, MemberId, StreamPosition};
+use model::{GroupId, StreamId};
 use prost::Message as _;
 
 use super::*;
@@ -10,14 +12,18 @@ use crate::status::Code;
 const RUN: Bytes = Bytes::from_static(&[0x0a, 8, 0x08, 1, 0x10, 9, 0x22, 2, b'h', b'i']);
 const TAIL: Position = Position { seq_num: 2, timestamp: 9 };
 const POSITION: StreamPosition = StreamPosition { stream: StreamId(1 << 40), seq_num: 2, generation: 6, since_s: 7 };
-const CURSOR: Cursor = Cursor { group: GroupId(3), position: POSITION, term: 5, mac: [0xfb; 16] };
+const ORIGIN: EventOrigin =
+    EventOrigin { member: MemberId(8), session: 9, offset: 10, start_seq_num: 1, attempt: 2, is_probe: true };
+const DELIVERY: Delivery =
+    Delivery { attempt: 2, weight: 300, report_after: 4, is_at_position: true, is_urgent: false, generation: u32::MAX };
+const CURSOR: Cursor = Cursor { group: GroupId(3), position: POSITION, term: 5, origin: ORIGIN, mac: [0xfb; 16] };
 
 fn batch(runs: &[Bytes]) -> EventContent<'_> {
     EventContent::Batch { runs, end_seq_num: 2, omitted_commands: 1, tail: TAIL }
 }
 
 fn event(content: EventContent<'_>) -> StreamEvent<'_> {
-    StreamEvent { stream: "a\"b", stream_id: u64::MAX, cursor: Some(CURSOR), content }
+    StreamEvent { stream: "a\"b", stream_id: u64::MAX, delivery: Some((CURSOR, DELIVERY)), content }
 }
 
 fn decoded(content: EventContent<'_>) -> Event {
@@ -26,6 +32,15 @@ fn decoded(content: EventContent<'_>) -> Event {
     let response = v1::SubscribeResponse::decode(&bytes[..]).expect("valid");
     assert_eq!((response.stream.as_str(), response.stream_id), ("a\"b", u64::MAX));
     assert_eq!(Cursor::decode(&response.cursor), Some(CURSOR));
+    let delivery = v1::Delivery {
+        attempt: 2,
+        weight: 300,
+        report_after: 4,
+        at_position: true,
+        commit_now: false,
+        generation: u32::MAX,
+    };
+    assert_eq!(response.delivery, Some(delivery));
     response.event.expect("an event")
 }
 
@@ -37,10 +52,10 @@ fn generated_code_decodes_every_event() {
     assert_eq!(decoded(EventContent::Trimmed(0..300)), Event::Trimmed(trimmed));
     let error = v1::StreamError { code: "storage".to_owned(), message: "why".to_owned() };
     assert_eq!(decoded(EventContent::Error(&ApiError::new(Code::Storage, "why"))), Event::Error(error));
-    for member_id in ["", "ab"] {
-        let heartbeat = v1::SubscribeResponse::decode(&heartbeat_message(member_id)[..]).expect("valid");
-        assert_eq!(heartbeat.event, Some(Event::Heartbeat(v1::Heartbeat { member_id: member_id.to_owned() })));
-    }
+    let heartbeat = |ids| v1::SubscribeResponse::decode(&heartbeat_message(ids)[..]).expect("valid").event;
+    assert_eq!(heartbeat(None), Some(Event::Heartbeat(v1::Heartbeat::default())));
+    let first = v1::Heartbeat { member_id: "ab".to_owned(), session_id: 7 };
+    assert_eq!(heartbeat(Some(&SessionIds { member: "ab".to_owned(), session: 7 })), Some(Event::Heartbeat(first)));
 }
 
 #[test]
@@ -52,18 +67,29 @@ fn cursor_of_a_server_sent_event_can_be_committed() {
     assert_eq!(data["stream_id"], u64::MAX.to_string());
     assert_eq!(data["records"][0]["body"], "hi");
     let body = serde_json::json!({ "cursors": [data["cursor"]] }).to_string();
-    assert_eq!(parse_commit(body.as_bytes()).map(|commit| commit.cursors), Ok(vec![CURSOR]));
+    assert_eq!(Commit::parse(body.as_bytes()).map(|commit| commit.cursors), Ok(vec![CURSOR]));
+    let delivery = serde_json::json!({ "attempt": 2, "weight": 300, "report_after": 4, "generation": u32::MAX, "at_position": true });
+    assert_eq!(data["delivery"], delivery);
 }
 
 #[test]
 fn malformed_commits_are_rejected() {
-    let code = |body: &str| parse_commit(body.as_bytes()).err().and_then(|error| error.code());
+    let code = |body: &str| Commit::parse(body.as_bytes()).err().and_then(|error| error.code());
     assert_eq!(code(r#"{"cursors":[]}"#), None);
     assert_eq!(code(r#"{"cursors":["!"]}"#), Some(Code::Invalid));
     assert_eq!(code(r#"{"cursors":["AAAA"]}"#), Some(Code::Invalid));
     assert_eq!(code(r#"{"cursor":[]}"#), Some(Code::BadJson));
-    assert!(decode_cursors(std::iter::repeat_n(CURSOR.encode(), COMMIT_CURSORS_MAX)).is_ok());
-    assert!(decode_cursors(std::iter::repeat_n(CURSOR.encode(), COMMIT_CURSORS_MAX + 1)).is_err());
+    assert_eq!(code(r#"{"leave":true}"#), Some(Code::Invalid));
+    let cursor = URL_SAFE_NO_PAD.encode(CURSOR.encode());
+    let with_cursors = |count| code(&serde_json::json!({ "cursors": vec![&cursor; count] }).to_string());
+    assert_eq!([COMMIT_CURSORS_MAX, COMMIT_CURSORS_MAX + 1].map(with_cursors), [None, Some(Code::Invalid)]);
+    let with_delay = |delay_ms: u64| {
+        code(
+            &serde_json::json!({ "member_id": "a", "failures": [{ "cursor": cursor, "delay_ms": delay_ms }] })
+                .to_string(),
+        )
+    };
+    assert_eq!([3_600_000, 3_600_001, 1 << 32].map(with_delay), [None, Some(Code::Invalid), Some(Code::Invalid)]);
 }
 
 #[test]
@@ -75,6 +101,8 @@ fn query_needs_one_source_and_options_that_fit_it() {
         "prefix=a/*",
         "prefix=&member_name=a",
         "consumer=b&parts=2",
+        "consumer=b&concurrency=1001",
+        "prefix=&concurrency=2",
         "consumer=b&member_name=%0A",
         "consumer=b&commit_timeout_secs=86401",
     ] {

@@ -154,6 +154,40 @@ impl StreamPosition {
     pub const PER_COMMIT_MAX: usize = 256;
 }
 
+/// The delivery of one event, as its member sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Delivery {
+    /// 1, plus the number of times that the event's first record has failed.
+    pub attempt: u32,
+    /// The work that the event counts as: its number of records, but at least 1.
+    pub weight: u32,
+    /// The finished weight after which the member should report early.
+    pub report_after: u32,
+    /// True if the event starts at the stream's committed position.
+    pub is_at_position: bool,
+    /// True if the member should commit the event at once.
+    pub is_urgent: bool,
+    /// See [`StreamPosition::generation`].
+    pub generation: u32,
+}
+
+/// The facts about a delivery that its cursor brings back to the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventOrigin {
+    /// The member that has received the event.
+    pub member: MemberId,
+    /// The ID of that member's session.
+    pub session: u64,
+    /// The weight of all events of the session, up to and including this one.
+    pub offset: u64,
+    /// The first sequence number that the event covers.
+    pub start_seq_num: u64,
+    /// See [`Delivery::attempt`].
+    pub attempt: u32,
+    /// True if the event is a *probe*: its stream is suspected of killing members.
+    pub is_probe: bool,
+}
+
 /// The state of a consumer in one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InstallState {

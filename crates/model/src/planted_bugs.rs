@@ -211,6 +211,8 @@ macro_rules! mutations {
                         | Self::CursorReachesRecreatedStream
                         | Self::StreamHasTwoMembers
                         | Self::HandoverLosesStream
+                        | Self::FailedRecordSkipped
+                        | Self::WindowExceeded
                         | Self::CommitUndoesSeek
                         | Self::AppendDuringTurnMissed
                         | Self::BusyStreamKeepsTurn
@@ -500,6 +502,8 @@ mutations! {
     DeliveryPrecedesScan, "delivery-precedes-scan", "engine/src/shard/read/subscriptions/members.rs", "A consumer that starts at the earliest records gets turns before the scan has ended";
     CursorReachesRecreatedStream, "cursor-reaches-recreated-stream", "engine/src/shard/groups/consumers.rs", "A commit for a deleted stream moves the position in the stream that took its slot";
     StreamHasTwoMembers, "stream-has-two-members", "engine/src/shard/read/subscriptions/assignment.rs", "A stream moves to a new member before the old one has committed its records";
+    FailedRecordSkipped, "failed-record-skipped", "engine/src/shard/read/subscriptions/failures.rs", "A group accepts the cursor of an event that follows a failed one";
+    WindowExceeded, "window-exceeded", "engine/src/tasks/subscription/window.rs", "A session sends events to a member whose window is full";
     HandoverLosesStream, "handover-loses-stream", "engine/src/shard/read/subscriptions/members.rs", "The remaining members do not look for the streams of one that is gone";
     CommitUndoesSeek, "commit-undoes-seek", "engine/src/stream/positions.rs", "A commit from before a seek raises the position that the seek has set";
     AppendDuringTurnMissed, "append-during-turn-missed", "engine/src/shard/read/subscriptions/attachment.rs", "A stream gets no turn for the records that arrived during its last one";

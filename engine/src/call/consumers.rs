@@ -67,7 +67,9 @@ impl Call for CommitPositions {
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
         match reply {
-            Reply::Consumer(ConsumerReply::Committed { deleted, stale }) => Ok(Some(Committed { deleted, stale })),
+            Reply::Consumer(ConsumerReply::Committed { deleted, stale, refused }) => {
+                Ok(Some(Committed { deleted, stale, refused }))
+            }
             Reply::Consumer(ConsumerReply::NotInstalled | ConsumerReply::UnusedClass) => Ok(None),
             other => Err(other.into()),
         }
@@ -81,6 +83,8 @@ pub struct Committed {
     pub deleted: Vec<u32>,
     /// The positions that a seek has invalidated.
     pub stale: Vec<u32>,
+    /// The positions that lie beyond a failed event.
+    pub refused: Vec<u32>,
 }
 
 /// Executes any action on a consumer. Returns `None` if it has succeeded and has nothing to report.

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use model::consumer::{
-    ConsumerKey, ConsumerLag, ConsumerStart, InstallState, MemberId, MemberStatus, StreamLag, StreamPosition,
+    ConsumerKey, ConsumerLag, ConsumerStart, EventOrigin, FailureReason, InstallState, MemberId, MemberStatus,
+    StreamLag, StreamPosition,
 };
 use model::{GroupId, Holder, NamePrefix, Position, StreamId, StreamName};
 
@@ -47,9 +48,9 @@ pub enum ConsumerAction {
         consumer: ConsumerKey,
         /// The start of the slice: 0, or the `next` of the previous reply.
         from: u32,
-        /// Streams that are behind by fewer sequence numbers are omitted.
+        /// Streams that are behind by fewer sequence numbers are omitted, unless they are failing.
         records_min: u64,
-        /// Maximum streams in the reply. It has those that are furthest behind.
+        /// Maximum streams in the reply. It has the failing ones, and then those that are furthest behind.
         limit: u32,
     },
     /// Lists streams of a consumer in preparation of a seek. Replies with [`ConsumerReply::Ranges`].
@@ -68,25 +69,37 @@ pub enum ConsumerAction {
         /// The lowest [`Turn::term`] of their cursors.
         term: u32,
     },
-    /// Notifies a member's home group of a commit, which shows that the member is alive. Replies with `Reply::Done` or
-    /// [`ConsumerReply::ProgressDue`].
+    /// Notifies a group of a commit, usually the member's home. Replies with `Reply::Done`, with
+    /// [`ConsumerReply::Detached`] if the member has no session, or with `NotLeader` if a new leader cannot know that.
     Heartbeat {
         /// The member.
         member: MemberKey,
-        /// A hash of the commit's cursors, if it has any. Repeating a commit is no progress.
-        cursors_hash: Option<u64>,
+        /// True if the member has sent the commit itself, which shows that it is alive.
+        is_own: bool,
+        /// The progress to pass on to its session.
+        report: Option<MemberReport>,
     },
-    /// Notifies a group that a member has committed something, in any group. Replies with `Reply::Done`.
-    Progress(MemberKey),
+    /// Delivers streams again from their positions, after a delay. Replies with `Reply::Done`. An event is ignored if
+    /// its stream is with another member, or has been moved by a seek.
+    Fail {
+        /// The member that has received the events.
+        member: MemberKey,
+        /// At most [`StreamPosition::PER_COMMIT_MAX`] events.
+        events: Vec<FailedEvent>,
+        /// The lowest [`Turn::term`] of their cursors.
+        term: u32,
+    },
+    /// Takes all streams from a member, without counting that as a failure. Replies with `Reply::Done`.
+    Leave(MemberKey),
     /// Adds a member, or replaces its attachment. Replies with `Reply::Done`, [`ConsumerReply::AtLimit`] or
     /// [`ConsumerReply::Expired`].
     Attach(AttachmentId, MemberSession),
-    /// Ends turns, and waits for new ones. Replies with [`ConsumerReply::Turns`], [`ConsumerReply::Detached`] or
-    /// [`ConsumerReply::Expired`]. It is cancelled like a follow.
+    /// Ends turns, and waits for new ones. Replies with [`ConsumerReply::Turns`], [`ConsumerReply::Notice`],
+    /// [`ConsumerReply::Detached`] or [`ConsumerReply::Expired`]. It is cancelled like a follow.
     Poll(TurnPoll),
-    /// Closes an attachment, if it exists. The member is gone unless it attaches again soon. Replies with
-    /// `Reply::Done`.
-    Detach(MemberKey, AttachmentId),
+    /// Ends turns, and closes an attachment, if it exists. The member is gone unless it attaches again soon. Replies
+    /// with `Reply::Done`.
+    Detach(MemberKey, AttachmentId, Vec<TurnProgress>),
 }
 
 impl ConsumerAction {
@@ -126,8 +139,80 @@ pub struct MemberSession {
     pub name: Arc<str>,
     /// The group that receives the member's heartbeats. Without one, the member needs to send none.
     pub home: Option<GroupId>,
-    /// The time in seconds for which the member may have records without committing any.
+    /// The time in seconds after which an uncommitted event fails.
     pub commit_timeout_s: u32,
+    /// The number of events that the member handles at the same time. It is at least 1.
+    pub concurrency: u32,
+}
+
+/// The progress of a member's session. It travels from a commit through a group's leader to the session (ADR 0100).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberReport {
+    /// See [`MemberSession::session`].
+    pub session: u64,
+    /// The weight of the events that the member has finished, if it has stated that.
+    pub finished: Option<u64>,
+    /// The events whose handlers had been running for long when it stated `finished`.
+    pub long_jobs: Vec<LongJob>,
+    /// The highest [`EventOrigin::offset`] of the events that it has committed or failed.
+    pub committed_offset: u64,
+    /// The same for the probes among them.
+    pub probed_offset: u64,
+}
+
+impl MemberReport {
+    /// Returns a report without any progress.
+    #[must_use]
+    pub fn new(session: u64) -> Self {
+        Self { session, ..Self::default() }
+    }
+
+    /// Records that the member has committed or failed an event. An event of another session is ignored.
+    pub fn add_event(&mut self, origin: &EventOrigin) {
+        if origin.session != self.session {
+            return;
+        }
+        self.committed_offset = self.committed_offset.max(origin.offset);
+        if origin.is_probe {
+            self.probed_offset = self.probed_offset.max(origin.offset);
+        }
+    }
+
+    /// Adds another report of the same session. Reports may arrive in any order.
+    pub fn merge(&mut self, other: Self) {
+        if other.finished.is_some() && other.finished >= self.finished {
+            self.finished = other.finished;
+            self.long_jobs = other.long_jobs;
+        }
+        self.committed_offset = self.committed_offset.max(other.committed_offset);
+        self.probed_offset = self.probed_offset.max(other.probed_offset);
+    }
+}
+
+/// An event whose handler has been running for long.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LongJob {
+    /// The group of its stream.
+    pub group: GroupId,
+    /// The position that its cursor commits.
+    pub end: StreamPosition,
+    /// The weight of the session's unfinished events of the stream.
+    pub weight: u64,
+}
+
+/// An event that a member has failed to handle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedEvent {
+    /// The position that its cursor would commit.
+    pub end: StreamPosition,
+    /// The first sequence number that it covers.
+    pub start_seq_num: u64,
+    /// The attempt with which it was delivered.
+    pub attempt: u32,
+    /// The delay before the next attempt in milliseconds, if the member has chosen one.
+    pub delay_ms: Option<u32>,
+    /// The member's reason.
+    pub reason: FailureReason,
 }
 
 /// The ID of the state that a leader keeps in memory for one session. The session chooses it at random, and uses it
@@ -146,11 +231,41 @@ pub struct TurnPoll {
     pub received: u64,
     /// The turns that have ended, at most [`TurnPoll::OPEN_TURNS_MAX`]. A repeated report is ignored.
     pub progress: Vec<TurnProgress>,
-    /// Maximum turns in the reply. With 0, the poll only reports progress and keeps the attachment alive.
+    /// Maximum turns of the fast lane in the reply.
     pub turns_max: u32,
+    /// The same for the slow lane. If both are 0, the poll only reports progress and keeps the attachment alive.
+    pub slow_turns_max: u32,
+    /// The [`SessionNotice::number`] of the latest notice that the session has received, or 0.
+    pub notices_seen: u64,
+    /// The events that must not time out yet.
+    pub extension: Extension,
+}
+
+/// Restarts the commit timeouts of some events of a member.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Extension {
+    /// The ends of the member's long jobs in this group. A new leader learns from them which streams it holds.
+    pub long_jobs: Vec<StreamPosition>,
+    /// True if the member's other events are waiting for a handler, so that none of them may time out.
+    pub covers_all: bool,
 }
 
 impl TurnPoll {
+    /// Returns the first poll of an attachment, which requests as many turns as possible.
+    #[must_use]
+    pub fn first(member: MemberKey, attachment: AttachmentId) -> Self {
+        Self {
+            member,
+            attachment,
+            received: 0,
+            progress: Vec::new(),
+            turns_max: u32::MAX,
+            slow_turns_max: u32::MAX,
+            notices_seen: 0,
+            extension: Extension::default(),
+        }
+    }
+
     /// Maximum turns of an attachment that have not ended. At the limit, polls wait.
     pub const OPEN_TURNS_MAX: usize = 256;
     /// A member is gone if it has had no waiting poll for this long, in microseconds. Its node has then failed.
@@ -175,16 +290,69 @@ pub struct Turn {
     pub term: u32,
     /// See [`StreamPosition::generation`].
     pub generation: u32,
+    /// The count of sequence numbers between the committed position and `seq_num`.
+    pub uncommitted_count: u64,
+    /// The lane in which the turn waits.
+    pub lane: Lane,
+    /// The consequences of the stream's earlier failures.
+    pub retry: Retry,
+}
+
+/// The two kinds of turns. Each has its own queues and limits, so that slow turns cannot hold up the others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// Every turn of an unnamed subscription, and most turns of a member.
+    Fast,
+    /// The turns of a member that may wait for the bucket, and probes, which wait for each other.
+    Slow,
+}
+
+impl Lane {
+    /// Both lanes, in the order of their numbers.
+    pub const ALL: [Self; 2] = [Self::Fast, Self::Slow];
+}
+
+/// The rules for a turn that follow from the failures of its stream. The default is for a stream without any.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Retry {
+    /// The number of times that the turn's first record has failed.
+    pub failures_count: u32,
+    /// If present, the turn delivers at most one record, and covers no sequence number from this one on.
+    pub single_below: Option<u64>,
+    /// True if the stream is suspected of killing members. A session delivers one such *probe* at a time.
+    pub is_probe: bool,
+}
+
+/// News for a session from the leader of one group. A later notice replaces an earlier one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SessionNotice {
+    /// The notices of an attachment are numbered from 1.
+    pub number: u64,
+    /// The session must end the turns below this number without delivering them, because of a seek or a new member.
+    pub recalled_below: u64,
+    /// The merged reports that this group has received for the session.
+    pub report: Option<MemberReport>,
 }
 
 /// The end of a turn.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TurnProgress {
     /// The number of the turn.
     pub turn: u64,
-    /// The sequence number at which the next turn starts, or `None` if the stream is deleted or unreadable. The
-    /// attachment then grants no further turn for it, until a seek.
-    pub next_seq_num: Option<u64>,
+    /// Its result.
+    pub end: TurnEnd,
+}
+
+/// The result of a turn.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TurnEnd {
+    /// The next turn starts at this sequence number. It is the turn's own if nothing was delivered.
+    At(u64),
+    /// A member's session could not read the stream. It gets another turn after a delay.
+    Unreadable(FailureReason),
+    /// The stream is deleted, or an unnamed subscription cannot read it. The attachment grants no further turn for it,
+    /// until a seek.
+    Dropped,
 }
 
 /// The replies to a [`ConsumerRequest`], other than `Reply::Done` and failures.
@@ -224,11 +392,13 @@ pub enum ConsumerReply {
         deleted: Vec<u32>,
         /// The indexes of the positions that a seek has invalidated.
         stale: Vec<u32>,
+        /// The indexes of the positions that lie beyond a failed event.
+        refused: Vec<u32>,
     },
     /// Consecutive turns. There are none if a newer poll has replaced this one.
     Turns(Vec<Turn>),
-    /// The sender of the heartbeat must send [`ConsumerAction::Progress`] to the other groups.
-    ProgressDue,
+    /// A notice that the session has not seen.
+    Notice(SessionNotice),
     /// The group does not have the consumer, or is removing it.
     NotInstalled,
     /// There is no room for another member or temporary consumer.
@@ -249,6 +419,8 @@ pub enum Expiry {
     Replaced,
     /// The member has sent no heartbeat for too long.
     Silent,
+    /// The member has a full window, and has finished nothing within its commit timeout.
+    Stuck,
 }
 
 /// A consumer as one group has it.

@@ -1,11 +1,15 @@
 //! The peer encoding of the requests of consumers and subscriptions, and of their replies.
 
-use model::consumer::{ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, MemberId, MemberStatus, StreamLag};
+use model::consumer::{
+    ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, FailureCause, FailureReason, MemberId, MemberStatus,
+    StreamFailure, StreamLag,
+};
 
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, InstallState, InstalledConsumer, MemberKey,
-    MemberSession, StreamPosition, StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
+    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstallState,
+    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SessionNotice, StreamPosition,
+    StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 use crate::format::codec::Malformed;
 
@@ -19,20 +23,21 @@ choices!(ConsumerAction {
     11 Ranges(consumer, selection);
     12 Seek(consumer, positions);
     13 Commit { consumer, positions, term };
-    14 Heartbeat { member, cursors_hash };
-    15 Progress(member);
+    14 Heartbeat { member, is_own, report };
+    15 Leave(member);
     16 Attach(id, session);
     17 Poll(poll);
-    18 Detach(member, id);
+    18 Detach(member, id, progress);
+    30 Fail { member, events, term };
 });
 choices!(ConsumerReply {
     9 Installed { consumers, next };
     10 Description { lag, members };
     11 Backlog { streams, next };
     12 Ranges { streams, next };
-    13 Committed { deleted, stale };
+    13 Committed { deleted, stale, refused };
     14 Turns(turns);
-    15 ProgressDue;
+    15 Notice(notice);
     5 NotInstalled;
     16 AtLimit;
     17 Expired(expiry);
@@ -40,19 +45,47 @@ choices!(ConsumerReply {
     8 UnusedClass;
 });
 choices!(ConsumerStart { 1 Now; 2 Earliest; });
-choices!(Expiry { 1 Replaced; 2 Silent; });
+choices!(Expiry { 1 Replaced; 2 Silent; 3 Stuck; });
+choices!(FailureCause { 1 Reported; 2 TimedOut; 3 MemberLost; 4 Unreadable; });
+choices!(Lane { 1 Fast; 2 Slow; });
+choices!(TurnEnd { 1 At(seq_num); 2 Unreadable(reason); 3 Dropped; });
 choices!(InstallState { 1 Scanning; 2 Active; 3 Removing; });
 choices!(StreamSelection { 1 One(name); 2 After(name); });
 fields!(ConsumerKey { basin, id });
-fields!(ConsumerLag { streams_behind, records_behind, oldest_age_s, deleted_records, members_count, is_partial });
+fields!(ConsumerLag {
+    streams_behind,
+    records_behind,
+    oldest_age_s,
+    deleted_records,
+    failing_streams,
+    members_count,
+    is_partial
+});
 fields!(InstalledConsumer { key, state, lag, is_over_budget });
 fields!(MemberKey { consumer, id });
-fields!(MemberSession { key, session, name, home, commit_timeout_s });
-fields!(MemberStatus { id, name, uncommitted_streams, is_stalled });
-fields!(StreamLag { name, position, records_behind, age_s, member });
+fields!(MemberSession { key, session, name, home, commit_timeout_s, concurrency });
+fields!(MemberStatus { id, name, uncommitted_streams });
+fields!(StreamLag { name, position, records_behind, age_s, member, failure });
 fields!(StreamPosition { stream, seq_num, generation, since_s });
 fields!(StreamRange { stream, name, first_seq_num, tail, is_behind });
-fields!(TurnPoll { member, attachment, received, progress, turns_max });
-fields!(Turn { number, stream, name, seq_num, tail_seq_num, term, generation });
-fields!(TurnProgress { turn, next_seq_num });
+fields!(TurnPoll { member, attachment, received, progress, turns_max, slow_turns_max, notices_seen, extension });
+fields!(Turn { number, stream, name, seq_num, tail_seq_num, term, generation, uncommitted_count, lane, retry });
+fields!(TurnProgress { turn, end });
+fields!(Extension { long_jobs, covers_all });
+fields!(FailedEvent { end, start_seq_num, attempt, delay_ms, reason });
+fields!(LongJob { group, end, weight });
+fields!(MemberReport { session, finished, long_jobs, committed_offset, probed_offset });
+fields!(Retry { failures_count, single_below, is_probe });
+fields!(SessionNotice { number, recalled_below, report });
+fields!(StreamFailure { cause, attempts, retry_in_ms, reason });
 numbers!(ConsumerId(u64), MemberId(u64), AttachmentId(u64));
+
+impl Wire for FailureReason {
+    fn put(&self, out: &mut Encoder) {
+        out.head.bytes(self.as_str().as_bytes());
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        from.head.str().map(Self::new)
+    }
+}

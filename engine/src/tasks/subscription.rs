@@ -4,30 +4,37 @@
 //! position. The session reads each turn once, converts the reply into events, and reports its progress with the next
 //! poll. A stream has one turn at a time, so its events are in order. Groups alternate, so none can starve another.
 //!
-//! The session of a named consumer is one of its members, and its client commits. An unnamed subscription installs a
-//! temporary consumer in each group, and commits by itself.
+//! The session of a named consumer is one of its members. Its client commits, and a window limits the work that the
+//! client has not finished. An unnamed subscription installs a temporary consumer in each group, and commits by itself.
 //!
 //! [`Subscription`] is a pure state machine. The server and the simulator take requests and reads from it, and report
-//! the result of each. They decide how many reads run at once, and how large those are. See ADRs 0085
-//! and 0096.
+//! the result of each. They decide how many reads run at once, and how large those are. See ADRs 0085,
+//! 0096 and 0100.
 
 mod attachment;
 mod events;
+mod member;
 mod temporary;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::claim::CreateToken;
+use model::consumer::{Delivery, EventOrigin, FailureReason};
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, Unavailable};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, StreamId, Unavailable};
 
 use self::attachment::{Change, SessionAttachment};
 pub use self::attachment::{Request, RequestId};
 use self::events::events_of;
 pub use self::events::{BatchEvent, Event};
-use crate::event::{AttachmentId, Expiry, Follow, MemberSession, ReadLimits, ReadReply, Reply, Target, TurnPoll};
+use self::member::MemberFlow;
+use crate::event::{
+    AttachmentId, Expiry, Follow, Lane, MemberReport, MemberSession, ReadLimits, ReadReply, Reply, Retry, Target, Turn,
+    TurnEnd, TurnPoll,
+};
 
 /// The parameters of a session.
 #[derive(Debug, Clone)]
@@ -58,6 +65,15 @@ pub enum SubscriptionSource {
 pub enum SubscriptionEnd {
     /// A group has ended the session of a member.
     Expired(Expiry),
+    /// The member has reported more finished work than its session has sent.
+    FalseReport {
+        /// The reported weight.
+        finished: u64,
+        /// The weight of the session's events.
+        sent: u64,
+    },
+    /// The session of a member has reached no data group for several seconds. Another node may do better.
+    CutOff,
     /// A group has no room for another member or unnamed subscription.
     AtLimit,
     /// The subscription is unnamed, and cannot continue without skipping records.
@@ -79,12 +95,38 @@ pub struct TurnRead {
     pub term: u32,
     /// See [`Turn::generation`](crate::event::Turn::generation).
     pub generation: u32,
+    /// The most records that the read may return. Only a member's turn has this limit.
+    pub records_max: Option<u64>,
+    /// The lane whose limits apply to the read.
+    pub lane: Lane,
+    retry: Retry,
+    is_at_position: bool,
     attachment: AttachmentId,
     number: u64,
 }
 
+/// An event that the caller must send to the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionEvent {
+    /// Its content.
+    pub event: Event,
+    /// For a member: what the event tells it, and what the event's cursor must bring back.
+    pub delivery: Option<(Delivery, EventOrigin)>,
+}
+
 impl TurnRead {
+    /// Returns `limits`, lowered to what the turn may deliver.
+    #[must_use]
+    pub fn limit(&self, limits: ReadLimits) -> ReadLimits {
+        ReadLimits { count: limits.count.into_iter().chain(self.records_max).min(), ..limits }
+    }
+
+    const fn stream_key(&self) -> (GroupId, StreamId) {
+        (self.target.group, self.target.stream_id.expect("a turn has the ID of its stream"))
+    }
+
     /// Returns the request that reads the turn. It is a follow, which needs no ReadIndex round below the tail.
+    /// `limits` must come from [`Self::limit`].
     #[must_use]
     pub fn follow(&self, limits: ReadLimits) -> Follow {
         let limits = ReadLimits { reports_trim_point: true, ..limits };
@@ -99,8 +141,15 @@ pub struct Subscription {
     groups: BTreeMap<GroupId, SessionAttachment>,
     /// The times at which groups may have a request to send, in microseconds.
     wakeups: BTreeSet<(u64, GroupId)>,
-    /// The groups that may have a turn to read, in the order in which they are served. None is listed twice.
-    ready: VecDeque<GroupId>,
+    /// For each lane, the groups that may have a turn to read, in the order in which they are served. None is listed
+    /// twice.
+    ready: [VecDeque<GroupId>; 2],
+    /// `None` for an unnamed subscription.
+    flow: Option<MemberFlow>,
+    /// The time of the next check of a member's timeouts.
+    tick_at_us: u64,
+    /// The last time at which such a check found a reachable data group.
+    reachable_us: u64,
     /// The groups for which the start waits.
     starting: BTreeSet<GroupId>,
     start_deadline_us: u64,
@@ -117,12 +166,19 @@ impl Subscription {
     /// Creates a session that follows the streams of `groups`.
     #[must_use]
     pub fn new(now_us: u64, config: SubscriptionConfig, groups: &[GroupId]) -> Self {
+        let flow = match &config.source {
+            SubscriptionSource::Named(member) => Some(MemberFlow::new(now_us, member)),
+            SubscriptionSource::Unnamed(_) => None,
+        };
         let mut subscription = Self {
             next_id: config.first_id,
             config,
             groups: BTreeMap::new(),
             wakeups: BTreeSet::new(),
-            ready: VecDeque::new(),
+            ready: Default::default(),
+            flow,
+            tick_at_us: now_us + TICK_US,
+            reachable_us: now_us,
             starting: groups.iter().copied().collect(),
             start_deadline_us: now_us + START_US_MAX,
             queued_count: 0,
@@ -173,7 +229,8 @@ impl Subscription {
     #[must_use]
     pub fn deadline_us(&self) -> Option<u64> {
         let start_us = (!self.has_started()).then_some(self.start_deadline_us);
-        self.wakeups.first().map(|(at_us, _)| *at_us).into_iter().chain(start_us).min()
+        let tick_us = self.is_named().then_some(self.tick_at_us);
+        self.wakeups.first().map(|(at_us, _)| *at_us).into_iter().chain(start_us).chain(tick_us).min()
     }
 
     /// Returns the number of turns that wait to be read. It is bounded by the number of groups.
@@ -194,6 +251,9 @@ impl Subscription {
     pub fn next_request(&mut self, now_us: u64) -> Option<Request> {
         if !self.has_started() && now_us >= self.start_deadline_us {
             self.give_up_on_start();
+        }
+        if now_us >= self.tick_at_us {
+            self.tick(now_us);
         }
         let turns_max = (HELD_TURNS_MAX / self.groups.len().max(1)).max(GROUP_TURNS_MIN).min(self.group_turns_max);
         while self.end.is_none()
@@ -227,8 +287,12 @@ impl Subscription {
         self.uncommitted_count += attachment.uncommitted_count();
         let has_started = attachment.has_started();
         self.wakeups.insert((attachment.retry_at_us().max(now_us), group));
+        self.mark_ready(group);
         match change {
-            Change::Nothing | Change::Detached => self.mark_ready(group),
+            Change::Nothing => {}
+            Change::Detached => self.flow.iter_mut().for_each(MemberFlow::on_detached),
+            Change::Attached => self.extend(now_us, group),
+            Change::Reported(report) => self.on_report(now_us, report),
             Change::Ended(end) => self.finish(end),
         }
         if self.end.is_none() && (has_started || self.is_named()) {
@@ -236,57 +300,61 @@ impl Subscription {
         }
     }
 
-    /// Returns the next turn to read. It is from the group that has waited the longest.
-    pub fn next_read(&mut self) -> Option<TurnRead> {
-        if !self.has_started() || self.end.is_some() {
+    /// Returns the next turn to read in a lane. It is from the group that has waited the longest.
+    pub fn next_read(&mut self, now_us: u64, lane: Lane) -> Option<TurnRead> {
+        if !self.has_started() || self.end.is_some() || self.flow.as_ref().is_some_and(|flow| !flow.is_open(lane)) {
             return None;
         }
         loop {
-            let group = self.ready.pop_front()?;
+            let group = self.ready[lane as usize].pop_front()?;
             let attachment = self.groups.get_mut(&group).expect("groups are never removed");
-            attachment.is_listed = false;
-            let Some(turn) = attachment.take_turn() else { continue };
-            let attachment = attachment.id();
+            attachment.is_listed[lane as usize] = false;
+            let Some(turn) = attachment.take_turn(lane) else { continue };
             self.queued_count -= 1;
+            let records_max = self.flow.as_mut().map(|flow| flow.admit(now_us, group, &turn));
+            if records_max == Some(None) {
+                attachment.park(now_us + PARKED_US_MAX, &turn);
+                self.wakeups.insert((now_us + PARKED_US_MAX, group));
+                self.mark_ready(group);
+                continue;
+            }
+            attachment.start_read(lane);
+            let attachment = attachment.id();
             self.mark_ready(group);
-            let target = Target {
-                group,
-                basin_id: self.config.basin_id,
-                basin: self.config.basin.clone(),
-                stream: turn.name,
-                stream_id: Some(turn.stream),
-                create_token: CreateToken::default(),
-                holder: Holder::ANONYMOUS,
-            };
-            return Some(TurnRead {
-                target,
-                seq_num: turn.seq_num,
-                tail_seq_num: turn.tail_seq_num,
-                term: turn.term,
-                generation: turn.generation,
-                attachment,
-                number: turn.number,
-            });
+            return Some(self.read_of(group, attachment, turn, records_max.flatten()));
         }
     }
 
     /// Ends a turn, and returns the events to deliver. The reply must have no whole frames; see
     /// [`RecordView`](crate::read::view::RecordView).
-    pub fn on_read(&mut self, now_us: u64, read: &TurnRead, reply: ReadReply) -> Vec<Event> {
-        let is_current = self.end_turn(now_us, read, Some(reply.next_seq_num));
-        if is_current { events_of(read.seq_num, reply, self.config.includes_commands) } else { Vec::new() }
+    pub fn on_read(&mut self, now_us: u64, read: &TurnRead, mut reply: ReadReply) -> Vec<SessionEvent> {
+        if self.groups[&read.target.group].is_recalled(read) {
+            self.end_unread(now_us, read, TurnEnd::At(read.seq_num));
+            return Vec::new();
+        }
+        if let Some(end_seq_num) = read.retry.single_below {
+            // The failed records may be gone, and the group would refuse a cursor beyond them.
+            reply.batches.retain(|batch| batch.last.seq_num < end_seq_num);
+            reply.next_seq_num = reply.next_seq_num.min(end_seq_num);
+        }
+        let is_current = self.end_turn(now_us, read, TurnEnd::At(reply.next_seq_num));
+        let events =
+            if is_current { events_of(read.seq_num, reply, self.config.includes_commands) } else { Vec::new() };
+        let mut deliveries = self.flow.as_mut().map(|flow| flow.deliver(now_us, read, &events)).into_iter().flatten();
+        events.into_iter().map(|event| SessionEvent { event, delivery: deliveries.next() }).collect()
     }
 
     /// Ends a turn whose read has failed. Returns true if the stream is unreadable, which the caller must report.
-    /// Otherwise it was deleted, or it will get another turn.
+    /// Otherwise it was deleted, or it will soon get another turn.
     pub fn on_read_failed(&mut self, now_us: u64, read: &TurnRead, failure: &Failure) -> bool {
         match failure {
+            Failure::Unavailable(Unavailable::TierUnreachable | Unavailable::TierTimeout) if self.is_named() => {
+                self.on_unreadable(now_us, read, &failure.to_string());
+                false
+            }
             Failure::Unavailable(_) | Failure::Redirect(_) => {
-                self.end_turn(
-                    now_us + READ_RETRY_US,
-                    read,
-                    Some(planted!(read.seq_num, FailedTurnSkipped => read.tail_seq_num)),
-                );
+                let end = TurnEnd::At(planted!(read.seq_num, FailedTurnSkipped => read.tail_seq_num));
+                self.end_unread(now_us + READ_RETRY_US, read, end);
                 false
             }
             Failure::Rejected(
@@ -295,17 +363,18 @@ impl Subscription {
                 | Rejected::BasinNotFound(_)
                 | Rejected::BasinDeleting(_),
             ) => {
-                self.end_turn(now_us, read, None);
+                self.end_unread(now_us, read, TurnEnd::Dropped);
                 false
             }
-            Failure::Rejected(_) | Failure::Corrupt(_) => self.skip_stream(now_us, read),
+            Failure::Rejected(_) | Failure::Corrupt(_) => self.on_unreadable(now_us, read, &failure.to_string()),
         }
     }
 
-    /// Ends a turn whose records the caller cannot decode, and stops following the stream. Returns true if the caller
-    /// must report that.
-    pub fn skip_stream(&mut self, now_us: u64, read: &TurnRead) -> bool {
-        self.end_turn(now_us, read, None)
+    /// Ends a turn whose records the caller cannot get. A consumer retries the stream after a delay, and an unnamed
+    /// subscription stops following it. Returns true if the caller must report that.
+    pub fn on_unreadable(&mut self, now_us: u64, read: &TurnRead, reason: &str) -> bool {
+        let end = if self.is_named() { TurnEnd::Unreadable(FailureReason::new(reason)) } else { TurnEnd::Dropped };
+        self.end_unread(now_us, read, end)
     }
 
     /// Returns the requests that release the session's state in its groups. Their replies do not matter.
@@ -314,7 +383,7 @@ impl Subscription {
     }
 
     const fn is_named(&self) -> bool {
-        matches!(self.config.source, SubscriptionSource::Named(_))
+        self.flow.is_some()
     }
 
     fn follow(&mut self, now_us: u64, group: GroupId) {
@@ -324,15 +393,48 @@ impl Subscription {
         self.wakeups.insert((now_us, group));
     }
 
-    /// Reports a turn's progress at `at_us`. Returns false if the turn is obsolete, so that it must yield no events.
-    fn end_turn(&mut self, at_us: u64, read: &TurnRead, next_seq_num: Option<u64>) -> bool {
+    fn read_of(&self, group: GroupId, attachment: AttachmentId, turn: Turn, records_max: Option<u64>) -> TurnRead {
+        let target = Target {
+            group,
+            basin_id: self.config.basin_id,
+            basin: self.config.basin.clone(),
+            stream: turn.name,
+            stream_id: Some(turn.stream),
+            create_token: CreateToken::default(),
+            holder: Holder::ANONYMOUS,
+        };
+        TurnRead {
+            target,
+            seq_num: turn.seq_num,
+            tail_seq_num: turn.tail_seq_num,
+            term: turn.term,
+            generation: turn.generation,
+            records_max,
+            lane: turn.lane,
+            retry: turn.retry,
+            is_at_position: turn.uncommitted_count == 0,
+            attachment,
+            number: turn.number,
+        }
+    }
+
+    /// Like [`Self::end_turn`], for a turn without events.
+    fn end_unread(&mut self, at_us: u64, read: &TurnRead, end: TurnEnd) -> bool {
+        if let Some(flow) = &mut self.flow {
+            flow.deliver(at_us, read, &[]);
+        }
+        self.end_turn(at_us, read, end)
+    }
+
+    /// Reports the end of a turn at `at_us`. Returns false if the turn is obsolete, so that it must yield no events.
+    fn end_turn(&mut self, at_us: u64, read: &TurnRead, end: TurnEnd) -> bool {
         let group = read.target.group;
         let Some(attachment) = self.groups.get_mut(&group).filter(|attachment| attachment.id() == read.attachment)
         else {
             return false;
         };
         self.uncommitted_count -= attachment.uncommitted_count();
-        attachment.end_turn(at_us, read, next_seq_num);
+        attachment.end_turn(at_us, read, end);
         self.uncommitted_count += attachment.uncommitted_count();
         self.wakeups.insert((at_us, group));
         self.mark_ready(group);
@@ -341,8 +443,50 @@ impl Subscription {
 
     fn mark_ready(&mut self, group: GroupId) {
         let attachment = self.groups.get_mut(&group).expect("groups are never removed");
-        if attachment.has_turn() && !std::mem::replace(&mut attachment.is_listed, true) {
-            self.ready.push_back(group);
+        for lane in Lane::ALL {
+            if attachment.has_turn(lane) && !std::mem::replace(&mut attachment.is_listed[lane as usize], true) {
+                self.ready[lane as usize].push_back(group);
+            }
+        }
+    }
+
+    fn on_report(&mut self, now_us: u64, report: MemberReport) {
+        let Some(flow) = &mut self.flow else { return };
+        match flow.on_report(now_us, report) {
+            Ok(groups) => groups.into_iter().for_each(|group| self.extend(now_us, group)),
+            Err(end) => self.finish(end),
+        }
+        for (group, attachment) in &mut self.groups {
+            self.wakeups.extend(attachment.unpark().then_some((now_us, *group)));
+        }
+    }
+
+    /// Tells a group which of the member's events must not time out.
+    fn extend(&mut self, now_us: u64, group: GroupId) {
+        if let Some((flow, attachment)) = self.flow.as_ref().zip(self.groups.get_mut(&group)) {
+            self.wakeups.extend(attachment.extend(flow.extension_for(group)).then_some((now_us, group)));
+        }
+    }
+
+    /// Checks the timeouts of a member.
+    fn tick(&mut self, now_us: u64) {
+        let late_us = now_us - self.tick_at_us;
+        self.tick_at_us = now_us + TICK_US;
+        let Some(flow) = &mut self.flow else { return };
+        match flow.tick(now_us) {
+            Ok(true) => {
+                self.groups.keys().copied().collect::<Vec<_>>().into_iter().for_each(|it| self.extend(now_us, it))
+            }
+            Ok(false) => {}
+            Err(end) => self.finish(end),
+        }
+        // A class shard needs no other node. A node that was paused has not tried to reach any.
+        if self.groups.iter().any(|(group, attachment)| !group.is_class_group() && attachment.is_reachable()) {
+            self.reachable_us = now_us;
+        }
+        self.reachable_us = now_us.min(self.reachable_us + late_us);
+        if now_us >= self.reachable_us + CUT_OFF_US_MAX {
+            self.finish(SubscriptionEnd::CutOff);
         }
     }
 
@@ -365,6 +509,12 @@ const START_US_MAX: u64 = 5_000_000;
 const REATTACH_DELAY_US: u64 = 10_000;
 /// The time after which a turn whose read was unavailable is given back. Its stream then joins the end of the queue.
 const READ_RETRY_US: u64 = 100_000;
+/// The time after which a turn is given back if its stream has its share of the window, and no report arrives.
+const PARKED_US_MAX: u64 = 250_000;
+/// The interval between two checks of a member's timeouts.
+const TICK_US: u64 = 500_000;
+/// The time for which a member's session may reach no data group. It outlasts an election.
+const CUT_OFF_US_MAX: u64 = 5_000_000;
 /// The turns that a session holds, divided equally among its groups. Further streams wait in their groups.
 const HELD_TURNS_MAX: usize = 1024;
 /// The turns that a session may hold in each group, however many groups it has.

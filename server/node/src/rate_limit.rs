@@ -58,7 +58,16 @@ struct Overrides {
 
 /// The hashed principal, basin and stream names of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct LimitKeys([Option<u64>; SCOPES.len()]);
+pub struct LimitKeys([Option<u64>; SCOPES.len()], Traffic);
+
+/// The kinds of requests that have token buckets of their own. The same limits apply to each.
+#[derive(Debug, Clone, Copy, Default)]
+enum Traffic {
+    #[default]
+    Appends,
+    /// Subscribing and committing. Producers that have reached a limit must not stop the consumers of their basin.
+    Consumers,
+}
 
 /// Determines how the retry delay of a rejected batch is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,11 +104,14 @@ impl SharedLimits {
     }
 
     fn keys(&self, principal: Option<&Principal>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
-        LimitKeys([
-            principal.map(|principal| self.hash(LimitScope::Token, principal.as_str(), "")),
-            Some(self.hash(LimitScope::Basin, basin.as_str(), "")),
-            stream.map(|stream| self.hash(LimitScope::Stream, basin.as_str(), stream.as_str())),
-        ])
+        LimitKeys(
+            [
+                principal.map(|principal| self.hash(LimitScope::Token, principal.as_str(), "")),
+                Some(self.hash(LimitScope::Basin, basin.as_str(), "")),
+                stream.map(|stream| self.hash(LimitScope::Stream, basin.as_str(), stream.as_str())),
+            ],
+            Traffic::Appends,
+        )
     }
 
     /// Returns the overrides in the registry. The first worker that sees a change builds them for all.
@@ -154,7 +166,11 @@ impl SharedLimits {
         let mut stripes = SCOPES.map(|scope| {
             let key = keys.0[scope as usize]?;
             let limiter = self.limiter_for(overrides, scope, key);
-            limiter.has_rates().then(|| (limiter.rates(), key, limiter.lock(key)))
+            let bucket_key = match keys.1 {
+                Traffic::Appends => key,
+                Traffic::Consumers => !key,
+            };
+            limiter.has_rates().then(|| (limiter.rates(), bucket_key, limiter.lock(bucket_key)))
         });
         let mut worst: Option<LimitExceeded> = None;
         for (scope, stripe) in SCOPES.into_iter().zip(&mut stripes) {
@@ -219,6 +235,12 @@ impl RateLimiter {
     #[must_use]
     pub fn basin_keys(&self, principal: Option<&Principal>, basin: &BasinName) -> LimitKeys {
         if self.has_rates() { self.shared.keys(principal, basin, None) } else { LimitKeys::default() }
+    }
+
+    /// Returns the limit keys of a request that starts a subscription or commits for a consumer.
+    #[must_use]
+    pub fn consumer_keys(&self, principal: Option<&Principal>, basin: &BasinName) -> LimitKeys {
+        LimitKeys(self.basin_keys(principal, basin).0, Traffic::Consumers)
     }
 
     /// Returns the current overrides. Unless the registry has changed, this costs one atomic load.
@@ -311,7 +333,7 @@ impl RateLimiter {
     /// See [`RateLimiter::acquire_stream_permit`].
     pub fn acquire_principal_permit(&self, principal: Option<&Principal>) -> Result<SessionPermit, LimitExceeded> {
         let key = principal.map(|principal| self.shared.hash(LimitScope::Token, principal.as_str(), ""));
-        self.acquire_permit(LimitKeys([key, None, None]))
+        self.acquire_permit(LimitKeys([key, None, None], Traffic::Appends))
     }
 
     fn acquire_permit(&self, keys: LimitKeys) -> Result<SessionPermit, LimitExceeded> {

@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 
 use api::ApiError;
 use api::subscription::{Commit, CommitResponse, SubscribeQuery};
-use engine::event::{BasinInfo, MemberKey};
+use engine::event::BasinInfo;
 use engine::tasks::subscription::{Subscription, SubscriptionConfig};
 use http::HeaderMap;
 use model::Operation;
@@ -67,7 +67,7 @@ pub(crate) async fn open(
     services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Read), 1);
     let slot = worker.sessions.register(&worker.connections, connection, &source.access)?;
     let slot = slot.with_permit(worker.rate_limiter.acquire_basin_permit(access.principal(), &basin.name)?);
-    worker.rate_limiter.admit(&worker.rate_limiter.basin_keys(access.principal(), &basin.name), 0)?;
+    worker.rate_limiter.admit(&worker.rate_limiter.consumer_keys(access.principal(), &basin.name), 0)?;
     services.shard_client.admit_subscription(access.holder().principal_or_basin(basin.id)).await?;
     let groups = source.groups(services)?;
     let budget_client = connection.budget_client_for(access, Some(basin.id));
@@ -89,39 +89,42 @@ pub(crate) async fn open(
     Ok(session)
 }
 
-/// Commits cursors of the consumer that the client calls `name`, and keeps the committing member alive. With cursors,
-/// it counts as an append for the rate limits.
+/// Commits cursors of the consumer that the client calls `name`, and keeps the committing member alive. With cursors
+/// or failures, it counts towards the rate limits of consumers.
 ///
 /// # Errors
-/// 403, 404 `member_not_found`, 429 at a rate limit, and the errors of [`Caller::commit_cursors`]. Without cursors,
-/// also those of [`Caller::send_heartbeat`].
+/// 403, 404 `member_not_found`, 429 at a rate limit, 422 for a bad cursor, and the errors of
+/// [`Caller::commit_cursors`]. If the cursors are committed, also those of [`Caller::send_heartbeat`].
 pub(crate) async fn commit(
     worker: &Worker,
     access: &Access,
     basin: &BasinInfo,
     name: &str,
-    Commit { cursors, member_id }: Commit,
+    commit: Commit,
 ) -> Result<CommitResponse, ApiError> {
     let caller = Caller { services: &worker.services, access };
     let (permitted, consumer) = caller.open_consumer(basin, name).await?;
     let caller = Caller { services: &worker.services, access: &permitted };
-    let check_member = || CursorSigner::new(&consumer).check_member(&member_id, access.principal());
-    let member = (!member_id.is_empty()).then(check_member).transpose()?;
-    // A member is alive even if its commit fails.
-    let heartbeat = async {
-        let Some(id) = member else { return Ok(()) };
-        caller.send_heartbeat(MemberKey { consumer: consumer.key(), id }, &cursors).await
-    };
-    let commit = async {
-        if !cursors.is_empty() {
-            let keys = worker.rate_limiter.basin_keys(access.principal(), &basin.name);
-            worker.rate_limiter.admit(&keys, cursors.len() as u64 * LOGGED_BYTES_PER_CURSOR)?;
+    let signer = CursorSigner::new(&consumer);
+    let check_member = || signer.check_member(&commit.member_id, access.principal());
+    let member = (!commit.member_id.is_empty()).then(check_member).transpose()?;
+    signer.check_cursors(&commit, member)?;
+    let committed = async {
+        let events_count = (commit.cursors.len() + commit.failures.len()) as u64;
+        if events_count > 0 {
+            let keys = worker.rate_limiter.consumer_keys(access.principal(), &basin.name);
+            worker.rate_limiter.admit(&keys, events_count * LOGGED_BYTES_PER_CURSOR)?;
         }
-        caller.commit_cursors(&consumer, &cursors).await
+        caller.commit_cursors(&consumer, &commit).await
     };
-    let (has_session, response) = tokio::join!(heartbeat, commit);
-    // Cursors are valid without a session.
-    if cursors.is_empty() { has_session.and(response) } else { response }
+    // A member is alive even if its commit fails.
+    let (has_session, response) = tokio::join!(caller.send_heartbeat(&consumer, member, &commit), committed);
+    let response = response?;
+    match member.filter(|_| commit.is_leaving) {
+        Some(id) => caller.leave(&consumer, id).await,
+        None => has_session?,
+    }
+    Ok(response)
 }
 
 impl SubscriptionSession {

@@ -57,15 +57,23 @@ impl Dispatcher {
             }
             ConsumerAction::Ranges(consumer, selection) => queries::list_ranges(step, slot, consumer, &selection),
             ConsumerAction::Attach(id, session) => self.subscriptions.attach(step, slot, id, session, holder),
-            ConsumerAction::Heartbeat { member, cursors_hash } => {
-                self.subscriptions.on_heartbeat(step.now.mono_us, &step.groups[slot], member, cursors_hash)
+            ConsumerAction::Heartbeat { member, is_own, report } => {
+                self.subscriptions.on_heartbeat(step, slot, member, is_own, report)
             }
-            ConsumerAction::Progress(member) => {
-                self.subscriptions.on_progress(step.now.mono_us, slot, member);
+            ConsumerAction::Fail { member, events, term } => {
+                // Otherwise the session has attached again, and has started at the positions.
+                let group = &step.groups[slot];
+                if is_live(group.consumer_state(member.consumer).1) && !is_from_earlier_history(group, term) {
+                    self.subscriptions.fail(step, slot, member, &events);
+                }
                 Reply::Done
             }
-            ConsumerAction::Detach(member, id) => {
-                self.subscriptions.detach(step, slot, member, id);
+            ConsumerAction::Leave(member) => {
+                self.subscriptions.leave(step, slot, member);
+                Reply::Done
+            }
+            ConsumerAction::Detach(member, id, progress) => {
+                self.subscriptions.detach(step, slot, member, id, &progress);
                 Reply::Done
             }
         };
@@ -147,11 +155,13 @@ impl Dispatcher {
             return step.groups[slot].reply_after(index, to, reply, step.effects);
         }
         step.cx.work.add(positions.len() as u64 * POSITION_COST);
-        let Some(CheckedCommit { advancing, deleted, stale }) = step.groups[slot].check_commit(consumer, positions)
+        let is_refused = |position: &StreamPosition| self.subscriptions.refuses(slot, consumer, position);
+        let Some(CheckedCommit { advancing, deleted, stale, refused }) =
+            step.groups[slot].check_commit(consumer, positions, is_refused)
         else {
             return step.effects.reply(to, invalid_reply(BEYOND_TAIL));
         };
-        let reply = Reply::Consumer(ConsumerReply::Committed { deleted, stale });
+        let reply = Reply::Consumer(ConsumerReply::Committed { deleted, stale, refused });
         if advancing.is_empty() {
             step.effects.reply(to, reply);
         } else if self.may_use_space(step, group, WritePurpose::Control, to) {
@@ -221,7 +231,9 @@ impl Dispatcher {
 
 /// Returns the failure for a request that no replica may serve.
 fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> Option<Reply> {
-    let is_oversized = matches!(action, ConsumerAction::Poll(poll) if poll.progress.len() > TurnPoll::OPEN_TURNS_MAX)
+    let is_oversized = matches!(action, ConsumerAction::Poll(TurnPoll { progress, .. }) | ConsumerAction::Detach(.., progress)
+            if progress.len() > TurnPoll::OPEN_TURNS_MAX)
+        || matches!(action, ConsumerAction::Fail { events, .. } if events.len() > StreamPosition::PER_COMMIT_MAX)
         || matches!(action, ConsumerAction::Commit { positions, .. } | ConsumerAction::Seek(_, positions)
             if positions.len() > StreamPosition::PER_COMMIT_MAX);
     if group == GroupId::METADATA {
@@ -239,7 +251,7 @@ const fn needs_no_quorum(action: &ConsumerAction) -> bool {
         action,
         ConsumerAction::Poll(_)
             | ConsumerAction::Heartbeat { .. }
-            | ConsumerAction::Progress(_)
+            | ConsumerAction::Leave(_)
             | ConsumerAction::Detach(..)
     )
 }

@@ -205,11 +205,18 @@ pub(crate) struct CheckedCommit {
     pub(crate) deleted: Vec<u32>,
     /// The indexes of the positions that a seek has invalidated.
     pub(crate) stale: Vec<u32>,
+    /// The indexes of the positions that lie beyond a failed event.
+    pub(crate) refused: Vec<u32>,
 }
 
 impl Group {
     /// Sorts the positions of a commit. Returns `None` if one is beyond the tail of its stream.
-    pub(crate) fn check_commit(&self, consumer: ConsumerKey, positions: &[StreamPosition]) -> Option<CheckedCommit> {
+    pub(crate) fn check_commit(
+        &self,
+        consumer: ConsumerKey,
+        positions: &[StreamPosition],
+        is_refused: impl Fn(&StreamPosition) -> bool,
+    ) -> Option<CheckedCommit> {
         let mut checked = CheckedCommit::default();
         for (at, position) in (0u32..).zip(positions) {
             let view = planted!(self.view(position.stream), CursorReachesRecreatedStream =>
@@ -226,6 +233,8 @@ impl Group {
             }
             if view.applied.position_of(consumer.id).is_some_and(|it| it.invalidates(position.generation)) {
                 checked.stale.push(at);
+            } else if is_refused(position) {
+                checked.refused.push(at);
             } else if position.seq_num > view.applied.committed_by(consumer.id) {
                 let seq_num = planted!(position.seq_num, RemovalDecidedWhenStaging =>
                     if position.seq_num < view.applied.tail.seq_num { position.seq_num } else { u64::MAX });

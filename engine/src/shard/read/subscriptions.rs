@@ -5,19 +5,23 @@
 
 mod assignment;
 mod attachment;
+mod failures;
 mod members;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
-use model::consumer::{ConsumerId, ConsumerKey, MEMBERS_PER_CONSUMER_MAX, MemberId, MemberStatus};
+use model::consumer::{
+    ConsumerId, ConsumerKey, MEMBERS_PER_CONSUMER_MAX, MemberId, MemberStatus, StreamFailure, StreamPosition,
+};
 use model::pool::Usage;
-use model::{BasinId, Holder, Pool, StreamId};
+use model::{BasinId, Holder, Pool, StreamId, Unavailable};
 
 use self::attachment::WaitingPoll;
 use self::members::{Members, Notices};
 use crate::event::{
-    AttachmentId, ConsumerReply, Effects, Expiry, InstallState, MemberKey, MemberSession, Reply, ReplyTo, TurnPoll,
+    AttachmentId, ConsumerReply, Effects, Expiry, FailedEvent, InstallState, MemberKey, MemberReport, MemberSession,
+    Reply, ReplyTo, TurnPoll, TurnProgress,
 };
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
@@ -30,7 +34,7 @@ use crate::stream::state::Stream;
 /// The members in all groups that a shard leads.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    /// Every value has a member.
+    /// Every value has a member, a held stream or a failure.
     consumers: BTreeMap<(GroupSlot, ConsumerKey), Members>,
     /// The members of named consumers in each group.
     usage: BTreeMap<GroupSlot, Usage>,
@@ -40,8 +44,8 @@ pub(crate) struct Subscriptions {
     woken: VecDeque<(GroupSlot, MemberKey)>,
     /// The time of the next sweep.
     sweep_at_us: u64,
-    /// The last consumer that an unfinished sweep has visited, and the time of the sweep after it.
-    sweep: Option<((GroupSlot, ConsumerKey), u64)>,
+    /// The consumer at which an unfinished sweep continues, and the time of the sweep after it.
+    sweep: Option<(Bound<(GroupSlot, ConsumerKey)>, u64)>,
 }
 
 impl Subscriptions {
@@ -83,12 +87,68 @@ impl Subscriptions {
         Reply::Done
     }
 
-    /// Closes an attachment, if it exists.
-    pub(crate) fn detach(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey, id: AttachmentId) {
-        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+    /// Ends the last turns of an attachment and closes it, if it exists.
+    pub(crate) fn detach(
+        &mut self,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
+        member: MemberKey,
+        id: AttachmentId,
+        progress: &[TurnProgress],
+    ) {
+        let members = self.consumers.get_mut(&(slot, member.consumer));
+        let Some(members) = members.filter(|members| members.is_attached(member.id, id)) else { return };
+        step.cx.work.add(progress.len() as u64 * POSITION_COST);
         let mut notices = Notices::default();
+        members.end_turns(step.now.mono_us, &step.groups[slot].applied.streams, member.id, progress, &mut notices);
         members.close(step.now.mono_us, member.id, id, &mut notices);
         self.pass_on(slot, member.consumer, notices, step.effects);
+    }
+
+    /// Takes all streams from a member.
+    pub(crate) fn leave(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey) {
+        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+        step.cx.work.add(members.len() as u64);
+        let mut notices = Notices::default();
+        members.leave(step.now.mono_us, member.id, &mut notices);
+        self.pass_on(slot, member.consumer, notices, step.effects);
+    }
+
+    /// Handles the events that a member has failed. The group must have its consumer.
+    pub(crate) fn fail(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey, events: &[FailedEvent]) {
+        let group = &step.groups[slot];
+        let MemberKey { consumer, id } = member;
+        let has_peers = step.cx.config.membership.has_peers;
+        let members =
+            self.consumers.entry((slot, consumer)).or_insert_with(|| Members::new(group, consumer, has_peers));
+        step.cx.work.add(events.len() as u64 * FAILURE_COST);
+        let mut notices = Notices::default();
+        for event in events {
+            if let Some(stream) = group.applied.streams.get(event.end.stream) {
+                members.fail(step.now.mono_us, stream, id, event, &mut notices);
+            }
+        }
+        self.pass_on(slot, consumer, notices, step.effects);
+    }
+
+    /// Returns true if a commit of this position would skip a failed event.
+    pub(crate) fn refuses(&self, slot: GroupSlot, consumer: ConsumerKey, position: &StreamPosition) -> bool {
+        self.consumers.get(&(slot, consumer)).is_some_and(|members| members.failures().refuses(position))
+    }
+
+    pub(crate) fn failing_count(&self, slot: GroupSlot, consumer: ConsumerKey) -> u64 {
+        self.consumers.get(&(slot, consumer)).map_or(0, |members| members.failures().failing_count())
+    }
+
+    /// Describes a stream for operators, if it is failing.
+    pub(crate) fn failure_of(
+        &self,
+        now_us: u64,
+        slot: GroupSlot,
+        consumer: ConsumerKey,
+        stream: StreamId,
+    ) -> Option<StreamFailure> {
+        self.consumers.get(&(slot, consumer))?.failures().status_of(now_us, stream)
     }
 
     /// Drops the members of a group that this node no longer leads.
@@ -97,30 +157,29 @@ impl Subscriptions {
         self.usage.remove(&slot);
     }
 
-    /// Records a commit of a member whose home is this group. Replies `Detached` if the member has no session.
+    /// Records a commit of a member. See [`ConsumerAction::Heartbeat`](crate::event::ConsumerAction::Heartbeat).
     pub(crate) fn on_heartbeat(
         &mut self,
-        now_us: u64,
-        group: &Group,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
         member: MemberKey,
-        cursors_hash: Option<u64>,
+        is_own: bool,
+        report: Option<MemberReport>,
     ) -> Reply {
-        let members = self.consumers.get_mut(&(group.slot, member.consumer));
+        let now_us = step.now.mono_us;
+        let members = self.consumers.get_mut(&(slot, member.consumer));
         let Some(members) = members.filter(|members| members.has_session(member.id)) else {
             // The session may not have found a new leader yet.
-            let is_certain =
-                group.leader_state.as_ref().is_some_and(|it| now_us >= it.since_us + TurnPoll::IDLE_US_MAX);
-            return if is_certain { Reply::Consumer(ConsumerReply::Detached) } else { Reply::Done };
+            let leader_state = step.groups[slot].leader_state.as_ref();
+            if leader_state.is_some_and(|it| now_us >= it.since_us + TurnPoll::IDLE_US_MAX) {
+                return Reply::Consumer(ConsumerReply::Detached);
+            }
+            return Reply::Failed(Unavailable::NotLeader.into());
         };
-        let is_due = members.on_heartbeat(now_us, member.id, cursors_hash);
-        if is_due { Reply::Consumer(ConsumerReply::ProgressDue) } else { Reply::Done }
-    }
-
-    /// Records that a member has committed something. If it was stalled, the next sweep gives it streams again.
-    pub(crate) fn on_progress(&mut self, now_us: u64, slot: GroupSlot, member: MemberKey) {
-        if let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) {
-            members.on_progress(now_us, member.id);
-        }
+        let mut notices = Notices::default();
+        members.on_heartbeat(is_own.then_some(now_us), member.id, report, &mut notices);
+        self.pass_on(slot, member.consumer, notices, step.effects);
+        Reply::Done
     }
 
     pub(crate) fn members_count(&self, slot: GroupSlot, consumer: ConsumerKey) -> usize {
@@ -143,12 +202,18 @@ impl Subscriptions {
         let Some(members) = members.filter(|members| members.is_attached(member.id, poll.attachment)) else {
             return step.effects.reply(to, Reply::Consumer(ConsumerReply::Detached));
         };
-        step.cx.work.add(poll.progress.len() as u64 * POSITION_COST);
+        step.cx.work.add((poll.progress.len() + poll.extension.long_jobs.len()) as u64 * POSITION_COST);
+        let streams = &step.groups[slot].applied.streams;
         let mut notices = Notices::default();
-        for progress in &poll.progress {
-            members.end_turn(&step.groups[slot].applied.streams, member.id, *progress, &mut notices);
-        }
-        let waiting = WaitingPoll { to, received: poll.received, turns_max: poll.turns_max as usize };
+        members.extend(step.now.mono_us, streams, member.id, &poll.extension);
+        members.end_turns(step.now.mono_us, streams, member.id, &poll.progress, &mut notices);
+        let waiting = WaitingPoll {
+            to,
+            received: poll.received,
+            turns_max: poll.turns_max as usize,
+            slow_turns_max: poll.slow_turns_max as usize,
+            notices_seen: poll.notices_seen,
+        };
         members.wait(step.now.mono_us, member.id, waiting, &mut notices);
         self.pass_on(slot, member.consumer, notices, step.effects);
         self.polls.insert(to, (slot, member));
@@ -205,9 +270,8 @@ impl Subscriptions {
         }
         let mut notices = Notices::default();
         members.start_if_ready(group, now_us, &mut notices);
-        if let ConsumerOp::Commit(positions) = change {
-            // The member's home group reports its progress too, but may be unavailable.
-            positions.iter().for_each(|position| members.on_committed(now_us, position.stream));
+        if matches!(change, ConsumerOp::Seek(_)) {
+            members.recall_turns(&mut notices);
         }
         if let ConsumerOp::Commit(positions) | ConsumerOp::Seek(positions) = change {
             let changed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
@@ -281,18 +345,21 @@ impl Subscriptions {
         }
         let work_max = step.cx.work.units() + SWEEP_WORK_MAX;
         while step.cx.work.units() < work_max {
-            let after = self.sweep.map_or(Bound::Unbounded, |(key, _)| Bound::Excluded(key));
+            let from = self.sweep.map_or(Bound::Unbounded, |(from, _)| from);
             let next_us = self.sweep.take().map_or(now_us + SWEEP_INTERVAL_US, |(_, next_us)| next_us);
-            let Some((&key, members)) = self.consumers.range_mut((after, Bound::Unbounded)).next() else {
+            let Some((&key, members)) = self.consumers.range_mut((from, Bound::Unbounded)).next() else {
                 self.sweep_at_us = next_us;
                 return;
             };
-            self.sweep = Some((key, next_us));
-            step.cx.work.add(members.len() as u64 * SWEEP_COST);
             let (slot, consumer) = key;
+            let group = &step.groups[slot];
             let mut notices = Notices::default();
-            members.check_timeouts(&step.groups[slot], now_us, &mut notices);
-            if members.len() == 0 {
+            members.check_members(group, now_us, &mut notices);
+            let visited_count = members.check_streams(&group.applied.streams, now_us, &mut notices);
+            step.cx.work.add(1 + members.len() as u64 * SWEEP_COST + visited_count as u64 * FAILURE_COST);
+            let has_more = visited_count == Members::SLICE_STREAMS_MAX;
+            self.sweep = Some((if has_more { Bound::Included(key) } else { Bound::Excluded(key) }, next_us));
+            if members.is_unused() {
                 self.consumers.remove(&key);
             }
             self.pass_on(slot, consumer, notices, step.effects);
@@ -310,5 +377,7 @@ const SWEEP_INTERVAL_US_MIN: u64 = 100_000;
 const SWEEP_WORK_MAX: u64 = 1_024;
 /// The cost of checking one member.
 const SWEEP_COST: u64 = 2;
+/// The cost of checking one held stream, or of changing its failure.
+const FAILURE_COST: u64 = 4;
 /// A step serves another woken poll only while its work for them is below this.
 const WOKEN_WORK_MAX: u64 = 1_024;

@@ -12,7 +12,8 @@ use model::{BasinId, Failure, GroupId};
 use super::temporary::TemporaryConsumer;
 use super::{SubscriptionEnd, SubscriptionSource, TurnRead};
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, MemberSession, Op, Reply, Turn, TurnPoll, TurnProgress,
+    AttachmentId, ConsumerAction, ConsumerReply, Extension, Lane, MemberReport, MemberSession, Op, Reply,
+    SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 
 /// A request of a subscription to the leader of one of its groups.
@@ -39,6 +40,9 @@ pub(super) enum Change {
     Nothing,
     /// The caller must call [`SessionAttachment::restart`].
     Detached,
+    /// The group has a new leader or has forgotten the session, and does not know the member's long jobs.
+    Attached,
+    Reported(MemberReport),
     Ended(SubscriptionEnd),
 }
 
@@ -67,17 +71,30 @@ pub(super) struct SessionAttachment {
     failures: Option<(u32, u64)>,
     retry_at_us: u64,
     received_count: u64,
-    queued: VecDeque<Turn>,
-    reading_count: usize,
+    lanes: [LaneTurns; 2],
+    /// The number of the latest notice, and the turns that it has recalled.
+    notices_seen: u64,
+    recalled_below: u64,
+    /// The extension for the next poll, if one is due.
+    extension: Option<Extension>,
+    /// The turns whose streams must wait for the member, each with the time at which it is given back anyway.
+    parked: VecDeque<(u64, TurnProgress)>,
     /// The ends of turns that are reported later, by time and turn number.
-    postponed: BTreeMap<(u64, u64), Option<u64>>,
+    postponed: BTreeMap<(u64, u64), TurnEnd>,
     /// The reports that the group has not confirmed. The first has the number `confirmed_count`.
     reports: VecDeque<TurnProgress>,
     confirmed_count: u64,
     /// The number of reports that are confirmed or on their way.
     sent_count: u64,
-    /// True while the group is in the session's queue of groups with turns.
-    pub(super) is_listed: bool,
+    /// For each lane, true while the group is in the session's queue of groups with turns.
+    pub(super) is_listed: [bool; 2],
+}
+
+/// The turns that the session holds in one lane.
+#[derive(Debug, Default)]
+struct LaneTurns {
+    queued: VecDeque<Turn>,
+    reading_count: usize,
 }
 
 impl SessionAttachment {
@@ -105,7 +122,7 @@ impl SessionAttachment {
         *self = Self { temporary: self.temporary.take(), is_listed: self.is_listed, ..attachment };
     }
 
-    const fn attaching(at_us: u64, group: GroupId, id: AttachmentId, member: MemberSession) -> Self {
+    fn attaching(at_us: u64, group: GroupId, id: AttachmentId, member: MemberSession) -> Self {
         Self {
             group,
             id,
@@ -116,13 +133,16 @@ impl SessionAttachment {
             failures: None,
             retry_at_us: at_us,
             received_count: 0,
-            queued: VecDeque::new(),
-            reading_count: 0,
+            lanes: Default::default(),
+            notices_seen: 0,
+            recalled_below: 0,
+            extension: None,
+            parked: VecDeque::new(),
             postponed: BTreeMap::new(),
             reports: VecDeque::new(),
             confirmed_count: 0,
             sent_count: 0,
-            is_listed: false,
+            is_listed: [false; 2],
         }
     }
 
@@ -135,7 +155,7 @@ impl SessionAttachment {
     }
 
     pub(super) fn queued_count(&self) -> usize {
-        self.queued.len()
+        self.lanes.iter().map(|lane| lane.queued.len()).sum()
     }
 
     pub(super) fn uncommitted_count(&self) -> usize {
@@ -152,6 +172,11 @@ impl SessionAttachment {
         matches!(self.phase, Phase::Attached | Phase::Unused)
     }
 
+    /// Returns true if the group's leader has the session, and answers it.
+    pub(super) fn is_reachable(&self) -> bool {
+        self.phase == Phase::Attached && self.failures.is_none()
+    }
+
     pub(super) fn has_sent(&self, request: RequestId) -> bool {
         request.attachment.is_none_or(|id| id == self.id)
     }
@@ -161,36 +186,65 @@ impl SessionAttachment {
         self.temporary.is_some() && self.failures.is_some_and(|(_, since_us)| now_us >= since_us + UNREACHABLE_US_MAX)
     }
 
-    /// Returns true if a turn may be read now.
-    pub(super) fn has_turn(&self) -> bool {
+    /// Returns true if a turn of a lane may be read now.
+    pub(super) fn has_turn(&self, lane: Lane) -> bool {
         let is_full = self.temporary.as_ref().is_some_and(TemporaryConsumer::is_full);
-        !self.queued.is_empty() && self.reading_count < READS_MAX && !is_full
+        let LaneTurns { queued, reading_count } = &self.lanes[lane as usize];
+        !queued.is_empty() && *reading_count < READS_MAX && !is_full
     }
 
-    pub(super) fn take_turn(&mut self) -> Option<Turn> {
-        if !self.has_turn() {
-            return None;
-        }
-        self.reading_count += 1;
-        self.queued.pop_front()
+    /// Removes the next turn. The caller must pass it to [`Self::start_read`] or [`Self::park`].
+    pub(super) fn take_turn(&mut self, lane: Lane) -> Option<Turn> {
+        self.has_turn(lane).then(|| self.lanes[lane as usize].queued.pop_front())?
     }
 
-    /// Ends a turn that was taken. The group learns of it at `at_us`.
-    pub(super) fn end_turn(&mut self, at_us: u64, read: &TurnRead, next_seq_num: Option<u64>) {
-        self.reading_count -= 1;
-        self.postponed.insert((at_us, read.number), next_seq_num);
+    pub(super) const fn start_read(&mut self, lane: Lane) {
+        self.lanes[lane as usize].reading_count += 1;
+    }
+
+    /// Gives a turn back at `at_us`, or with [`Self::unpark`]. Its stream then gets a new turn with current numbers.
+    pub(super) fn park(&mut self, at_us: u64, turn: &Turn) {
+        self.parked.push_back((at_us, unread(turn)));
+    }
+
+    /// Gives back all parked turns. Returns true if there were any.
+    pub(super) fn unpark(&mut self) -> bool {
+        let has_parked = !self.parked.is_empty();
+        self.reports.extend(self.parked.drain(..).map(|(_, progress)| progress));
+        has_parked
+    }
+
+    /// Sends an extension with the next poll, unless it is empty. Returns true if a poll is due for it.
+    pub(super) fn extend(&mut self, extension: Extension) -> bool {
+        self.extension = (extension != Extension::default()).then_some(extension);
+        self.extension.is_some()
+    }
+
+    /// Returns true if the leader has recalled a turn, so that it must yield no events.
+    pub(super) const fn is_recalled(&self, read: &TurnRead) -> bool {
+        read.number < self.recalled_below
+    }
+
+    /// Ends a turn that was read. The group learns of it at `at_us`.
+    pub(super) fn end_turn(&mut self, at_us: u64, read: &TurnRead, end: TurnEnd) {
+        self.lanes[read.lane as usize].reading_count -= 1;
         if let Some(temporary) = &mut self.temporary
-            && let Some(end_seq_num) = next_seq_num.filter(|end| *end > read.seq_num)
+            && let TurnEnd::At(end_seq_num) = end
+            && end_seq_num > read.seq_num
         {
-            temporary.on_delivered(at_us, read.target.stream_id.expect("a turn has the ID of its stream"), end_seq_num);
+            temporary.on_delivered(at_us, read.stream_key().1, end_seq_num);
         }
+        self.postponed.insert((at_us, read.number), end);
     }
 
     /// Returns the next request, if one is due. The attachment holds at most `turns_max` turns.
     pub(super) fn next_request(&mut self, now_us: u64, turns_max: usize) -> Option<Request> {
         while let Some(entry) = self.postponed.first_entry().filter(|entry| entry.key().0 <= now_us) {
-            let ((_, turn), next_seq_num) = entry.remove_entry();
-            self.reports.push_back(TurnProgress { turn, next_seq_num });
+            let ((_, turn), end) = entry.remove_entry();
+            self.reports.push_back(TurnProgress { turn, end });
+        }
+        if self.parked.front().is_some_and(|(at_us, _)| *at_us <= now_us) {
+            self.unpark();
         }
         if now_us < self.retry_at_us {
             return None;
@@ -203,7 +257,8 @@ impl SessionAttachment {
             return Some(Request { id: RequestId { attachment: None, ..request.id }, ..request });
         }
         // After a failure, only the reply to a replaced poll shows that an idle group is reachable again.
-        let has_news = self.sent_count < self.confirmed_count + self.reports.len() as u64 || self.failures.is_some();
+        let has_reports = self.sent_count < self.confirmed_count + self.reports.len() as u64;
+        let has_news = has_reports || self.extension.is_some() || self.failures.is_some();
         let outstanding_max = if self.phase == Phase::Attached && has_news { 2 } else { 1 };
         if must_flush || self.outstanding_count >= outstanding_max {
             return None;
@@ -227,7 +282,13 @@ impl SessionAttachment {
         let is_unnamed = self.temporary.is_some();
         match (self.phase, reply) {
             (Phase::Installing | Phase::Unused, Reply::Done) if is_unnamed => self.enter(Phase::Attaching),
-            (Phase::Attaching | Phase::Unused, Reply::Done) => self.enter(Phase::Attached),
+            (Phase::Attaching | Phase::Unused, Reply::Done) => {
+                self.enter(Phase::Attached);
+                return Change::Attached;
+            }
+            (Phase::Attached, Reply::Consumer(ConsumerReply::Notice(notice))) => {
+                return self.on_notice(request, notice);
+            }
             (Phase::Attached, Reply::Consumer(ConsumerReply::Turns(turns))) => return self.on_turns(request, turns),
             (Phase::Attaching, Reply::Consumer(ConsumerReply::NotInstalled)) if is_unnamed => {
                 return Change::Ended(SubscriptionEnd::Lost);
@@ -250,7 +311,13 @@ impl SessionAttachment {
     pub(super) fn detach(&self) -> Option<Request> {
         let action = match &self.temporary {
             Some(_) => ConsumerAction::Uninstall(self.member.key.consumer),
-            None => ConsumerAction::Detach(self.member.key, self.id),
+            // The leader must know the last deliveries, because one of them may have killed the member.
+            None => {
+                let postponed =
+                    self.postponed.iter().map(|((_, turn), end)| TurnProgress { turn: *turn, end: end.clone() });
+                let progress = self.reports.iter().cloned().chain(postponed).take(TurnPoll::OPEN_TURNS_MAX);
+                ConsumerAction::Detach(self.member.key, self.id, progress.collect())
+            }
         };
         (self.phase != Phase::Unused).then(|| self.request(action))
     }
@@ -278,11 +345,23 @@ impl SessionAttachment {
     }
 
     fn poll(&mut self, turns_max: usize) -> TurnPoll {
-        let progress: Vec<_> = self.reports.iter().copied().take(TurnPoll::OPEN_TURNS_MAX).collect();
+        let progress: Vec<_> = self.reports.iter().cloned().take(TurnPoll::OPEN_TURNS_MAX).collect();
         self.sent_count = self.confirmed_count + progress.len() as u64;
-        let room = turns_max.saturating_sub(self.queued.len() + self.reading_count + self.postponed.len());
-        let turns_max = u32::try_from(room).expect("at most OPEN_TURNS_MAX");
-        TurnPoll { member: self.member.key, attachment: self.id, received: self.received_count, progress, turns_max }
+        let room = |lane: Lane, turns_max: usize, returning_count: usize| {
+            let LaneTurns { queued, reading_count } = &self.lanes[lane as usize];
+            let room = turns_max.saturating_sub(queued.len() + reading_count + returning_count);
+            u32::try_from(room).expect("at most OPEN_TURNS_MAX")
+        };
+        TurnPoll {
+            member: self.member.key,
+            attachment: self.id,
+            received: self.received_count,
+            progress,
+            turns_max: room(Lane::Fast, turns_max, self.postponed.len()),
+            slow_turns_max: room(Lane::Slow, turns_max.min(SLOW_TURNS_MAX), 0),
+            notices_seen: self.notices_seen,
+            extension: self.extension.take().unwrap_or_default(),
+        }
     }
 
     fn request(&self, action: ConsumerAction) -> Request {
@@ -301,20 +380,46 @@ impl SessionAttachment {
         {
             return Change::Ended(SubscriptionEnd::Lost);
         }
-        self.failures = None;
-        while self.confirmed_count < request.reports_count {
-            self.reports.pop_front();
-            self.confirmed_count += 1;
-        }
+        self.confirm(request);
         // Two outstanding polls can both return a turn.
         for turn in turns {
             let is_new = turn.number == self.received_count;
             self.received_count += u64::from(is_new);
             if planted!(is_new, TurnReadTwice => true) {
-                self.queued.push_back(turn);
+                self.accept(turn);
             }
         }
         Change::Nothing
+    }
+
+    fn on_notice(&mut self, request: RequestId, notice: SessionNotice) -> Change {
+        self.confirm(request);
+        self.notices_seen = self.notices_seen.max(notice.number);
+        if notice.recalled_below > self.recalled_below {
+            self.recalled_below = notice.recalled_below;
+            self.unpark();
+            let queued: Vec<_> = self.lanes.iter_mut().flat_map(|lane| lane.queued.drain(..)).collect();
+            queued.into_iter().for_each(|turn| self.accept(turn));
+        }
+        notice.report.map_or(Change::Nothing, Change::Reported)
+    }
+
+    /// Queues a turn, or gives it back if it is recalled.
+    fn accept(&mut self, turn: Turn) {
+        if turn.number < self.recalled_below {
+            self.reports.push_back(unread(&turn));
+        } else {
+            self.lanes[turn.lane as usize].queued.push_back(turn);
+        }
+    }
+
+    /// Records that the group has answered a poll.
+    fn confirm(&mut self, request: RequestId) {
+        self.failures = None;
+        while self.confirmed_count < request.reports_count {
+            self.reports.pop_front();
+            self.confirmed_count += 1;
+        }
     }
 
     fn back_off(&mut self, now_us: u64) {
@@ -325,8 +430,14 @@ impl SessionAttachment {
     }
 }
 
-/// Maximum concurrent reads of one group, so that a group whose reads hang leaves room for the others.
+const fn unread(turn: &Turn) -> TurnProgress {
+    TurnProgress { turn: turn.number, end: TurnEnd::At(turn.seq_num) }
+}
+
+/// Maximum concurrent reads of one group in one lane, so that a group whose reads hang leaves room for the others.
 const READS_MAX: usize = 32;
+/// Maximum turns of one group in the slow lane. They leave most of [`TurnPoll::OPEN_TURNS_MAX`] to the fast one.
+const SLOW_TURNS_MAX: usize = 2 * READS_MAX;
 /// The time for which an unnamed subscription retries its requests. A leader keeps its temporary consumer for longer.
 const UNREACHABLE_US_MAX: u64 = 20_000_000;
 /// The interval at which a session checks whether a storage class has come into use.

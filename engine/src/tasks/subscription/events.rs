@@ -25,6 +25,8 @@ pub struct BatchEvent {
     /// Runs of stored records. There are none if the sequence numbers have only transaction markers or omitted
     /// commands.
     pub runs: Vec<Bytes>,
+    /// The number of records, including the commands that were left out.
+    pub records_count: u32,
     /// The number of command records that were left out.
     pub omitted_commands: u32,
     /// The first sequence number that the event does not cover.
@@ -36,6 +38,15 @@ pub struct BatchEvent {
 }
 
 impl Event {
+    /// Returns the work that the event counts as in a member's window.
+    #[must_use]
+    pub fn weight(&self) -> u32 {
+        match self {
+            Self::Batch(batch) => batch.records_count.saturating_sub(batch.omitted_commands).max(1),
+            Self::Trimmed(_) => 1,
+        }
+    }
+
     /// Returns the position that a commit of this event stores.
     #[must_use]
     pub const fn next_seq_num(&self) -> u64 {
@@ -60,7 +71,14 @@ pub(super) fn events_of(seq_num: u64, reply: ReadReply, includes_commands: bool)
     assert!(reply.frames.list.is_empty(), "the caller unpacks whole frames");
     let ReadReply { batches, next_seq_num: end_seq_num, tail, trim_point, .. } = reply;
     let mut events = Vec::with_capacity(batches.len());
-    let empty = BatchEvent { runs: Vec::new(), omitted_commands: 0, next_seq_num: end_seq_num, arrived_s: 0, tail };
+    let empty = BatchEvent {
+        runs: Vec::new(),
+        records_count: 0,
+        omitted_commands: 0,
+        next_seq_num: end_seq_num,
+        arrived_s: 0,
+        tail,
+    };
     // During the grace period of a trim, the reply still has records below the trim point.
     let trimmed = seq_num..trim_point.min(batches.first().and_then(first_seq_num).unwrap_or(end_seq_num));
     if batches.is_empty() && planted!(trimmed.end.max(seq_num) < end_seq_num, MarkerYieldsNoCursor => false) {
@@ -73,7 +91,8 @@ pub(super) fn events_of(seq_num: u64, reply: ReadReply, includes_commands: bool)
     events.extend(batches.into_iter().enumerate().map(|(index, batch)| {
         // The last batch also covers the sequence numbers without records that follow it.
         let next_seq_num = if index + 1 == count { end_seq_num } else { batch.last.seq_num + 1 };
-        let mut event = BatchEvent { next_seq_num, arrived_s: batch.arrived_s, ..empty.clone() };
+        let records_count = u32::try_from(batch.records_count).unwrap_or(u32::MAX);
+        let mut event = BatchEvent { records_count, next_seq_num, arrived_s: batch.arrived_s, ..empty.clone() };
         if includes_commands {
             event.runs = batch.runs;
         } else {

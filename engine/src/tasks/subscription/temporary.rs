@@ -46,7 +46,7 @@ impl TemporaryConsumer {
     /// Returns the consumer's only member.
     pub(super) fn member(&self) -> MemberSession {
         let key = MemberKey { consumer: self.key, id: MemberId(0) };
-        MemberSession { key, session: 0, name: "".into(), home: None, commit_timeout_s: u32::MAX }
+        MemberSession { key, session: 0, name: "".into(), home: None, commit_timeout_s: u32::MAX, concurrency: 1 }
     }
 
     pub(super) fn installation(&self) -> ConsumerAction {

@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use api::subscription::{CommitResponse, Cursor, MAC_BYTES, bad_cursor};
+use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure, MAC_BYTES};
 use api::{ApiError, Code};
 use engine::call;
-use engine::event::{ConsumerAction, ConsumerReply, MemberKey, StreamPosition};
+use engine::event::{ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, StreamPosition};
 use futures_util::future::join_all;
-use model::consumer::MemberId;
+use model::consumer::{EventOrigin, MemberId};
 use model::{Failure, GroupId, Principal, Unavailable};
 use registry::Consumer;
 use ring::hmac;
@@ -39,8 +39,8 @@ impl CursorSigner {
 
     /// Returns the cursor that commits `position`, for a turn that `group` has granted in `term`.
     #[must_use]
-    pub fn sign(&self, group: GroupId, term: u32, position: StreamPosition) -> Cursor {
-        let unsigned = Cursor { group, position, term, mac: [0; MAC_BYTES] };
+    pub fn sign(&self, group: GroupId, term: u32, position: StreamPosition, origin: EventOrigin) -> Cursor {
+        let unsigned = Cursor { group, position, term, origin, mac: [0; MAC_BYTES] };
         Cursor { mac: self.mac_of(&unsigned.signed_bytes()), ..unsigned }
     }
 
@@ -64,9 +64,19 @@ impl CursorSigner {
         })
     }
 
-    /// Checks the cursor at `index` of a commit.
-    fn check(&self, index: usize, cursor: &Cursor) -> Result<(), ApiError> {
-        if is_equal(&self.mac_of(&cursor.signed_bytes()), &cursor.mac) { Ok(()) } else { Err(bad_cursor(index)) }
+    /// Checks the cursors of a commit. Only the member that has received an event may fail it or keep it.
+    ///
+    /// # Errors
+    /// 422 `invalid` for the first cursor that is not valid.
+    pub fn check_cursors(&self, commit: &Commit, member: Option<MemberId>) -> Result<(), ApiError> {
+        for (list, index, cursor) in commit.all_cursors() {
+            if !is_equal(&self.mac_of(&cursor.signed_bytes()), &cursor.mac) {
+                return Err(list.bad_cursor(index));
+            } else if list != CursorList::Cursors && Some(cursor.origin.member) != member {
+                return Err(list.foreign_cursor(index));
+            }
+        }
+        Ok(())
     }
 
     fn mac_of(&self, bytes: &[u8]) -> [u8; MAC_BYTES] {
@@ -91,49 +101,106 @@ impl Services {
     /// Returns the group that receives the heartbeats of a member. The members spread over all data groups.
     #[must_use]
     pub fn home_of(&self, member: MemberId) -> GroupId {
+        self.home_at(member, 0)
+    }
+
+    /// Returns the data group that lies `distance` groups after a member's home.
+    fn home_at(&self, member: MemberId, distance: u64) -> GroupId {
         let count = self.router.data_groups().count() as u64;
-        let index = usize::try_from(member.0 % count).expect("below the number of groups");
+        let index = usize::try_from((member.0 % count + distance) % count).expect("below the number of groups");
         self.router.data_groups().nth(index).expect("the index is in range")
     }
 }
 
 impl Caller<'_> {
-    /// Notifies the groups that a member is alive and is committing `cursors`. An unavailable group is ignored, because
-    /// the next commit repeats this, and a new leader restarts its timeouts.
+    /// Shows that `member` is alive, and passes the progress in a commit on to its session. Without a member, the
+    /// progress goes to the session of the last cursor. The cursors must have been checked.
+    ///
+    /// If the member's home group is unavailable, a few others relay the progress. Otherwise that group would stop the
+    /// streams of all groups.
     ///
     /// # Errors
-    /// 409 `session_expired` if the member has no session. A client that reads slowly would otherwise learn that only
+    /// 409 `session_expired` if `member` has no session. A client that reads slowly would otherwise learn that only
     /// after the events in its buffers, which other members have taken over.
-    pub async fn send_heartbeat(&self, member: MemberKey, cursors: &[Cursor]) -> Result<(), ApiError> {
-        let send = |group, action| {
-            self.shard_client().request_in_share(member.consumer.basin, group, call::ConsumerCall { group, action })
-        };
-        let macs = cursors.iter().map(|cursor| (u128::from_be_bytes(cursor.mac) >> 64) as u64);
-        let heartbeat = ConsumerAction::Heartbeat { member, cursors_hash: macs.reduce(u64::wrapping_add) };
-        let home = self.services.home_of(member.id);
-        let reply = timeout(HEARTBEAT_TIME_MAX, send(home, heartbeat)).await;
-        if matches!(reply, Ok(Ok(Some(ConsumerReply::ProgressDue)))) {
-            let others = self.services.subscription_groups().into_iter().filter(|group| *group != home);
-            let announced = join_all(others.map(|group| send(group, ConsumerAction::Progress(member))));
-            let _ = timeout(HEARTBEAT_TIME_MAX, announced).await;
-        } else if matches!(reply, Ok(Ok(Some(ConsumerReply::Detached)))) {
-            return Err(ApiError::new(Code::SessionExpired, "the member's session has ended; subscribe again"));
+    pub async fn send_heartbeat(
+        &self,
+        consumer: &Consumer,
+        member: Option<MemberId>,
+        commit: &Commit,
+    ) -> Result<(), ApiError> {
+        let Some(id) = member.or_else(|| commit.cursors.last().map(|it| it.origin.member)) else { return Ok(()) };
+        let report = report_of(commit, id);
+        let has_report = report.is_some();
+        let key = MemberKey { consumer: consumer.key(), id };
+        let heartbeat = ConsumerAction::Heartbeat { member: key, is_own: member.is_some(), report };
+        let send = |distance| self.notify(consumer, self.services.home_at(id, distance), heartbeat.clone());
+        match send(0).await {
+            Some(Some(ConsumerReply::Detached)) if member.is_some() => {
+                return Err(ApiError::new(Code::SessionExpired, NO_SESSION));
+            }
+            None if has_report => _ = join_all((1..=RELAYS_COUNT).map(send)).await,
+            Some(_) | None => {}
         }
         Ok(())
     }
 
-    /// Commits cursors of `consumer` in all of their groups. The caller must have the permission to consume it.
+    /// Takes all streams from a member. A group that misses this treats the member as lost.
+    pub async fn leave(&self, consumer: &Consumer, id: MemberId) {
+        let leave = ConsumerAction::Leave(MemberKey { consumer: consumer.key(), id });
+        let groups = self.services.subscription_groups();
+        join_all(groups.into_iter().map(|group| self.notify(consumer, group, leave.clone()))).await;
+    }
+
+    /// Sends a request that needs no quorum. Returns `None` if it fails or is late.
+    async fn notify(
+        &self,
+        consumer: &Consumer,
+        group: GroupId,
+        action: ConsumerAction,
+    ) -> Option<Option<ConsumerReply>> {
+        let sent = self.shard_client().request_in_share(consumer.basin, group, call::ConsumerCall { group, action });
+        timeout(NOTICE_TIME_MAX, sent).await.ok()?.ok()
+    }
+
+    /// Reports the failures of a member to their groups. Returns the groups that have not confirmed them.
+    async fn report_failures(&self, consumer: &Consumer, failures: &[EventFailure]) -> BTreeMap<GroupId, ApiError> {
+        let mut by_group = BTreeMap::<GroupId, Vec<&EventFailure>>::new();
+        failures.iter().for_each(|failure| by_group.entry(failure.cursor.group).or_default().push(failure));
+        let chunks = by_group.values().flat_map(|failures| failures.chunks(StreamPosition::PER_COMMIT_MAX));
+        let results = join_all(chunks.map(|chunk| self.fail_in_group(consumer, chunk))).await;
+        results.into_iter().filter_map(Result::err).collect()
+    }
+
+    /// Reports some failures of one member in one group.
+    async fn fail_in_group(&self, consumer: &Consumer, chunk: &[&EventFailure]) -> Result<(), (GroupId, ApiError)> {
+        let Cursor { group, origin, .. } = chunk[0].cursor;
+        let member = MemberKey { consumer: consumer.key(), id: origin.member };
+        let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
+        let event_of = |failure: &&EventFailure| FailedEvent {
+            end: failure.cursor.position,
+            start_seq_num: failure.cursor.origin.start_seq_num,
+            attempt: failure.cursor.origin.attempt,
+            delay_ms: failure.delay_ms,
+            reason: failure.reason.clone(),
+        };
+        let action = ConsumerAction::Fail { member, events: chunk.iter().map(event_of).collect(), term };
+        let sent = self.shard_client().request_in_share(consumer.basin, group, call::ConsumerCall { group, action });
+        let reply =
+            timeout(FAILURES_TIME_MAX, sent).await.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into()));
+        reply.map(drop).map_err(|failure| (group, commit_error(failure)))
+    }
+
+    /// Reports the failures of a commit, and then commits its cursors, so that these cannot skip a failed event. The
+    /// cursors must have been checked, and the caller must have the permission to consume `consumer`.
     ///
     /// # Errors
-    /// 422 `invalid` if a cursor was not issued for the consumer; nothing is committed then.
     /// 422 `invalid` if a cursor predates a restore or a recovery of its group; other groups may have committed.
     /// 404 `consumer_not_found`.
     /// 503 `unavailable` if a group fails or does not respond in time; the others have committed their cursors.
-    pub async fn commit_cursors(&self, consumer: &Consumer, cursors: &[Cursor]) -> Result<CommitResponse, ApiError> {
-        let signer = CursorSigner::new(consumer);
-        cursors.iter().enumerate().try_for_each(|(index, cursor)| signer.check(index, cursor))?;
+    pub async fn commit_cursors(&self, consumer: &Consumer, commit: &Commit) -> Result<CommitResponse, ApiError> {
+        let mut unconfirmed = self.report_failures(consumer, &commit.failures).await;
         let mut by_group = BTreeMap::<GroupId, Vec<IndexedCursor<'_>>>::new();
-        for (index, cursor) in (0..).zip(cursors) {
+        for (index, cursor) in (0..).zip(&commit.cursors).filter(|(_, it)| !unconfirmed.contains_key(&it.group)) {
             by_group.entry(cursor.group).or_default().push(IndexedCursor { index, cursor });
         }
         let mut commits = Vec::new();
@@ -145,13 +212,15 @@ impl Caller<'_> {
         let mut response = CommitResponse::default();
         // Every group gets its cursors even if another fails, so that one unavailable group does not stall the rest.
         for result in join_all(commits).await {
-            let CommitResponse { deleted, stale } = result?;
+            let CommitResponse { deleted, stale, refused } = result?;
             response.deleted.extend(deleted);
             response.stale.extend(stale);
+            response.refused.extend(refused);
         }
         response.deleted.sort_unstable();
         response.stale.sort_unstable();
-        Ok(response)
+        response.refused.sort_unstable();
+        unconfirmed.pop_first().map_or(Ok(response), |(_, error)| Err(error))
     }
 
     async fn commit_in_group(
@@ -165,11 +234,15 @@ impl Caller<'_> {
         let commit = call::CommitPositions { group, consumer: consumer.key(), positions, term };
         let reply = timeout(COMMIT_TIME_MAX, self.shard_client().request_in_share(consumer.basin, group, commit)).await;
         let failure: Failure = match reply.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into())) {
-            Ok(Some(call::Committed { deleted, stale })) => {
+            Ok(Some(call::Committed { deleted, stale, refused })) => {
                 let in_commit = |in_chunk: Vec<u32>| {
                     in_chunk.into_iter().filter_map(|at| chunk.get(at as usize)).map(|it| it.index).collect()
                 };
-                return Ok(CommitResponse { deleted: in_commit(deleted), stale: in_commit(stale) });
+                return Ok(CommitResponse {
+                    deleted: in_commit(deleted),
+                    stale: in_commit(stale),
+                    refused: in_commit(refused),
+                });
             }
             // Unless the consumer was deleted, the group has been restored, and is about to get the consumer again.
             Ok(None) => {
@@ -179,18 +252,48 @@ impl Caller<'_> {
             }
             Err(failure) => failure,
         };
-        Err(match failure {
-            Failure::Unavailable(_) | Failure::Redirect(_) => {
-                let message = format!("cannot commit the cursors of some streams: {failure}; repeat the commit");
-                ApiError::new(Code::Unavailable, message)
-            }
-            Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
-        })
+        Err(commit_error(failure))
     }
 }
 
+/// Returns the progress that a commit shows for one session of a member, if it shows any.
+fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
+    let cursors = commit.cursors.iter().chain(commit.failures.iter().map(|failure| &failure.cursor));
+    let origins = cursors.map(|cursor| &cursor.origin).filter(|origin| origin.member == member);
+    let mut report = match &commit.report {
+        Some(report) => {
+            let long_job = |(cursor, weight): &(Cursor, u64)| LongJob {
+                group: cursor.group,
+                end: cursor.position,
+                weight: *weight,
+            };
+            let long_jobs = report.long_jobs.iter().map(long_job).collect();
+            MemberReport { finished: Some(report.finished), long_jobs, ..MemberReport::new(report.session) }
+        }
+        None => MemberReport::new(origins.clone().map(|origin| origin.session).max()?),
+    };
+    origins.for_each(|origin| report.add_event(origin));
+    Some(report)
+}
+
+fn commit_error(failure: Failure) -> ApiError {
+    match failure {
+        Failure::Unavailable(_) | Failure::Redirect(_) => {
+            let message = format!("cannot commit the cursors of some streams: {failure}; repeat the commit");
+            ApiError::new(Code::Unavailable, message)
+        }
+        Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
+    }
+}
+
+const NO_SESSION: &str = "the member's session has ended; the cursors are committed, so drop the buffered events, and \
+                          subscribe again";
+/// The number of groups that relay a report if the member's home group is unavailable.
+const RELAYS_COUNT: u64 = 3;
+/// The time for which a commit waits for a group to accept failures, before it sends the cursors.
+const FAILURES_TIME_MAX: Duration = Duration::from_millis(500);
 /// The time for which a commit waits for a group. After 3 s, the official clients would blame this node instead. A
 /// slow group still completes the request, so that a repeated commit succeeds.
 const COMMIT_TIME_MAX: Duration = Duration::from_secs(2);
-/// The time for which a commit waits for each of the two steps of its heartbeat. The requests continue afterwards.
-const HEARTBEAT_TIME_MAX: Duration = Duration::from_millis(500);
+/// The time for which a commit waits for a heartbeat or a departure. The requests continue afterwards.
+const NOTICE_TIME_MAX: Duration = Duration::from_millis(400);

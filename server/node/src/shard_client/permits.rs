@@ -104,7 +104,7 @@ impl HolderPermits {
 
 fn is_heartbeat(op: &Op) -> bool {
     let Op::Consumer(request) = op else { return false };
-    matches!(request.action, ConsumerAction::Heartbeat { .. } | ConsumerAction::Progress(_))
+    matches!(request.action, ConsumerAction::Heartbeat { .. } | ConsumerAction::Leave(_))
 }
 
 /// Runs `request` to its end even if the caller stops waiting, because its slot also stays taken until the reply.

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use api::ApiError;
 use api::grpc::{basin_name, decode, v1};
-use api::subscription::{Commit, CommitResponse, SubscribeQuery, decode_cursors};
+use api::subscription::{Commit, CommitResponse, SubscribeQuery};
 use bytes::Bytes;
 use engine::event::BasinInfo;
 use model::Operation;
@@ -32,10 +32,11 @@ impl GrpcCall<'_> {
     pub(super) async fn commit(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: v1::CommitRequest = decode(message)?;
         let basin = self.subscription_basin(Operation::Consume, &request.basin)?;
-        let commit = Commit { cursors: decode_cursors(request.cursors.iter())?, member_id: request.member_id };
-        let committed = subscription::commit(self.worker, &self.access, &basin, &request.consumer, commit);
-        let CommitResponse { deleted, stale } = Box::pin(committed).await?;
-        Ok(CallOutput::from_message(&v1::CommitResponse { deleted, stale }))
+        let consumer = request.consumer.clone();
+        let commit = Commit::from_request(request)?;
+        let committed = subscription::commit(self.worker, &self.access, &basin, &consumer, commit);
+        let CommitResponse { deleted, stale, refused } = Box::pin(committed).await?;
+        Ok(CallOutput::from_message(&v1::CommitResponse { deleted, stale, refused }))
     }
 
     /// Looks up a basin, if `operation` is permitted on anything in it. The caller must check the resource itself.

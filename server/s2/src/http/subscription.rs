@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use api::ApiError;
 use api::negotiate::{self, ReadKind};
-use api::subscription::{SubscribeQuery, parse_commit};
+use api::subscription::{Commit, SubscribeQuery};
 use engine::event::BasinInfo;
 use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_TYPE};
@@ -53,7 +53,7 @@ impl ControlRequest<'_> {
     /// See [`subscription::commit`].
     pub(crate) async fn commit(&self, basin: &BasinInfo, segment: &str) -> Result<HttpResponse, ApiError> {
         let name = decode_segment(segment)?;
-        let commit = parse_commit(self.required_json()?)?;
+        let commit = Commit::parse(self.required_json()?)?;
         let committed = subscription::commit(self.worker, &self.access, basin, &name, commit).await?;
         Ok(response::serialized(StatusCode::OK, &committed))
     }

@@ -5,7 +5,8 @@
 //! poll each group -> turn (a stream and a position) -> reserve memory -> read -> encode -> outbox -> client
 //! ```
 //!
-//! No read starts while the outbox is full, so a slow client causes backpressure instead of using more memory.
+//! No read starts while the outbox is full, so a slow client causes backpressure instead of using more memory. Each
+//! [`Lane`] has its own limits, so reads that wait for the bucket do not hold up the others.
 //!
 //! Polls and reads are follows, which take none of the worker's slots for outstanding requests.
 
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use api::{ApiError, Code};
 use bytes::Bytes;
-use engine::event::{Expiry, ReadReply, Reply};
+use engine::event::{Expiry, Lane, ReadReply, Reply};
 use engine::tasks::subscription::{RequestId, Subscription, SubscriptionEnd, TurnRead};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -61,10 +62,7 @@ pub(super) struct Driver {
     /// The events of a large read, while a helper thread encodes them. Other reads wait meanwhile, which keeps the
     /// order.
     encoding: Option<LocalBoxFuture<'static, Result<(), Failure>>>,
-    /// The memory that is reserved for `reads`, in bytes.
-    reserved_bytes: usize,
-    /// Turns that wait for memory, each with the bytes that it needs.
-    waiting: VecDeque<(TurnRead, usize)>,
+    lanes: [LaneReads; 2],
     memory_waiter: MemoryWaiter,
     /// The size of the last reply in bytes, which predicts that of the next.
     last_reply_bytes: usize,
@@ -76,6 +74,16 @@ pub(super) struct Driver {
     idle_ticks: u32,
     /// The last minute that was metered as a read operation.
     counted_minute: u32,
+}
+
+/// The reads of one lane.
+#[derive(Default)]
+struct LaneReads {
+    running_count: usize,
+    /// The memory that is reserved for the running reads, in bytes.
+    reserved_bytes: usize,
+    /// Turns that wait for memory, each with the bytes that it needs.
+    waiting: VecDeque<(TurnRead, usize)>,
 }
 
 impl Driver {
@@ -97,8 +105,7 @@ impl Driver {
             requests: FuturesUnordered::new(),
             reads: FuturesUnordered::new(),
             encoding: None,
-            reserved_bytes: 0,
-            waiting: VecDeque::new(),
+            lanes: Default::default(),
             memory_waiter: MemoryWaiter::with_delayed_eviction(),
             last_reply_bytes: 0,
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -135,7 +142,7 @@ impl Driver {
             let polled_count = self.requests.len() + self.reads.len();
             self.send_requests(now_us);
             self.check_subscription()?;
-            self.start_reads(cx);
+            Lane::ALL.into_iter().for_each(|lane| self.start_reads(now_us, lane, cx));
             let turns_bytes = self.subscription.queued_count() * TURN_BYTES;
             self.state_charge
                 .resize(self.idle_bytes + turns_bytes + self.subscription.uncommitted_count() * POSITION_BYTES);
@@ -166,7 +173,7 @@ impl Driver {
     fn check_subscription(&self) -> Result<(), ApiError> {
         let Some(end) = self.subscription.end() else {
             if self.subscription.has_started() && !self.outbox.borrow().has_started() {
-                self.outbox.borrow_mut().put_heartbeat(&self.source.member_id());
+                self.outbox.borrow_mut().put_heartbeat(self.source.ids().as_ref());
             }
             return Ok(());
         };
@@ -174,6 +181,11 @@ impl Driver {
         self.source.groups(&self.worker.services)?;
         Err(match end {
             SubscriptionEnd::Expired(expiry) => expiry_error(*expiry),
+            SubscriptionEnd::FalseReport { finished, sent } => false_report_error(*finished, *sent),
+            SubscriptionEnd::CutOff => ApiError::new(
+                Code::Unavailable,
+                "this node cannot reach the consumer's streams; subscribe at another node",
+            ),
             SubscriptionEnd::AtLimit => limit_error(self.source.is_named()),
             SubscriptionEnd::Lost => {
                 lost_error("streams were unavailable or restored, or the client is too far behind")
@@ -197,7 +209,7 @@ impl Driver {
         self.idle_ticks = if outbox.has_started() && outbox.queued_bytes() == 0 { self.idle_ticks + 1 } else { 0 };
         if self.idle_ticks == HEARTBEAT_TICKS {
             self.idle_ticks = 0;
-            outbox.put_heartbeat("");
+            outbox.put_heartbeat(None);
         }
         Ok(())
     }
@@ -249,12 +261,17 @@ impl Driver {
         }
     }
 
-    /// Starts as many reads as the client's speed and the memory budget allow.
-    fn start_reads(&mut self, cx: &Context<'_>) {
-        while self.reads.len() < READS_MAX && !self.outbox.borrow().is_full() {
-            let Some((read, bytes)) = self.waiting.pop_front().or_else(|| self.plan_read()) else { return };
-            let Some(charge) = self.reserve(&read, bytes, cx) else { return self.waiting.push_front((read, bytes)) };
-            self.reserved_bytes += charge.bytes();
+    /// Starts as many reads in a lane as the client's speed and the memory budget allow.
+    fn start_reads(&mut self, now_us: u64, lane: Lane, cx: &Context<'_>) {
+        let at = lane as usize;
+        while self.lanes[at].running_count < READS_MAX && !self.outbox.borrow().is_full() {
+            let next = self.lanes[at].waiting.pop_front().or_else(|| self.plan_read(now_us, lane));
+            let Some((read, bytes)) = next else { return };
+            let Some(charge) = self.reserve(&read, bytes, cx) else {
+                return self.lanes[at].waiting.push_front((read, bytes));
+            };
+            self.lanes[at].running_count += 1;
+            self.lanes[at].reserved_bytes += charge.bytes();
             let client = self.worker.services.shard_client.clone();
             self.reads.push(Box::pin(read_turn(
                 client,
@@ -267,18 +284,20 @@ impl Driver {
     }
 
     /// Returns the next turn, and the memory in bytes that its read needs.
-    fn plan_read(&mut self) -> Option<(TurnRead, usize)> {
-        let read = self.subscription.next_read()?;
-        let is_small =
-            read.tail_seq_num - read.seq_num <= SMALL_READ_RECORDS_MAX && self.last_reply_bytes <= SMALL_READ_BYTES;
+    fn plan_read(&mut self, now_us: u64, lane: Lane) -> Option<(TurnRead, usize)> {
+        let read = self.subscription.next_read(now_us, lane)?;
+        let is_small = records_max(&read) <= SMALL_READ_RECORDS_MAX && self.last_reply_bytes <= SMALL_READ_BYTES;
         Some((read, if is_small { SMALL_READ_BYTES } else { BATCH_BYTES_MAX }))
     }
 
-    /// Reserves at least `bytes` for a read. Only a session without another read waits in the queue for memory.
+    /// Reserves at least `bytes` for a read. Only a lane without another read waits in the queue for memory, and the
+    /// fast lane has precedence there.
     fn reserve(&mut self, read: &TurnRead, bytes: usize, cx: &Context<'_>) -> Option<Charge> {
         let budget_client = self.state_charge.budget_client();
-        let room_bytes = RESERVED_BYTES_MAX.saturating_sub(self.reserved_bytes);
-        let mut charge = if self.reads.is_empty() {
+        let lane = &self.lanes[read.lane as usize];
+        let room_bytes = RESERVED_BYTES_MAX.saturating_sub(lane.reserved_bytes);
+        let is_waiter_free = read.lane == Lane::Fast || self.lanes[Lane::Fast as usize].waiting.is_empty();
+        let mut charge = if lane.running_count == 0 && is_waiter_free {
             let polled = self.memory_waiter.poll(budget_client, MemoryCategory::Sessions, bytes, cx);
             let Poll::Ready(charge) = polled else { return None };
             charge
@@ -287,8 +306,7 @@ impl Driver {
         } else {
             return None;
         };
-        let is_far_behind =
-            read.tail_seq_num - read.seq_num > BATCH_RECORDS_MAX as u64 || self.last_reply_bytes > BATCH_BYTES_MAX / 2;
+        let is_far_behind = records_max(read) > BATCH_RECORDS_MAX as u64 || self.last_reply_bytes > BATCH_BYTES_MAX / 2;
         let may_read_more = bytes == BATCH_BYTES_MAX && room_bytes >= READ_BYTES_MAX + BATCH_BYTES_MAX;
         if is_far_behind && may_read_more {
             charge.try_grow_optional(READ_BYTES_MAX - bytes);
@@ -299,14 +317,16 @@ impl Driver {
     /// Delivers the records of a read, repeats it with more memory, or reports that its stream cannot be read.
     fn finish_read(&mut self, now_us: u64, completed: CompletedRead) -> Result<(), ApiError> {
         let CompletedRead { read, result, decryption, reserved_bytes, charge } = completed;
-        self.reserved_bytes -= reserved_bytes;
+        let lane = &mut self.lanes[read.lane as usize];
+        lane.running_count -= 1;
+        lane.reserved_bytes -= reserved_bytes;
         let error = match result {
             Ok(Some(reply)) => match decryption {
                 Ok(()) => return self.deliver(now_us, &read, reply, charge),
-                Err(error) => self.subscription.skip_stream(now_us, &read).then_some(error),
+                Err(error) => self.subscription.on_unreadable(now_us, &read, &error.to_string()).then_some(error),
             },
             Ok(None) => {
-                self.waiting.push_back((read, BATCH_BYTES_MAX));
+                lane.waiting.push_back((read, BATCH_BYTES_MAX));
                 return Ok(());
             }
             Err(failure) => {
@@ -367,6 +387,11 @@ impl Drop for Driver {
     }
 }
 
+/// Returns the number of records that a turn is expected to have at most.
+fn records_max(read: &TurnRead) -> u64 {
+    read.records_max.unwrap_or(read.tail_seq_num - read.seq_num)
+}
+
 fn expiry_error(expiry: Expiry) -> ApiError {
     let message = match expiry {
         Expiry::Replaced => "another session has the same member ID; give each process its own".to_owned(),
@@ -374,8 +399,19 @@ fn expiry_error(expiry: Expiry) -> ApiError {
             "the member has sent no commit for {MEMBER_SILENCE_SECS_MAX} seconds; subscribe again, and send a commit \
              with the `member_id` every second, even without cursors"
         ),
+        Expiry::Stuck => "the member has finished no event within its `commit_timeout_secs`; subscribe again, and \
+                          commit or report the events, or list them as long jobs"
+            .to_owned(),
     };
     ApiError::new(Code::SessionExpired, message)
+}
+
+fn false_report_error(finished: u64, sent: u64) -> ApiError {
+    let message = format!(
+        "the member has reported {finished} as `finished`, but the events of this session weigh only {sent}; add each \
+         event's `weight` once, and start at 0 in every session"
+    );
+    ApiError::new(Code::Invalid, message)
 }
 
 fn limit_error(is_named: bool) -> ApiError {
@@ -400,9 +436,9 @@ fn lost_error(reason: &str) -> ApiError {
     ApiError::new(Code::SubscriptionLost, message)
 }
 
-/// Maximum concurrent reads of a session.
+/// Maximum concurrent reads of a session in each lane.
 const READS_MAX: usize = 64;
-/// Maximum memory in bytes that a session reserves for its reads.
+/// Maximum memory in bytes that a session reserves for its reads in each lane.
 const RESERVED_BYTES_MAX: usize = 8 << 20;
 /// A turn with more sequence numbers than this is not tried as a small read.
 const SMALL_READ_RECORDS_MAX: u64 = 256;
@@ -413,7 +449,7 @@ const HEARTBEAT_TICKS: u32 = 4;
 /// Estimates in bytes of the state of a session, of each of its groups with two polls, and of each queued turn.
 const SESSION_BYTES: usize = 16 << 10;
 const GROUP_BYTES: usize = 1 << 10;
-const TURN_BYTES: usize = STREAM_NAME_BYTES_MAX + 64;
+const TURN_BYTES: usize = STREAM_NAME_BYTES_MAX + 96;
 /// The same for each stream that an unnamed subscription has yet to commit.
 const POSITION_BYTES: usize = 48;
 const AT_LIMIT_RETRY_AFTER_MS: u32 = 1000;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use api::ApiError;
+use api::subscription::SessionIds;
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 
@@ -80,10 +81,10 @@ impl Outbox {
         result
     }
 
-    /// Adds a heartbeat. The first one starts the response, and has the `member_id` of a named session.
-    pub(super) fn put_heartbeat(&mut self, member_id: &str) {
+    /// Adds a heartbeat. The first one starts the response, and has the IDs of a named session.
+    pub(super) fn put_heartbeat(&mut self, ids: Option<&SessionIds>) {
         let before = self.buffer.len();
-        self.wire.put_heartbeat(&mut self.buffer, member_id);
+        self.wire.put_heartbeat(&mut self.buffer, ids);
         self.has_started = true;
         self.on_added(before);
     }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use api::subscription::{EventContent, MemberOptions, Source, StreamEvent};
+use api::subscription::{EventContent, MemberOptions, SessionIds, Source, StreamEvent};
 use api::{ApiError, Code, proto};
 use engine::driver::cluster_clock;
 use engine::event::{BasinInfo, MemberKey, MemberSession, StreamPosition, Target};
-use engine::tasks::subscription::{Event, SubscriptionSource, TurnRead};
+use engine::tasks::subscription::{Event, SessionEvent, SubscriptionSource, TurnRead};
 use http::HeaderMap;
-use model::consumer::MemberId;
+use model::consumer::{EventOrigin, MemberId};
 use model::grant::{AccessTarget, ResourceKind};
 use model::{BasinId, BasinName, GroupId, NamePrefix, Operation, Rejected, StreamId};
 use node::auth::Access;
@@ -58,6 +58,7 @@ impl Member {
             name: options.name.as_str().into(),
             home: Some(caller.services.home_of(id)),
             commit_timeout_s: options.commit_timeout_s(),
+            concurrency: options.concurrency(),
         };
         Ok(Self { consumer, signer, session })
     }
@@ -99,12 +100,11 @@ impl SessionSource {
         }
     }
 
-    /// Returns the member ID for the client. It is empty for an unnamed subscription.
-    pub(super) fn member_id(&self) -> String {
-        match &self.streams {
-            FollowedStreams::Unnamed(_) => String::new(),
-            FollowedStreams::Named(member) => member.signer.sign_member(member.session.key.id, self.access.principal()),
-        }
+    /// Returns the IDs for the client, unless the subscription is unnamed.
+    pub(super) fn ids(&self) -> Option<SessionIds> {
+        let FollowedStreams::Named(member) = &self.streams else { return None };
+        let MemberSession { key, session, .. } = member.session;
+        Some(SessionIds { member: member.signer.sign_member(key.id, self.access.principal()), session })
     }
 
     /// Returns the current groups. Fails once the session's consumer or its basin is deleted.
@@ -118,24 +118,25 @@ impl SessionSource {
     }
 
     /// Returns the events of a turn as the client sees them. They have cursors if the session is named.
-    pub(super) fn turn_events(&self, read: &TurnRead, events: Vec<Event>) -> TurnEvents {
+    pub(super) fn turn_events(&self, read: &TurnRead, events: Vec<SessionEvent>) -> TurnEvents {
         let target = &read.target;
-        let cursor = |event: &Event| match &self.streams {
-            FollowedStreams::Named(member) => {
-                let position = StreamPosition {
-                    stream: stream_id(target),
-                    seq_num: event.next_seq_num(),
-                    generation: read.generation,
-                    since_s: event.next_since_s(),
-                };
-                Some(member.signer.sign(target.group, read.term, position))
-            }
-            FollowedStreams::Unnamed(_) => None,
+        let cursor = |event: &Event, origin: EventOrigin| {
+            let FollowedStreams::Named(member) = &self.streams else { return None };
+            let position = StreamPosition {
+                stream: stream_id(target),
+                seq_num: event.next_seq_num(),
+                generation: read.generation,
+                since_s: event.next_since_s(),
+            };
+            Some(member.signer.sign(target.group, read.term, position, origin))
+        };
+        let with_cursor = |SessionEvent { event, delivery }| {
+            (delivery.and_then(|(delivery, origin)| Some((cursor(&event, origin)?, delivery))), event)
         };
         TurnEvents {
             stream: self.visible_name(target).to_owned(),
             stream_id: proto::public_stream_id(target.group, stream_id(target)),
-            events: events.into_iter().map(|event| (cursor(&event), event)).collect(),
+            events: events.into_iter().map(with_cursor).collect(),
         }
     }
 
@@ -143,7 +144,12 @@ impl SessionSource {
     pub(super) fn error_event<'a>(&self, read: &'a TurnRead, error: &'a ApiError) -> StreamEvent<'a> {
         let target = &read.target;
         let stream_id = proto::public_stream_id(target.group, stream_id(target));
-        StreamEvent { stream: self.visible_name(target), stream_id, cursor: None, content: EventContent::Error(error) }
+        StreamEvent {
+            stream: self.visible_name(target),
+            stream_id,
+            delivery: None,
+            content: EventContent::Error(error),
+        }
     }
 
     fn visible_name<'a>(&self, target: &'a Target) -> &'a str {

@@ -46,16 +46,20 @@ pub(super) async fn read_turn(
     let reserved_bytes = charge.bytes();
     let is_small = reserved_bytes < BATCH_BYTES_MAX;
     let batches = (reserved_bytes / BATCH_BYTES_MAX).max(1);
-    let limits = ReadLimits {
+    let limits = read.limit(ReadLimits {
         // Without a count, the reply could have far more whole frames than its batches have room for.
         count: Some((batches * BATCH_RECORDS_MAX) as u64),
         bytes: is_small.then_some(SMALL_READ_BYTES as u64),
         batches,
         keeps_fetched: true,
         ..ReadLimits::default()
+    });
+    let is_too_large = |reply: &ReadReply| {
+        // `done` means that the read has reached one of its limits. That of the member's window is expected.
+        let is_cut =
+            reply.done && Some(reply.batches.iter().map(|batch| batch.records_count).sum()) != read.records_max;
+        is_small && (is_cut || reply.frames.payload_bytes() > SMALL_READ_BYTES)
     };
-    // `done` means that the read has reached one of its limits.
-    let is_too_large = |reply: &ReadReply| is_small && (reply.done || reply.frames.payload_bytes() > SMALL_READ_BYTES);
     let mut result = match client.authorized(&access).read_turn(read.follow(limits), read.tail_seq_num).await {
         Ok(reply) if is_too_large(&reply) => Ok(None),
         Ok(reply) => {

@@ -1,10 +1,11 @@
 //! Wire formats of a subscription: s2s frames, server-sent events or gRPC messages.
 
 use api::s2s::{self, Flags};
-use api::subscription::{Cursor, EventContent, StreamEvent, heartbeat_message, sse_ping};
+use api::subscription::{Cursor, EventContent, SessionIds, StreamEvent, heartbeat_message, sse_ping};
 use api::{ApiError, Compression, Format, sse};
 use engine::tasks::subscription::Event;
 use model::Failure;
+use model::consumer::Delivery;
 use telemetry::clock::now_ms;
 
 use crate::compression::{INLINE_JSON_BYTES_MAX, is_slow_to_compress};
@@ -28,12 +29,12 @@ pub(super) struct TurnEvents {
     pub(super) stream: String,
     /// The stream's public ID.
     pub(super) stream_id: u64,
-    pub(super) events: Vec<(Option<Cursor>, Event)>,
+    pub(super) events: Vec<(Option<(Cursor, Delivery)>, Event)>,
 }
 
 impl TurnEvents {
     pub(super) fn encode(self, wire: SubscriptionWire, buffer: &mut WriteBuffer) -> Result<(), Failure> {
-        for (cursor, event) in self.events {
+        for (delivery, event) in self.events {
             let content = match &event {
                 Event::Batch(batch) => EventContent::Batch {
                     runs: &batch.runs,
@@ -43,7 +44,10 @@ impl TurnEvents {
                 },
                 Event::Trimmed(range) => EventContent::Trimmed(range.clone()),
             };
-            wire.put_event(buffer, &StreamEvent { stream: &self.stream, stream_id: self.stream_id, cursor, content })?;
+            wire.put_event(
+                buffer,
+                &StreamEvent { stream: &self.stream, stream_id: self.stream_id, delivery, content },
+            )?;
         }
         Ok(())
     }
@@ -70,11 +74,11 @@ impl SubscriptionWire {
         Ok(())
     }
 
-    pub(super) fn put_heartbeat(self, buffer: &mut WriteBuffer, member_id: &str) {
+    pub(super) fn put_heartbeat(self, buffer: &mut WriteBuffer, ids: Option<&SessionIds>) {
         match self {
-            Self::S2s(_) => Framing::S2s(Flags::default()).put(buffer, &heartbeat_message(member_id), &[], &[]),
-            Self::Sse(_) => buffer.put_slice(sse_ping(now_ms(), member_id).as_bytes()),
-            Self::Grpc(_) => Framing::Grpc(Compression::None).put(buffer, &heartbeat_message(member_id), &[], &[]),
+            Self::S2s(_) => Framing::S2s(Flags::default()).put(buffer, &heartbeat_message(ids), &[], &[]),
+            Self::Sse(_) => buffer.put_slice(sse_ping(now_ms(), ids).as_bytes()),
+            Self::Grpc(_) => Framing::Grpc(Compression::None).put(buffer, &heartbeat_message(ids), &[], &[]),
         }
     }
 

@@ -71,8 +71,9 @@ impl Dispatcher {
         let mut found: Vec<&Stream> = behind.by_ref().take(SLICE_STREAMS_MAX).collect();
         let next = behind.next().map(|stream| slot_of(stream.id));
         step.cx.work.add(found.len() as u64 * POSITION_COST);
-        found.retain(|stream| records_behind(stream) >= slice.records_min);
-        found.sort_by_cached_key(|stream| Reverse(records_behind(stream)));
+        let failure_of = |stream: &Stream| self.subscriptions.failure_of(step.now.mono_us, slot, consumer, stream.id);
+        found.retain(|stream| records_behind(stream) >= slice.records_min || failure_of(stream).is_some());
+        found.sort_by_cached_key(|stream| Reverse((failure_of(stream).is_some(), records_behind(stream))));
         let describe = |stream: &Stream| {
             let position = stream.position_of(consumer.id)?;
             Some(StreamLag {
@@ -81,6 +82,7 @@ impl Dispatcher {
                 records_behind: records_behind(stream),
                 age_s: seconds(step.now.wall_ms).saturating_sub(position.since_s),
                 member: self.subscriptions.member_with(slot, consumer, stream.id),
+                failure: failure_of(stream),
             })
         };
         let streams = found.into_iter().take(slice.limit as usize).filter_map(describe).collect();
@@ -95,6 +97,7 @@ impl Dispatcher {
             records_behind: streams.records_behind(consumer.id),
             oldest_age_s: since_s.map_or(0, |since_s| seconds(wall_ms).saturating_sub(since_s)),
             deleted_records: installation.deleted_records,
+            failing_streams: self.subscriptions.failing_count(group.slot, consumer),
             members_count: u32::try_from(self.subscriptions.members_count(group.slot, consumer)).unwrap_or(u32::MAX),
             is_partial: false,
         }

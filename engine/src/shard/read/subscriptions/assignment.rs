@@ -5,11 +5,12 @@
 //!
 //! A member *holds* a stream while it has received records of it that are not committed. No other member gets turns of
 //! a held stream, which keeps the stream in order. If the holder is no longer the assignee, it gets no new records
-//! either, and the stream is handed over with the commit of the last ones.
+//! either, and the stream is handed over with the commit of the last ones, or with their failure.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
-use model::consumer::{ConsumerId, MemberId};
+use model::consumer::{ConsumerId, MemberId, StreamPosition};
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
@@ -20,9 +21,8 @@ use crate::stream::state::{Lifecycle, Stream};
 pub(super) struct Assignment {
     /// The IDs of streams are unique only within their group, so the hash includes it.
     group: GroupId,
-    /// Ordered by tenure.
+    /// Ordered by tenure. A candidate whose tenure has ended stays until its holds are released.
     candidates: Vec<Candidate>,
-    /// A hold whose tenure has ended is void. It is removed when its stream is next reviewed.
     holds: BTreeMap<StreamId, Hold>,
     last_tenure: Tenure,
 }
@@ -36,8 +36,27 @@ struct Candidate {
     tenure: Tenure,
     member: MemberId,
     holds_count: u64,
-    /// The start of its handovers. Without one, the member continues to get the records of all streams that it holds.
-    handover_us: Option<u64>,
+    end: Option<TenureEnd>,
+}
+
+/// The way in which a tenure has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TenureEnd {
+    /// The member has announced that it leaves.
+    Left,
+    /// The member has died or expired.
+    Lost,
+}
+
+/// The result of checking one hold.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HoldStatus {
+    pub(super) member: MemberId,
+    pub(super) tenure_end: Option<TenureEnd>,
+    /// The holder may have received the records below this sequence number.
+    pub(super) end_seq_num: u64,
+    /// The time since which the holder has had uncommitted records without progress, in microseconds.
+    pub(super) since_us: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,6 +68,8 @@ struct Hold {
     generation: u32,
     /// True during a turn, whose end is not known yet.
     is_open: bool,
+    /// The committed position, and the time at which a check first saw it. Deliveries and commits need no clock.
+    checked: Option<(u64, u64)>,
 }
 
 impl Assignment {
@@ -56,27 +77,24 @@ impl Assignment {
         Self { group, candidates: Vec::new(), holds: BTreeMap::new(), last_tenure: Tenure(0) }
     }
 
-    pub(super) const fn candidates_count(&self) -> usize {
-        self.candidates.len()
+    /// Returns the number of held streams.
+    pub(super) fn len(&self) -> usize {
+        self.holds.len()
     }
 
     /// Lets a member get streams. The others start to hand those over.
-    pub(super) fn add(&mut self, now_us: u64, member: MemberId) -> Tenure {
-        self.candidates.iter_mut().for_each(|candidate| _ = candidate.handover_us.get_or_insert(now_us));
+    pub(super) fn add(&mut self, member: MemberId) -> Tenure {
         self.last_tenure.0 += 1;
-        self.candidates.push(Candidate { tenure: self.last_tenure, member, holds_count: 0, handover_us: None });
+        self.candidates.push(Candidate { tenure: self.last_tenure, member, holds_count: 0, end: None });
         self.last_tenure
     }
 
-    /// Ends a tenure, and with it all of its holds.
-    pub(super) fn remove(&mut self, tenure: Tenure) {
-        self.candidates.retain(|candidate| candidate.tenure != tenure);
-    }
-
-    /// Lets a member continue with the streams that it has not handed over, if `is_late` returns true for the time at
-    /// which it began. Returns true if that changes anything.
-    pub(super) fn end_handovers(&mut self, tenure: Tenure, is_late: impl Fn(u64) -> bool) -> bool {
-        self.candidate_mut(tenure).is_some_and(|it| it.handover_us.take_if(|since_us| is_late(*since_us)).is_some())
+    /// Ends a tenure. Nobody gets the streams that it holds until the caller has released them.
+    pub(super) fn end(&mut self, tenure: Tenure, end: TenureEnd) {
+        if let Some(candidate) = self.candidate_mut(tenure) {
+            candidate.end = Some(end);
+        }
+        self.candidates.retain(Candidate::is_needed);
     }
 
     pub(super) fn holds_count(&self, tenure: Tenure) -> u64 {
@@ -85,19 +103,25 @@ impl Assignment {
 
     /// Returns the member that holds a stream, or else its assignee.
     pub(super) fn member_with(&self, stream: StreamId) -> Option<MemberId> {
-        let holder = self.hold_of(stream).map(|(_, holder)| holder);
-        holder.or_else(|| self.candidates.iter().max_by_key(|it| self.rank(it, stream))).map(|it| it.member)
+        match self.hold_of(stream) {
+            Some((_, holder)) => holder.end.is_none().then_some(holder.member),
+            None => self.assignee(stream).map(|assignee| assignee.member),
+        }
+    }
+
+    /// Returns the member that holds a stream.
+    pub(super) fn holder(&self, stream: StreamId) -> Option<MemberId> {
+        self.hold_of(stream).map(|(_, holder)| holder.member)
     }
 
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
-        match planted!(self.hold_of(stream), StreamHasTwoMembers => None::<(Hold, &Candidate)>) {
+        let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);
+        match planted!(self.holds.get(&stream), StreamHasTwoMembers => None::<&Hold>) {
             // A member that has reconnected must receive its records again, or it could never commit them.
-            Some((hold, holder)) if hold.tenure == tenure => {
-                seq_num < hold.end_seq_num || holder.handover_us.is_none() || self.is_assignee(holder, stream)
-            }
+            Some(hold) if hold.tenure == tenure => seq_num < hold.end_seq_num || is_assignee(),
             Some(_) => false,
-            None => self.candidate(tenure).is_some_and(|candidate| self.is_assignee(candidate, stream)),
+            None => is_assignee(),
         }
     }
 
@@ -107,12 +131,23 @@ impl Assignment {
 
     /// Records the start of a turn that [`Self::permits`] has allowed.
     pub(super) fn open_turn(&mut self, tenure: Tenure, stream: StreamId, generation: u32) {
-        if let Some(hold) = self.holds.get_mut(&stream).filter(|hold| hold.tenure == tenure) {
-            hold.is_open = true;
-            return;
+        self.hold_for(tenure, stream, generation).is_open = true;
+    }
+
+    /// Restarts the timeout of a long job. If nobody holds its stream, as after an election, its member does.
+    pub(super) fn extend(&mut self, tenure: Tenure, consumer: ConsumerId, stream: &Stream, end: StreamPosition) {
+        let is_pending = stream.position_of(consumer).is_some_and(|position| {
+            position.seq_num < end.seq_num
+                && end.seq_num <= stream.tail.seq_num
+                && !position.invalidates(end.generation)
+        });
+        if is_pending && !self.holds.contains_key(&stream.id) {
+            self.hold_for(tenure, stream.id, end.generation);
         }
-        self.holds.insert(stream, Hold { tenure, end_seq_num: 0, generation, is_open: true });
-        self.candidate_mut(tenure).expect("only a candidate gets turns").holds_count += 1;
+        if let Some(hold) = self.holds.get_mut(&stream.id).filter(|hold| hold.tenure == tenure) {
+            hold.end_seq_num = hold.end_seq_num.max(if is_pending { end.seq_num } else { 0 });
+            hold.checked = None;
+        }
     }
 
     /// Records that a turn has delivered the records below `end_seq_num`.
@@ -133,14 +168,50 @@ impl Assignment {
             hold.end_seq_num = position.seq_num + 1;
         }
         let is_needed = hold.is_open || stream.committed_by(consumer) < hold.end_seq_num;
-        let tenure = hold.tenure;
-        if is_needed && stream.lifecycle == Lifecycle::Active && self.candidate(tenure).is_some() {
-            return None;
+        if is_needed && stream.lifecycle == Lifecycle::Active { None } else { self.release(stream.id) }
+    }
+
+    /// Forgets that the holder of a stream has received anything. The next review ends the hold, unless a turn is open.
+    pub(super) fn rewind(&mut self, stream: StreamId) {
+        if let Some(hold) = self.holds.get_mut(&stream) {
+            hold.end_seq_num = 0;
+            hold.checked = None;
         }
-        self.holds.remove(&stream.id);
-        let holder = self.candidate_mut(tenure)?;
+    }
+
+    /// Ends the hold on a stream. Returns the former holder.
+    pub(super) fn release(&mut self, stream: StreamId) -> Option<MemberId> {
+        let hold = self.holds.remove(&stream)?;
+        let holder = self.candidate_mut(hold.tenure).expect("a holder is a candidate");
         holder.holds_count -= 1;
-        Some(holder.member)
+        let member = holder.member;
+        if !holder.is_needed() {
+            self.candidates.retain(Candidate::is_needed);
+        }
+        Some(member)
+    }
+
+    /// Returns the first held stream after `after`.
+    pub(super) fn next_held(&self, after: Bound<StreamId>) -> Option<StreamId> {
+        self.holds.range((after, Bound::Unbounded)).next().map(|(stream, _)| *stream)
+    }
+
+    /// Returns the status of the hold on a stream whose position is `committed`.
+    pub(super) fn check(&mut self, now_us: u64, stream: StreamId, committed: u64) -> Option<HoldStatus> {
+        let hold = self.holds.get_mut(&stream)?;
+        let unchanged = hold.checked.filter(|(position, _)| *position == committed);
+        let since_us = unchanged.map_or(now_us, |(_, since_us)| since_us);
+        hold.checked = (committed < hold.end_seq_num).then_some((committed, since_us));
+        let (hold, holder) = self.hold_of(stream)?;
+        Some(HoldStatus { member: holder.member, tenure_end: holder.end, end_seq_num: hold.end_seq_num, since_us })
+    }
+
+    /// Returns the hold on a stream, which is created for `tenure` if there is none.
+    fn hold_for(&mut self, tenure: Tenure, stream: StreamId, generation: u32) -> &mut Hold {
+        if !self.holds.contains_key(&stream) {
+            self.candidate_mut(tenure).expect("only a candidate gets streams").holds_count += 1;
+        }
+        self.holds.entry(stream).or_insert(Hold { tenure, end_seq_num: 0, generation, is_open: false, checked: None })
     }
 
     fn hold_of(&self, stream: StreamId) -> Option<(Hold, &Candidate)> {
@@ -148,9 +219,8 @@ impl Assignment {
         Some((hold, self.candidate(hold.tenure)?))
     }
 
-    fn is_assignee(&self, candidate: &Candidate, stream: StreamId) -> bool {
-        let own_rank = self.rank(candidate, stream);
-        self.candidates.iter().all(|other| self.rank(other, stream) <= own_rank)
+    fn assignee(&self, stream: StreamId) -> Option<&Candidate> {
+        self.candidates.iter().filter(|it| it.end.is_none()).max_by_key(|it| self.rank(it, stream))
     }
 
     /// Returns a candidate's rendezvous hash for a stream. The hashes of different members are never equal.
@@ -164,6 +234,12 @@ impl Assignment {
 
     fn candidate_mut(&mut self, tenure: Tenure) -> Option<&mut Candidate> {
         self.candidates.binary_search_by_key(&tenure, |it| it.tenure).ok().map(|at| &mut self.candidates[at])
+    }
+}
+
+impl Candidate {
+    const fn is_needed(&self) -> bool {
+        self.end.is_none() || self.holds_count > 0
     }
 }
 
@@ -182,7 +258,7 @@ mod tests {
     fn assignees(members: std::ops::Range<u64>) -> Vec<u64> {
         let of_group = |group| {
             let mut assignment = Assignment::new(GroupId(group));
-            members.clone().for_each(|id| _ = assignment.add(0, MemberId(id)));
+            members.clone().for_each(|id| _ = assignment.add(MemberId(id)));
             (0..84).map(move |slot| assignment.member_with(StreamId((slot + 1) << 32 | slot)).unwrap().0)
         };
         (1..=120).flat_map(of_group).collect()

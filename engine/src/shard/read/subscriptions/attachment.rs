@@ -4,6 +4,9 @@
 //! Streams are served round-robin. A stream has one turn at a time, and then joins the back of the queue. The session
 //! also walks through the streams on which its consumer is behind, so attaching takes constant time. It repeats that
 //! walk whenever it may have gained streams.
+//!
+//! A stream whose turn would be in the slow [`Lane`] moves to a second queue, from which the session takes turns
+//! separately.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,10 +15,21 @@ use model::consumer::ConsumerId;
 use model::planted_bugs::planted;
 
 use super::assignment::{Assignment, Tenure};
-use crate::event::{AttachmentId, ReplyTo, Turn, TurnPoll, TurnProgress};
+use super::failures::Failures;
+use crate::event::{
+    AttachmentId, Lane, MemberReport, ReplyTo, Retry, SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
+};
 use crate::shard::groups::group::Group;
+use crate::stream::positions::ConsumerPosition;
 use crate::stream::state::{Lifecycle, Stream};
 use crate::stream::table::{StreamTable, slot_of};
+
+/// The state of a consumer's streams that all of its members in one group share.
+#[derive(Debug)]
+pub(super) struct SharedStreams {
+    pub(super) assignment: Assignment,
+    pub(super) failures: Failures,
+}
 
 /// One session in one group.
 #[derive(Debug)]
@@ -28,6 +42,8 @@ pub(super) struct Attachment {
     streams: BTreeMap<StreamId, Tracked>,
     /// The streams in state `Queued`, and some that are no longer tracked.
     queue: VecDeque<StreamId>,
+    /// The same for the streams that have left `queue` for the slow lane.
+    slow_queue: VecDeque<StreamId>,
     /// The table slot at which the walk through the backlog continues, if any of it is left.
     walk_from: Option<u32>,
     /// True if the last visit went to the queue.
@@ -35,6 +51,7 @@ pub(super) struct Attachment {
     /// The turns that have not ended, by number.
     open: BTreeMap<u64, Turn>,
     granted_count: u64,
+    notice: SessionNotice,
 }
 
 /// A poll that has no reply yet.
@@ -43,6 +60,8 @@ pub(super) struct WaitingPoll {
     pub(super) to: ReplyTo,
     pub(super) received: u64,
     pub(super) turns_max: usize,
+    pub(super) slow_turns_max: usize,
+    pub(super) notices_seen: u64,
 }
 
 /// A stream whose delivery cannot be derived from its row.
@@ -62,12 +81,14 @@ enum TurnState {
     Idle,
     Queued,
     Open,
-    /// The session cannot read the stream.
-    Failed,
+    /// A turn is open, but the stream has failed since its grant. Whatever it delivers does not count.
+    Obsolete,
+    /// The session has dropped the stream.
+    Dropped,
 }
 
 impl Attachment {
-    pub(super) const fn new(id: AttachmentId, consumer: ConsumerId) -> Self {
+    pub(super) fn new(id: AttachmentId, consumer: ConsumerId) -> Self {
         Self {
             id,
             tenure: None,
@@ -75,10 +96,12 @@ impl Attachment {
             consumer,
             streams: BTreeMap::new(),
             queue: VecDeque::new(),
+            slow_queue: VecDeque::new(),
             walk_from: Some(0),
             is_walk_next: false,
             open: BTreeMap::new(),
             granted_count: 0,
+            notice: SessionNotice::default(),
         }
     }
 
@@ -87,16 +110,37 @@ impl Attachment {
         self.walk_from = Some(0);
     }
 
-    /// Queues a stream whose row or holder has changed, if it has records for this session.
-    pub(super) fn offer(&mut self, stream: &Stream, assignment: &Assignment) {
+    /// Passes a report on to the session.
+    pub(super) fn relay(&mut self, report: MemberReport) {
+        let earlier = self.notice.report.clone();
+        self.notice.report.get_or_insert_with(|| MemberReport::new(report.session)).merge(report);
+        self.notice.number += u64::from(self.notice.report != earlier);
+    }
+
+    /// Makes the session give back the turns that it has not delivered yet. They may wait long for its window.
+    pub(super) fn recall_turns(&mut self) {
+        if self.open.range(self.notice.recalled_below..).next().is_some() {
+            self.notice.recalled_below = self.granted_count;
+            self.notice.number += 1;
+        }
+    }
+
+    /// Returns the notice for the waiting poll, if it has not seen that.
+    pub(super) fn unseen_notice(&self) -> Option<&SessionNotice> {
+        self.poll.filter(|poll| poll.notices_seen < self.notice.number).map(|_| &self.notice)
+    }
+
+    /// Queues a stream whose row, holder or delay has changed, if it has records for this session.
+    pub(super) fn offer(&mut self, stream: &Stream, shared: &SharedStreams) {
         if stream.lifecycle != Lifecycle::Active {
             self.streams.remove(&stream.id);
-            if self.queue.len() > 2 * self.streams.len() {
+            if self.queue.len() + self.slow_queue.len() > 2 * self.streams.len() {
                 self.queue.retain(|id| self.streams.contains_key(id));
+                self.slow_queue.retain(|id| self.streams.contains_key(id));
             }
             return;
         }
-        if self.is_deliverable(stream, assignment) {
+        if self.prepare_turn(stream, shared).is_some() {
             self.set_state(stream.id, TurnState::Queued);
             planted!(self.queue.push_back(stream.id), BusyStreamKeepsTurn => self.queue.push_front(stream.id));
         }
@@ -104,36 +148,70 @@ impl Attachment {
 
     /// Forgets a stream that has gone to another member.
     pub(super) fn forget(&mut self, stream: StreamId) {
-        if self.state_of(stream) != Some(TurnState::Open) {
+        if !self.state_of(stream).is_some_and(TurnState::has_open_turn) {
             self.streams.remove(&stream);
         }
+    }
+
+    /// Makes the next turn of a stream start at its position.
+    pub(super) fn rewind(&mut self, stream: StreamId) {
+        if let Some(tracked) = self.streams.get_mut(&stream) {
+            tracked.next_seq_num = 0;
+            if tracked.state == TurnState::Open {
+                tracked.state = TurnState::Obsolete;
+            }
+        }
+    }
+
+    /// Returns true if this session has delivered the record at a stream's position.
+    pub(super) fn has_delivered(&self, stream: &Stream) -> bool {
+        let tracked = self.streams.get(&stream.id);
+        stream.position_of(self.consumer).zip(tracked).is_some_and(|(position, tracked)| {
+            position.seq_num < tracked.next_seq_num && !position.invalidates(tracked.generation)
+        })
     }
 
     /// Gives up all streams. Their open turns still end normally.
     pub(super) fn forget_all(&mut self) {
         self.tenure = None;
-        self.streams.retain(|_, tracked| tracked.state == TurnState::Open);
+        self.streams.retain(|_, tracked| tracked.state.has_open_turn());
         self.queue.clear();
+        self.slow_queue.clear();
     }
 
     /// Ends a turn, unless it has already ended. Returns its stream, which the caller must offer to its member.
     pub(super) fn end_turn<'a>(
         &mut self,
+        now_us: u64,
         streams: &'a StreamTable,
-        assignment: &mut Assignment,
-        progress: TurnProgress,
+        shared: &mut SharedStreams,
+        progress: &TurnProgress,
     ) -> Option<&'a Stream> {
         let turn = self.open.remove(&progress.turn)?;
-        let end_seq_num = progress.next_seq_num.unwrap_or(turn.seq_num);
-        self.tenure.into_iter().for_each(|tenure| assignment.close_turn(tenure, turn.stream, end_seq_num));
+        let is_obsolete = self.state_of(turn.stream) == Some(TurnState::Obsolete);
+        let end_seq_num = match progress.end {
+            _ if is_obsolete => 0,
+            TurnEnd::At(seq_num) => seq_num,
+            TurnEnd::Unreadable(_) | TurnEnd::Dropped => turn.seq_num,
+        };
+        self.tenure.into_iter().for_each(|tenure| shared.assignment.close_turn(tenure, turn.stream, end_seq_num));
         let tracked = self.streams.get_mut(&turn.stream)?;
         tracked.next_seq_num = tracked.next_seq_num.max(end_seq_num);
-        tracked.state = if progress.next_seq_num.is_some() { TurnState::Idle } else { TurnState::Failed };
-        if !self.tenure.is_some_and(|tenure| assignment.is_holder(tenure, turn.stream)) {
+        tracked.state = if progress.end == TurnEnd::Dropped { TurnState::Dropped } else { TurnState::Idle };
+        if !self.tenure.is_some_and(|tenure| shared.assignment.is_holder(tenure, turn.stream)) {
             self.streams.remove(&turn.stream);
         }
-        planted!(streams.get(turn.stream), AppendDuringTurnMissed =>
-            streams.get(turn.stream).filter(|_| end_seq_num < turn.tail_seq_num))
+        let stream = streams.get(turn.stream)?;
+        let is_current = |it: ConsumerPosition| it.seq_num <= turn.seq_num && !it.invalidates(turn.generation);
+        if let TurnEnd::Unreadable(reason) = &progress.end
+            && !is_obsolete
+            && stream.position_of(self.consumer).is_some_and(is_current)
+        {
+            shared.failures.on_unreadable(now_us, stream, turn.seq_num, reason);
+        } else if end_seq_num > turn.seq_num {
+            shared.failures.on_read(stream);
+        }
+        planted!(Some(stream), AppendDuringTurnMissed => Some(stream).filter(|_| end_seq_num < turn.tail_seq_num))
     }
 
     /// Ends the open turns of an attachment that is being replaced, and returns their streams. Each turn may have
@@ -141,44 +219,63 @@ impl Attachment {
     pub(super) fn abandon_turns<'a>(&self, streams: &'a StreamTable, assignment: &mut Assignment) -> Vec<&'a Stream> {
         let abandoned: Vec<_> = self.open.values().filter_map(|turn| streams.get(turn.stream)).collect();
         if let Some(tenure) = self.tenure {
-            abandoned.iter().for_each(|stream| assignment.close_turn(tenure, stream.id, stream.tail.seq_num));
+            for stream in &abandoned {
+                let is_obsolete = self.state_of(stream.id) == Some(TurnState::Obsolete);
+                assignment.close_turn(tenure, stream.id, if is_obsolete { 0 } else { stream.tail.seq_num });
+            }
         }
         abandoned
     }
 
-    /// Returns true if [`Self::take_turns`] may find a turn for the waiting poll.
+    /// Returns true if there may be a notice or a turn for the waiting poll.
     pub(super) fn may_reply(&self) -> bool {
-        self.poll.is_some_and(|poll| {
-            poll.turns_max > 0 && (self.open.range(poll.received..).next().is_some() || self.may_grant())
-        })
+        let Some(poll) = self.poll else { return false };
+        let has_lost_turns = self.open.range(poll.received..).next().is_some();
+        self.unseen_notice().is_some()
+            || (poll.turns_max > 0 && (has_lost_turns || self.may_grant(Lane::Fast)))
+            || (poll.slow_turns_max > 0 && (has_lost_turns || self.may_grant(Lane::Slow)))
     }
 
     /// Returns the turns for the waiting poll, starting with those whose reply was lost, and the number of streams
     /// visited.
-    pub(super) fn take_turns(&mut self, group: &Group, assignment: &mut Assignment) -> (Vec<Turn>, usize) {
+    pub(super) fn take_turns(&mut self, group: &Group, shared: &mut SharedStreams) -> (Vec<Turn>, usize) {
         let Some(poll) = self.poll else { return (Vec::new(), 0) };
-        let streams = &group.applied.streams;
         let lost = self.open.range(poll.received..).map(|(_, turn)| turn.clone());
-        let mut turns: Vec<Turn> = lost.take(poll.turns_max).collect();
+        let mut turns: Vec<Turn> = lost.take(poll.turns_max.saturating_add(poll.slow_turns_max)).collect();
         let mut visited_count = turns.len();
-        while turns.len() < poll.turns_max && visited_count < VISITED_MAX && self.may_grant() {
-            visited_count += 1;
-            // The backlog and the queue alternate, so that neither starves the other.
-            let is_backlog_next = self.queue.is_empty() || self.is_walk_next;
-            self.is_walk_next = !is_backlog_next;
-            let stream = match self.walk_from.take_if(|_| is_backlog_next) {
-                Some(from) => self.next_in_backlog(streams, from),
-                None => self.next_in_queue(streams),
-            };
-            turns.extend(stream.and_then(|stream| self.grant(stream, group.cursor_term(), assignment)));
+        let lost_count = turns.len();
+        for (lane, turns_max) in [(Lane::Fast, poll.turns_max), (Lane::Slow, poll.slow_turns_max)] {
+            let end = turns.len().saturating_add(turns_max.saturating_sub(lost_count));
+            while turns.len() < end && visited_count < VISITED_MAX && self.may_grant(lane) {
+                visited_count += 1;
+                let stream = self.next_stream(&group.applied.streams, lane);
+                turns.extend(stream.and_then(|stream| self.grant(group, stream, lane, shared)));
+            }
         }
         (turns, visited_count)
     }
 
-    fn may_grant(&self) -> bool {
-        self.tenure.is_some()
-            && self.open.len() < TurnPoll::OPEN_TURNS_MAX
-            && (self.walk_from.is_some() || !self.queue.is_empty())
+    fn may_grant(&self, lane: Lane) -> bool {
+        let has_streams = match lane {
+            Lane::Fast => self.walk_from.is_some() || !self.queue.is_empty(),
+            Lane::Slow => !self.slow_queue.is_empty(),
+        };
+        has_streams && self.tenure.is_some() && self.open.len() < TurnPoll::OPEN_TURNS_MAX
+    }
+
+    fn next_stream<'a>(&mut self, streams: &'a StreamTable, lane: Lane) -> Option<&'a Stream> {
+        if lane == Lane::Slow {
+            let id = self.slow_queue.pop_front()?;
+            return self.dequeue(streams, id);
+        }
+        // The backlog and the queue alternate, so that neither starves the other.
+        let is_backlog_next = self.queue.is_empty() || self.is_walk_next;
+        self.is_walk_next = !is_backlog_next;
+        if let Some(from) = self.walk_from.take_if(|_| is_backlog_next) {
+            return self.next_in_backlog(streams, from);
+        }
+        let id = self.queue.pop_front()?;
+        self.dequeue(streams, id)
     }
 
     fn next_in_backlog<'a>(&mut self, streams: &'a StreamTable, from: u32) -> Option<&'a Stream> {
@@ -187,63 +284,72 @@ impl Attachment {
         Some(stream)
     }
 
-    fn next_in_queue<'a>(&mut self, streams: &'a StreamTable) -> Option<&'a Stream> {
-        let id = self.queue.pop_front().filter(|id| self.state_of(*id) == Some(TurnState::Queued))?;
-        self.set_state(id, TurnState::Idle);
+    fn dequeue<'a>(&mut self, streams: &'a StreamTable, id: StreamId) -> Option<&'a Stream> {
+        self.streams.get_mut(&id).filter(|tracked| tracked.state == TurnState::Queued)?.state = TurnState::Idle;
         streams.get(id)
     }
 
-    fn grant(&mut self, stream: &Stream, term: u32, assignment: &mut Assignment) -> Option<Turn> {
-        if !self.is_deliverable(stream, assignment) {
+    /// Grants a turn in `lane`, or moves the stream to the slow lane.
+    fn grant(&mut self, group: &Group, stream: &Stream, lane: Lane, shared: &mut SharedStreams) -> Option<Turn> {
+        let retry = self.prepare_turn(stream, shared)?;
+        let tracked = self.streams.get_mut(&stream.id)?;
+        let seq_num = tracked.next_seq_num;
+        let is_slow = retry.is_probe || (!self.consumer.is_temporary() && may_be_in_tier(group, stream, seq_num));
+        if is_slow && lane == Lane::Fast {
+            tracked.state = TurnState::Queued;
+            self.slow_queue.push_back(stream.id);
             return None;
         }
-        let tracked = self.streams.get_mut(&stream.id)?;
         tracked.state = TurnState::Open;
-        assignment.open_turn(self.tenure?, stream.id, tracked.generation);
+        shared.assignment.open_turn(self.tenure?, stream.id, tracked.generation);
         let turn = Turn {
             number: self.granted_count,
             stream: stream.id,
             name: stream.name.clone(),
-            seq_num: tracked.next_seq_num,
+            seq_num,
             tail_seq_num: stream.tail.seq_num,
-            term,
+            term: group.cursor_term(),
             generation: tracked.generation,
+            uncommitted_count: stream.skipped.records_in(stream.committed_by(self.consumer)..seq_num),
+            lane,
+            retry,
         };
         self.granted_count += 1;
         self.open.insert(turn.number, turn.clone());
         Some(turn)
     }
 
-    /// Returns true if a stream is idle, and has records for this session. Afterwards, the stream is tracked only if
-    /// that is so, or if the session has anything else to remember about it.
-    fn is_deliverable(&mut self, stream: &Stream, assignment: &Assignment) -> bool {
-        let Some(tenure) = self.tenure else { return false };
+    /// Returns the rules for a stream's next turn, if it is idle and has records for this session. Afterwards, the
+    /// stream is tracked only if that is so, or if the session has anything else to remember about it.
+    fn prepare_turn(&mut self, stream: &Stream, shared: &SharedStreams) -> Option<Retry> {
+        let tenure = self.tenure?;
         let mut tracked = self.streams.get(&stream.id).copied().unwrap_or_default();
-        if planted!(matches!(tracked.state, TurnState::Queued | TurnState::Open), TurnsOverlap =>
+        if planted!(tracked.state == TurnState::Queued || tracked.state.has_open_turn(), TurnsOverlap =>
             tracked.state == TurnState::Queued)
         {
-            return false;
+            return None;
         }
         if let Some(position) = stream.position_of(self.consumer).filter(|it| it.invalidates(tracked.generation)) {
             tracked = Tracked { generation: position.generation, ..Tracked::default() };
         }
         let committed = stream.committed_by(self.consumer);
         // A commit or a seek can pass the records that could not be read.
-        if tracked.state == TurnState::Failed && committed <= tracked.next_seq_num {
-            return false;
+        if tracked.state == TurnState::Dropped && committed <= tracked.next_seq_num {
+            return None;
         }
         tracked.state = TurnState::Idle;
         // The session may have read beyond the tail, from a replica that is further along.
         tracked.next_seq_num = stream.skipped.next_unskipped(tracked.next_seq_num.max(committed));
         let is_deliverable = tracked.next_seq_num < stream.tail.seq_num
             && !stream.config.is_restoring
-            && assignment.permits(tenure, stream.id, tracked.next_seq_num);
-        if is_deliverable || assignment.is_holder(tenure, stream.id) {
+            && shared.assignment.permits(tenure, stream.id, tracked.next_seq_num);
+        let retry = shared.failures.retry_of(stream, tracked.next_seq_num).filter(|_| is_deliverable);
+        if retry.is_some() || shared.assignment.is_holder(tenure, stream.id) {
             self.streams.insert(stream.id, tracked);
         } else {
             self.streams.remove(&stream.id);
         }
-        is_deliverable
+        retry
     }
 
     fn state_of(&self, id: StreamId) -> Option<TurnState> {
@@ -255,6 +361,18 @@ impl Attachment {
             tracked.state = state;
         }
     }
+}
+
+impl TurnState {
+    const fn has_open_turn(self) -> bool {
+        matches!(self, Self::Open | Self::Obsolete)
+    }
+}
+
+/// Returns true if a read from `seq_num` may have to wait for the bucket.
+fn may_be_in_tier(group: &Group, stream: &Stream, seq_num: u64) -> bool {
+    stream.index.cold().is_some_and(|cold| cold.first <= group.uploads.uploaded_through())
+        && seq_num < stream.index.first_hot(stream.tail.seq_num)
 }
 
 /// The maximum number of streams that are visited for one poll in one step.

@@ -5,24 +5,30 @@
 //! | closes its session, or its process dies | at once if it holds none, and otherwise after [`CLOSED_US_MAX`] |
 //! | has a session on a node that fails | after [`TurnPoll::IDLE_US_MAX`], unless it reconnects |
 //! | sends no heartbeat | once its *home* group has ended the session, after [`MEMBER_SILENCE_SECS_MAX`] |
-//! | has records but commits none | after its commit timeout. It is *stalled* until it commits again |
+//! | announces that it leaves | at once, and without a failure |
 //!
 //! Only the home group receives heartbeats, so an idle member costs one request for each, not one for each group.
 //!
 //! A member's *attachment* is this leader's state for its session. The session keeps a *poll* waiting, and the leader
 //! replies with *turns*: streams to read, each with a position. A member has a *tenure* while it can get streams, and
-//! *holds* a stream while it has uncommitted records of it. [`Assignment`] decides which member gets which stream.
+//! *holds* a stream while it has uncommitted records of it. [`Assignment`] decides which member gets which stream,
+//! and [`Failures`] when a failed stream is retried.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus};
 use model::planted_bugs::planted;
 use model::{Holder, StreamId};
 use smallvec::SmallVec;
 
-use super::assignment::Assignment;
-use super::attachment::{Attachment, WaitingPoll};
-use crate::event::{AttachmentId, ConsumerReply, Expiry, InstallState, MemberSession, ReplyTo, TurnPoll, TurnProgress};
+use super::assignment::{Assignment, HoldStatus, TenureEnd};
+use super::attachment::{Attachment, SharedStreams, WaitingPoll};
+use super::failures::Failures;
+use crate::event::{
+    AttachmentId, ConsumerReply, Expiry, Extension, FailedEvent, InstallState, MemberReport, MemberSession, ReplyTo,
+    TurnPoll, TurnProgress,
+};
 use crate::shard::groups::group::Group;
 use crate::stream::state::Stream;
 use crate::stream::table::StreamTable;
@@ -32,7 +38,13 @@ use crate::stream::table::StreamTable;
 pub(super) struct Members {
     consumer: ConsumerKey,
     by_id: BTreeMap<MemberId, Member>,
-    assignment: Assignment,
+    shared: SharedStreams,
+    /// The time since which the consumer has had members in this group without interruption.
+    attended_us: u64,
+    /// The stream after which the current check of all holds continues, if one is in progress.
+    checked_to: Option<Bound<StreamId>>,
+    /// The start of the next check of all holds.
+    check_at_us: u64,
     /// False until the consumer's scan has ended and `start_us` has passed. There are no turns before that.
     has_started: bool,
     start_us: u64,
@@ -47,7 +59,7 @@ pub(super) struct Notices {
     pub(super) replies: SmallVec<[(ReplyTo, ConsumerReply); 1]>,
     /// The holders of the members that are gone.
     pub(super) gone: Vec<Holder>,
-    /// The time at which [`Members::check_timeouts`] is due, if that should not wait for the regular sweep.
+    /// The time at which the next sweep is due, if that should not wait for the regular one.
     pub(super) deadline_us: Option<u64>,
 }
 
@@ -65,22 +77,24 @@ struct Member {
     gone_at_us: u64,
     /// The time of the last heartbeat, or of the start of the session.
     heartbeat_us: u64,
-    /// The last time at which the member committed something, or had nothing to commit.
-    progress_us: u64,
-    /// The last time at which this group, as the member's home, had its progress sent to the other groups.
-    announced_us: Option<u64>,
-    /// A hash of the cursors in the last commit. A commit that repeats them is no progress.
-    last_cursors_hash: Option<u64>,
+    /// The last time at which the session extended all of its events.
+    extended_us: u64,
 }
 
 impl Members {
+    /// The maximum number of streams that one call of [`Self::check_streams`] visits.
+    pub(super) const SLICE_STREAMS_MAX: usize = 256;
+
     pub(super) fn new(group: &Group, consumer: ConsumerKey, has_peers: bool) -> Self {
         // The first member that reaches a new leader would otherwise get the streams of all others.
         let leader_state = group.leader_state.as_ref().filter(|_| has_peers && !consumer.id.is_temporary());
         Self {
             consumer,
             by_id: BTreeMap::new(),
-            assignment: Assignment::new(group.id),
+            shared: SharedStreams { assignment: Assignment::new(group.id), failures: Failures::new(consumer.id) },
+            attended_us: 0,
+            checked_to: None,
+            check_at_us: 0,
             has_started: false,
             start_us: leader_state.map_or(0, |leader_state| leader_state.since_us + NEW_LEADER_WAIT_US),
         }
@@ -88,6 +102,15 @@ impl Members {
 
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
+    }
+
+    /// Returns true if there is nothing to remember. Failures must outlast the members that they kill.
+    pub(super) fn is_unused(&self) -> bool {
+        self.by_id.is_empty() && self.shared.assignment.len() == 0 && self.shared.failures.is_empty()
+    }
+
+    pub(super) const fn failures(&self) -> &Failures {
+        &self.shared.failures
     }
 
     pub(super) fn contains(&self, id: MemberId) -> bool {
@@ -109,15 +132,14 @@ impl Members {
     }
 
     pub(super) fn member_with(&self, stream: StreamId) -> Option<MemberId> {
-        self.assignment.member_with(stream)
+        self.shared.assignment.member_with(stream)
     }
 
     pub(super) fn statuses(&self) -> Vec<MemberStatus> {
         let status = |(id, member): (&MemberId, &Member)| MemberStatus {
             id: *id,
             name: member.session.name.clone(),
-            uncommitted_streams: member.attachment.tenure.map_or(0, |tenure| self.assignment.holds_count(tenure)),
-            is_stalled: member.attachment.tenure.is_none(),
+            uncommitted_streams: member.attachment.tenure.map_or(0, |it| self.shared.assignment.holds_count(it)),
         };
         self.by_id.iter().map(status).collect()
     }
@@ -136,17 +158,20 @@ impl Members {
         if self.is_attached(id, attachment) {
             return;
         }
+        if self.by_id.is_empty() {
+            self.attended_us = now_us;
+        }
         let mut member = Member::new(now_us, Attachment::new(attachment, self.consumer.id), session, holder);
         let mut interrupted = Vec::new();
         if let Some(mut earlier) = self.by_id.remove(&id) {
             earlier.end_poll(ConsumerReply::Detached, notices);
-            interrupted = earlier.attachment.abandon_turns(&group.applied.streams, &mut self.assignment);
+            interrupted = earlier.attachment.abandon_turns(&group.applied.streams, &mut self.shared.assignment);
             member.succeed(&earlier);
         }
         let has_tenure = member.attachment.tenure.is_some();
         self.by_id.insert(id, member);
         if !has_tenure {
-            self.admit(now_us, id, notices);
+            self.admit(id, notices);
         }
         notices.woken.extend(interrupted.into_iter().filter_map(|stream| self.offer(stream)));
         self.start_if_ready(group, now_us, notices);
@@ -155,8 +180,20 @@ impl Members {
     /// Records the end of a session.
     pub(super) fn close(&mut self, now_us: u64, id: MemberId, attachment: AttachmentId, notices: &mut Notices) {
         if let Some(member) = self.by_id.get_mut(&id).filter(|it| it.attachment.id == attachment && !it.is_closed) {
-            member.close(now_us, ConsumerReply::Detached, &self.assignment, notices);
+            member.close(now_us, ConsumerReply::Detached, &self.shared.assignment, notices);
         }
+    }
+
+    /// Takes all streams from a member that leaves. The next sweep releases those that it holds.
+    pub(super) fn leave(&mut self, now_us: u64, id: MemberId, notices: &mut Notices) {
+        let Some(attachment) = self.by_id.get_mut(&id).map(|member| &mut member.attachment) else { return };
+        let Some(tenure) = attachment.tenure else { return };
+        attachment.recall_turns();
+        attachment.forget_all();
+        self.shared.assignment.end(tenure, TenureEnd::Left);
+        self.checked_to = Some(Bound::Unbounded);
+        notices.check_at(now_us);
+        self.search_backlogs(notices);
     }
 
     /// Drops all members.
@@ -183,61 +220,91 @@ impl Members {
         }
     }
 
-    /// Records a commit of a member. Returns true if the other groups must learn of its progress.
-    pub(super) fn on_heartbeat(&mut self, now_us: u64, id: MemberId, cursors_hash: Option<u64>) -> bool {
-        let Some(member) = self.by_id.get_mut(&id) else { return false };
-        member.heartbeat_us = now_us;
-        if cursors_hash.is_none() || cursors_hash == member.last_cursors_hash {
-            return false;
-        }
-        member.last_cursors_hash = cursors_hash;
-        member.progress_us = now_us;
-        let is_due = member.announced_us.is_none_or(|at_us| now_us >= at_us + member.announce_interval_us());
-        if is_due {
-            member.announced_us = Some(now_us);
-        }
-        is_due
-    }
-
-    pub(super) fn on_progress(&mut self, now_us: u64, id: MemberId) {
-        if let Some(member) = self.by_id.get_mut(&id) {
-            member.progress_us = now_us;
+    /// Records a commit of a member, and passes its report on to its session.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        alive_us: Option<u64>,
+        id: MemberId,
+        report: Option<MemberReport>,
+        notices: &mut Notices,
+    ) {
+        let Some(member) = self.by_id.get_mut(&id) else { return };
+        member.heartbeat_us = alive_us.unwrap_or(member.heartbeat_us);
+        if let Some(report) = report.filter(|report| report.session == member.session.session) {
+            member.attachment.relay(report);
+            notices.woken.extend(member.wake().then_some(id));
         }
     }
 
-    /// Records the progress of the member that has a stream.
-    pub(super) fn on_committed(&mut self, now_us: u64, stream: StreamId) {
-        if let Some(id) = self.assignment.member_with(stream) {
-            self.on_progress(now_us, id);
+    /// Restarts the timeouts of some events of a member.
+    pub(super) fn extend(&mut self, now_us: u64, streams: &StreamTable, id: MemberId, extension: &Extension) {
+        let Some(member) = self.by_id.get_mut(&id) else { return };
+        let Some(tenure) = member.attachment.tenure else { return };
+        if extension.covers_all {
+            member.extended_us = now_us;
+        }
+        for end in &extension.long_jobs {
+            if let Some(stream) = streams.get(end.stream) {
+                self.shared.assignment.extend(tenure, self.consumer.id, stream, *end);
+            }
+        }
+    }
+
+    /// Handles a member's report of a failed event.
+    ///
+    /// The member now drops the stream's events until one starts at the position. The delivery therefore starts again
+    /// even if the report is a repetition.
+    pub(super) fn fail(
+        &mut self,
+        now_us: u64,
+        stream: &Stream,
+        id: MemberId,
+        event: &FailedEvent,
+        notices: &mut Notices,
+    ) {
+        let is_sought = stream.position_of(self.consumer.id).is_some_and(|it| it.invalidates(event.end.generation));
+        if is_sought || self.shared.assignment.holder(stream.id).is_some_and(|holder| holder != id) {
+            return;
+        }
+        self.shared.failures.on_reported(now_us, stream, event);
+        self.rewind(stream, id, notices);
+    }
+
+    /// Makes all sessions give back the turns that they have not delivered.
+    pub(super) fn recall_turns(&mut self, notices: &mut Notices) {
+        for (id, member) in &mut self.by_id {
+            member.attachment.recall_turns();
+            notices.woken.extend(member.wake().then_some(*id));
         }
     }
 
     /// Passes a stream that has changed to the member that has it. Returns that member if its poll must be served.
     pub(super) fn offer(&mut self, stream: &Stream) -> Option<MemberId> {
-        if !self.has_started {
-            return None;
-        }
-        let released_by = self.assignment.review(self.consumer.id, stream);
-        let id = self.assignment.member_with(stream.id)?;
+        self.shared.failures.review(stream);
+        let released_by = self.shared.assignment.review(self.consumer.id, stream);
+        let id = self.shared.assignment.member_with(stream.id).filter(|_| self.has_started)?;
         if let Some(former) = released_by.filter(|former| *former != id).and_then(|it| self.by_id.get_mut(&it)) {
             former.attachment.forget(stream.id);
         }
-        let member = self.by_id.get_mut(&id).expect("every candidate is a member");
-        member.attachment.offer(stream, &self.assignment);
+        let member = self.by_id.get_mut(&id).expect("every candidate with a tenure is a member");
+        member.attachment.offer(stream, &self.shared);
         member.wake().then_some(id)
     }
 
-    /// Ends a turn, unless it has already ended.
-    pub(super) fn end_turn(
+    /// Ends turns, unless they have already ended.
+    pub(super) fn end_turns(
         &mut self,
+        now_us: u64,
         streams: &StreamTable,
         id: MemberId,
-        progress: TurnProgress,
+        progress: &[TurnProgress],
         notices: &mut Notices,
     ) {
-        let Some(member) = self.by_id.get_mut(&id) else { return };
-        if let Some(stream) = member.attachment.end_turn(streams, &mut self.assignment, progress) {
-            notices.woken.extend(self.offer(stream));
+        for progress in progress {
+            let Some(member) = self.by_id.get_mut(&id) else { return };
+            if let Some(stream) = member.attachment.end_turn(now_us, streams, &mut self.shared, progress) {
+                notices.woken.extend(self.offer(stream));
+            }
         }
     }
 
@@ -263,58 +330,124 @@ impl Members {
         }
     }
 
-    /// Replies to the waiting poll of a member, if there are turns for it. Returns the number of streams visited.
+    /// Replies to the waiting poll of a member, if there is news for it. Returns the number of streams visited.
     pub(super) fn serve(&mut self, group: &Group, now_us: u64, id: MemberId, notices: &mut Notices) -> usize {
-        let Some(member) = self.by_id.get_mut(&id).filter(|_| self.has_started) else { return 0 };
-        let (turns, visited_count) = member.attachment.take_turns(group, &mut self.assignment);
+        let Some(member) = self.by_id.get_mut(&id) else { return 0 };
+        if let Some(notice) = member.attachment.unseen_notice().cloned() {
+            member.answer_poll(now_us, ConsumerReply::Notice(notice), notices);
+            return 0;
+        } else if !self.has_started {
+            return 0;
+        }
+        let (turns, visited_count) = member.attachment.take_turns(group, &mut self.shared);
         if turns.is_empty() {
             // The search continues in a later step if it has reached its limit.
             notices.woken.extend(member.wake().then_some(id));
         } else {
-            member.end_poll(ConsumerReply::Turns(turns), notices);
-            member.gone_at_us = now_us + TurnPoll::IDLE_US_MAX;
+            member.answer_poll(now_us, ConsumerReply::Turns(turns), notices);
         }
         visited_count
     }
 
-    /// Removes the members that are gone, and takes the streams of those that are stalled.
-    pub(super) fn check_timeouts(&mut self, group: &Group, now_us: u64, notices: &mut Notices) {
+    /// Removes the members that are gone, and ends the sessions of those that are silent.
+    pub(super) fn check_members(&mut self, group: &Group, now_us: u64, notices: &mut Notices) {
         self.start_if_ready(group, now_us, notices);
         let mut has_freed_streams = false;
         let is_gone =
             |_: &MemberId, member: &mut Member| member.attachment.poll.is_none() && now_us >= member.gone_at_us;
+        let end = if self.consumer.id.is_temporary() { TenureEnd::Left } else { TenureEnd::Lost };
         for (_, member) in self.by_id.extract_if(.., is_gone) {
-            member.attachment.tenure.into_iter().for_each(|tenure| self.assignment.remove(tenure));
+            member.attachment.tenure.into_iter().for_each(|tenure| self.shared.assignment.end(tenure, end));
+            self.checked_to = Some(Bound::Unbounded);
             notices.gone.push(member.holder);
             has_freed_streams = planted!(true, HandoverLosesStream => false);
         }
         let has_others = self.by_id.len() > 1;
-        let mut recovered = Vec::new();
-        for (id, member) in &mut self.by_id {
+        for member in self.by_id.values_mut() {
             if has_others && member.session.home == Some(group.id) && member.is_silent(now_us) {
-                member.close(now_us, ConsumerReply::Expired(Expiry::Silent), &self.assignment, notices);
+                member.close(now_us, ConsumerReply::Expired(Expiry::Silent), &self.shared.assignment, notices);
             } else if member.attachment.poll.is_none() {
                 notices.check_at(member.gone_at_us);
             }
-            if member.attachment.tenure.is_some() {
-                has_freed_streams |= member.check_commits(now_us, &mut self.assignment);
-            } else if !member.is_overdue(now_us) || self.assignment.candidates_count() == 0 {
-                recovered.push(*id);
-            }
         }
-        recovered.into_iter().for_each(|id| self.admit(now_us, id, notices));
         if has_freed_streams {
             self.search_backlogs(notices);
         }
     }
 
-    /// Lets a member get streams.
-    fn admit(&mut self, now_us: u64, id: MemberId, notices: &mut Notices) {
+    /// Checks a slice of the holds, and ends the delays that are over. Returns the number of streams visited. If that
+    /// is [`Self::SLICE_STREAMS_MAX`], more work may be due at once.
+    pub(super) fn check_streams(&mut self, streams: &StreamTable, now_us: u64, notices: &mut Notices) -> usize {
+        if self.checked_to.is_none() && now_us >= self.check_at_us && !self.consumer.id.is_temporary() {
+            self.checked_to = Some(Bound::Unbounded);
+        }
+        let attended_us = if self.by_id.is_empty() { now_us } else { self.attended_us };
+        let mut visited_count = 0;
+        while visited_count < Self::SLICE_STREAMS_MAX {
+            if let Some(id) = self.next_to_check(now_us) {
+                self.check_hold(now_us, id, streams.get(id), notices);
+            } else if let Some(id) = self.shared.failures.end_delay(now_us, attended_us) {
+                notices.woken.extend(streams.get(id).and_then(|stream| self.offer(stream)));
+            } else {
+                break;
+            }
+            visited_count += 1;
+        }
+        self.shared.failures.next_retry_us().into_iter().for_each(|at_us| notices.check_at(at_us));
+        visited_count
+    }
+
+    /// Returns the next stream of the current check of all holds, or ends that check.
+    fn next_to_check(&mut self, now_us: u64) -> Option<StreamId> {
+        let next = self.shared.assignment.next_held(self.checked_to?);
+        self.checked_to = next.map(Bound::Excluded);
+        self.check_at_us =
+            now_us + CHECK_PAUSE_US_MIN.max(self.shared.assignment.len() as u64 * CHECK_PAUSE_US_PER_HOLD);
+        next
+    }
+
+    /// Releases a stream if its holder is gone, or has not committed it in time.
+    fn check_hold(&mut self, now_us: u64, id: StreamId, stream: Option<&Stream>, notices: &mut Notices) {
+        let Some(stream) = stream else {
+            self.shared.assignment.release(id);
+            return;
+        };
+        let committed = stream.committed_by(self.consumer.id);
+        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us }) =
+            self.shared.assignment.check(now_us, id, committed)
+        else {
+            return;
+        };
+        if let Some(end) = tenure_end {
+            self.shared.assignment.release(id);
+            if end == TenureEnd::Lost && committed < end_seq_num {
+                self.shared.failures.on_member_lost(now_us, stream, end_seq_num);
+            }
+            notices.woken.extend(self.offer(stream));
+        } else if let Some(holder) = self.by_id.get(&member).filter(|holder| holder.is_overdue(now_us, since_us)) {
+            // After a reconnection or a seek, the stream may still be waiting for its turn.
+            if holder.attachment.has_delivered(stream) {
+                self.shared.failures.on_timed_out(now_us, stream);
+            }
+            self.rewind(stream, member, notices);
+        }
+    }
+
+    /// Takes a stream from a member, so that its delivery starts again at its position.
+    fn rewind(&mut self, stream: &Stream, id: MemberId, notices: &mut Notices) {
+        self.shared.assignment.rewind(stream.id);
+        if let Some(member) = self.by_id.get_mut(&id) {
+            member.attachment.rewind(stream.id);
+        }
+        notices.woken.extend(self.offer(stream));
+        self.shared.failures.next_retry_us().into_iter().for_each(|at_us| notices.check_at(at_us));
+    }
+
+    /// Lets a member get streams. The others give back the turns that wait in their sessions.
+    fn admit(&mut self, id: MemberId, notices: &mut Notices) {
         let member = self.by_id.get_mut(&id).expect("the member exists");
-        member.attachment.tenure = Some(self.assignment.add(now_us, id));
-        member.progress_us = now_us;
-        member.attachment.search_backlog();
-        notices.woken.extend(member.wake().then_some(id));
+        member.attachment.tenure = Some(self.shared.assignment.add(id));
+        self.recall_turns(notices);
     }
 
     /// Makes every member look for streams that it did not have before.
@@ -336,9 +469,7 @@ impl Member {
             is_closed: false,
             gone_at_us: now_us + TurnPoll::IDLE_US_MAX,
             heartbeat_us: now_us,
-            progress_us: now_us,
-            announced_us: None,
-            last_cursors_hash: None,
+            extended_us: 0,
         }
     }
 
@@ -346,7 +477,7 @@ impl Member {
     fn succeed(&mut self, earlier: &Self) {
         self.holder = earlier.holder;
         self.attachment.tenure = earlier.attachment.tenure;
-        self.progress_us = earlier.progress_us;
+        self.extended_us = earlier.extended_us;
         if self.session.session == earlier.session.session {
             self.heartbeat_us = earlier.heartbeat_us;
         }
@@ -359,6 +490,12 @@ impl Member {
 
     fn end_poll(&mut self, reply: ConsumerReply, notices: &mut Notices) {
         notices.replies.extend(self.attachment.poll.take().map(|poll| (poll.to, reply)));
+    }
+
+    /// Replies to the waiting poll. The session must send the next one soon.
+    fn answer_poll(&mut self, now_us: u64, reply: ConsumerReply, notices: &mut Notices) {
+        self.end_poll(reply, notices);
+        self.gone_at_us = now_us + TurnPoll::IDLE_US_MAX;
     }
 
     fn close(&mut self, now_us: u64, reply: ConsumerReply, assignment: &Assignment, notices: &mut Notices) {
@@ -375,33 +512,9 @@ impl Member {
         self.attachment.poll.is_some() && now_us >= self.heartbeat_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
     }
 
-    /// Applies the commit timeout. Returns true if that makes streams available.
-    fn check_commits(&mut self, now_us: u64, assignment: &mut Assignment) -> bool {
-        let Some(tenure) = self.attachment.tenure else { return false };
-        if assignment.holds_count(tenure) == 0 {
-            self.progress_us = now_us;
-        }
-        if self.is_overdue(now_us) && assignment.candidates_count() > 1 {
-            assignment.remove(tenure);
-            self.attachment.forget_all();
-            return true;
-        }
-        // A member that commits a stream only after further records would otherwise stop that stream for ever.
-        assignment.end_handovers(tenure, |since_us| now_us >= since_us + self.commit_timeout_us())
-    }
-
-    /// Returns true if the commit timeout has passed. A group learns of commits in other groups late, by up to the
-    /// interval of the announcements.
-    fn is_overdue(&self, now_us: u64) -> bool {
-        now_us >= self.progress_us + self.commit_timeout_us() + self.announce_interval_us()
-    }
-
-    fn commit_timeout_us(&self) -> u64 {
-        u64::from(self.session.commit_timeout_s) * 1_000_000
-    }
-
-    fn announce_interval_us(&self) -> u64 {
-        self.commit_timeout_us() / 4
+    /// Returns true if the commit timeout has passed for a stream without progress since `since_us`.
+    fn is_overdue(&self, now_us: u64, since_us: u64) -> bool {
+        now_us >= since_us.max(self.extended_us) + WAITING_US + u64::from(self.session.commit_timeout_s) * 1_000_000
     }
 }
 
@@ -414,5 +527,10 @@ impl Notices {
 /// The time for which a member with uncommitted records keeps its streams after its session has ended, so that it can
 /// reconnect and commit them.
 const CLOSED_US_MAX: u64 = 1_000_000;
+/// The time for which an event may wait behind others in its member's window. The commit timeout starts after it.
+const WAITING_US: u64 = 2_000_000;
+/// The pause between two checks of all holds. It grows with their number, which limits the share of the shard's time.
+const CHECK_PAUSE_US_MIN: u64 = 500_000;
+const CHECK_PAUSE_US_PER_HOLD: u64 = 20;
 /// The time for which a new leader grants no turns. Sessions retry at least every 160 ms.
 const NEW_LEADER_WAIT_US: u64 = 250_000;

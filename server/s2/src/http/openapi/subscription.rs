@@ -18,9 +18,10 @@ pub(super) fn subscribe() -> OperationSpec {
          instead of server-sent events.";
     let events = "Server-sent events. `batch` has `stream`, `stream_id`, `records`, `end_seq_num`, `tail`, and \
          `omitted_commands` unless that is 0. `trimmed` has `stream`, `stream_id`, `start_seq_num` and `end_seq_num`. \
-         For a consumer, both have a `cursor`. `stream_error` has `stream`, `stream_id`, `code` and `message`. `ping` \
-         is sent at the start, with the `member_id` for a consumer, and after 2 seconds without another event. `error` \
-         ends the session.";
+         For a consumer, both have a `cursor` and a `delivery`, with `attempt`, `weight`, `report_after`, \
+         `generation`, and the flags `at_position` and `commit_now` if they are set. `stream_error` has `stream`, \
+         `stream_id`, `code` and `message`. `ping` is sent at the start, with the `member_id` and `session_id` for a \
+         consumer, and after 2 seconds without another event. `error` ends the session.";
     let frames = "Frames, each with a `millrace.v1.SubscribeResponse`. The last frame has the status and error.";
     let session = json!({
         "description": "The subscription has started.",
@@ -42,7 +43,8 @@ pub(super) fn subscribe() -> OperationSpec {
 pub(super) fn commit() -> OperationSpec {
     let description = "Stores a consumer's progress. A cursor commits its own event and all earlier events of the same \
          stream, and never moves a position backwards, so the request can be repeated. If a cursor was not issued for \
-         this consumer, nothing is committed. A member must send this request every second, even without cursors.";
+         this consumer, nothing is committed. A member must send this request every second, even without cursors. \
+         Its session sends only about two seconds of work more than it has reported or committed.";
     OperationSpec::new(SUBSCRIPTIONS, "commit", "Commit cursors", description)
         .in_basin()
         .json("CommitRequest")

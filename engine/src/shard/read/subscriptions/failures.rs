@@ -1,0 +1,311 @@
+//! The streams of one consumer whose delivery has failed, and the rules for their retries (ADR 0100).
+//!
+//! A failed stream is delivered again from its position, with exponential backoff. All other streams continue, like the
+//! message groups of an SQS FIFO queue.
+//!
+//! | Failure | Delay | The following turns |
+//! |---|---|---|
+//! | The member reports it | Its choice, or from 1 s | One record each, and none beyond the failed event |
+//! | The commit timeout passes | From 1 s | One record from the third attempt on |
+//! | The member is lost, once or twice | None | After the second time, probes |
+//! | The member is lost again | From 30 s | Probes of one record each |
+//! | The stream is unreadable | From 1 s | Unchanged |
+//!
+//! A lost member usually holds many streams, and at most one of them has killed it. A session delivers one *probe* at a
+//! time and waits for its commit, so the next loss points to a single stream.
+//!
+//! A stream has at most one entry, and only while the consumer has a position in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::StreamId;
+use model::consumer::{ConsumerId, FailureCause, FailureReason, StreamFailure, StreamPosition};
+use model::planted_bugs::planted;
+
+use crate::event::{FailedEvent, Retry};
+use crate::stream::state::{Lifecycle, Stream};
+
+/// The failures of one consumer in one group.
+#[derive(Debug)]
+pub(super) struct Failures {
+    consumer: ConsumerId,
+    by_stream: BTreeMap<StreamId, Failure>,
+    /// The streams that wait, by the end of their delay in microseconds.
+    delays: BTreeSet<(u64, StreamId)>,
+    /// The number of entries for which [`Failure::is_failing`] holds.
+    failing_count: u64,
+    /// The distinct reasons. The entries share their text.
+    reasons: BTreeSet<FailureReason>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Failure {
+    /// The generation of the position. A seek ends the entry.
+    generation: u32,
+    /// The record that has failed `attempts` times.
+    seq_num: u64,
+    attempts: u32,
+    /// The cause of the latest of these attempts.
+    cause: Option<FailureCause>,
+    /// The number of consecutive reads that have failed.
+    failed_reads_count: u32,
+    /// The text of the latest report or failed read.
+    reason: Option<FailureReason>,
+    /// The number of members that were lost with records below `suspect_end`.
+    losses_count: u32,
+    suspect_end: u64,
+    /// Records below this sequence number are delivered one by one.
+    single_end: u64,
+    /// The end of an event that a member has failed. Until that is committed, no later cursor is issued or accepted.
+    fence: Option<u64>,
+    /// The end of the delay in microseconds, while the stream waits.
+    retry_at_us: Option<u64>,
+}
+
+impl Failures {
+    pub(super) const fn new(consumer: ConsumerId) -> Self {
+        Self {
+            consumer,
+            by_stream: BTreeMap::new(),
+            delays: BTreeSet::new(),
+            failing_count: 0,
+            reasons: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_stream.is_empty()
+    }
+
+    pub(super) const fn failing_count(&self) -> u64 {
+        self.failing_count
+    }
+
+    /// Describes a stream for operators, if it is failing.
+    pub(super) fn status_of(&self, now_us: u64, stream: StreamId) -> Option<StreamFailure> {
+        let failure = self.by_stream.get(&stream).filter(|failure| failure.is_failing())?;
+        let delay_us = failure.retry_at_us.map_or(0, |at_us| at_us.saturating_sub(now_us));
+        Some(StreamFailure {
+            cause: failure.cause.filter(|_| failure.failed_reads_count == 0).unwrap_or(FailureCause::Unreadable),
+            attempts: failure.attempts,
+            retry_in_ms: u32::try_from(delay_us.div_ceil(1000)).unwrap_or(u32::MAX),
+            reason: failure.reason.clone().unwrap_or_default(),
+        })
+    }
+
+    /// Returns the rules for a turn that starts at `seq_num`, or `None` if it must wait for a delay or a commit.
+    pub(super) fn retry_of(&self, stream: &Stream, seq_num: u64) -> Option<Retry> {
+        let Some(failure) = self.by_stream.get(&stream.id) else { return Some(Retry::default()) };
+        let is_probe = failure.losses_count >= 2;
+        let awaits_commit = (is_probe && seq_num > stream.committed_by(self.consumer))
+            || failure.fence.is_some_and(|fence| seq_num >= fence);
+        if awaits_commit || failure.retry_at_us.is_some() {
+            return None;
+        }
+        let failures_count = if seq_num == failure.seq_num { failure.attempts } else { 0 };
+        // A handler that gives up after several attempts must not discard other records with the bad one.
+        let is_single = seq_num < failure.single_end || failures_count >= 2;
+        let single_below = is_single.then(|| failure.fence.unwrap_or(u64::MAX));
+        Some(Retry { failures_count, single_below, is_probe })
+    }
+
+    /// Returns true if a commit of this position would skip a failed event.
+    pub(super) fn refuses(&self, position: &StreamPosition) -> bool {
+        let fence = self.by_stream.get(&position.stream).and_then(|failure| failure.fence);
+        planted!(fence.is_some_and(|fence| position.seq_num > fence), FailedRecordSkipped => false)
+    }
+
+    /// Follows a commit, a seek or the deletion of a stream.
+    pub(super) fn review(&mut self, stream: &Stream) {
+        let Some(mut failure) = self.take(stream.id) else { return };
+        let position = stream.position_of(self.consumer).filter(|_| stream.lifecycle == Lifecycle::Active);
+        if let Some(position) = position.filter(|position| !position.invalidates(failure.generation)) {
+            failure.advance_to(position.seq_num);
+            self.put(stream.id, failure);
+        }
+    }
+
+    /// Records a member's report. It is idempotent, apart from restarting the delay.
+    pub(super) fn on_reported(&mut self, now_us: u64, stream: &Stream, event: &FailedEvent) {
+        // The event was in flight when an earlier one failed.
+        if self.refuses(&event.end) || event.end.seq_num <= stream.committed_by(self.consumer) {
+            return;
+        }
+        let reason = self.share(&event.reason);
+        self.change(stream, |failure| {
+            let known_attempts = if failure.seq_num == event.start_seq_num { failure.attempts } else { 0 };
+            failure.seq_num = event.start_seq_num;
+            failure.attempts = known_attempts.max(event.attempt);
+            failure.cause = Some(FailureCause::Reported);
+            failure.reason = reason;
+            failure.single_end = failure.single_end.max(event.end.seq_num);
+            failure.fence = Some(event.end.seq_num);
+            let requested_us = event.delay_ms.map(|delay_ms| u64::from(delay_ms) * 1000);
+            let delay_us = requested_us.unwrap_or_else(|| backoff_us(DELAY_US_MIN, failure.attempts));
+            failure.retry_at_us = Some(now_us + delay_us);
+        });
+    }
+
+    /// Records that the record at the position was not committed in time.
+    pub(super) fn on_timed_out(&mut self, now_us: u64, stream: &Stream) {
+        let committed = stream.committed_by(self.consumer);
+        self.change(stream, |failure| {
+            failure.add_attempt(committed, FailureCause::TimedOut);
+            failure.retry_at_us = Some(now_us + backoff_us(DELAY_US_MIN, failure.attempts));
+        });
+    }
+
+    /// Records the loss of a member that had received the records below `end_seq_num`.
+    pub(super) fn on_member_lost(&mut self, now_us: u64, stream: &Stream, end_seq_num: u64) {
+        let committed = stream.committed_by(self.consumer);
+        self.change(stream, |failure| {
+            failure.add_attempt(committed, FailureCause::MemberLost);
+            failure.losses_count = failure.losses_count.saturating_add(1);
+            failure.suspect_end = failure.suspect_end.max(end_seq_num);
+            if failure.is_culprit() {
+                failure.single_end = failure.single_end.max(end_seq_num);
+                failure.retry_at_us = Some(now_us + backoff_us(CULPRIT_DELAY_US_MIN, failure.losses_count - 2));
+            }
+        });
+    }
+
+    /// Records that a session could not read a stream from `seq_num` on.
+    pub(super) fn on_unreadable(&mut self, now_us: u64, stream: &Stream, seq_num: u64, reason: &FailureReason) {
+        let reason = self.share(reason);
+        self.change(stream, |failure| {
+            if failure.attempts == 0 {
+                failure.seq_num = seq_num;
+            }
+            failure.failed_reads_count = failure.failed_reads_count.saturating_add(1);
+            failure.reason = reason;
+            let delay_us = backoff_us(DELAY_US_MIN, failure.failed_reads_count).min(UNREADABLE_DELAY_US_MAX);
+            failure.retry_at_us = failure.retry_at_us.max(Some(now_us + delay_us));
+        });
+    }
+
+    /// Records that a session has read a stream.
+    pub(super) fn on_read(&mut self, stream: &Stream) {
+        if self.by_stream.get(&stream.id).is_some_and(|failure| failure.failed_reads_count > 0) {
+            self.change(stream, |failure| {
+                failure.failed_reads_count = 0;
+                failure.reason = None;
+            });
+            self.review(stream);
+        }
+    }
+
+    /// Returns the time in microseconds at which the next delay ends.
+    pub(super) fn next_retry_us(&self) -> Option<u64> {
+        self.delays.first().map(|(at_us, _)| *at_us)
+    }
+
+    /// Ends the earliest delay if it is over, and returns its stream. `attended_us` is the time since which the
+    /// consumer has had members.
+    ///
+    /// A supervisor may restart members more slowly than any delay ends. A stream that kills them therefore also waits
+    /// until they have had time for the other streams.
+    pub(super) fn end_delay(&mut self, now_us: u64, attended_us: u64) -> Option<StreamId> {
+        let (_, stream) = self.delays.first().copied().filter(|(at_us, _)| *at_us <= now_us)?;
+        let mut failure = self.take(stream).expect("a delay belongs to an entry");
+        let earliest_us = attended_us + CULPRIT_WAIT_US;
+        failure.retry_at_us = (failure.is_culprit() && now_us < earliest_us).then_some(earliest_us);
+        self.put(stream, failure);
+        Some(stream)
+    }
+
+    /// Changes or creates the entry of a stream, if the consumer is behind on it.
+    fn change(&mut self, stream: &Stream, change: impl FnOnce(&mut Failure)) {
+        let Some(position) = stream.position_of(self.consumer) else { return };
+        let new = || Failure { generation: position.generation, seq_num: position.seq_num, ..Failure::default() };
+        let mut failure = self.take(stream.id).unwrap_or_else(new);
+        change(&mut failure);
+        self.put(stream.id, failure);
+    }
+
+    fn take(&mut self, stream: StreamId) -> Option<Failure> {
+        let failure = self.by_stream.remove(&stream)?;
+        self.failing_count -= u64::from(failure.is_failing());
+        if let Some(at_us) = failure.retry_at_us {
+            self.delays.remove(&(at_us, stream));
+        }
+        Some(failure)
+    }
+
+    /// Stores an entry, unless it has no effect.
+    fn put(&mut self, stream: StreamId, failure: Failure) {
+        if failure.has_effect() {
+            self.failing_count += u64::from(failure.is_failing());
+            self.delays.extend(failure.retry_at_us.map(|at_us| (at_us, stream)));
+            self.by_stream.insert(stream, failure);
+        }
+    }
+
+    /// Returns the shared copy of a reason, or `None` if there are too many distinct ones.
+    fn share(&mut self, reason: &FailureReason) -> Option<FailureReason> {
+        if !self.reasons.contains(reason) {
+            self.reasons.retain(FailureReason::is_shared);
+            if self.reasons.len() < REASONS_MAX {
+                self.reasons.insert(FailureReason::new(reason.as_str()));
+            }
+        }
+        self.reasons.get(reason).cloned()
+    }
+}
+
+impl Failure {
+    /// Returns false after a single lost member, which is an ordinary crash, and while a retry makes progress.
+    fn is_failing(&self) -> bool {
+        let is_first_loss = self.cause == Some(FailureCause::MemberLost) && self.attempts == 1 && !self.is_culprit();
+        self.failed_reads_count > 0 || (self.attempts > 0 && !is_first_loss)
+    }
+
+    /// Returns true if a member was lost during a probe of this stream.
+    const fn is_culprit(&self) -> bool {
+        self.losses_count >= 3
+    }
+
+    const fn has_effect(&self) -> bool {
+        self.attempts > 0 || self.failed_reads_count > 0 || self.losses_count > 0 || self.seq_num < self.single_end
+    }
+
+    fn add_attempt(&mut self, seq_num: u64, cause: FailureCause) {
+        self.attempts = if self.seq_num == seq_num { self.attempts.saturating_add(1) } else { 1 };
+        self.seq_num = seq_num;
+        self.cause = Some(cause);
+        self.reason = None;
+    }
+
+    /// Forgets whatever concerns only the records below `committed`.
+    fn advance_to(&mut self, committed: u64) {
+        if committed <= self.seq_num {
+            return;
+        }
+        // The record that kills members need not be the first that they have received.
+        let is_suspect = self.losses_count >= 2 && committed < self.suspect_end;
+        *self = Self {
+            generation: self.generation,
+            seq_num: committed,
+            losses_count: if is_suspect { self.losses_count } else { 0 },
+            suspect_end: self.suspect_end,
+            single_end: self.single_end,
+            fence: self.fence.filter(|fence| committed < *fence),
+            ..Self::default()
+        };
+    }
+}
+
+/// Returns the delay after the failure with this number, counting from 1.
+fn backoff_us(first_us: u64, failures_count: u32) -> u64 {
+    (first_us << failures_count.saturating_sub(1).min(16)).min(DELAY_US_MAX)
+}
+
+const DELAY_US_MIN: u64 = 1_000_000;
+const DELAY_US_MAX: u64 = 300_000_000;
+/// A failed read costs little, and the stream should continue soon after a repair.
+const UNREADABLE_DELAY_US_MAX: u64 = 30_000_000;
+/// Each further attempt of a stream that kills members interrupts all other streams, so its delay starts longer.
+const CULPRIT_DELAY_US_MIN: u64 = 30_000_000;
+/// The time for which a consumer must have had members before such a stream is retried.
+const CULPRIT_WAIT_US: u64 = 10_000_000;
+/// The distinct reasons of one consumer in one group. Further failures are recorded without theirs.
+const REASONS_MAX: usize = 64;
