@@ -541,12 +541,16 @@ groups:
           max by (basin, consumer) (millrace_consumer_deleted_records_total{job="millrace"})
           > max by (basin, consumer)
           (max_over_time(millrace_consumer_deleted_records_total{job="millrace"}[1h] offset 1h))
+          or max by (basin, consumer) (millrace_consumer_trimmed_records_total{job="millrace"})
+          > max by (basin, consumer)
+          (max_over_time(millrace_consumer_trimmed_records_total{job="millrace"}[1h] offset 1h))
         labels: {severity: warning}
         annotations:
           summary: "Consumer {{ $labels.consumer }} in basin {{ $labels.basin }} has lost records"
           description: >-
-            Streams were deleted before the consumer had committed their records. If `delete_on_empty` deleted them,
-            raise their retention, or keep the consumer running.
+            Records were trimmed, expired or deleted with their streams before the consumer had processed them.
+            `millrace consumer describe` shows how many. Raise the retention of the streams, keep the consumer running,
+            or add members.
 
   - name: millrace-kafka
     rules:

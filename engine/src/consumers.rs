@@ -6,7 +6,10 @@
 //! ```text
 //! key    kind u8 | basin u64 (big-endian) | consumer u64 (big-endian)
 //! value  state u8 (0x81 scanning, 0x82 active, 0x83 removing) | prefix bytes | holder u32 | deleted records u64
+//!        | [trimmed records u64 | seek claim u64]
 //! ```
+//!
+//! The bit 0x40 of the state announces the last two fields, which are omitted while both are 0.
 //!
 //! In a value of version 0.5.0, the state lacks the highest bit, and the prefix is the last field.
 
@@ -35,11 +38,15 @@ pub struct Installation {
     pub holder: Holder,
     /// The number of uncommitted records that were deleted with their streams.
     pub deleted_records: u64,
+    /// The number of records that were trimmed or expired before a member had received them.
+    pub trimmed_records: u64,
+    /// The highest claim with which a seek has fenced the group. Seeks with a lower one are refused.
+    pub seek_claim: u64,
 }
 
 impl Installation {
     pub(crate) const fn new(state: InstallState, prefix: NamePrefix, holder: Holder) -> Self {
-        Self { state, prefix, holder, deleted_records: 0 }
+        Self { state, prefix, holder, deleted_records: 0, trimmed_records: 0, seek_claim: 0 }
     }
 
     pub(crate) fn encode(&self, w: &mut Writer) {
@@ -48,22 +55,33 @@ impl Installation {
             InstallState::Active => 2,
             InstallState::Removing => 3,
         };
-        w.u8(state | HAS_COUNTS).bytes(self.prefix.as_str().as_bytes()).u32(self.holder.0).u64(self.deleted_records);
+        let is_extended = self.trimmed_records > 0 || self.seek_claim > 0;
+        let flags = if is_extended { HAS_COUNTS | IS_EXTENDED } else { HAS_COUNTS };
+        w.u8(state | flags).bytes(self.prefix.as_str().as_bytes()).u32(self.holder.0).u64(self.deleted_records);
+        if is_extended {
+            w.u64(self.trimmed_records).u64(self.seek_claim);
+        }
     }
 
     pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let tag = r.u8()?;
-        let state = match tag & !HAS_COUNTS {
+        let state = match tag & !(HAS_COUNTS | IS_EXTENDED) {
             1 => InstallState::Scanning,
             2 => InstallState::Active,
             3 => InstallState::Removing,
             _ => return Err(Malformed),
         };
         let prefix = NamePrefix::of_stream(r.str()?).map_err(|_| Malformed)?;
-        if tag & HAS_COUNTS == 0 {
-            return Ok(Self::new(state, prefix, Holder::ANONYMOUS));
+        let mut installation = Self::new(state, prefix, Holder::ANONYMOUS);
+        if tag & HAS_COUNTS != 0 {
+            installation.holder = Holder(r.u32()?);
+            installation.deleted_records = r.u64()?;
         }
-        Ok(Self { state, prefix, holder: Holder(r.u32()?), deleted_records: r.u64()? })
+        if tag & IS_EXTENDED != 0 {
+            installation.trimmed_records = r.u64()?;
+            installation.seek_claim = r.u64()?;
+        }
+        Ok(installation)
     }
 }
 
@@ -193,3 +211,5 @@ fn consumer_of(key: &[u8]) -> Option<ConsumerKey> {
 
 /// The bit of the state that announces the fields after the prefix.
 const HAS_COUNTS: u8 = 0x80;
+/// The bit of the state that announces the fields after the deleted records.
+const IS_EXTENDED: u8 = 0x40;

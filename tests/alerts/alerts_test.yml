@@ -385,11 +385,16 @@ tests:
         values: "0x100 7x30"
       - series: 'millrace_consumer_deleted_records_total{job="millrace",instance="a",basin="b",consumer="old"}'
         values: "0x10 7x120"
+      - series: 'millrace_consumer_trimmed_records_total{job="millrace",instance="a",basin="b",consumer="overtaken"}'
+        values: "0x100 7x30"
+      - series: 'millrace_consumer_trimmed_records_total{job="millrace",instance="a",basin="b",consumer="old"}'
+        values: "0x10 7x120"
     promql_expr_test:
       - expr: 'count by (alertname, consumer) (ALERTS{alertstate="firing"})'
         eval_time: 120m
         exp_samples:
           - {labels: '{alertname="MillraceNamedConsumerLostRecords", consumer="recent"}', value: 1}
+          - {labels: '{alertname="MillraceNamedConsumerLostRecords", consumer="overtaken"}', value: 1}
 
   - name: only a transaction that outlives the maximum timeout raises an alert
     interval: 1m

@@ -128,6 +128,13 @@ def test_trimmed_records_are_reported_with_a_cursor(trimmed_basin):
     assert lag(basin)["records_behind"] == 2, "the last record and the trim command"
 
 
+def test_expired_records_count_as_lost_without_a_member(basin):
+    create_consumer(basin)
+    assert basin.stream("s").send("PUT", "", {"retention_policy": {"age": 1}}).status == 201
+    append(basin, "s", "0", "1", "2")
+    wait_until(lambda: lag(basin)["trimmed_records"] == 3, "the records expire")
+
+
 def test_a_recreated_stream_has_a_new_id_and_ignores_old_cursors(basin):
     create_consumer(basin)
     with Subscription(basin, consumer="c") as session:

@@ -266,6 +266,8 @@ struct LagJson {
     oldest_age_secs: u32,
     /// The number of uncommitted records that were deleted with their streams, since the consumer was created.
     deleted_records: u64,
+    /// The number of records that were trimmed or expired before a member had received them, since then.
+    trimmed_records: u64,
     /// The number of members.
     member_count: u32,
     /// True if some streams are unavailable. The other fields do not include them.
@@ -290,6 +292,7 @@ fn put_lag<S: Serializer>(lag: &Option<ConsumerLag>, to: S) -> Result<S::Ok, S::
         records_behind: lag.records_behind,
         oldest_age_secs: lag.oldest_age_s,
         deleted_records: lag.deleted_records,
+        trimmed_records: lag.trimmed_records,
         member_count: lag.members_count,
         partial: lag.is_partial,
     };

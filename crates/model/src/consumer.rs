@@ -176,6 +176,8 @@ pub struct ConsumerLag {
     pub oldest_age_s: u32,
     /// The number of uncommitted records that were deleted with their streams, since the consumer's creation.
     pub deleted_records: u64,
+    /// The number of records that were trimmed or expired before a member had received them, since then.
+    pub trimmed_records: u64,
     /// The number of streams whose delivery has failed, and has not succeeded since.
     pub failing_streams: u64,
     /// The number of members.
@@ -191,6 +193,7 @@ impl ConsumerLag {
         records_behind: 0,
         oldest_age_s: 0,
         deleted_records: 0,
+        trimmed_records: 0,
         failing_streams: 0,
         members_count: 0,
         is_partial: true,
@@ -202,6 +205,7 @@ impl ConsumerLag {
         self.records_behind = self.records_behind.saturating_add(other.records_behind);
         self.oldest_age_s = self.oldest_age_s.max(other.oldest_age_s);
         self.deleted_records = self.deleted_records.saturating_add(other.deleted_records);
+        self.trimmed_records = self.trimmed_records.saturating_add(other.trimmed_records);
         self.failing_streams = self.failing_streams.saturating_add(other.failing_streams);
         self.members_count = self.members_count.max(other.members_count);
         self.is_partial |= other.is_partial;

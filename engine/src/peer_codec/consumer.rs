@@ -44,7 +44,16 @@ choices!(Expiry { 1 Replaced; 2 Silent; });
 choices!(InstallState { 1 Scanning; 2 Active; 3 Removing; });
 choices!(StreamSelection { 1 One(name); 2 After(name); });
 fields!(ConsumerKey { basin, id });
-fields!(ConsumerLag { streams_behind, records_behind, oldest_age_s, deleted_records, members_count, is_partial });
+fields!(ConsumerLag {
+    streams_behind,
+    records_behind,
+    oldest_age_s,
+    deleted_records,
+    trimmed_records,
+    failing_streams,
+    members_count,
+    is_partial
+});
 fields!(InstalledConsumer { key, state, lag, is_over_budget });
 fields!(MemberKey { consumer, id });
 fields!(MemberSession { key, session, name, home, commit_timeout_s });

@@ -31,7 +31,7 @@ mod uploads;
 mod usage;
 
 use std::collections::VecDeque;
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
@@ -111,6 +111,8 @@ pub(crate) struct ApplyEffects {
     pub(crate) closed: Vec<StreamId>,
     /// The records of a deleted stream that consumers had not committed, summed over the consumers.
     pub(crate) unread_count: u64,
+    /// The sequence numbers that clients can no longer read. Unlike `trim`, they include expiry and bases.
+    pub(crate) trimmed: Option<(StreamId, Range<u64>)>,
     /// A basin change to publish to the workers.
     pub(crate) published: Option<BasinChange>,
     /// An access token change to publish to the workers.
@@ -254,7 +256,9 @@ impl Group {
         let Some(stream) = self.applied.streams.get_mut(id) else { return };
         let basin = stream.basin;
         let from = stream.trim_point;
+        let first_seq_num = stream.first_seq_num();
         trim(stream);
+        change.trimmed = Some((id, first_seq_num..stream.first_seq_num()));
         change.cold_bytes = stream.cold_bytes_below(from, stream.trim_point);
         let dropped = stream.index.trim(stream.trim_point, stream.tail.seq_num);
         self.applied.streams.usage.subtract(basin, dropped.metered_bytes);
@@ -472,7 +476,11 @@ impl Groups {
         let mut dropped = TrimmedEntries::default();
         let from = stream.trim_point;
         let parts = if op.commands.is_empty() { Vec::new() } else { stream.base_parts().collect() };
+        let first_seq_num = stream.first_seq_num();
         let trimmed = stream.commit(op);
+        // A trim command that removes itself is no loss.
+        let lost_end = if op.end.seq_num - op.first.seq_num == 1 { op.first.seq_num } else { op.end.seq_num };
+        change.trimmed = Some((op.stream, first_seq_num..stream.first_seq_num().min(lost_end)));
         let segment = indexing.geometry.segment(lsn);
         if segment <= indexing.indexed_through {
             stream.index.push_cold(op, segment);

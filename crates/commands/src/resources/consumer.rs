@@ -247,6 +247,9 @@ fn text(consumer: &Value) -> String {
     if lag["deleted_records"] != 0 {
         rows.push(("Lost records", behind(lag, "deleted_records") + ", deleted with their streams before a commit"));
     }
+    if lag["trimmed_records"] != 0 {
+        rows.push(("Lost records", behind(lag, "trimmed_records") + ", trimmed or expired before their delivery"));
+    }
     if lag["partial"] == true {
         rows.push(("Warning", "some streams are unavailable, and are not counted".to_owned()));
     }

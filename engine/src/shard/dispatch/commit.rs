@@ -194,6 +194,7 @@ impl Dispatcher {
                     if step.groups[slot].leader_state.is_some() {
                         step.cx.stats.unread_records_deleted_total += change.unread_count;
                     }
+                    self.count_trimmed(step, slot, &change);
                     self.propagate_change(step, group_id, change);
                     if let ControlOp::CreateStream { id, .. } = &op {
                         // Readers that arrived during the creation will continue, so count the stream as actively read.
@@ -227,6 +228,7 @@ impl Dispatcher {
             indexed_through,
         };
         let change = step.groups.apply_batch(slot, index, op, lsn, indexing);
+        self.count_trimmed(step, slot, &change);
         step.cx.stats.writers_evicted_early_total += step.groups[slot].applied.streams.take_early_evictions();
         let id = step.groups[slot].id;
         let stream = step.groups[slot].applied.streams.get(op.stream);

@@ -13,6 +13,7 @@ use crate::event::{
 };
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::ApplyEffects;
 use crate::shard::groups::consumers::{CONSUMER_CHANGE_BYTES_MAX, CheckedCommit};
 use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::groups::step::Step;
@@ -159,6 +160,14 @@ impl Dispatcher {
         }
     }
 
+    /// Counts the records that the consumers of a group have lost by an applied operation.
+    pub(super) fn count_trimmed(&mut self, step: &mut Step<'_>, slot: GroupSlot, change: &ApplyEffects) {
+        let Some((stream, numbers)) = change.trimmed.as_ref().filter(|(_, numbers)| !numbers.is_empty()) else { return };
+        let received_end = |consumer| self.subscriptions.received_end(slot, consumer, *stream);
+        step.groups[slot].count_trimmed(step.now.mono_us, *stream, numbers, received_end);
+        self.timer.note_consumers(&step.groups[slot], step.now);
+    }
+
     /// Removes the temporary consumers that have lost their sessions or are too far behind, if a search is due.
     pub(super) fn expire_temporary_consumers(&mut self, step: &mut Step<'_>) {
         let now_us = step.now.mono_us;
@@ -198,8 +207,9 @@ impl Dispatcher {
         slots.rotate_left(served_count);
         let mut slices_count = 0;
         for slot in slots.iter().copied() {
+            let is_due = slices_count < SLICES_MAX && step.groups[slot].has_consumer_slice_at(step.now.mono_us);
             // Slices leave the part of a full log that commits need.
-            if slices_count < SLICES_MAX && self.may_stage(step, slot, WritePurpose::Compaction) {
+            if is_due && self.may_stage(step, slot, WritePurpose::Compaction) {
                 step.stage_consumer_slice(slot);
                 self.timer.consumers_group = Some(step.groups[slot].id);
                 slices_count += 1;

@@ -1,5 +1,7 @@
 //! Applies and stages the changes to the consumers of a group, and checks commits. See ADR 0085.
 
+use std::ops::Range;
+
 use model::consumer::{ConsumerId, ConsumerKey};
 use model::planted_bugs::planted;
 use model::{BasinId, StreamId};
@@ -9,7 +11,7 @@ use crate::event::{InstallState, Reply, ReplyTo, StreamPosition};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
-use crate::shard::groups::pending_consumers::SLICE_STREAMS_MAX;
+use crate::shard::groups::pending_consumers::{Losses, SLICE_STREAMS_MAX};
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
@@ -19,6 +21,8 @@ use crate::stream::table::StreamTable;
 
 /// The maximum bytes that one change to a consumer adds to the open extent.
 pub(crate) const CONSUMER_CHANGE_BYTES_MAX: usize = CONTROL_BYTES_MAX + 24 * StreamPosition::PER_COMMIT_MAX;
+/// The time for which a leader collects trimmed records before it logs their number. Trims can be very frequent.
+const TRIM_COUNT_DELAY_US: u64 = 250_000;
 
 impl Group {
     /// Applies a change of entry `index`. A stream's row may already reflect that entry.
@@ -95,22 +99,48 @@ impl Group {
     }
 
     /// Removes the positions of a deleted stream. Returns the records that were not committed, summed over the named
-    /// consumers. Expired records count too, because their consumers can no longer be notified of the loss.
+    /// consumers. Trimmed records do not count, because [`Self::count_trimmed`] has seen them.
     pub(super) fn drop_positions(&mut self, id: StreamId) -> u64 {
         let mut total = 0;
         let mut pending = self.leader_state.as_mut().map(|leader_state| &mut leader_state.pending.consumers);
         self.applied.streams.change_positions(id, |stream, positions| {
             for position in positions.iter().filter(|position| !position.consumer.is_temporary()) {
-                let count = positions.lag_of(position);
+                let count = stream.records_from(position.seq_num.max(stream.first_seq_num()));
                 total += count;
                 if let Some(pending) = &mut pending {
                     let consumer = ConsumerKey { basin: stream.basin, id: position.consumer };
-                    *pending.deleted_records.entry(consumer).or_default() += count;
+                    pending.losses.entry(consumer).or_default().deleted_records += count;
                 }
             }
             positions.retain(|_| false);
         });
         total
+    }
+
+    /// Counts the records that the named consumers have lost by a trim of `numbers`, if this replica leads.
+    ///
+    /// `received_end` returns the sequence number below which a consumer's members have received the records. Those are
+    /// not lost, although a handler may trim them before it commits.
+    pub(crate) fn count_trimmed(
+        &mut self,
+        now_us: u64,
+        id: StreamId,
+        numbers: &Range<u64>,
+        received_end: impl Fn(ConsumerKey) -> u64,
+    ) {
+        let Some(leader_state) = &mut self.leader_state else { return };
+        let Some(stream) = self.applied.streams.get(id) else { return };
+        let Some(positions) = &stream.positions else { return };
+        let installed = self.applied.keyed_rows.consumers();
+        for position in positions.iter().filter(|position| !position.consumer.is_temporary()) {
+            let consumer = ConsumerKey { basin: stream.basin, id: position.consumer };
+            let start = numbers.start.max(position.seq_num).max(received_end(consumer));
+            if start < numbers.end && installed.state_of(consumer) == Some(InstallState::Active) {
+                let first = Losses { due_us: now_us + TRIM_COUNT_DELAY_US, ..Losses::default() };
+                let losses = leader_state.pending.consumers.losses.entry(consumer).or_insert(first);
+                losses.trimmed_records += stream.skipped.records_in(start..numbers.end);
+            }
+        }
     }
 
     /// Returns the state of a consumer including its pending changes, and the index of the entry that a reply about it
@@ -125,20 +155,25 @@ impl Group {
         u32::try_from(self.applied_term).unwrap_or(u32::MAX)
     }
 
-    /// Returns true if this replica leads, and has streams to scan, positions to remove or deleted records to count.
+    /// Returns true if this replica leads, and has streams to scan, positions to remove or lost records to count.
     pub(crate) fn has_unfinished_consumers(&self) -> bool {
+        self.has_consumer_slice_at(u64::MAX)
+    }
+
+    /// Like [`Self::has_unfinished_consumers`], but only for the work that is due at `now_us`.
+    pub(crate) fn has_consumer_slice_at(&self, now_us: u64) -> bool {
         self.leader_state.as_ref().is_some_and(|leader_state| {
-            !leader_state.pending.consumers.deleted_records.is_empty()
+            leader_state.pending.consumers.losses.values().any(|losses| losses.due_us <= now_us)
                 || self.applied.keyed_rows.consumers().next_unfinished(None).is_some()
         })
     }
 
     /// Returns the next slice of a scan or removal, which the caller must stage. Consumers take turns.
-    fn next_consumer_slice(&mut self) -> Option<(ConsumerKey, ConsumerOp)> {
+    fn next_consumer_slice(&mut self, now_us: u64) -> Option<(ConsumerKey, ConsumerOp)> {
         let (pending, applied) = self.pending_and_applied();
         let consumers = applied.keyed_rows.consumers();
         let streams = &applied.streams;
-        if let Some(count) = pending.consumers.next_count(consumers) {
+        if let Some(count) = pending.consumers.next_count(now_us, consumers) {
             return Some(count).filter(|(consumer, _)| !pending.streams.is_dropping(consumer.basin));
         }
         let consumer = consumers.next_unfinished(pending.consumers.last)?;
@@ -188,7 +223,7 @@ impl Step<'_> {
     /// Stages one slice of the scans and removals of a group that this node leads.
     pub(crate) fn stage_consumer_slice(&mut self, slot: GroupSlot) {
         self.cx.work.add(SLICE_STREAMS_MAX as u64 * POSITION_COST);
-        let slice = self.groups[slot].next_consumer_slice();
+        let slice = self.groups[slot].next_consumer_slice(self.now.mono_us);
         let is_empty = |change: &ConsumerOp| matches!(change, ConsumerOp::Rewind(ids) if ids.is_empty());
         if let Some((consumer, change)) = slice.filter(|(_, change)| !is_empty(change)) {
             self.stage_consumer_change(slot, consumer, change, None);

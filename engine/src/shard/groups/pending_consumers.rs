@@ -23,12 +23,21 @@ pub(crate) struct PendingConsumers {
     pub(super) removed_to: BTreeMap<ConsumerKey, u32>,
     /// The consumer that got the last slice.
     pub(super) last: Option<ConsumerKey>,
-    /// The uncommitted records that were deleted with their streams, and that the consumers' rows do not count yet.
-    pub(super) deleted_records: BTreeMap<ConsumerKey, u64>,
+    /// The lost records that the consumers' rows do not count yet.
+    pub(super) losses: BTreeMap<ConsumerKey, Losses>,
     /// The temporary consumers whose installations are staged.
     pub(super) installing: BTreeMap<ConsumerKey, Installation>,
     /// The last time at which each temporary consumer was known to have its session, in microseconds.
     pub(super) attended_us: BTreeMap<ConsumerKey, u64>,
+}
+
+/// Records that one consumer has lost.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    pub(super) deleted_records: u64,
+    pub(super) trimmed_records: u64,
+    /// The time from which they may be logged, in microseconds.
+    pub(super) due_us: u64,
 }
 
 impl PendingConsumers {
@@ -61,16 +70,17 @@ impl PendingConsumers {
         ConsumerOp::Commit(page)
     }
 
-    /// Returns the change that adds deleted records to the row of an active consumer, if one is due. It has the new
+    /// Returns the change that adds lost records to the row of an active consumer, if one is due. It has the new
     /// total, so replaying it is harmless.
-    pub(super) fn next_count(&mut self, installed: &Installations) -> Option<(ConsumerKey, ConsumerOp)> {
-        self.deleted_records.retain(|consumer, _| installed.get(*consumer).is_some());
-        let is_due = |consumer: &ConsumerKey, _: &mut u64| {
-            installed.state_of(*consumer) == Some(InstallState::Active) && !self.states.contains_key(consumer)
+    pub(super) fn next_count(&mut self, now_us: u64, installed: &Installations) -> Option<(ConsumerKey, ConsumerOp)> {
+        self.losses.retain(|consumer, _| installed.get(*consumer).is_some());
+        let is_due = |consumer: &ConsumerKey, losses: &mut Losses| {
+            losses.due_us <= now_us && installed.state_of(*consumer) == Some(InstallState::Active) && !self.states.contains_key(consumer)
         };
-        let (consumer, count) = self.deleted_records.extract_if(.., is_due).next()?;
+        let (consumer, losses) = self.losses.extract_if(.., is_due).next()?;
         let mut installation = installed.get(consumer)?.clone();
-        installation.deleted_records = installation.deleted_records.saturating_add(count);
+        installation.deleted_records = installation.deleted_records.saturating_add(losses.deleted_records);
+        installation.trimmed_records = installation.trimmed_records.saturating_add(losses.trimmed_records);
         Some((consumer, ConsumerOp::Update(Some(installation))))
     }
 }

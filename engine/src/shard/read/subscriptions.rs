@@ -136,6 +136,11 @@ impl Subscriptions {
         self.consumers.get(&(slot, consumer))?.member_with(stream)
     }
 
+    /// Returns the sequence number below which a member has received the uncommitted records of a stream, or 0.
+    pub(crate) fn received_end(&self, slot: GroupSlot, consumer: ConsumerKey, stream: StreamId) -> u64 {
+        self.consumers.get(&(slot, consumer)).map_or(0, |members| members.received_end(stream))
+    }
+
     /// Ends the reported turns, and replies with new ones as soon as there are any.
     pub(crate) fn poll(&mut self, step: &mut Step<'_>, slot: GroupSlot, to: ReplyTo, poll: &TurnPoll) {
         let member = poll.member;

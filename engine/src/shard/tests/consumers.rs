@@ -1,6 +1,7 @@
 //! Consumers and subscriptions in one group: positions, commits, turns and lag.
 
 mod durability;
+mod losses;
 mod members;
 mod seeks;
 mod skips;

@@ -239,8 +239,10 @@ pub(crate) fn needs_prompt_catalog(op: &ControlOp, is_requested: bool, is_upload
         // Expired records expire again after a restore, but those that were never uploaded leave a gap.
         is_requested || !is_uploaded
     } else if let ControlOp::ChangeConsumer(consumer, change) = op {
+        // Retention can raise the count of an abandoned consumer all the time.
+        let is_count = !is_requested && matches!(change, ConsumerOp::Update(Some(it)) if it.trimmed_records > 0);
         // A restore that loses a commit only delivers records again, and it ends every unnamed subscription.
-        !consumer.id.is_temporary() && !matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Rewind(_))
+        !consumer.id.is_temporary() && !is_count && !matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Rewind(_))
     } else {
         !matches!(op, ControlOp::Origin { .. } | ControlOp::Reconfigure(_) | ControlOp::ChangeLineage(_))
     }

@@ -141,6 +141,8 @@ catalog! {
         "Members that share the streams of a named consumer.";
     CONSUMER_DELETED_RECORDS_TOTAL: Counter "millrace_consumer_deleted_records_total" ["basin", "consumer"]
         "Records that a named consumer had not committed when their stream was deleted, also by `delete_on_empty`.";
+    CONSUMER_TRIMMED_RECORDS_TOTAL: Counter "millrace_consumer_trimmed_records_total" ["basin", "consumer"]
+        "Records that were trimmed or expired before a member of a named consumer had received them.";
     CONSUMER_LAG_PARTIAL: Gauge "millrace_consumer_lag_partial" ["basin", "consumer"]
         "1 if some streams of a named consumer are unavailable, so that its other metrics omit them. Otherwise 0.";
 

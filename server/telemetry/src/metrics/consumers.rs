@@ -50,6 +50,8 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, samples: &[Arc<Vec<ConsumerSam
     page.family(&catalog::CONSUMER_LAG_PARTIAL, series(|lag| u64::from(lag.is_partial)))?;
     // A partial sum would look like a reset of the counter.
     let complete = consumers.clone().filter(|consumer| !consumer.lag.is_partial);
+    let trimmed = complete.clone().map(|it| ([it.basin.as_str(), it.name.as_str()], it.lag.trimmed_records));
+    page.family(&catalog::CONSUMER_TRIMMED_RECORDS_TOTAL, trimmed)?;
     let deleted = complete.map(|it| ([it.basin.as_str(), it.name.as_str()], it.lag.deleted_records));
     page.family(&catalog::CONSUMER_DELETED_RECORDS_TOTAL, deleted)
 }

@@ -95,6 +95,7 @@ impl Dispatcher {
             records_behind: streams.records_behind(consumer.id),
             oldest_age_s: since_s.map_or(0, |since_s| seconds(wall_ms).saturating_sub(since_s)),
             deleted_records: installation.deleted_records,
+            trimmed_records: installation.trimmed_records,
             members_count: u32::try_from(self.subscriptions.members_count(group.slot, consumer)).unwrap_or(u32::MAX),
             is_partial: false,
         }

@@ -89,6 +89,11 @@ impl Assignment {
         holder.or_else(|| self.candidates.iter().max_by_key(|it| self.rank(it, stream))).map(|it| it.member)
     }
 
+    /// Returns the sequence number below which the holder of a stream has received its records, or 0.
+    pub(super) fn received_end(&self, stream: StreamId) -> u64 {
+        self.hold_of(stream).map_or(0, |(hold, _)| hold.end_seq_num)
+    }
+
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         match planted!(self.hold_of(stream), StreamHasTwoMembers => None::<(Hold, &Candidate)>) {

@@ -112,6 +112,10 @@ impl Members {
         self.assignment.member_with(stream)
     }
 
+    pub(super) fn received_end(&self, stream: StreamId) -> u64 {
+        self.assignment.received_end(stream)
+    }
+
     pub(super) fn statuses(&self) -> Vec<MemberStatus> {
         let status = |(id, member): (&MemberId, &Member)| MemberStatus {
             id: *id,
