@@ -103,6 +103,13 @@ def lag(basin, name="c"):
     return describe(basin, name)["lag"]
 
 
+def seek(basin, name="c", **fields):
+    """Returns the response to a seek. It names the current revision, unless `fields` has one or the server has none."""
+    path = f"/consumers/{raw_http.segment(name)}"
+    current = {key: value for key, value in basin.send("GET", path).json().items() if key == "revision"}
+    return basin.send("POST", path + "/seek", current | fields)
+
+
 def members_of(basin, name="c"):
     return describe(basin, name)["members"]
 

@@ -24,7 +24,7 @@ pub use self::compaction::{
 };
 pub use self::consumer::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, InstalledConsumer, MemberKey, MemberSession,
-    StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
+    SeekPage, StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

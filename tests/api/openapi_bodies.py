@@ -184,6 +184,17 @@ def grant_bodies():
     yield from ({"grant": grant}, {}, [])
 
 
+def seek_bodies(basin):
+    """Yields each body just before it is sent, because a seek changes the revision."""
+    stream = basin.create_stream(name="committed/empty").name
+    targets = [{"to": to} for to in ("now", "earliest", "later", None)] + [{"timestamp": at} for at in (0, -1, "1")]
+    targets += [{"stream": stream, "seq_num": 0, "if_position": position} for position in (0, None, -1)]
+    targets += [{"seq_num": 0}, {"to": "now", "if_position": 0}, {"to": "now", "revision": None}]
+    for target in [*targets, {"to": "now", "timestamp": 1}, {"stream": stream, "to": "now", "seq_num": 0}, {}]:
+        yield {"revision": basin.send("GET", "/consumers/committer").json()["revision"]} | target
+    yield from ({"to": "now"}, None)
+
+
 def consumer_bodies():
     """The prefixes are disjoint, because only a few consumers may match one name."""
     for name in (None, 5, "", ".", "..", "a\nb", "\u0085", "a/b c", "x" * 128, "x" * 129):
@@ -350,8 +361,7 @@ def body_cases(account):
     assert basin.send("POST", "/consumers", {"consumer": "committer", "prefix": "committed/"}).status == 201
     commits = [{"cursors": cursors} for cursors in ([], None, "", [5], [""] * 1001)]
     yield "POST", "/consumers/committer/commit", [*commits, {"cursors": [], "unknown": 1}, {}, [], None], basin_header
-    seeks = [{"to": to} for to in ("now", "earliest", "later", None)] + [{"timestamp": at} for at in (0, -1, "1")]
-    yield "POST", "/consumers/committer/seek", [*seeks, {"to": "now", "timestamp": 1}, {}, None], basin_header
+    yield "POST", "/consumers/committer/seek", seek_bodies(basin), basin_header
     yield "POST", "/grants", list(grant_bodies()), {}
     yield "PUT", "/rate-limits?principal=" + raw_http.unique("principal"), list(rate_limit_bodies()), {}
     yield "POST", "/admin/kafka/topics", list(topic_bodies()), basin_header

@@ -9,6 +9,7 @@ import raw_http
 from millrace_cluster import Cluster
 from millrace_process import Millrace, wait_until
 from raw_http import Basin, segment
+from raw_subscription import seek
 from test_access_tokens import ROOT, TokenClient, assert_error, new_client
 from test_grants import grant, new_root, remove, user
 
@@ -55,7 +56,7 @@ def await_lag(client, name, streams, records):
 def test_a_consumer_is_behind_on_the_records_under_its_prefix_since_its_start(root):
     root.stream("rooms/old").append("a", "b")
     created = create(root, "now", prefix="rooms/")
-    assert created.status == 201 and set(created.json()) == {"name", "prefix", "start", "created_at"}, created
+    assert created.status == 201 and set(created.json()) == {"name", "prefix", "start", "created_at", "revision"}
     assert create(root, "earliest", prefix="rooms/", start="earliest").status == 201
     root.stream("rooms/new").append("c")
     root.stream("other").append("d")
@@ -125,7 +126,8 @@ def test_a_creation_needs_the_whole_prefix_and_a_listing_shows_only_permitted_na
     [("POST", "/seek", {"to": "earliest"}, "read"), ("GET", "/streams", None, "list-streams")],
 )
 def test_a_seek_and_a_listing_of_streams_need_the_whole_prefix(root, method, path, body, on_streams):
-    assert create(root, "c", prefix="rooms/").status == 201
+    revision = create(root, "c", prefix="rooms/").json()["revision"]
+    body = body and body | {"revision": revision}
     client = user(root)
     grant(root, client.principal, "manage-consumers", consumers="")
     grant(root, client.principal, on_streams, streams="rooms/a")
@@ -219,11 +221,13 @@ def test_the_audit_log_has_each_creation_seek_and_deletion_once(server, root):
 
     for prefix in ("a/", "a/", "b/"):
         create(root, "c", prefix=prefix)
-    root.send("POST", "/consumers/c/seek", {"timestamp": 7})
+    root.stream("a/1").append("x")
+    skip = {"stream": "a/1", "seq_num": 1, "if_position": 0}
+    assert seek(root, **skip).status == 200
     delete(root, "c")
     created, moved, deleted = wait_until(changes, "the deletion is recorded")
     assert (created["operation"], created["details"]) == ("create-consumer", {"prefix": "a/", "start": "now"})
-    assert (moved["operation"], moved["details"]["timestamp"]) == ("seek-consumer", 7)
+    assert (moved["operation"], moved["details"]) == ("seek-consumer", skip)
     assert (deleted["consumer"], deleted["principal"]) == ("c", "root")
 
 

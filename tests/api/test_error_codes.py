@@ -54,6 +54,7 @@ STATUSES = {
     "request_timeout": 408,
     "resource_already_exists": 409,
     "schema_not_found": 404,
+    "seek_conflict": 412,
     "server_draining": 503,
     "session_expired": 409,
     "storage": 500,
@@ -236,7 +237,14 @@ def member_not_found(account):
     return basin.send("POST", "/consumers/c/commit", {"cursors": [], "member_id": "0" * 32})
 
 
+def seek_conflict(account):
+    basin = account.create_basin()
+    create_consumer(basin)
+    return basin.send("POST", "/consumers/c/seek", {"to": "now", "revision": 0})
+
+
 TRIGGERS = [
+    seek_conflict,
     session_expired,
     member_not_found,
     access_token_not_found,

@@ -268,14 +268,18 @@ def test_consumers(server, api, get, refusal):
         "prefix": "rooms/",
         "start": "earliest",
         "created_at": created.created_at,
+        "revision": created.revision,
     }
     eventually_same(lambda: api.GetConsumer(consumer=name).consumer, lambda: get(f"/consumers/{segment(name)}"))
     eventually_same(lambda: api.ListConsumers(prefix=name), lambda: get(f"/consumers?prefix={segment(name)}"))
     room = unique("rooms/")
     api.CreateStream(stream=room)
     assert TokenClient(server.target, BASIN, ROOT).stream(room).append("a", "b").status == 200
-    assert api.SeekConsumer(consumer=name, stream=room, to="CONSUMER_START_NOW").stream_count == 1
-    assert api.SeekConsumer(consumer=name, stream=room, timestamp=0).stream_count == 1
+    for target in ({"to": "CONSUMER_START_NOW"}, {"timestamp": 0}, {"seq_num": 0, "if_position": 0}):
+        revision = api.GetConsumer(consumer=name).consumer.revision
+        assert api.SeekConsumer(consumer=name, stream=room, revision=revision, **target).stream_count == 1
+    repeated = {"consumer": name, "revision": revision, "timestamp": 0}
+    assert refusal(Code.FAILED_PRECONDITION, api.SeekConsumer, **repeated)[0] == "seek_conflict"
     behind = {stream.name: stream.records_behind for stream in api.ListConsumerStreams(consumer=name).streams}
     assert behind[room] == 2
     api.DeleteConsumer(consumer=name)

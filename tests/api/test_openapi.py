@@ -165,10 +165,11 @@ def call_consumers(account):
     basin = account.create_basin()
     basin.send("POST", "/consumers", {"consumer": "c", "prefix": "a/", "start": "earliest"})
     assert basin.send("GET", "/consumers").json()["consumers"]
-    basin.send("GET", "/consumers/c")
+    revision = basin.send("GET", "/consumers/c").json()["revision"]
     basin.create_stream(name="a/1").append("x")
     basin.send("GET", "/consumers/c/streams")
-    basin.send("POST", "/consumers/c/seek", {"to": "now"})
+    for status in (200, 412):
+        assert basin.send("POST", "/consumers/c/seek", {"to": "now", "revision": revision}).status == status
     basin.send("DELETE", "/consumers/c")
 
 

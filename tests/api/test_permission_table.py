@@ -135,7 +135,7 @@ HTTP = [
     row("GET /v1/consumers/absent", consumer("consume manage-consumers")),
     row("DELETE /v1/consumers/absent", consumer("manage-consumers")),
     row("GET /v1/consumers/absent/streams", consumer("consume manage-consumers")),
-    row("POST /v1/consumers/absent/seek", consumer("manage-consumers"), body={"to": "now"}),
+    row("POST /v1/consumers/absent/seek", consumer("manage-consumers"), body={"to": "now", "revision": 1}),
     row("POST /v1/consumers/absent/commit", consumer("consume"), body={"cursors": []}),
     # A permitted session would not end. test_subscriptions.py and test_consumers.py check the permissions on prefixes.
     row("GET /v1/subscription?consumer=absent", Need("read", BASIN), consumer("consume")),
@@ -230,7 +230,7 @@ CONTROL_RPCS = [
     like("POST /v1/consumers", "CreateConsumer", consumer="new", prefix="rooms/"),
     like("GET /v1/consumers/absent", "GetConsumer", consumer="absent"),
     like("GET /v1/consumers/absent/streams", "ListConsumerStreams", consumer="absent"),
-    like("POST /v1/consumers/absent/seek", "SeekConsumer", consumer="absent", timestamp=1),
+    like("POST /v1/consumers/absent/seek", "SeekConsumer", consumer="absent", timestamp=1, revision=1),
     like("DELETE /v1/consumers/absent", "DeleteConsumer", consumer="absent"),
     like("GET /v1/access-tokens", "ListAccessTokens"),
     like("POST /v1/access-tokens", "IssueAccessToken", id="someone", scope=HARMLESS),

@@ -3,7 +3,7 @@
 import pytest
 
 from millrace_process import wait_until
-from raw_subscription import Subscription, commit, create_consumer, lag
+from raw_subscription import Subscription, commit, create_consumer, describe, lag, seek
 
 pytestmark = pytest.mark.millrace_only
 
@@ -17,10 +17,6 @@ def basin(account):
         assert basin.stream(name).append_records(records).status == 200
     create_consumer(basin, prefix="rooms/")
     return basin
-
-
-def seek(basin, **target):
-    return basin.send("POST", "/consumers/c/seek", target)
 
 
 def positions(basin, query=""):
@@ -54,8 +50,10 @@ def test_the_streams_furthest_behind_come_first_with_their_members(basin):
         ({"timestamp": 15}, [("rooms/a", 1, 3), ("rooms/b", 1, 2)]),
         ({"timestamp": 2**50}, []),
         ({"timestamp": 30, "stream": "rooms/b"}, [("rooms/a", 3, 1), ("rooms/b", 2, 1)]),
+        ({"seq_num": 1, "stream": "rooms/a"}, [("rooms/a", 1, 3)]),
+        ({"seq_num": 4, "stream": "rooms/a", "if_position": 3}, []),
     ],
-    ids=["earliest", "now", "time", "future", "one stream"],
+    ids=["earliest", "now", "time", "future", "one stream", "sequence number", "condition"],
 )
 def test_a_seek_sets_positions(basin, body, expected):
     assert basin.stream("rooms/a").append("uncommitted").status == 200
@@ -82,6 +80,26 @@ def test_a_running_member_replays_and_its_earlier_cursor_cannot_undo_the_seek(ba
 def test_an_invalid_seek_moves_nothing(basin):
     for target in ({}, {"to": "now", "timestamp": 1}, {"to": "earliest", "stream": "other"}):
         assert seek(basin, **target).code == "invalid", target
+    for target in ({"seq_num": 0}, {"to": "earliest", "if_position": 3}, {"to": "earliest", "revision": None}):
+        assert seek(basin, **target).code == "invalid", target
+    assert "tail, which is 3" in seek(basin, seq_num=4, stream="rooms/a").json()["message"]
     assert seek(basin, to="yesterday").status in (400, 422)
     assert seek(basin, to="earliest", stream="rooms/absent").code == "stream_not_found"
     assert positions(basin) == []
+
+
+def test_a_seek_that_arrives_after_a_later_one_skips_nothing(basin):
+    revision = describe(basin, "c")["revision"]
+    assert seek(basin, to="now", revision=revision).status == 200
+    assert basin.stream("rooms/a").append("later").status == 200
+    assert seek(basin, to="now", revision=revision).code == "seek_conflict"
+    assert positions(basin) == [("rooms/a", 3, 1)]
+
+
+def test_a_failed_condition_keeps_the_position_and_the_revision(basin):
+    revision = describe(basin, "c")["revision"]
+    for seq_num in (1, 3):
+        assert seek(basin, stream="rooms/a", seq_num=seq_num, if_position=0, revision=revision).code == "seek_conflict"
+    assert positions(basin) == []
+    assert seek(basin, stream="rooms/a", seq_num=1, if_position=3, revision=revision).status == 200
+    assert positions(basin) == [("rooms/a", 1, 2)]

@@ -173,6 +173,10 @@ def test_lag_and_peek_leave_the_positions_and_seek_moves_them(cli, basin, stream
     assert "--yes" in cli.error("consumer", "seek", name, "--to", "now", status=2)
     cli.run("consumer", "seek", name, "--to", "24h", "--yes")
     assert cli.text("consumer", "peek", name, "-n", 2) == f"{stream.name}\told\n{stream.name}\ta\n"
+    assert "--seq-num 4" in cli.error("consumer", "seek", name, "--to", "4", "--yes", status=2)
+    skip = ("consumer", "seek", name, "--stream", stream.name, "--seq-num", 1, "--if-position", 0, "--yes")
+    cli.run(*skip)
+    assert "is now 1" in cli.error(*skip)
     cli.run("consumer", "seek", name, "--to", "now", "--stream", stream.name, "--yes")
     assert "committed all records" in cli.text("consumer", "lag", name)
 

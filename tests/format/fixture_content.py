@@ -18,7 +18,7 @@ from grpc_client import ReflectionClient, detail, plain
 from millrace_process import wait_until
 from raw_kafka import record_batch
 from raw_routing import Code, code_of, to_group_coordinator, to_leader
-from raw_subscription import Subscription, commit, create_consumer, lag
+from raw_subscription import Subscription, commit, create_consumer, lag, seek
 from raw_transactions import TransactionClient, stable_offset
 
 ERAS = ["early", "late"]
@@ -136,7 +136,7 @@ def write_seek(basin):
     with Subscription(basin, consumer="replayer") as session:
         session.take(2)
         succeed(commit(basin, session.cursors(), "replayer"))
-    basin.call("POST", "/consumers/replayer/seek", {"to": "earliest"})
+    succeed(seek(basin, "replayer", to="earliest"))
     succeed(basin.stream("replayed").append("after the seek"))
     succeed(basin.stream("unread").append("lost"))
     basin.call("DELETE", "/streams/unread")

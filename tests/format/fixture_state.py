@@ -69,6 +69,8 @@ def read_basin(basin):
 
 def read_consumer(basin, listed):
     found = lag(basin, listed["name"])
+    # Versions up to 0.6.0 have no revision.
+    listed = {key: value for key, value in listed.items() if key != "revision"}
     return listed | {"lag": {key: found[key] for key in ("streams_behind", "records_behind")}}
 
 

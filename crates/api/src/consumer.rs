@@ -39,6 +39,8 @@ pub struct ConsumerInfo {
     #[serde(rename = "created_at", serialize_with = "put_time")]
     #[schemars(with = "String")]
     pub created_at_ms: u64,
+    /// The value that a seek must name. It changes with every seek that succeeds, and is below 2^53.
+    pub revision: u64,
     /// The work that it has not committed. The response to a creation omits it.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "put_lag")]
     #[schemars(with = "Option<LagJson>")]
@@ -99,6 +101,10 @@ pub struct Seek {
     pub stream: Option<String>,
     /// The new position.
     pub target: SeekTarget,
+    /// The consumer's revision, as the client has read it.
+    pub revision: u64,
+    /// The position that the consumer must have in the stream. It is set only together with `stream`.
+    pub if_position: Option<u64>,
 }
 
 /// The position to which a seek moves a stream.
@@ -110,6 +116,8 @@ pub enum SeekTarget {
     Now,
     /// The first record with at least this timestamp, or else the tail.
     Timestamp(u64),
+    /// This sequence number of one stream, or else its first retained record. It must not exceed the tail.
+    SeqNum(u64),
 }
 
 /// The result of a seek.
@@ -157,16 +165,23 @@ pub(crate) fn check_prefix(prefix: &str) -> Result<(), ApiError> {
 ///
 /// # Errors
 ///
-/// 400 `bad_json` if the body is malformed, or 422 `invalid` unless it has exactly one target.
+/// 400 `bad_json` if the body is malformed, or 422 `invalid` if its fields do not fit together.
 pub fn parse_seek(body: &[u8]) -> Result<Seek, ApiError> {
-    let Object(SeekJson { stream, to, timestamp, .. }) = serde_json::from_slice(body).map_err(bad_json)?;
-    let target = match (to, timestamp) {
-        (Some(StartJson::Earliest), None) => SeekTarget::Earliest,
-        (Some(StartJson::Now), None) => SeekTarget::Now,
-        (None, Some(timestamp)) => SeekTarget::Timestamp(timestamp),
-        (None, None) | (Some(_), Some(_)) => return Err(invalid("exactly one of `to` and `timestamp` is required")),
+    let Object(SeekJson { stream, to, timestamp, seq_num, revision, if_position, .. }) =
+        serde_json::from_slice(body).map_err(bad_json)?;
+    let target = match (to, timestamp, seq_num) {
+        (Some(StartJson::Earliest), None, None) => SeekTarget::Earliest,
+        (Some(StartJson::Now), None, None) => SeekTarget::Now,
+        (None, Some(timestamp), None) => SeekTarget::Timestamp(timestamp),
+        (None, None, Some(seq_num)) => SeekTarget::SeqNum(seq_num),
+        _ => return Err(invalid("exactly one of `to`, `timestamp` and `seq_num` is required")),
     };
-    Ok(Seek { stream, target })
+    if stream.is_none() && (seq_num.is_some() || if_position.is_some()) {
+        return Err(invalid("`seq_num` and `if_position` need a `stream`"));
+    }
+    let revision =
+        revision.ok_or_else(|| invalid("`revision` is required; get the consumer, and send its `revision`"))?;
+    Ok(Seek { stream, target, revision, if_position })
 }
 
 /// Returns the number of streams that the query of GET `/consumers/{consumer}/streams` requests.
@@ -227,12 +242,16 @@ pub(crate) struct CreateJson {
     _unknown: NoUnknownFields,
 }
 
-/// A request to move a consumer's positions. It must have either `to` or `timestamp`.
+/// A request to move a consumer's positions. It must have `revision`, and one of `to`, `timestamp` and `seq_num`.
 #[derive(Deserialize, JsonSchema)]
 #[schemars(rename = "SeekRequest", extend("oneOf" = [
     { "required": ["to"], "properties": { "to": { "type": "string" } } },
     { "required": ["timestamp"], "properties": { "timestamp": { "type": "integer" } } },
-]))]
+    { "required": ["seq_num"], "properties": { "seq_num": { "type": "integer" } } },
+], "anyOf" = [
+    { "required": ["stream"], "properties": { "stream": { "type": "string" } } },
+    { "properties": { "seq_num": { "type": "null" }, "if_position": { "type": "null" } } },
+], "required" = ["revision"]))]
 pub(crate) struct SeekJson {
     /// The name of the stream to move. Null or absent means all streams of the consumer.
     stream: Option<String>,
@@ -241,6 +260,14 @@ pub(crate) struct SeekJson {
     /// Moves to the first record with at least this timestamp, or to the tail if there is none. Timestamps are usually
     /// in milliseconds since the Unix epoch.
     timestamp: Option<u64>,
+    /// Moves to this sequence number, or to the first retained record if that is later. It needs `stream`, and must not
+    /// exceed the tail.
+    seq_num: Option<u64>,
+    /// The consumer's `revision`. Read it just before the seek, and keep it when you repeat the request.
+    #[schemars(with = "u64")]
+    revision: Option<u64>,
+    /// Fails the seek with `seek_conflict` unless the consumer has this position. It needs `stream`.
+    if_position: Option<u64>,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }

@@ -93,6 +93,8 @@ codes! {
     ResourceAlreadyExists = "resource_already_exists", 409;
     /// The schema registry does not have the schema, or the node has no schema registry.
     SchemaNotFound = "schema_not_found", 404;
+    /// Another seek has superseded this one, or the position differs from `if_position`. Get the consumer again.
+    SeekConflict = "seek_conflict", 412;
     /// The server is shutting down. The request had no effect; reconnect and retry.
     ServerDraining = "server_draining", 503;
     /// The member sent no commit for too long, or has opened another session. Subscribe again.
@@ -176,7 +178,7 @@ impl ApiError {
         }
     }
 
-    /// Returns the error code. Statuses 412 and 416 have none.
+    /// Returns the error code. The failed condition of an append and status 416 have none.
     #[must_use]
     pub const fn code(&self) -> Option<Code> {
         match &self.body {

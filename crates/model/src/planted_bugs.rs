@@ -212,6 +212,7 @@ macro_rules! mutations {
                         | Self::StreamHasTwoMembers
                         | Self::HandoverLosesStream
                         | Self::CommitUndoesSeek
+                        | Self::OldSeekRuns
                         | Self::AppendDuringTurnMissed
                         | Self::BusyStreamKeepsTurn
                         | Self::ConsumerActivatedEarly
@@ -502,6 +503,7 @@ mutations! {
     StreamHasTwoMembers, "stream-has-two-members", "engine/src/shard/read/subscriptions/assignment.rs", "A stream moves to a new member before the old one has committed its records";
     HandoverLosesStream, "handover-loses-stream", "engine/src/shard/read/subscriptions/members.rs", "The remaining members do not look for the streams of one that is gone";
     CommitUndoesSeek, "commit-undoes-seek", "engine/src/stream/positions.rs", "A commit from before a seek raises the position that the seek has set";
+    OldSeekRuns, "old-seek-runs", "engine/src/shard/dispatch/consumers/seeks.rs", "A group accepts a seek after a later one has fenced it";
     AppendDuringTurnMissed, "append-during-turn-missed", "engine/src/shard/read/subscriptions/attachment.rs", "A stream gets no turn for the records that arrived during its last one";
     BusyStreamKeepsTurn, "busy-stream-keeps-turn", "engine/src/shard/read/subscriptions/attachment.rs", "A stream that is still behind after its turn goes to the front of the queue";
     ConsumerActivatedEarly, "consumer-activated-early", "engine/src/tasks/consumer_reconciler.rs", "A consumer becomes active as soon as one group has it";

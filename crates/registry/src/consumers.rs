@@ -4,6 +4,9 @@
 //! and then activates the row. A deletion marks the row, and the reconciler removes it once no group has the consumer.
 //!
 //! IDs come from the registry's counter, so they keep increasing after a restore.
+//!
+//! The row also orders the seeks of the consumer (ADR 0096). Each attempt gets a *claim*, which is a fencing token.
+//! Only the attempt with the highest claim can succeed, and that claim then becomes the consumer's revision.
 
 use bytes::Bytes;
 use model::consumer::{
@@ -22,8 +25,10 @@ use crate::store::{NO_BASIN, RowKind, RowStore, holder_of};
 
 /// The maximum number of consumers in all basins. Further ones are refused.
 pub const CONSUMERS_MAX: usize = 1024;
+/// The first revision of a consumer is below this, so that JavaScript's numbers represent all later ones exactly.
+const FIRST_REVISION_END: u64 = 1 << 52;
 
-/// A named consumer. Only its state changes.
+/// A named consumer. Only its state, revision and claim change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consumer {
     /// The basin of its streams.
@@ -42,6 +47,10 @@ pub struct Consumer {
     pub cursor_key: CursorKey,
     /// The stage of its life.
     pub state: ConsumerState,
+    /// The claim of the latest seek that has succeeded. A seek must name it to begin.
+    pub revision: u64,
+    /// The claim of the latest seek that has begun. It is at least the revision.
+    pub seek_claim: u64,
 }
 
 /// The stages of a consumer's life, in order. The values are stored.
@@ -79,6 +88,26 @@ pub enum ConsumerChange {
     /// From the reconciler: a group has a consumer that the reconciler does not know. The outcome is `Exists`, or
     /// `Done` once it is recorded that no consumer will ever have this ID.
     Retire(#[serde(with = "ConsumerIdDef")] ConsumerId),
+    /// Begins an attempt of a seek, and supersedes all earlier ones. The outcome is `Claimed`, `Superseded` or
+    /// `NotFound`.
+    BeginSeek {
+        /// The consumer's ID.
+        #[serde(with = "ConsumerIdDef")]
+        id: ConsumerId,
+        /// The revision that the client has read.
+        revision: u64,
+        /// A claim that the new one must exceed, because a group has it from before a restore. Otherwise 0.
+        above: u64,
+    },
+    /// Makes the claim of a seek that has moved all of its streams the revision. The outcome is `Done`, `Superseded` or
+    /// `NotFound`.
+    EndSeek {
+        /// The consumer's ID.
+        #[serde(with = "ConsumerIdDef")]
+        id: ConsumerId,
+        /// The seek's claim.
+        claim: u64,
+    },
 }
 
 /// The settings of a new consumer.
@@ -109,6 +138,10 @@ pub enum ConsumerOutcome {
     Done,
     /// The consumer does not exist, or is being deleted.
     NotFound,
+    /// The seek has begun, with this claim.
+    Claimed(u64),
+    /// Another seek has succeeded since the revision was read, or has begun since this one.
+    Superseded,
 }
 
 /// The reason why a consumer was not created.
@@ -151,6 +184,8 @@ impl Consumer {
             created_at_ms: row.created_at_ms,
             cursor_key: CursorKey(row.cursor_key.try_into().ok()?),
             state: states.into_iter().find(|state| *state as u32 == row.state)?,
+            revision: row.revision,
+            seek_claim: row.seek_claim,
         })
     }
 
@@ -162,6 +197,8 @@ impl Consumer {
             created_at_ms: self.created_at_ms,
             cursor_key: self.cursor_key.0.to_vec(),
             state: self.state as u32,
+            revision: self.revision,
+            seek_claim: self.seek_claim,
         };
         store.put(row_key(self.key()), row.encode_to_vec().into());
     }
@@ -181,6 +218,10 @@ struct ConsumerRow {
     cursor_key: Vec<u8>,
     #[prost(uint32, tag = "6")]
     state: u32,
+    #[prost(uint64, tag = "7")]
+    revision: u64,
+    #[prost(uint64, tag = "8")]
+    seek_claim: u64,
 }
 
 pub(super) fn handle(
@@ -218,6 +259,8 @@ pub(super) fn handle(
             Ok(ConsumerOutcome::Done)
         }
         ConsumerChange::Retire(id) => retire(store, key(id)),
+        ConsumerChange::BeginSeek { id, revision, above } => begin_seek(store, key(id), revision, above),
+        ConsumerChange::EndSeek { id, claim } => end_seek(store, key(id), claim),
     }
 }
 
@@ -258,7 +301,11 @@ fn create(
     let start = new.start;
     let cursor_key = new.cursor_key;
     let state = ConsumerState::Creating;
-    Consumer { basin, id, name, prefix, start, created_at_ms: now.wall_ms, cursor_key, state }.write(store);
+    // A seek for an earlier consumer of this name must not match.
+    let revision = id.0 % FIRST_REVISION_END;
+    let created_at_ms = now.wall_ms;
+    Consumer { basin, id, name, prefix, start, created_at_ms, cursor_key, state, revision, seek_claim: revision }
+        .write(store);
     Ok(ConsumerOutcome::Created(id))
 }
 
@@ -310,6 +357,35 @@ fn retire(store: &mut dyn RowStore, consumer: ConsumerKey) -> Result<ConsumerOut
     }
     if read::<u64>(store, &last_id_key())?.unwrap_or(0) < consumer.id.0 {
         store.put(last_id_key(), consumer.id.0.encode_to_vec().into());
+    }
+    Ok(ConsumerOutcome::Done)
+}
+
+fn begin_seek(
+    store: &mut dyn RowStore,
+    key: ConsumerKey,
+    revision: u64,
+    above: u64,
+) -> Result<ConsumerOutcome, RegistryRefusal> {
+    let Some(consumer) = find(store, key)?.filter(|consumer| !consumer.is_deleting()) else {
+        return Ok(ConsumerOutcome::NotFound);
+    };
+    if consumer.revision != revision {
+        return Ok(ConsumerOutcome::Superseded);
+    }
+    let seek_claim = consumer.seek_claim.max(above).saturating_add(1);
+    Consumer { seek_claim, ..consumer }.write(store);
+    Ok(ConsumerOutcome::Claimed(seek_claim))
+}
+
+fn end_seek(store: &mut dyn RowStore, key: ConsumerKey, claim: u64) -> Result<ConsumerOutcome, RegistryRefusal> {
+    let Some(consumer) = find(store, key)?.filter(|consumer| !consumer.is_deleting()) else {
+        return Ok(ConsumerOutcome::NotFound);
+    };
+    if consumer.seek_claim == claim {
+        Consumer { revision: claim, ..consumer }.write(store);
+    } else if consumer.revision != claim {
+        return Ok(ConsumerOutcome::Superseded);
     }
     Ok(ConsumerOutcome::Done)
 }

@@ -54,11 +54,14 @@ pub enum ConsumerAction {
     },
     /// Lists streams of a consumer in preparation of a seek. Replies with [`ConsumerReply::Ranges`].
     Ranges(ConsumerKey, StreamSelection),
-    /// Sets at most [`StreamPosition::PER_COMMIT_MAX`] positions, and invalidates the earlier cursors of their streams.
-    /// Replies with `Reply::Done`.
+    /// Makes the group refuse the seeks whose claims are below this one. Replies with `Reply::Done` or
+    /// [`ConsumerReply::Superseded`].
+    FenceSeeks(ConsumerKey, u64),
+    /// Sets positions, and invalidates the earlier cursors of their streams. Replies with `Reply::Done`,
+    /// [`ConsumerReply::Superseded`] or [`ConsumerReply::PositionDiffers`].
     ///
     /// The positions are explicit, so that a delayed request cannot skip records that were appended after it was sent.
-    Seek(ConsumerKey, Vec<StreamPosition>),
+    Seek(ConsumerKey, SeekPage),
     /// Raises positions. Replies with [`ConsumerReply::Committed`].
     Commit {
         /// The consumer.
@@ -93,8 +96,22 @@ impl ConsumerAction {
     /// Returns whether the action may write to the log.
     #[must_use]
     pub const fn is_mutation(&self) -> bool {
-        matches!(self, Self::Install { .. } | Self::Uninstall(_) | Self::Commit { .. } | Self::Seek(..))
+        matches!(
+            self,
+            Self::Install { .. } | Self::Uninstall(_) | Self::Commit { .. } | Self::FenceSeeks(..) | Self::Seek(..)
+        )
     }
+}
+
+/// The positions that one request of a seek sets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SeekPage {
+    /// The seek's claim, with which it has fenced the group.
+    pub claim: u64,
+    /// At most [`StreamPosition::PER_COMMIT_MAX`] positions.
+    pub targets: Vec<StreamPosition>,
+    /// The position that the consumer must have in each of the streams, if the seek is conditional.
+    pub if_position: Option<u64>,
 }
 
 /// The streams that [`ConsumerAction::Ranges`] lists.
@@ -225,6 +242,10 @@ pub enum ConsumerReply {
         /// The indexes of the positions that a seek has invalidated.
         stale: Vec<u32>,
     },
+    /// A seek with this higher claim has fenced the group. Nothing has changed.
+    Superseded(u64),
+    /// The consumer has this position instead of the one that a seek requires. Nothing has changed.
+    PositionDiffers(u64),
     /// Consecutive turns. There are none if a newer poll has replaced this one.
     Turns(Vec<Turn>),
     /// The sender of the heartbeat must send [`ConsumerAction::Progress`] to the other groups.

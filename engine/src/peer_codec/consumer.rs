@@ -5,7 +5,7 @@ use model::consumer::{ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, Membe
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, InstallState, InstalledConsumer, MemberKey,
-    MemberSession, StreamPosition, StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
+    MemberSession, SeekPage, StreamPosition, StreamRange, StreamSelection, Turn, TurnPoll, TurnProgress,
 };
 use crate::format::codec::Malformed;
 
@@ -17,7 +17,8 @@ choices!(ConsumerAction {
     9 Describe(consumer);
     10 Backlog { consumer, from, records_min, limit };
     11 Ranges(consumer, selection);
-    12 Seek(consumer, positions);
+    30 FenceSeeks(consumer, claim);
+    31 Seek(consumer, page);
     13 Commit { consumer, positions, term };
     14 Heartbeat { member, cursors_hash };
     15 Progress(member);
@@ -31,6 +32,8 @@ choices!(ConsumerReply {
     11 Backlog { streams, next };
     12 Ranges { streams, next };
     13 Committed { deleted, stale };
+    30 Superseded(claim);
+    31 PositionDiffers(position);
     14 Turns(turns);
     15 ProgressDue;
     5 NotInstalled;
@@ -58,6 +61,7 @@ fields!(InstalledConsumer { key, state, lag, is_over_budget });
 fields!(MemberKey { consumer, id });
 fields!(MemberSession { key, session, name, home, commit_timeout_s });
 fields!(MemberStatus { id, name, uncommitted_streams, is_stalled });
+fields!(SeekPage { claim, targets, if_position });
 fields!(StreamLag { name, position, records_behind, age_s, member });
 fields!(StreamPosition { stream, seq_num, generation, since_s });
 fields!(StreamRange { stream, name, first_seq_num, tail, is_behind });

@@ -565,7 +565,11 @@ mod tests {
         let position = model::consumer::StreamPosition { stream: StreamId(1), seq_num: 9, generation: 2, since_s: 3 };
         let changes = [
             ConsumerOp::Install(installation.clone()),
-            ConsumerOp::Update(Some(crate::consumers::Installation { trimmed_records: 4, seek_claim: 8, ..installation })),
+            ConsumerOp::Update(Some(crate::consumers::Installation {
+                trimmed_records: 4,
+                seek_claim: 8,
+                ..installation
+            })),
             ConsumerOp::Update(None),
             ConsumerOp::Rewind(vec![StreamId(1), StreamId(2)]),
             ConsumerOp::Commit(vec![position]),

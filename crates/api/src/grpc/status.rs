@@ -113,7 +113,15 @@ impl From<&ApiError> for Status {
 
 /// Returns true if a change that has started and fails with this code may still take effect.
 const fn may_have_effect(code: Code) -> bool {
-    matches!(code, Code::Other | Code::RequestTimeout | Code::Storage | Code::Unavailable | Code::UpstreamTimeout)
+    matches!(
+        code,
+        Code::Other
+            | Code::RequestTimeout
+            | Code::SeekConflict
+            | Code::Storage
+            | Code::Unavailable
+            | Code::UpstreamTimeout
+    )
 }
 
 /// Returns true if the same request can succeed later or on another node.
@@ -159,6 +167,7 @@ const fn status_code(code: Code) -> StatusCode {
         | Code::NetworkPolicyInUse
         | Code::OutcomeUnknown
         | Code::QuotaExhausted
+        | Code::SeekConflict
         | Code::StreamDeletionPending
         | Code::WriterConflict => StatusCode::FailedPrecondition,
         Code::ClientHangup => StatusCode::Cancelled,

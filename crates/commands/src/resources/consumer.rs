@@ -69,13 +69,8 @@ enum ConsumerCommand {
         /// The consumer to move
         #[arg(value_name = "BASIN/CONSUMER")]
         consumer: ConsumerAddress,
-        /// The new position: `earliest`, `now`, or a time as RFC 3339, Unix milliseconds, or a duration before now such
-        /// as `24h`
-        #[arg(long, value_name = "TARGET", value_parser = parse_target)]
-        to: Target,
-        /// Move only the stream with this name. The default is all streams of the consumer
-        #[arg(long, value_name = "NAME")]
-        stream: Option<String>,
+        #[command(flatten)]
+        destination: SeekArgs,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -100,12 +95,30 @@ struct BacklogArgs {
     limit: u32,
 }
 
+/// Selects the streams that a seek moves, and their new position.
+#[derive(Debug, clap::Args)]
+struct SeekArgs {
+    /// The new position: `earliest`, `now`, a time in RFC 3339 format, or a duration before now such as `24h`
+    #[arg(long, value_name = "TARGET", value_parser = parse_target, required_unless_present = "seq_num")]
+    to: Option<Target>,
+    /// The sequence number of the next record to deliver. It needs `--stream`
+    #[arg(long, value_name = "N", requires = "stream", conflicts_with = "to")]
+    seq_num: Option<u64>,
+    /// Move only the stream with this name. The default is all streams of the consumer
+    #[arg(long, value_name = "NAME")]
+    stream: Option<String>,
+    /// Fail unless the consumer's position in the stream is this sequence number. It needs `--stream`
+    #[arg(long, value_name = "N", requires = "stream")]
+    if_position: Option<u64>,
+}
+
 /// The position to which a seek moves.
 #[derive(Debug, Clone, Copy)]
 enum Target {
     Earliest,
     Now,
     UnixMs(u64),
+    SeqNum(u64),
 }
 
 /// The full name of a consumer.
@@ -147,8 +160,8 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
                 streams.iter().filter_map(|stream| stream["name"].as_str().zip(stream["position"].as_u64()));
             peek.print(&args.manager.connection, manager.output, &backlog.consumer.basin, positions).await
         }
-        ConsumerCommand::Seek { consumer, to, stream, confirm } => {
-            seek(&mut manager, &consumer, to, stream, confirm).await
+        ConsumerCommand::Seek { consumer, destination, confirm } => {
+            seek(&mut manager, &consumer, destination, confirm).await
         }
         ConsumerCommand::Delete { consumer, confirm } => {
             let request = consumer.request(Request::delete, "");
@@ -160,10 +173,11 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
 async fn seek(
     manager: &mut Manager,
     consumer: &ConsumerAddress,
-    target: Target,
-    stream: Option<String>,
+    destination: SeekArgs,
     confirm: ConfirmArgs,
 ) -> anyhow::Result<()> {
+    let SeekArgs { to, seq_num, stream, if_position } = destination;
+    let target = to.or_else(|| seq_num.map(Target::SeqNum)).expect("clap requires `--to` or `--seq-num`");
     let (mut body, position, consequence) = match target {
         Target::Earliest => {
             (json!({ "to": "earliest" }), "the earliest record".to_owned(), "delivers all records again")
@@ -173,10 +187,16 @@ async fn seek(
             let position = format!("{} (or the tail, if no record is that new)", format_timestamp(ms));
             (json!({ "timestamp": ms }), position, "skips earlier records, and delivers later ones again")
         }
+        Target::SeqNum(seq_num) => {
+            let position = format!("sequence number {seq_num}");
+            (json!({ "seq_num": seq_num }), position, "skips earlier records, and delivers later ones again")
+        }
     };
     let streams = stream.as_deref().map_or_else(|| "all streams".to_owned(), |name| format!("stream {}", escape(name)));
     confirm.ask(&format!("Move consumer {consumer} to {position} in {streams}, which {consequence}?"))?;
     body["stream"] = stream.into();
+    body["if_position"] = if_position.into();
+    body["revision"] = consumer.describe(manager).await?["revision"].clone();
     let request = consumer.request(Request::post, "/seek").json(&body).timeout(SEEK_TIME_MAX);
     let moved = manager.call(&format!("move consumer {consumer}"), &request).await?;
     manager.output.print(&moved, || match moved["stream_count"].as_u64().unwrap_or(0) {
@@ -189,7 +209,13 @@ fn parse_target(text: &str) -> Result<Target, String> {
     match text {
         "earliest" => Ok(Target::Earliest),
         "now" => Ok(Target::Now),
-        time => parse_time(time).map(Target::UnixMs).map_err(|error| format!("{error}, or `earliest` or `now`")),
+        number if number.parse::<u64>().is_ok() => Err(format!(
+            "a number is not a time; for a sequence number, use `--stream NAME --seq-num {number}`, and for a time, \
+             write 2030-01-31T12:00:00Z or an age such as 10m"
+        )),
+        time => parse_time(time).map(Target::UnixMs).map_err(|_| {
+            "expected `earliest`, `now`, a time such as 2030-01-31T12:00:00Z, or an age such as 10m".to_owned()
+        }),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::ConsumerOutcome::{Created, Done, Exists, NotFound, Refused};
+use super::ConsumerOutcome::{Claimed, Created, Done, Exists, NotFound, Refused, Superseded};
 use super::*;
 use crate::{RegistryRequest, RegistryResponse};
 
@@ -35,6 +35,14 @@ impl Registry {
 
     fn delete(&mut self, id: ConsumerId) -> ConsumerOutcome {
         self.change(ConsumerChange::Delete { id, name: String::new() })
+    }
+
+    fn revision(&self, id: ConsumerId) -> u64 {
+        find(&self.rows, ConsumerKey { basin: BasinId(1), id }).unwrap().unwrap().revision
+    }
+
+    fn begin_seek(&mut self, id: ConsumerId, revision: u64) -> ConsumerOutcome {
+        self.change(ConsumerChange::BeginSeek { id, revision, above: 0 })
     }
 
     fn state(&self, id: ConsumerId) -> Option<ConsumerState> {
@@ -119,4 +127,39 @@ fn basins_that_take_all_they_can_leave_room_for_the_next() {
     let counts: Vec<_> = (1..=12).map(&mut fill).collect();
     assert_eq!(counts[..9], [CONSUMERS_PER_BASIN_MAX; 9]);
     assert!(counts[11] > 0 && counts.iter().sum::<usize>() <= CONSUMERS_MAX, "{counts:?}");
+}
+
+#[test]
+fn a_seek_can_be_repeated_with_its_revision_until_an_attempt_succeeds() {
+    let mut registry = Registry::default();
+    let id = registry.create("c", "");
+    let revision = registry.revision(id);
+    assert_eq!(registry.begin_seek(id, revision), Claimed(revision + 1));
+    assert_eq!(registry.begin_seek(id, revision), Claimed(revision + 2));
+    assert_eq!(registry.change(ConsumerChange::EndSeek { id, claim: revision + 1 }), Superseded);
+    assert_eq!(registry.change(ConsumerChange::EndSeek { id, claim: revision + 2 }), Done);
+    assert_eq!(registry.begin_seek(id, revision), Superseded);
+    assert_eq!(registry.begin_seek(id, registry.revision(id)), Claimed(revision + 3));
+    assert_eq!(registry.change(ConsumerChange::EndSeek { id, claim: revision + 2 }), Done, "the request is idempotent");
+}
+
+#[test]
+fn a_claim_exceeds_one_that_a_group_has_from_before_a_restore() {
+    let mut registry = Registry::default();
+    let id = registry.create("c", "");
+    let revision = registry.revision(id);
+    assert_eq!(
+        registry.change(ConsumerChange::BeginSeek { id, revision, above: revision + 9 }),
+        Claimed(revision + 10)
+    );
+}
+
+#[test]
+fn the_revision_of_a_deleted_consumer_does_not_match_its_successor() {
+    let mut registry = Registry::default();
+    let deleted = registry.create("c", "");
+    let revision = registry.revision(deleted);
+    registry.delete(deleted);
+    let id = registry.create("c", "");
+    assert_eq!([deleted, id].map(|id| registry.begin_seek(id, revision)), [NotFound, Superseded]);
 }

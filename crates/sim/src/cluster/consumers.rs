@@ -7,6 +7,7 @@
 //! [`history`] and [`sharing`] have the rules for deliveries. The digest of a replica covers its positions. After the
 //! faults, each group must have exactly the consumers of the registry, and their lag must reach zero.
 
+mod abandoned_seeks;
 mod history;
 mod named;
 mod reconciler;
@@ -24,6 +25,7 @@ use model::consumer::ConsumerKey;
 use model::{BasinId, BasinName, GroupId, Holder};
 use registry::{ConsumerState, RegistryRequest};
 
+use self::abandoned_seeks::AbandonedCall;
 use self::history::History;
 use self::named::{NamedCall, NamedConsumer};
 use self::reconciler::{ReconcilerCall, ReconcilerTask};
@@ -67,6 +69,7 @@ pub(super) struct ConsumerCall(Caller);
 enum Caller {
     Writer(AppendCall),
     Consumer(u64, NamedCall),
+    AbandonedSeek(u64, AbandonedCall),
     Session(u64, SessionCall),
     Reconciler(ReconcilerCall),
 }
@@ -126,6 +129,7 @@ impl Cluster {
         self.with_consumers(|workload, cluster| match call.0 {
             Caller::Writer(call) => workload.on_append_reply(call, &reply),
             Caller::Consumer(number, call) => workload.on_named_reply(cluster, number, call, reply),
+            Caller::AbandonedSeek(number, call) => workload.on_abandoned_reply(cluster, number, call, &reply),
             Caller::Session(number, call) => workload.on_session_reply(cluster, number, call, reply),
             Caller::Reconciler(call) => {
                 workload.on_reconciler_reply(cluster, node, call, reply);

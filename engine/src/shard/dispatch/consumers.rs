@@ -1,6 +1,7 @@
 //! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers (ADR 0085).
 
 mod queries;
+mod seeks;
 
 use model::consumer::{ConsumerKey, ConsumerStart};
 use model::lineage::restores_between;
@@ -19,7 +20,6 @@ use crate::shard::groups::group::{Group, not_leader_reply};
 use crate::shard::groups::step::Step;
 use crate::shard::groups::temporary_consumers::TEMPORARY_MAX;
 use crate::shard::log::space::WritePurpose;
-use crate::shard::read::reply::busy_reply;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::positions::ConsumerOp;
 
@@ -49,7 +49,8 @@ impl Dispatcher {
             ConsumerAction::Commit { consumer, positions, .. } => {
                 return self.commit_positions(step, to, slot, consumer, &positions);
             }
-            ConsumerAction::Seek(consumer, targets) => return self.seek_positions(step, to, slot, consumer, targets),
+            ConsumerAction::FenceSeeks(consumer, claim) => return self.fence_seeks(step, to, slot, consumer, claim),
+            ConsumerAction::Seek(consumer, page) => return self.seek_positions(step, to, slot, consumer, page),
             ConsumerAction::Poll(poll) => return self.subscriptions.poll(step, slot, to, &poll),
             ConsumerAction::List(first) => self.list_consumers(step, slot, first),
             ConsumerAction::Describe(consumer) => self.describe_consumer(step, slot, consumer),
@@ -107,32 +108,6 @@ impl Dispatcher {
         }
     }
 
-    fn seek_positions(
-        &mut self,
-        step: &mut Step<'_>,
-        to: ReplyTo,
-        slot: GroupSlot,
-        consumer: ConsumerKey,
-        mut targets: Vec<StreamPosition>,
-    ) {
-        let group = step.groups[slot].id;
-        let (index, state) = step.groups[slot].consumer_state(consumer);
-        step.cx.work.add(targets.len() as u64 * POSITION_COST);
-        targets.retain(|target| step.groups[slot].is_valid_seek(consumer, target));
-        match state {
-            // The rest of the scan would undo the seek.
-            Some(InstallState::Scanning) => step.effects.reply(to, busy_reply()),
-            Some(InstallState::Removing) | None => {
-                step.groups[slot].reply_after(index, to, Reply::Consumer(ConsumerReply::NotInstalled), step.effects);
-            }
-            Some(InstallState::Active) => {
-                if self.may_use_space(step, group, WritePurpose::Control, to) {
-                    step.stage_consumer_change(slot, consumer, ConsumerOp::Seek(targets), Some((to, Reply::Done)));
-                }
-            }
-        }
-    }
-
     fn commit_positions(
         &mut self,
         step: &mut Step<'_>,
@@ -162,7 +137,9 @@ impl Dispatcher {
 
     /// Counts the records that the consumers of a group have lost by an applied operation.
     pub(super) fn count_trimmed(&mut self, step: &mut Step<'_>, slot: GroupSlot, change: &ApplyEffects) {
-        let Some((stream, numbers)) = change.trimmed.as_ref().filter(|(_, numbers)| !numbers.is_empty()) else { return };
+        let Some((stream, numbers)) = change.trimmed.as_ref().filter(|(_, numbers)| !numbers.is_empty()) else {
+            return;
+        };
         let received_end = |consumer| self.subscriptions.received_end(slot, consumer, *stream);
         step.groups[slot].count_trimmed(step.now.mono_us, *stream, numbers, received_end);
         self.timer.note_consumers(&step.groups[slot], step.now);
@@ -231,9 +208,10 @@ impl Dispatcher {
 
 /// Returns the failure for a request that no replica may serve.
 fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> Option<Reply> {
+    let positions_max = StreamPosition::PER_COMMIT_MAX;
     let is_oversized = matches!(action, ConsumerAction::Poll(poll) if poll.progress.len() > TurnPoll::OPEN_TURNS_MAX)
-        || matches!(action, ConsumerAction::Commit { positions, .. } | ConsumerAction::Seek(_, positions)
-            if positions.len() > StreamPosition::PER_COMMIT_MAX);
+        || matches!(action, ConsumerAction::Commit { positions, .. } if positions.len() > positions_max)
+        || matches!(action, ConsumerAction::Seek(_, page) if page.targets.len() > positions_max);
     if group == GroupId::METADATA {
         Some(invalid_reply("the metadata Raft group has no streams to consume"))
     } else if is_oversized {

@@ -11,7 +11,7 @@ use crate::event::{InstallState, Reply, ReplyTo, StreamPosition};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
-use crate::shard::groups::pending_consumers::{Losses, SLICE_STREAMS_MAX};
+use crate::shard::groups::pending_consumers::{Losses, SLICE_STREAMS_MAX, StagedMove};
 use crate::shard::groups::step::Step;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
@@ -27,6 +27,12 @@ const TRIM_COUNT_DELAY_US: u64 = 250_000;
 impl Group {
     /// Applies a change of entry `index`. A stream's row may already reflect that entry.
     pub(super) fn change_consumer(&mut self, index: u64, consumer: ConsumerKey, change: &ConsumerOp) {
+        if matches!(change, ConsumerOp::Commit(_) | ConsumerOp::Seek(_))
+            && let Some(leader_state) = &mut self.leader_state
+            && leader_state.pending.consumers.moves.front().is_some_and(|staged| staged.index <= index)
+        {
+            leader_state.pending.consumers.moves.pop_front();
+        }
         let streams = &mut self.applied.streams;
         match change {
             ConsumerOp::Install(installation) => {
@@ -144,7 +150,7 @@ impl Group {
     }
 
     /// Returns the state of a consumer including its pending changes, and the index of the entry that a reply about it
-    /// must wait for.
+    /// must wait for. That index is 0 if no change is pending.
     pub(crate) fn consumer_state(&self, consumer: ConsumerKey) -> (u64, Option<InstallState>) {
         let pending = self.leader_state.as_ref().and_then(|it| it.pending.consumers.states.get(&consumer));
         pending.copied().unwrap_or_else(|| (0, self.applied.keyed_rows.consumers().state_of(consumer)))
@@ -210,7 +216,11 @@ impl Step<'_> {
             ConsumerOp::Update(None) => {
                 pending.states.insert(consumer, (index, None));
             }
-            ConsumerOp::Rewind(_) | ConsumerOp::Commit(_) | ConsumerOp::Seek(_) => {}
+            ConsumerOp::Commit(positions) | ConsumerOp::Seek(positions) => {
+                let streams = positions.iter().map(|position| position.stream).collect();
+                pending.moves.push_back(StagedMove { index, consumer: consumer.id, streams });
+            }
+            ConsumerOp::Rewind(_) => {}
         }
         if let ConsumerOp::Install(installation) = &change
             && consumer.id.is_temporary()
@@ -268,6 +278,12 @@ impl Group {
             }
         }
         Some(checked)
+    }
+
+    /// Returns true if a staged commit or seek may change a consumer's position in a stream.
+    pub(crate) fn has_staged_move(&self, consumer: ConsumerId, stream: StreamId) -> bool {
+        let mut moves = self.leader_state.iter().flat_map(|leader_state| &leader_state.pending.consumers.moves);
+        moves.any(|staged| staged.consumer == consumer && staged.streams.contains(&stream))
     }
 
     /// Returns true if a seek may give a consumer this position. A stream that has been deleted meanwhile is skipped.

@@ -1,10 +1,10 @@
 //! The leader's view of the consumers of a group: their staged states, and the slices in which it scans the streams of
 //! a new consumer and removes the positions of a deleted one. See ADR 0085.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use model::NamePrefix;
-use model::consumer::{ConsumerKey, InstallState, StreamPosition};
+use model::consumer::{ConsumerId, ConsumerKey, InstallState, StreamPosition};
+use model::{NamePrefix, StreamId};
 
 use crate::consumers::{Installation, Installations};
 use crate::stream::positions::ConsumerOp;
@@ -17,6 +17,8 @@ use crate::stream::table::{StreamTable, slot_of};
 pub(crate) struct PendingConsumers {
     /// The staged state of each consumer that has one, with the index of its entry.
     pub(super) states: BTreeMap<ConsumerKey, (u64, Option<InstallState>)>,
+    /// The staged commits and seeks, in the order of the log.
+    pub(super) moves: VecDeque<StagedMove>,
     /// The last name that each scan has visited.
     pub(super) scanned_to: BTreeMap<ConsumerKey, NamePrefix>,
     /// The table slot at which each removal continues.
@@ -29,6 +31,15 @@ pub(crate) struct PendingConsumers {
     pub(super) installing: BTreeMap<ConsumerKey, Installation>,
     /// The last time at which each temporary consumer was known to have its session, in microseconds.
     pub(super) attended_us: BTreeMap<ConsumerKey, u64>,
+}
+
+/// A commit or seek that is not applied yet.
+#[derive(Debug)]
+pub(super) struct StagedMove {
+    /// The index of its entry.
+    pub(super) index: u64,
+    pub(super) consumer: ConsumerId,
+    pub(super) streams: Vec<StreamId>,
 }
 
 /// Records that one consumer has lost.
@@ -75,7 +86,9 @@ impl PendingConsumers {
     pub(super) fn next_count(&mut self, now_us: u64, installed: &Installations) -> Option<(ConsumerKey, ConsumerOp)> {
         self.losses.retain(|consumer, _| installed.get(*consumer).is_some());
         let is_due = |consumer: &ConsumerKey, losses: &mut Losses| {
-            losses.due_us <= now_us && installed.state_of(*consumer) == Some(InstallState::Active) && !self.states.contains_key(consumer)
+            losses.due_us <= now_us
+                && installed.state_of(*consumer) == Some(InstallState::Active)
+                && !self.states.contains_key(consumer)
         };
         let (consumer, losses) = self.losses.extract_if(.., is_due).next()?;
         let mut installation = installed.get(consumer)?.clone();

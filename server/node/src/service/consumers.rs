@@ -15,6 +15,7 @@ use api::query::ListQuery;
 use api::{ApiError, Code};
 use engine::call;
 use engine::event::{BasinInfo, ConsumerAction, ConsumerReply};
+use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerLag, ConsumerName, CursorKey,
@@ -50,7 +51,10 @@ impl Caller<'_> {
         let id = match self.services.change_consumer(&access, basin.id, ConsumerChange::Create(new)).await? {
             ConsumerOutcome::Created(id) | ConsumerOutcome::Exists(id) => id,
             ConsumerOutcome::Refused(refusal) => return Err(creation_error(refusal, &name)),
-            outcome @ (ConsumerOutcome::Done | ConsumerOutcome::NotFound) => {
+            outcome @ (ConsumerOutcome::Done
+            | ConsumerOutcome::NotFound
+            | ConsumerOutcome::Claimed(_)
+            | ConsumerOutcome::Superseded) => {
                 unreachable!("unexpected outcome of a creation: {outcome:?}")
             }
         };
@@ -71,7 +75,11 @@ impl Caller<'_> {
     pub async fn get_consumer(&self, basin: &BasinInfo, name: &str) -> Result<ConsumerInfo, ApiError> {
         let (_, name) = self.authorize_consumer(&VIEW, basin, name)?;
         let consumer = self.find_consumer(basin.id, &name).await?;
-        let (lag, members) = self.services.describe_consumer(consumer.key()).await;
+        // A seek at another node may have changed the revision. A stale one only makes the client's next seek fail.
+        let refreshed = timeout(BRIEF_WAIT_MAX, self.services.refresh_metadata(None));
+        let (_, (lag, members)) = join(refreshed, self.services.describe_consumer(consumer.key())).await;
+        let current = self.services.router.registry_view().consumer(consumer.key()).cloned();
+        let consumer = current.unwrap_or(consumer);
         let members = Some(members.into_values().map(Into::into).collect());
         Ok(ConsumerInfo { members, ..self.consumer_info(&consumer, Some(lag)) })
     }
@@ -169,8 +177,16 @@ impl Caller<'_> {
 
     fn consumer_info(&self, consumer: &Consumer, lag: Option<ConsumerLag>) -> ConsumerInfo {
         let (name, prefix) = self.relative_names(consumer).expect("the client sees the consumer");
-        let Consumer { start, created_at_ms, .. } = *consumer;
-        ConsumerInfo { name: name.to_owned(), prefix: prefix.to_owned(), start, created_at_ms, lag, members: None }
+        let Consumer { start, created_at_ms, revision, .. } = *consumer;
+        ConsumerInfo {
+            name: name.to_owned(),
+            prefix: prefix.to_owned(),
+            start,
+            created_at_ms,
+            revision,
+            lag,
+            members: None,
+        }
     }
 }
 

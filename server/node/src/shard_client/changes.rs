@@ -279,7 +279,9 @@ fn consumer_change(router: &Router, basin: BasinId, change: &ConsumerChange) -> 
         ConsumerChange::Refuse(_)
         | ConsumerChange::MarkInstalled(_)
         | ConsumerChange::MarkUninstalled(_)
-        | ConsumerChange::Retire(_) => return None,
+        | ConsumerChange::Retire(_)
+        | ConsumerChange::BeginSeek { .. }
+        | ConsumerChange::EndSeek { .. } => return None,
     };
     let resource = json!({ "basin": basin_name(router, basin), "consumer": name, "details": details });
     Some(Change::new(operation, vec![resource]))

@@ -2,7 +2,7 @@
 //! finally deletes the consumer. It repeats a request by time, whether or not an earlier one is still in flight.
 
 use coordinators::CoordinatorResponse;
-use engine::event::{ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, Reply, StreamPosition};
+use engine::event::{ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, Reply, SeekPage, StreamPosition};
 use engine::tasks::subscription::SubscriptionSource;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, CursorKey, MemberId};
 use model::{Failure, GroupId, Rejected};
@@ -182,8 +182,11 @@ impl ConsumerWorkload {
         let (key, delivered) = self.rng.pick(&candidates);
         let target = delivered.saturating_sub(self.rng.between(1, 5));
         subscriber.sharing.on_seek_sent(key, target, delivered);
-        let op = Op::consumer(group, ConsumerAction::Seek(consumer, vec![StreamPosition::new(key.1, target)]));
+        let targets = vec![StreamPosition::new(key.1, target)];
+        let page = SeekPage { claim: cluster.now_us, targets, if_position: None };
+        let op = Op::consumer(group, ConsumerAction::Seek(consumer, page.clone()));
         cluster.submit_for(node, Destination::Leader, Caller::Consumer(number, NamedCall::Seek(key)), op);
+        self.abandon_seek(cluster, number, consumer, group, page);
     }
 
     fn create_consumer(&mut self, cluster: &mut Cluster, number: u64) {
@@ -271,6 +274,7 @@ impl ConsumerWorkload {
             ) if is_rewound(group) => {}
             // Deleted consumers take up room for a while.
             (NamedCall::Create, Some(ConsumerOutcome::Refused(_)), _)
+            | (NamedCall::Seek(_), _, Reply::Consumer(ConsumerReply::Superseded(_)))
             | (NamedCall::Lag(_), _, Reply::Consumer(ConsumerReply::Description { .. })) => {}
             (NamedCall::Lag(group), ..) => {
                 return Err(violation!("consumer {number} is active, but {group:?} replies {reply:?}"));

@@ -3,7 +3,25 @@
 use super::*;
 
 fn seek_op(rig: &Rig, name: &str, seq_num: u64) -> Op {
-    op(ConsumerAction::Seek(CONSUMER, vec![StreamPosition::new(row(rig, name).id, seq_num)]))
+    op(ConsumerAction::Seek(CONSUMER, page(rig, name, seq_num)))
+}
+
+/// Returns an unconditional page of the seek with the claim 1.
+fn page(rig: &Rig, name: &str, seq_num: u64) -> SeekPage {
+    SeekPage { claim: 1, targets: vec![StreamPosition::new(row(rig, name).id, seq_num)], if_position: None }
+}
+
+/// Returns a seek that skips the record at `position` of the stream `s`, if the consumer is there.
+fn skip_op(rig: &Rig, position: u64) -> Op {
+    op(ConsumerAction::Seek(CONSUMER, SeekPage { if_position: Some(position), ..page(rig, "s", position + 1) }))
+}
+
+fn fence_op(claim: u64) -> Op {
+    op(ConsumerAction::FenceSeeks(CONSUMER, claim))
+}
+
+fn is_busy(reply: &Reply) -> bool {
+    matches!(reply, Reply::Failed(model::Failure::Unavailable(model::Unavailable::Busy { .. })))
 }
 
 fn seek(rig: &mut Rig, name: &str, seq_num: u64) {
@@ -80,4 +98,43 @@ fn a_seek_ignores_a_stream_that_the_consumer_does_not_follow() {
     install(&mut rig, "s", ConsumerStart::Now);
     seek(&mut rig, "other", 0);
     assert_eq!(lag(&mut rig), (0, 0));
+}
+
+#[test]
+fn a_fence_refuses_earlier_seeks_also_after_a_crash() {
+    let mut rig = with_consumer();
+    append(&mut rig, "s", 5);
+    assert!(matches!(rig.request(fence_op(2)), Reply::Done));
+    let mut rig = Rig::recover(rig.disk.clone()).unwrap().0;
+    for abandoned in [fence_op(1), seek_op(&rig, "s", 5)] {
+        assert_eq!(consumer_reply(rig.request(abandoned)), ConsumerReply::Superseded(2));
+    }
+    assert_eq!(position(&rig, "s"), Some(0));
+    let later = op(ConsumerAction::Seek(CONSUMER, SeekPage { claim: 2, ..page(&rig, "s", 3) }));
+    assert!(matches!(rig.request(later), Reply::Done));
+    assert_eq!(position(&rig, "s"), Some(3));
+}
+
+#[test]
+fn an_earlier_seek_cannot_follow_a_staged_fence() {
+    let mut rig = with_consumer();
+    append(&mut rig, "s", 5);
+    let abandoned = seek_op(&rig, "s", 5);
+    rig.send(fence_op(2));
+    assert!(is_busy(&rig.request(abandoned)));
+    assert_eq!(position(&rig, "s"), Some(0));
+}
+
+#[test]
+fn a_conditional_seek_does_not_undo_a_staged_commit() {
+    let mut rig = with_consumer();
+    append(&mut rig, "s", 5);
+    let [commit, early, repeated, current] =
+        [commit_op(&rig, "s", 3), skip_op(&rig, 0), skip_op(&rig, 0), skip_op(&rig, 3)];
+    rig.send(commit);
+    assert!(is_busy(&rig.request(early)));
+    rig.settle();
+    assert_eq!(consumer_reply(rig.request(repeated)), ConsumerReply::PositionDiffers(3));
+    assert!(matches!(rig.request(current), Reply::Done));
+    assert_eq!(position(&rig, "s"), Some(4));
 }

@@ -2,6 +2,9 @@
 //!
 //! The worker pages through the streams of each group. It resolves the target to a sequence number for each stream, and
 //! the group logs those numbers. A request that is delayed or repeated therefore never skips a newer record.
+//!
+//! Each attempt gets a claim from group 0, and fences every group with it before it lists that group's streams. An
+//! attempt that its client has abandoned therefore changes nothing after a later one.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +14,7 @@ use api::consumer::{Seek, SeekResponse, SeekTarget};
 use api::{ApiError, Code};
 use engine::call::{self, Call};
 use engine::event::{
-    BasinInfo, ConsumerAction, ConsumerReply, Read, ReadLimits, ReadStart, StreamPosition, StreamRange,
+    BasinInfo, ConsumerAction, ConsumerReply, Read, ReadLimits, ReadStart, SeekPage, StreamPosition, StreamRange,
     StreamSelection, Target,
 };
 use engine::read::view::records_of;
@@ -19,11 +22,13 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::grant::{AccessTarget, ResourceKind};
 use model::limits::{RECEIVED_FRAME_BYTES_MAX, STREAM_NAME_BYTES_MAX};
 use model::{Failure, GroupId, NamePrefix, Operation, Principal, Rejected, StreamName, Unavailable};
+use registry::{ConsumerChange, ConsumerOutcome};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Consumer;
+use super::{Consumer, not_found};
 use crate::audit::{self, Change};
+use crate::auth::Access;
 use crate::memory::{BudgetClient, MemoryCategory};
 use crate::offload::{JobQueue, offload_if};
 use crate::service::Caller;
@@ -32,7 +37,8 @@ impl Caller<'_> {
     /// Moves one stream of a consumer, or all of them. Reads run concurrently as far as `budget` allows.
     ///
     /// # Errors
-    /// The errors in docs/reference/errors.md. After 503 `unavailable`, some streams may have moved.
+    /// The errors in docs/reference/errors.md. After 503 `unavailable` or 412 `seek_conflict`, some streams
+    /// may have moved.
     pub async fn seek_consumer(
         &self,
         basin: &BasinInfo,
@@ -51,18 +57,15 @@ impl Caller<'_> {
         while stream.is_none() && concurrency < GROUPS_MAX && memory.try_grow_optional(reply_bytes) {
             concurrency += 1;
         }
-        let change = self.start_audit(basin, &consumer, stream.as_ref(), seek.target)?;
+        let change = self.start_audit(basin, &consumer, stream.as_ref(), &seek)?;
         let caller = Caller { services: self.services, access: &access };
-        let run = SeekRun { caller, basin, consumer: &consumer, target: seek.target, moved_count: Cell::new(0) };
-        let result = match stream {
-            Some(name) => run.seek_stream(name).await,
-            None => run.seek_all(concurrency).await,
-        };
+        let run = SeekRun { caller, basin, consumer: &consumer, seek: &seek, progress: Progress::default() };
+        let result = run.execute(stream.as_ref(), concurrency).await;
         // Dropping the change records that its outcome is unknown.
-        if let Some(change) = change.filter(|_| result.is_ok() || run.moved_count.get() == 0) {
+        if let Some(change) = change.filter(|_| result.is_ok() || !run.progress.may_have_moved.get()) {
             change.finish(result.is_ok());
         }
-        result.map(|()| SeekResponse { stream_count: run.moved_count.get() })
+        result.map(|()| SeekResponse { stream_count: run.progress.moved_count.get() })
     }
 
     /// Returns the full name of a stream, if the consumer follows it.
@@ -81,16 +84,20 @@ impl Caller<'_> {
         basin: &BasinInfo,
         consumer: &Consumer,
         stream: Option<&StreamName>,
-        target: SeekTarget,
+        seek: &Seek,
     ) -> Result<Option<Change>, Failure> {
         if !audit::is_enabled() {
             return Ok(None);
         }
-        let mut details = match target {
+        let mut details = match seek.target {
             SeekTarget::Earliest => json!({ "to": "earliest" }),
             SeekTarget::Now => json!({ "to": "now" }),
             SeekTarget::Timestamp(timestamp) => json!({ "timestamp": timestamp }),
+            SeekTarget::SeqNum(seq_num) => json!({ "seq_num": seq_num }),
         };
+        if let Some(position) = seek.if_position {
+            details["if_position"] = position.into();
+        }
         details["stream"] = stream.map(StreamName::as_str).into();
         let resource = json!({ "basin": basin.name.as_str(), "consumer": consumer.name.as_str(), "details": details });
         let change = Change::new("seek-consumer", vec![resource]);
@@ -106,17 +113,90 @@ struct SeekRun<'a> {
     caller: Caller<'a>,
     basin: &'a BasinInfo,
     consumer: &'a Consumer,
-    target: SeekTarget,
-    /// The number of streams whose new positions have been sent.
+    seek: &'a Seek,
+    progress: Progress,
+}
+
+/// What the concurrent requests of one seek share.
+#[derive(Default)]
+struct Progress {
+    claim: Cell<u64>,
+    /// The highest claim because of which a group has refused the seek, or 0.
+    refused_by: Cell<u64>,
+    /// The number of streams whose positions have been set with the current claim.
     moved_count: Cell<u64>,
+    /// True once a request to set positions may have taken effect.
+    may_have_moved: Cell<bool>,
+    /// True once a request has been repeated, so that a refusal does not show what its first attempt has done.
+    has_repeated: Cell<bool>,
 }
 
 impl SeekRun<'_> {
+    async fn execute(&self, stream: Option<&StreamName>, concurrency: usize) -> Result<(), ApiError> {
+        let id = self.consumer.id;
+        let progress = &self.progress;
+        loop {
+            let begin =
+                ConsumerChange::BeginSeek { id, revision: self.seek.revision, above: progress.refused_by.get() };
+            let ConsumerOutcome::Claimed(claim) = self.change_claim(begin).await? else { return Err(superseded()) };
+            progress.claim.set(claim);
+            progress.moved_count.set(0);
+            let moved = match stream {
+                Some(name) => self.seek_stream(name.clone()).await,
+                None => self.seek_all(concurrency).await,
+            };
+            if progress.refused_by.get() <= claim {
+                moved?;
+                let outcome = self.change_claim(ConsumerChange::EndSeek { id, claim }).await.map_err(unfinished)?;
+                return if outcome == ConsumerOutcome::Done { Ok(()) } else { Err(superseded()) };
+            }
+            // If group 0 knows no later seek, it was restored from an earlier time than the group that has refused.
+            self.check_claim().await?;
+        }
+    }
+
+    /// Sends a change to group 0. It does not use the client's credential, which may expire during a long seek.
+    async fn change_claim(&self, change: ConsumerChange) -> Result<ConsumerOutcome, ApiError> {
+        let outcome = self.caller.services.change_consumer(&Access::INTERNAL, self.basin.id, change).await?;
+        if outcome == ConsumerOutcome::NotFound { Err(not_found(&self.consumer.name)) } else { Ok(outcome) }
+    }
+
+    /// Fails if a later seek had begun when this was called.
+    async fn check_claim(&self) -> Result<(), ApiError> {
+        let services = self.caller.services;
+        services.refresh_metadata(None).await.map_err(|failure| unfinished(failure.into()))?;
+        let latest = services.router.registry_view().consumer(self.consumer.key()).map(|it| it.seek_claim);
+        if latest > Some(self.progress.claim.get()) { Err(superseded()) } else { Ok(()) }
+    }
+
+    /// Makes a group refuse all earlier seeks. A listing that follows has every position that those have set.
+    async fn fence(&self, group: GroupId) -> Result<(), ApiError> {
+        self.change(group, ConsumerAction::FenceSeeks(self.consumer.key(), self.progress.claim.get())).await
+    }
+
+    /// Sends a fence or positions to a group.
+    async fn change(&self, group: GroupId, action: ConsumerAction) -> Result<(), ApiError> {
+        let if_installed = |reply: Option<ConsumerReply>| (reply != Some(ConsumerReply::NotInstalled)).then_some(reply);
+        let reply = self.request(group, call::ConsumerCall { group, action }, if_installed).await?;
+        if let Some(ConsumerReply::Superseded(claim)) = reply {
+            self.progress.refused_by.update(|highest| highest.max(claim));
+            return Err(superseded());
+        }
+        if let Some(ConsumerReply::PositionDiffers(position)) = reply {
+            // A conditional seek has only this one page.
+            self.progress.may_have_moved.set(self.progress.has_repeated.get());
+            let message = format!("the consumer's position in the stream is now {position}; check its lag again");
+            return Err(ApiError::new(Code::SeekConflict, message));
+        }
+        Ok(())
+    }
+
     async fn seek_stream(&self, name: StreamName) -> Result<(), ApiError> {
         let services = self.caller.services;
         let by_name = services.router.target(self.basin, name.clone()).group;
         let classes = services.subscription_groups().into_iter().filter(|group| group.is_class_group());
         for group in std::iter::once(by_name).chain(classes) {
+            self.fence(group).await?;
             let (streams, _) = self.list(group, StreamSelection::One(name.clone())).await?;
             if !streams.is_empty() {
                 return self.move_streams(group, streams).await;
@@ -131,6 +211,7 @@ impl SeekRun<'_> {
     }
 
     async fn seek_group(&self, group: GroupId) -> Result<(), ApiError> {
+        self.fence(group).await?;
         let mut next_page = Some(NamePrefix::empty());
         while let Some(after) = next_page {
             let (streams, next) = self.list(group, StreamSelection::After(after)).await?;
@@ -155,14 +236,18 @@ impl SeekRun<'_> {
         let mut positions = Vec::new();
         for range in streams {
             let position = self.resolve(group, &range).await?;
-            positions.extend((range.is_behind || position.seq_num < range.tail.seq_num).then_some(position));
+            let may_move = range.is_behind || position.seq_num < range.tail.seq_num;
+            positions.extend((may_move || self.seek.if_position.is_some()).then_some(position));
         }
         if !positions.is_empty() {
-            self.moved_count.update(|count| count + positions.len() as u64);
-            let action = ConsumerAction::Seek(self.consumer.key(), positions);
-            let if_installed =
-                |reply: Option<ConsumerReply>| (reply != Some(ConsumerReply::NotInstalled)).then_some(());
-            self.request(group, call::ConsumerCall { group, action }, if_installed).await?;
+            // A later seek cannot fence an unused storage class. This shows that the listing precedes every later seek.
+            self.check_claim().await?;
+            let count = positions.len() as u64;
+            let page =
+                SeekPage { claim: self.progress.claim.get(), targets: positions, if_position: self.seek.if_position };
+            self.progress.may_have_moved.set(true);
+            self.change(group, ConsumerAction::Seek(self.consumer.key(), page)).await?;
+            self.progress.moved_count.update(|total| total + count);
         }
         Ok(())
     }
@@ -170,7 +255,15 @@ impl SeekRun<'_> {
     /// Returns the position of the target in a stream. It is not beyond the listed tail.
     async fn resolve(&self, group: GroupId, range: &StreamRange) -> Result<StreamPosition, ApiError> {
         let at_tail = StreamPosition::new(range.stream, range.tail.seq_num);
-        let start = match self.target {
+        let start = match self.seek.target {
+            SeekTarget::SeqNum(seq_num) if seq_num > at_tail.seq_num => {
+                let message =
+                    format!("sequence number {seq_num} is beyond the stream's tail, which is {}", at_tail.seq_num);
+                return Err(ApiError::new(Code::Invalid, message));
+            }
+            SeekTarget::SeqNum(seq_num) => {
+                return Ok(StreamPosition::new(range.stream, seq_num.max(range.first_seq_num)));
+            }
             SeekTarget::Earliest => return Ok(StreamPosition::new(range.stream, range.first_seq_num)),
             SeekTarget::Timestamp(timestamp) if timestamp <= range.tail.timestamp => ReadStart::Timestamp(timestamp),
             SeekTarget::Timestamp(_) | SeekTarget::Now => return Ok(at_tail),
@@ -223,9 +316,27 @@ impl SeekRun<'_> {
                 let message = format!("the seek has not moved all streams: {failure}; repeat it");
                 return Err(ApiError::new(Code::Unavailable, message));
             }
+            self.progress.has_repeated.set(true);
             sleep(RETRY_DELAY).await;
         }
     }
+}
+
+fn superseded() -> ApiError {
+    let message = "another seek, or another attempt of this one, has superseded it; check the consumer's lag, and if \
+                   the seek is still needed, repeat it with the current revision";
+    ApiError::new(Code::SeekConflict, message)
+}
+
+/// Replaces an error which promises that the request had no effect.
+fn unfinished(error: ApiError) -> ApiError {
+    if matches!(error.code(), Some(Code::HotServer | Code::RateLimited | Code::ServerDraining)) {
+        return ApiError::new(
+            Code::Unavailable,
+            "the seek has not finished, because Raft group 0 is unavailable; repeat it",
+        );
+    }
+    error
 }
 
 /// The number of groups in which one seek works at a time.

@@ -1,8 +1,8 @@
 //! OpenAPI descriptions of the operations that manage named consumers.
 
 use api::Code::{
-    BadPath, BasinDeletionPending, ConsumerNotFound, Invalid, Other, QuotaExhausted, ResourceAlreadyExists, Storage,
-    StreamNotFound, TransactionConflict, Unavailable,
+    BadPath, BasinDeletionPending, ConsumerNotFound, Invalid, Other, QuotaExhausted, ResourceAlreadyExists,
+    SeekConflict, Storage, StreamNotFound, TransactionConflict, Unavailable,
 };
 use api::consumer::streams_parameters;
 use api::query::ListQuery;
@@ -55,10 +55,11 @@ pub(super) fn streams() -> OperationSpec {
 pub(super) fn seek() -> OperationSpec {
     let description = "Moves the consumer's position in one stream or in all of them, also while members run. It never \
         skips a record that is appended after the response. After an error, some streams may have moved; repeat the \
-        request. It also needs `read` on the consumer's whole prefix.";
+        request with the same `revision`. It also needs `read` on the consumer's whole prefix.";
     OperationSpec::new(SUBSCRIPTIONS, "seek_consumer", "Move a consumer's positions", description)
         .in_basin()
         .json("SeekRequest")
         .response(200, "The positions are durable.", reference("SeekResponse"))
         .errors(&[BadPath, Invalid, ConsumerNotFound, StreamNotFound, BasinDeletionPending, Storage, Unavailable])
+        .errors(&[SeekConflict, Other])
 }
