@@ -24,7 +24,7 @@ pub use self::compaction::{
 };
 pub use self::consumer::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstalledConsumer,
-    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SessionNotice, StreamRange, StreamSelection, Turn,
+    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamRange, StreamSelection, Turn,
     TurnEnd, TurnPoll, TurnProgress,
 };
 pub use self::effect::{

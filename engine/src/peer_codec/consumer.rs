@@ -8,7 +8,7 @@ use model::consumer::{
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstallState,
-    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SessionNotice, StreamPosition,
+    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamPosition,
     StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 use crate::format::codec::Malformed;
@@ -21,14 +21,15 @@ choices!(ConsumerAction {
     9 Describe(consumer);
     10 Backlog { consumer, from, records_min, limit };
     11 Ranges(consumer, selection);
-    12 Seek(consumer, positions);
+    30 FenceSeeks(consumer, claim);
+    31 Seek(consumer, page);
     13 Commit { consumer, positions, term };
     14 Heartbeat { member, is_own, report };
     15 Leave(member);
     16 Attach(id, session);
     17 Poll(poll);
     18 Detach(member, id, progress);
-    30 Fail { member, events, term };
+    19 Fail { member, events, term };
 });
 choices!(ConsumerReply {
     9 Installed { consumers, next };
@@ -36,6 +37,8 @@ choices!(ConsumerReply {
     11 Backlog { streams, next };
     12 Ranges { streams, next };
     13 Committed { deleted, stale, refused };
+    30 Superseded(claim);
+    31 PositionDiffers(position);
     14 Turns(turns);
     15 Notice(notice);
     5 NotInstalled;
@@ -57,6 +60,7 @@ fields!(ConsumerLag {
     records_behind,
     oldest_age_s,
     deleted_records,
+    trimmed_records,
     failing_streams,
     members_count,
     is_partial
@@ -65,6 +69,7 @@ fields!(InstalledConsumer { key, state, lag, is_over_budget });
 fields!(MemberKey { consumer, id });
 fields!(MemberSession { key, session, name, home, commit_timeout_s, concurrency });
 fields!(MemberStatus { id, name, uncommitted_streams });
+fields!(SeekPage { claim, targets, if_position });
 fields!(StreamLag { name, position, records_behind, age_s, member, failure });
 fields!(StreamPosition { stream, seq_num, generation, since_s });
 fields!(StreamRange { stream, name, first_seq_num, tail, is_behind });

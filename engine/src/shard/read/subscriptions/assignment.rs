@@ -114,6 +114,11 @@ impl Assignment {
         self.hold_of(stream).map(|(_, holder)| holder.member)
     }
 
+    /// Returns the sequence number below which the holder of a stream has received its records, or 0.
+    pub(super) fn received_end(&self, stream: StreamId) -> u64 {
+        self.hold_of(stream).map_or(0, |(hold, _)| hold.end_seq_num)
+    }
+
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);

@@ -135,6 +135,10 @@ impl Members {
         self.shared.assignment.member_with(stream)
     }
 
+    pub(super) fn received_end(&self, stream: StreamId) -> u64 {
+        self.shared.assignment.received_end(stream)
+    }
+
     pub(super) fn statuses(&self) -> Vec<MemberStatus> {
         let status = |(id, member): (&MemberId, &Member)| MemberStatus {
             id: *id,
