@@ -113,7 +113,7 @@ def test_a_new_session_of_a_member_replaces_the_old_one_and_keeps_its_streams(ba
         with Subscription(basin, consumer="c", member_name="pod-1", member_id=old.member_id) as new:
             assert old.end() == "session_expired"
             assert (new.member_id, new.take(1)) == (old.member_id, {"s": ["a"]})
-            expected = {"id": old.member_id[:16], "name": "pod-1", "uncommitted_streams": 1, "stalled": False}
+            expected = {"id": old.member_id[:16], "name": "pod-1", "uncommitted_streams": 1}
             assert members_of(basin) == [expected]
 
 

@@ -1,7 +1,7 @@
 //! JSON bodies of the endpoints that manage named consumers (docs/reference/http-api.md).
 
 pub use model::consumer::ConsumerLag;
-use model::consumer::{CONSUMER_NAME_BYTES_MAX, ConsumerStart, MemberStatus};
+use model::consumer::{CONSUMER_NAME_BYTES_MAX, ConsumerStart, FailureCause, MemberStatus, StreamFailure};
 use model::limits::STREAM_NAME_BYTES_MAX;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize, Serializer};
@@ -57,20 +57,18 @@ pub struct ConsumerMember {
     pub name: String,
     /// The number of streams of which it has received records that are not committed.
     pub uncommitted_streams: u64,
-    /// True if it has lost streams, because it committed nothing within its commit timeout.
-    pub stalled: bool,
 }
 
 impl From<MemberStatus> for ConsumerMember {
-    fn from(MemberStatus { id, name, uncommitted_streams, is_stalled }: MemberStatus) -> Self {
-        Self { id: id.to_string(), name: name.to_string(), uncommitted_streams, stalled: is_stalled }
+    fn from(MemberStatus { id, name, uncommitted_streams }: MemberStatus) -> Self {
+        Self { id: id.to_string(), name: name.to_string(), uncommitted_streams }
     }
 }
 
-/// The streams on which a consumer is furthest behind.
+/// The failing streams of a consumer, and those on which it is furthest behind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ListConsumerStreamsResponse {
-    /// The streams with the most uncommitted records, in descending order.
+    /// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
     pub streams: Vec<ConsumerStream>,
     /// True if some streams are unavailable, and were not considered.
     pub partial: bool,
@@ -90,6 +88,35 @@ pub struct ConsumerStream {
     /// The `id` of the member that has the stream. It is absent if the consumer has no members.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
+    /// The state of its retries. It is absent unless the stream is failing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<FailureInfo>,
+}
+
+/// The state of a stream whose delivery has failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(rename = "StreamFailure")]
+pub struct FailureInfo {
+    /// The cause of the latest failure.
+    cause: CauseJson,
+    /// The number of times that the record at the position has failed.
+    attempts: u32,
+    /// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
+    retry_in_ms: u32,
+    /// The member's reason, or the error of the read. It is untrusted text of at most 256 bytes, and may be empty.
+    reason: String,
+}
+
+impl From<StreamFailure> for FailureInfo {
+    fn from(StreamFailure { cause, attempts, retry_in_ms, reason }: StreamFailure) -> Self {
+        let cause = match cause {
+            FailureCause::Reported => CauseJson::Reported,
+            FailureCause::TimedOut => CauseJson::TimedOut,
+            FailureCause::MemberLost => CauseJson::MemberLost,
+            FailureCause::Unreadable => CauseJson::Unreadable,
+        };
+        Self { cause, attempts, retry_in_ms, reason: reason.as_str().to_owned() }
+    }
 }
 
 /// POST `/consumers/{consumer}/seek`.
@@ -254,12 +281,26 @@ enum StartJson {
     Earliest,
 }
 
+/// Why a stream has failed: a member has reported it, an event was not committed within the commit timeout, members
+/// have died or expired while they had the event, or the stream cannot be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[schemars(inline)]
+#[serde(rename_all = "snake_case")]
+enum CauseJson {
+    Reported,
+    TimedOut,
+    MemberLost,
+    Unreadable,
+}
+
 /// The work that a consumer has not committed.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "ConsumerLag")]
 struct LagJson {
     /// The number of streams with uncommitted records.
     streams_behind: u64,
+    /// The number of streams whose delivery has failed, and has not succeeded since.
+    failing_streams: u64,
     /// The number of sequence numbers between the committed positions and the tails.
     records_behind: u64,
     /// The age of the oldest uncommitted record in seconds, or 0 if there is none. It can be too high, but not too low.
@@ -287,6 +328,7 @@ fn put_time<S: Serializer>(unix_ms: &u64, to: S) -> Result<S::Ok, S::Error> {
 fn put_lag<S: Serializer>(lag: &Option<ConsumerLag>, to: S) -> Result<S::Ok, S::Error> {
     let to_json = |lag: ConsumerLag| LagJson {
         streams_behind: lag.streams_behind,
+        failing_streams: lag.failing_streams,
         records_behind: lag.records_behind,
         oldest_age_secs: lag.oldest_age_s,
         deleted_records: lag.deleted_records,

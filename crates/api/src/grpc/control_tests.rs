@@ -189,6 +189,23 @@ fn responses_are_nested_and_lose_no_key() {
 }
 
 #[test]
+fn every_cause_of_a_failing_stream_has_an_enum_value() {
+    use model::consumer::{FailureCause, FailureReason, StreamFailure};
+
+    for (cause, name) in [
+        (FailureCause::Reported, "reported"),
+        (FailureCause::TimedOut, "timed-out"),
+        (FailureCause::MemberLost, "member-lost"),
+        (FailureCause::Unreadable, "unreadable"),
+    ] {
+        let failure = StreamFailure { cause, attempts: 2, retry_in_ms: 30, reason: FailureReason::new("why") };
+        let listing = json!({ "streams": [{ "failure": crate::consumer::FailureInfo::from(failure) }] });
+        let expected = json!({ "cause": name, "attempts": 2, "retry_in_ms": 30, "reason": "why" });
+        assert_eq!(response("ListConsumerStreams", &listing, None)["streams"][0]["failure"], expected);
+    }
+}
+
+#[test]
 fn an_error_does_not_mention_the_json() {
     let error = crate::json::parse_create_stream(b"{}").unwrap_err();
     assert_eq!(adapt_error(error), invalid("missing field `stream`"));

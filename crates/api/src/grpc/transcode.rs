@@ -3,7 +3,7 @@
 //! A field has the name of its JSON key, and an absent field is an absent or null key. The exceptions are:
 //!
 //! - A `uint64` whose name ends in `_at` is in Unix milliseconds, and its JSON is an RFC 3339 time.
-//! - The JSON of an enum value is its name in kebab case, without the enum's name.
+//! - The JSON of an enum value is its name in kebab case, without the enum's name. A response may use snake case.
 //! - A message whose JSON is an array has one field for each element.
 //! - The JSON of an `OffsetTarget` with a `bound` is only that bound.
 //! - The keys in [`ALIASES`].
@@ -185,7 +185,7 @@ fn varint_from_json(field: &FieldDescriptorProto, value: &Value) -> Option<u64> 
         Type::Bool => value.as_bool().map(u64::from),
         Type::Int64 => value.as_i64().map(i64::cast_unsigned),
         Type::Enum => {
-            let name = value.as_str()?;
+            let name = value.as_str()?.replace('_', "-");
             enum_values(field.type_name()).iter().find(|value| value.name == name).map(|value| value.number)
         }
         _ if is_time(field) => parse_rfc3339(value.as_str()?).map(|(unix_ms, _)| unix_ms),

@@ -1,7 +1,7 @@
-//! Lists the streams on which a named consumer is furthest behind.
+//! Lists the failing streams of a named consumer, and those on which it is furthest behind.
 //!
-//! Each group searches its backlog in slices. Once the list is full, a group returns only the streams that beat its
-//! last entry, so the replies stay small however many streams are behind.
+//! Each group searches its backlog in slices. Once the list is full, a group returns only failing streams and those
+//! that beat the last entry, so the replies stay small however many streams are behind.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -19,7 +19,7 @@ use super::{LAG_TIME_MAX, VIEW};
 use crate::service::{Caller, Services};
 
 impl Caller<'_> {
-    /// Returns at most `limit` streams of a consumer: those with the most uncommitted records.
+    /// Returns at most `limit` streams of a consumer: the failing ones, and then those that are furthest behind.
     ///
     /// # Errors
     /// The errors in docs/reference/errors.md.
@@ -42,6 +42,7 @@ impl Caller<'_> {
                 records_behind: stream.records_behind,
                 age_secs: stream.age_s,
                 member: stream.member.map(|id| id.to_string()),
+                failure: stream.failure.map(Into::into),
                 name: self.access.strip_stream_prefix(stream.name)?.to_string(),
             })
         };
@@ -67,7 +68,7 @@ impl Services {
     }
 }
 
-/// The streams that are furthest behind so far, in descending order.
+/// The best streams so far: the failing ones and then the others, each in descending order of uncommitted records.
 struct Ranking {
     limit: u32,
     streams: Vec<StreamLag>,
@@ -76,16 +77,50 @@ struct Ranking {
 impl Ranking {
     fn request(&self, consumer: ConsumerKey, from: u32) -> ConsumerAction {
         let last = self.streams.last().filter(|_| self.streams.len() >= self.limit as usize);
-        let records_min = last.map_or(0, |last| last.records_behind.saturating_add(1));
+        // The minimum does not apply to failing streams, and no other stream can displace one.
+        let records_min = last
+            .map_or(0, |last| if last.failure.is_some() { u64::MAX } else { last.records_behind.saturating_add(1) });
         ConsumerAction::Backlog { consumer, from, records_min, limit: self.limit }
     }
 
     fn add(&mut self, streams: Vec<StreamLag>) {
         self.streams.extend(streams);
-        self.streams.sort_by_key(|stream| (Reverse(stream.records_behind), Reverse(stream.age_s)));
+        self.streams.sort_by_key(|stream| Reverse((stream.failure.is_some(), stream.records_behind, stream.age_s)));
         self.streams.truncate(self.limit as usize);
     }
 }
 
 /// The number of groups that one request searches at a time. A shard serves appends between two slices.
 const SEARCHES_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use model::StreamName;
+    use model::consumer::{FailureCause, FailureReason, StreamFailure};
+
+    use super::*;
+
+    fn behind(name: &str, records_behind: u64) -> StreamLag {
+        let name = StreamName::try_from(name).unwrap();
+        StreamLag { name, position: 0, records_behind, age_s: 0, member: None, failure: None }
+    }
+
+    fn failing(name: &str, records_behind: u64) -> StreamLag {
+        let reason = FailureReason::default();
+        let failure = StreamFailure { cause: FailureCause::Reported, attempts: 1, retry_in_ms: 0, reason };
+        StreamLag { failure: Some(failure), ..behind(name, records_behind) }
+    }
+
+    #[test]
+    fn failing_streams_displace_those_that_are_further_behind() {
+        let mut ranking = Ranking { limit: 2, streams: Vec::new() };
+        ranking.add(vec![behind("a", 50), behind("b", 90)]);
+        ranking.add(vec![failing("c", 1)]);
+        assert_eq!(ranking.streams, [failing("c", 1), behind("b", 90)]);
+        assert!(matches!(ranking.request(ConsumerKey::MIN, 0), ConsumerAction::Backlog { records_min: 91, .. }));
+
+        ranking.add(vec![failing("d", 2)]);
+        assert_eq!(ranking.streams, [failing("d", 2), failing("c", 1)]);
+        assert!(matches!(ranking.request(ConsumerKey::MIN, 0), ConsumerAction::Backlog { records_min: u64::MAX, .. }));
+    }
+}

@@ -43,8 +43,8 @@ pub(super) fn consumer(method: &Method) -> OperationSpec {
 }
 
 pub(super) fn streams() -> OperationSpec {
-    let description = "Returns the streams with the most uncommitted records. It also needs `list-streams` on the \
-        consumer's whole prefix.";
+    let description = "Returns the failing streams, and then those with the most uncommitted records. It also needs \
+        `list-streams` on the consumer's whole prefix.";
     OperationSpec::new(SUBSCRIPTIONS, "list_consumer_streams", "List the streams furthest behind", description)
         .in_basin()
         .query(streams_parameters())
