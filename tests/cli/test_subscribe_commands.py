@@ -4,6 +4,7 @@ import base64
 import contextlib
 import json
 import os
+import re
 import select
 import signal
 
@@ -12,6 +13,7 @@ import pytest
 import raw_http
 from client_command import SECONDS_MAX, Cli, address, read_line
 from millrace_process import Millrace, wait_until
+from raw_subscription import Subscription, commit
 
 
 @pytest.fixture
@@ -175,6 +177,28 @@ def test_lag_and_peek_leave_the_positions_and_seek_moves_them(cli, basin, stream
     assert cli.text("consumer", "peek", name, "-n", 2) == f"{stream.name}\told\n{stream.name}\ta\n"
     cli.run("consumer", "seek", name, "--to", "now", "--stream", stream.name, "--yes")
     assert "committed all records" in cli.text("consumer", "lag", name)
+
+
+def test_failing_stream_is_shown_first_with_the_command_that_skips_its_record(cli, basin):
+    name = f"{basin.name}/indexer"
+    create_consumer(cli, basin)
+    basin.create_stream(name="bad").append("poison")
+    with Subscription(basin, consumer="indexer", member_name="pod-1") as member:
+        failure = {"cursor": member.next()["cursor"], "delay_ms": 3_600_000, "reason": "no\x1b[2Jgood"}
+        assert commit(basin, [], "indexer", member_id=member.member_id, failures=[failure]).status == 200
+        basin.create_stream(name="busy").append("a", "b", "c")
+        assert lag(cli, basin)["failing_streams"] == 1
+        assert cli.text("consumer", "list", basin.name).split()[-1] == "1"
+        assert cli.text("consumer", "peek", name, "--limit", 1) == "bad\tpoison\n"
+        skip = f"consumer seek {name} --stream bad --seq-num 1"
+        for command in ("describe", "lag"):
+            done = cli.run("consumer", command, name)
+            shown = " ".join(done.stdout.decode().split())
+            assert re.search(r"REASON bad 0 1 pod-1 1 in \d+[hm] \d+[ms] reported no \[2Jgood", shown), shown
+            assert f"`millrace {skip}`" in done.stderr.decode()
+        assert shown.index("bad") < shown.index("busy")
+        cli.run(*skip.split(), "--yes")
+        assert (lag(cli, basin)["failing_streams"], lag(cli, basin)["records_behind"]) == (0, 3)
 
 
 def test_contradictory_arguments_are_rejected(cli):

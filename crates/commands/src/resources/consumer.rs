@@ -46,18 +46,18 @@ enum ConsumerCommand {
         #[command(flatten)]
         page: PageArgs,
     },
-    /// Show the settings, lag and members of a consumer
+    /// Show the settings, lag, failing streams and members of a consumer
     Describe {
         /// The consumer to describe
         #[arg(value_name = "BASIN/CONSUMER")]
         consumer: ConsumerAddress,
     },
-    /// List the streams on which a consumer is furthest behind
+    /// List a consumer's failing streams, and then those on which it is furthest behind
     Lag {
         #[command(flatten)]
         backlog: BacklogArgs,
     },
-    /// Print the next uncommitted records of the streams that are furthest behind, without disturbing the consumer
+    /// Print the next uncommitted records of the streams that `lag` lists, without disturbing the consumer
     Peek {
         #[command(flatten)]
         backlog: BacklogArgs,
@@ -89,7 +89,7 @@ enum ConsumerCommand {
     },
 }
 
-/// Selects the streams on which a consumer is furthest behind.
+/// Selects a consumer's failing streams, and then those on which it is furthest behind.
 #[derive(Debug, clap::Args)]
 struct BacklogArgs {
     /// The consumer
@@ -127,16 +127,8 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
         ConsumerCommand::List { selection: (basin, prefix), page } => {
             LISTING.print(&mut manager, Request::get(PATH).basin(basin.as_str()).query("prefix", prefix), page).await
         }
-        ConsumerCommand::Describe { consumer } => {
-            let info = consumer.describe(&mut manager).await?;
-            manager.output.print(&info, || text(&info))
-        }
-        ConsumerCommand::Lag { backlog } => {
-            let listing = backlog.fetch(&mut manager).await?;
-            // Only the table shows the names of members.
-            let info = if manager.output.json { Value::Null } else { backlog.consumer.describe(&mut manager).await? };
-            manager.output.print(&listing, || backlog_text(elements(&listing["streams"]), elements(&info["members"])))
-        }
+        ConsumerCommand::Describe { consumer } => describe(&mut manager, consumer).await,
+        ConsumerCommand::Lag { backlog } => show_backlog(&mut manager, &backlog).await,
         ConsumerCommand::Peek { backlog, peek } => {
             let listing = backlog.fetch(&mut manager).await?;
             let streams = elements(&listing["streams"]);
@@ -155,6 +147,36 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
             manager.delete(&format!("consumer {consumer}"), " with its positions", &request, confirm).await
         }
     }
+}
+
+async fn describe(manager: &mut Manager, consumer: ConsumerAddress) -> anyhow::Result<()> {
+    let info = consumer.describe(manager).await?;
+    if manager.output.json || info["lag"]["failing_streams"] == 0 {
+        return manager.output.print(&info, || text(&info, &[]));
+    }
+    let backlog = BacklogArgs { consumer, limit: DESCRIBED_STREAMS_MAX };
+    // The listing needs a permission that the description does not.
+    let listing = backlog.fetch(manager).await.unwrap_or_else(|error| {
+        output::warn(&escape(&format!("{error:#}")));
+        Value::Null
+    });
+    let streams = elements(&listing["streams"]);
+    output::print(&text(&info, streams))?;
+    explain_skip(&backlog.consumer, streams);
+    Ok(())
+}
+
+async fn show_backlog(manager: &mut Manager, backlog: &BacklogArgs) -> anyhow::Result<()> {
+    let listing = backlog.fetch(manager).await?;
+    if manager.output.json {
+        return output::print_json(&listing);
+    }
+    // Only the tables show the names of members.
+    let info = backlog.consumer.describe(manager).await?;
+    let streams = elements(&listing["streams"]);
+    output::print(&backlog_text(streams, elements(&info["members"])))?;
+    explain_skip(&backlog.consumer, streams);
+    Ok(())
 }
 
 async fn seek(
@@ -232,13 +254,14 @@ impl fmt::Display for ConsumerAddress {
     }
 }
 
-fn text(consumer: &Value) -> String {
+fn text(consumer: &Value, backlog: &[Value]) -> String {
     let lag = &consumer["lag"];
     let mut rows = vec![
         ("Name", cell(&consumer["name"])),
         ("Streams", streams(consumer)),
         ("Start", cell(&consumer["start"])),
         ("Created", cell(&consumer["created_at"])),
+        ("Failing streams", behind(lag, "failing_streams")),
         ("Streams behind", behind(lag, "streams_behind")),
         ("Records behind", behind(lag, "records_behind")),
         ("Oldest record", oldest_age(lag)),
@@ -251,39 +274,102 @@ fn text(consumer: &Value) -> String {
         rows.push(("Warning", "some streams are unavailable, and are not counted".to_owned()));
     }
     let members = elements(&consumer["members"]);
-    if members.is_empty() { fields(&rows) } else { format!("{}\n\n{}", fields(&rows), members_text(members)) }
+    paragraphs([Some(fields(&rows)), failures_text(backlog, members), members_text(members)])
 }
 
-fn members_text(members: &[Value]) -> String {
-    let mut table = Table::new(&["MEMBER", "NAME", "STATE", "UNCOMMITTED STREAMS"]);
-    for member in members {
-        let state = if member["stalled"] == true { "stalled" } else { "active" };
-        table.row(vec![
-            cell(&member["id"]),
-            cell(&member["name"]),
-            state.to_owned(),
-            cell(&member["uncommitted_streams"]),
-        ]);
-    }
-    table.render().trim_end().to_owned()
+fn members_text(members: &[Value]) -> Option<String> {
+    let row = |member: &Value| vec![cell(&member["id"]), cell(&member["name"]), cell(&member["uncommitted_streams"])];
+    table_text(&["MEMBER", "NAME", "UNCOMMITTED STREAMS"], members.iter().map(row).collect())
 }
 
 fn backlog_text(streams: &[Value], members: &[Value]) -> String {
     if streams.is_empty() {
         return NOTHING_UNCOMMITTED.to_owned();
     }
-    let mut table = Table::new(&["STREAM", "POSITION", "RECORDS BEHIND", "AGE", "MEMBER"]);
-    for stream in streams {
-        let named = members.iter().find(|member| member["id"] == stream["member"] && member["name"] != "");
-        table.row(vec![
+    let row = |stream: &Value| {
+        vec![
             cell(&stream["name"]),
             cell(&stream["position"]),
             cell(&stream["records_behind"]),
             age(&stream["age_secs"]),
-            cell(named.map_or(&stream["member"], |member| &member["name"])),
-        ]);
+            member_with(stream, members),
+        ]
+    };
+    let rows = streams.iter().filter(|stream| !is_failing(stream)).map(row).collect();
+    let others = table_text(&["STREAM", "POSITION", "RECORDS BEHIND", "AGE", "MEMBER"], rows);
+    paragraphs([failures_text(streams, members), others])
+}
+
+/// Returns the table of the failing ones among `streams`, if there are any.
+fn failures_text(streams: &[Value], members: &[Value]) -> Option<String> {
+    let row = |stream: &Value| {
+        let failure = &stream["failure"];
+        let retry_in_s = failure["retry_in_ms"].as_u64().unwrap_or(0).div_ceil(1000);
+        vec![
+            cell(&stream["name"]),
+            cell(&stream["position"]),
+            cell(&stream["records_behind"]),
+            member_with(stream, members),
+            cell(&failure["attempts"]),
+            if retry_in_s == 0 { "now".to_owned() } else { format!("in {}", age(&Value::from(retry_in_s))) },
+            cell(&failure["cause"]).replace('_', " "),
+            cell(&failure["reason"]),
+        ]
+    };
+    let header =
+        ["FAILING STREAM", "POSITION", "RECORDS BEHIND", "MEMBER", "ATTEMPTS", "NEXT RETRY", "CAUSE", "REASON"];
+    table_text(&header, streams.iter().filter(|stream| is_failing(stream)).map(row).collect())
+}
+
+/// Prints the command that skips the record which blocks the first failing stream.
+fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
+    // The cause of an unreadable stream is usually a key or an outage, and a skip would lose a good record.
+    let blocked = streams.iter().find(|stream| is_failing(stream) && stream["failure"]["cause"] != "unreadable");
+    let Some(stream) = blocked else { return };
+    let position = stream["position"].as_u64().unwrap_or(0);
+    let name = cell(&stream["name"]);
+    let address = format!("{}/{}", consumer.basin, consumer.name);
+    output::note(&format!(
+        "hint: to skip record {position} of stream {}, run `millrace consumer seek {} --stream {} --seq-num {}`",
+        escape(&name),
+        shell_word(&address, "BASIN/CONSUMER"),
+        shell_word(&name, "NAME"),
+        position.saturating_add(1),
+    ));
+}
+
+/// Returns an untrusted name if it is safe to paste into a shell, and otherwise a placeholder.
+fn shell_word<'a>(name: &'a str, placeholder: &'a str) -> &'a str {
+    let is_plain = name.chars().all(|it| it.is_ascii_alphanumeric() || "/._:-".contains(it));
+    if is_plain && !name.starts_with('-') { name } else { placeholder }
+}
+
+fn is_failing(stream: &Value) -> bool {
+    stream["failure"].is_object()
+}
+
+/// Returns the name of the member that has a stream, or its ID if it has no name.
+fn member_with(stream: &Value, members: &[Value]) -> String {
+    let named = members.iter().find(|member| member["id"] == stream["member"] && member["name"] != "");
+    cell(named.map_or(&stream["member"], |member| &member["name"]))
+}
+
+/// Renders a table, unless it has no rows.
+fn table_text(header: &[&str], rows: Vec<Vec<String>>) -> Option<String> {
+    if rows.is_empty() {
+        return None;
     }
-    table.render().trim_end().to_owned()
+    let mut table = Table::new(header);
+    for row in rows {
+        table.row(row);
+    }
+    Some(table.render())
+}
+
+/// Joins the parts that exist, with an empty line between them.
+fn paragraphs(parts: impl IntoIterator<Item = Option<String>>) -> String {
+    let parts: Vec<_> = parts.into_iter().flatten().map(|part| part.trim_end().to_owned()).collect();
+    parts.join("\n\n")
 }
 
 fn elements(list: &Value) -> &[Value] {
@@ -314,6 +400,8 @@ fn behind(lag: &Value, key: &str) -> String {
 }
 
 const PATH: &str = "/v1/consumers";
+/// The number of failing streams that a description shows. `lag` lists more.
+const DESCRIBED_STREAMS_MAX: u32 = 10;
 const NOTHING_UNCOMMITTED: &str = "the consumer has committed all records";
 /// A seek to a time reads a record of each stream. The server fails it if it stops making progress.
 const SEEK_TIME_MAX: Duration = Duration::from_secs(86_400);
@@ -321,7 +409,7 @@ const SEEK_TIME_MAX: Duration = Duration::from_secs(86_400);
 const LISTING: Listing = Listing {
     entries: "consumers",
     key: "name",
-    header: &["NAME", "STREAMS", "MEMBERS", "STREAMS BEHIND", "RECORDS BEHIND", "OLDEST RECORD"],
+    header: &["NAME", "STREAMS", "MEMBERS", "STREAMS BEHIND", "RECORDS BEHIND", "OLDEST RECORD", "FAILING STREAMS"],
     row: |consumer| {
         vec![
             cell(&consumer["name"]),
@@ -330,6 +418,7 @@ const LISTING: Listing = Listing {
             behind(&consumer["lag"], "streams_behind"),
             behind(&consumer["lag"], "records_behind"),
             oldest_age(&consumer["lag"]),
+            behind(&consumer["lag"], "failing_streams"),
         ]
     },
 };
@@ -342,6 +431,26 @@ mod tests {
     fn lag_is_a_lower_bound_while_streams_are_unavailable() {
         let shown = |partial: bool| behind(&json!({ "records_behind": 7, "partial": partial }), "records_behind");
         assert_eq!([shown(false), shown(true)], ["7", "at least 7"]);
+    }
+
+    #[test]
+    fn failing_streams_have_their_own_table_before_the_others() {
+        let failure = json!({ "cause": "timed_out", "attempts": 3, "retry_in_ms": 1_200, "reason": "a\nb" });
+        let backlog = [
+            json!({ "name": "bad", "position": 4, "records_behind": 1, "member": "01", "failure": failure }),
+            json!({ "name": "slow", "position": 0, "records_behind": 9, "age_secs": 5 }),
+        ];
+        let shown = backlog_text(&backlog, &[json!({ "id": "01", "name": "pod" })]);
+        let lines: Vec<_> = shown.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        assert_eq!(lines.len(), 5);
+        assert_eq!(lines[1], "bad 4 1 pod 3 in 2s timed out a\\nb");
+        assert_eq!(lines[4], "slow 0 9 5s -");
+    }
+
+    #[test]
+    fn a_hint_has_no_name_that_a_shell_would_interpret() {
+        let words = ["rooms/a-1", "$(id)", "a b", "--yes"].map(|name| shell_word(name, "NAME"));
+        assert_eq!(words, ["rooms/a-1", "NAME", "NAME", "NAME"]);
     }
 
     #[test]
