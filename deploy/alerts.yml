@@ -525,6 +525,20 @@ groups:
 
   - name: millrace-subscriptions
     rules:
+      # A change of leader forgets a failure until the next attempt, so the rule bridges short gaps. The age excludes a
+      # busy consumer in which some stream is always failing, but each succeeds at its next attempt.
+      - alert: MillraceNamedConsumerFailingStreams
+        expr: >-
+          max by (basin, consumer) (max_over_time(millrace_consumer_failing_streams{job="millrace"}[5m])) > 0
+          and max by (basin, consumer) (millrace_consumer_oldest_age_seconds{job="millrace"}) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumer {{ $labels.consumer }} in basin {{ $labels.basin }} has {{ $value }} failing streams"
+          description: >-
+            Each of them waits until its next record succeeds or is skipped. `millrace consumer lag` shows the streams
+            and the reasons. See "Respond to failing streams" in docs/guides/monitor.md.
+
       - alert: MillraceNamedConsumerBehind
         expr: max by (basin, consumer) (millrace_consumer_oldest_age_seconds{job="millrace"}) > 900
         for: 15m

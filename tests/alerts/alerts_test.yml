@@ -361,6 +361,27 @@ tests:
         exp_samples:
           - {labels: '{alertname="MillraceConsumerLagGrowing", consumer_group="slow"}', value: 1}
 
+  - name: only streams that keep failing raise an alert, even across a change of leader
+    interval: 1m
+    input_series:
+      - series: 'millrace_consumer_failing_streams{job="millrace",instance="a",basin="b",consumer="blocked"}'
+        values: "1x10 0 0 1x10"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="blocked"}'
+        values: "0+60x23"
+      - series: 'millrace_consumer_failing_streams{job="millrace",instance="a",basin="b",consumer="retrying"}'
+        values: "3x23"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="retrying"}'
+        values: "2x23"
+      - series: 'millrace_consumer_failing_streams{job="millrace",instance="a",basin="b",consumer="once"}'
+        values: "0x10 1 0x11"
+      - series: 'millrace_consumer_oldest_age_seconds{job="millrace",instance="a",basin="b",consumer="once"}'
+        values: "0+60x23"
+    promql_expr_test:
+      - expr: 'count by (alertname, consumer) (ALERTS{alertstate="firing"})'
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="MillraceNamedConsumerFailingStreams", consumer="blocked"}', value: 1}
+
   - name: only a named consumer with an old uncommitted record raises an alert, even across a failover
     interval: 1m
     input_series:

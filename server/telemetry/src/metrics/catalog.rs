@@ -133,6 +133,8 @@ catalog! {
                          seconds."]
     CONSUMER_STREAMS_BEHIND: Gauge "millrace_consumer_streams_behind" ["basin", "consumer"]
         "Streams that have records which a named consumer has not committed.";
+    CONSUMER_FAILING_STREAMS: Gauge "millrace_consumer_failing_streams" ["basin", "consumer"]
+        "Streams whose delivery to a named consumer has failed, and has not succeeded since.";
     CONSUMER_RECORDS_BEHIND: Gauge "millrace_consumer_records_behind" ["basin", "consumer"]
         "Sequence numbers between the committed positions of a named consumer and the tails, summed over its streams.";
     CONSUMER_OLDEST_AGE_SECONDS: Gauge "millrace_consumer_oldest_age_seconds" ["basin", "consumer"]

@@ -44,6 +44,7 @@ pub(super) fn collect(page: &mut MetricsPage<'_>, samples: &[Arc<Vec<ConsumerSam
         consumers.clone().map(move |it| ([it.basin.as_str(), it.name.as_str()], value(&it.lag)))
     };
     page.family(&catalog::CONSUMER_STREAMS_BEHIND, series(|lag| lag.streams_behind))?;
+    page.family(&catalog::CONSUMER_FAILING_STREAMS, series(|lag| lag.failing_streams))?;
     page.family(&catalog::CONSUMER_RECORDS_BEHIND, series(|lag| lag.records_behind))?;
     page.family(&catalog::CONSUMER_OLDEST_AGE_SECONDS, series(|lag| u64::from(lag.oldest_age_s)))?;
     page.family(&catalog::CONSUMER_MEMBERS, series(|lag| u64::from(lag.members_count)))?;
