@@ -9,6 +9,8 @@ import pytest
 import millrace_process
 import raw_http
 from millrace_process import Millrace, faults_binary, free_port, wait_until
+from raw_subscription import Subscription, commit, create_consumer
+from test_access_tokens import TokenClient
 
 pytestmark = pytest.mark.millrace_only
 
@@ -66,8 +68,38 @@ def test_each_endpoint_needs_its_permission(secured):
         "all basins": issue(secured, basins={"prefix": ""}, ops=["account-metrics"]),
     }
     statuses = lambda path: [get(secured, path, token).status for token in tokens.values()]
-    assert statuses("cluster") == statuses("history") == [401, 403, 200, 200]
+    assert statuses("cluster") == statuses("history") == statuses("unhealthy-consumers") == [401, 403, 200, 200]
     assert statuses("settings") == [401, 403, 403, 200]
+
+
+@pytest.mark.full
+def test_unhealthy_consumers_are_listed_for_the_basins_in_the_scope(secured):
+    first, second = (TokenClient(secured.target, name, ROOT) for name in ("first-basin", "second-basin"))
+    for basin in (first, second):
+        assert basin.send("PUT", f"/basins/{basin.name}").status == 201
+        assert basin.send("PUT", "/streams/s").status == 201
+        assert basin.stream("s").append("a").status == 200
+        create_consumer(basin, "caught-up")
+    create_consumer(first, "abandoned", start="earliest")
+    create_consumer(second, "failing", start="earliest")
+    create_consumer(second, "working", start="earliest")
+
+    def listed(token):
+        consumers = get(secured, "unhealthy-consumers", token).json()["consumers"]
+        return [(it["basin"], it["name"], it["failing_streams"], it["member_count"]) for it in consumers]
+
+    failing, abandoned = ("second-basin", "failing", 1, 1), ("first-basin", "abandoned", 0, 0)
+    with Subscription(second, consumer="failing") as member, Subscription(second, consumer="working"):
+        failure = {"cursor": member.next()["cursor"], "delay_ms": 3_600_000}
+        assert commit(second, [], "failing", member_id=member.member_id, failures=[failure]).status == 200
+        wait_until(lambda: listed(ROOT) == [failing, abandoned], "the report has both consumers", 60)
+        assert listed(issue(secured, basins={"exact": first.name}, ops=["account-metrics"])) == [abandoned]
+
+        def has_metric():
+            page = raw_http.request(secured.target, "GET", "/metrics", {"authorization": f"Bearer {ROOT}"}).body
+            return b'millrace_consumer_failing_streams{basin="second-basin",consumer="failing"} 1\n' in page
+
+        wait_until(has_metric, "the metrics count the failing stream", 60, 0.5)
 
 
 def test_settings_have_their_sources_and_no_secret(secured):

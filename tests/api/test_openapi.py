@@ -252,6 +252,7 @@ def call_admin(account):
     basin = account.create_basin()
     for path in ("identity", "cluster", "history", "settings", "kafka/topics", "kafka/groups", "kafka/transactions"):
         basin.send("GET", "/admin/" + path)
+    account.send("GET", "/admin/unhealthy-consumers")
     headers = {"content-type": "application/octet-stream"}
     account.send("POST", "/admin/cluster/commands", headers=headers, body=b'{"map":0}')
     basin.send("GET", "/admin/kafka/aborted/" + raw_http.segment(basin.create_stream().name))

@@ -4,6 +4,7 @@
 //! Every key is always present, and a decoder ignores the keys that a later version adds.
 
 mod cluster;
+mod consumers;
 mod history;
 mod kafka;
 mod kafka_changes;
@@ -14,6 +15,7 @@ pub use cluster::{
     ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica,
     NodeDrive, RaftGroup, TierBacklog,
 };
+pub use consumers::{UnhealthyConsumer, UnhealthyConsumers};
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};
 pub use kafka::{
     AbortedQuery, AbortedRecords, ConsumerGroup, ConsumerGroupDescription, ConsumerGroupList, ConsumerGroupMember,
@@ -38,6 +40,8 @@ pub const CLUSTER_COMMANDS_PATH: &str = "/v1/admin/cluster/commands";
 pub const HISTORY_PATH: &str = "/v1/admin/history";
 /// The path of [`NodeSettings`].
 pub const SETTINGS_PATH: &str = "/v1/admin/settings";
+/// The path of [`UnhealthyConsumers`].
+pub const UNHEALTHY_CONSUMERS_PATH: &str = "/v1/admin/unhealthy-consumers";
 
 /// Registers the schemas of the requests.
 pub(crate) fn describe_requests(generator: &mut SchemaGenerator) {
@@ -53,6 +57,7 @@ pub(crate) fn describe_responses(generator: &mut SchemaGenerator) {
     generator.subschema_for::<ClusterStatus>();
     generator.subschema_for::<History>();
     generator.subschema_for::<NodeSettings>();
+    generator.subschema_for::<UnhealthyConsumers>();
     generator.subschema_for::<RegisteredSchema>();
     generator.subschema_for::<TopicList>();
     generator.subschema_for::<TopicDescription>();

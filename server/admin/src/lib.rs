@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use api::ApiError;
-use api::admin::{History, HistoryQuery, Identity, NodeSettings};
+use api::admin::{History, HistoryQuery, Identity, NodeSettings, UnhealthyConsumers};
 use api::grant::GrantSpec;
 use bytes::Bytes;
 use cluster::history::cluster_history;
@@ -27,6 +27,7 @@ use model::grant::AccessTarget;
 use model::limits::LIST_ITEMS_MAX;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
+use node::service::Caller;
 use node::worker::Worker;
 use s2::dispatch::AdminApi;
 use s2::operation;
@@ -79,6 +80,10 @@ async fn serve(
             encode(&history(admin, worker, HistoryQuery::parse(parts.uri.query().unwrap_or_default())?).await)
         }
         AdminRoute::Settings => encode(&settings(admin, &authorize().await?)?),
+        AdminRoute::UnhealthyConsumers => {
+            let access = worker.authenticate(&parts.headers, connection).await?;
+            encode(&unhealthy_consumers(admin, worker, &access).await?)
+        }
         AdminRoute::Schema(id) => {
             let access = worker.authenticate(&parts.headers, connection).await?;
             let basin = &admin.kafka_settings.kafka_basin.0;
@@ -153,6 +158,17 @@ async fn history(admin: &AdminState, worker: &Worker, query: HistoryQuery) -> Hi
     let mut history = History::clone(&*admin.cluster_history.get(merged).await);
     history.points.retain(|point| point.time_ms > query.since_ms);
     history
+}
+
+async fn unhealthy_consumers(
+    admin: &AdminState,
+    worker: &Rc<Worker>,
+    access: &Access,
+) -> Result<UnhealthyConsumers, ApiError> {
+    access.permit_any(&[Operation::AccountMetrics], AccessTarget::default())?;
+    let surveyor = Rc::clone(worker);
+    let survey = admin.consumer_survey.get(async move { Arc::new(surveyor.services.survey_consumers().await) }).await;
+    Ok(Caller { services: &worker.services, access }.unhealthy_consumers(&survey))
 }
 
 /// Returns the settings. They name basins and buckets, so a token for some basins may not see them.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use api::admin::{History, Setting};
 use bytes::Bytes;
 use model::BasinName;
+use node::service::consumers::health::ConsumerSurvey;
 use node::settings::Settings;
 use telemetry::metrics::history::MetricHistory;
 use telemetry::task;
@@ -32,6 +33,8 @@ pub struct AdminState {
     pub(crate) cluster_status: SharedResult<Bytes>,
     /// The merged history of all nodes.
     pub(crate) cluster_history: SharedResult<Arc<History>>,
+    /// The lag of all named consumers.
+    pub(crate) consumer_survey: SharedResult<Arc<ConsumerSurvey>>,
     /// Limits the concurrent listings and descriptions of Kafka resources. Further requests wait.
     pub(crate) kafka_permits: Semaphore,
 }
@@ -59,6 +62,7 @@ impl AdminState {
             history: Arc::new(history),
             cluster_status: SharedResult::new(Duration::from_secs(1)),
             cluster_history: SharedResult::new(Duration::from_secs(2)),
+            consumer_survey: SharedResult::new(Duration::from_secs(5)),
             kafka_permits: Semaphore::new(4),
         })
     }

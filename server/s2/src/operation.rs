@@ -69,7 +69,12 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::DefaultLocation, _) => &[SetDefaultLocation],
         // Every caller may learn its own identity. The handler of cluster commands requires an administrator.
         (Route::Admin(AdminRoute::Identity | AdminRoute::ClusterCommands), _) => &[],
-        (Route::Admin(AdminRoute::Cluster | AdminRoute::History | AdminRoute::Settings), _) => &[AccountMetrics],
+        (
+            Route::Admin(
+                AdminRoute::Cluster | AdminRoute::History | AdminRoute::Settings | AdminRoute::UnhealthyConsumers,
+            ),
+            _,
+        ) => &[AccountMetrics],
         (Route::Admin(AdminRoute::Schema(_)), _) => &[Read],
         (Route::Admin(AdminRoute::Kafka(route)), _) => kafka_operations(*route, method),
     }

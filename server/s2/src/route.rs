@@ -98,6 +98,8 @@ pub enum AdminRoute<'a> {
     History,
     /// `/v1/admin/settings`
     Settings,
+    /// `/v1/admin/unhealthy-consumers`
+    UnhealthyConsumers,
     /// `/v1/admin/schemas/{schema}`
     Schema(&'a str),
     /// `/v1/admin/kafka/…`
@@ -314,6 +316,7 @@ impl<'a> AdminRoute<'a> {
             [Some("cluster"), Some("commands"), None, _] => Self::ClusterCommands,
             [Some("history"), None, ..] => Self::History,
             [Some("settings"), None, ..] => Self::Settings,
+            [Some("unhealthy-consumers"), None, ..] => Self::UnhealthyConsumers,
             [Some("schemas"), Some(id), None, _] => Self::Schema(id),
             [Some("kafka"), Some("topics"), topic, None] => {
                 Self::Kafka(topic.map_or(KafkaRoute::Topics, KafkaRoute::Topic))
@@ -338,7 +341,8 @@ impl<'a> AdminRoute<'a> {
             Self::Cluster => AdminRoute::ClusterCommands,
             Self::ClusterCommands => AdminRoute::History,
             Self::History => AdminRoute::Settings,
-            Self::Settings => AdminRoute::Schema("{schema}"),
+            Self::Settings => AdminRoute::UnhealthyConsumers,
+            Self::UnhealthyConsumers => AdminRoute::Schema("{schema}"),
             Self::Schema(_) => AdminRoute::Kafka(KafkaRoute::Topics),
             Self::Kafka(KafkaRoute::Topics) => AdminRoute::Kafka(KafkaRoute::Topic("{topic}")),
             Self::Kafka(KafkaRoute::Topic(_)) => AdminRoute::Kafka(KafkaRoute::TopicConfig("{topic}")),

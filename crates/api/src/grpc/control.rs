@@ -63,6 +63,7 @@ pub const BINDINGS: &[Binding] = &[
     bind("ConsumerService", "DeleteConsumer", "DELETE", "/v1/consumers/{consumer}"),
     bind("ConsumerService", "ListConsumerStreams", "GET", "/v1/consumers/{consumer}/streams"),
     bind("ConsumerService", "SeekConsumer", "POST", "/v1/consumers/{consumer}/seek"),
+    bind("ConsumerService", "ListUnhealthyConsumers", "GET", "/v1/admin/unhealthy-consumers"),
     bind("AccessTokenService", "IssueAccessToken", "POST", "/v1/access-tokens"),
     bind("AccessTokenService", "RevokeAccessToken", "DELETE", "/v1/access-tokens/{id}"),
     bind("AccessTokenService", "ListAccessTokens", "GET", "/v1/access-tokens"),

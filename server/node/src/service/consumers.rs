@@ -3,6 +3,7 @@
 //! The methods of [`Caller`] take names as the client sent them, and check the permissions themselves.
 
 mod backlog;
+pub mod health;
 mod reconciler;
 mod seek;
 
@@ -247,7 +248,7 @@ impl Services {
         client.request_in_share(basin, group, call::ConsumerCall { group, action }).await.ok()?
     }
 
-    /// Returns the lag of consumers of one basin, summed over all groups.
+    /// Returns the lag of consumers, summed over all groups.
     async fn consumer_lags(&self, keys: &[ConsumerKey]) -> BTreeMap<ConsumerKey, ConsumerLag> {
         let deadline = Instant::now() + LAG_TIME_MAX;
         let query = |group| async move { timeout_at(deadline, self.lags_in(group, keys)).await.ok().flatten() };

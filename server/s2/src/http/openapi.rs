@@ -113,6 +113,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::Admin(AdminRoute::ClusterCommands) => &[api::admin::CLUSTER_COMMANDS_PATH],
         Route::Admin(AdminRoute::History) => &[api::admin::HISTORY_PATH],
         Route::Admin(AdminRoute::Settings) => &[api::admin::SETTINGS_PATH],
+        Route::Admin(AdminRoute::UnhealthyConsumers) => &[api::admin::UNHEALTHY_CONSUMERS_PATH],
         Route::Admin(AdminRoute::Schema(_)) => &["/v1/admin/schemas/{schema}"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Topics)) => &["/v1/admin/kafka/topics"],
         Route::Admin(AdminRoute::Kafka(KafkaRoute::Topic(_))) => &["/v1/admin/kafka/topics/{topic}"],

@@ -25,6 +25,10 @@ pub(super) fn describe(route: AdminRoute<'_>, method: &Method) -> OperationSpec 
             new("get_history", "Get the metric history", HISTORY, "History").query(HistoryQuery::parameters())
         }
         AdminRoute::Settings => new("get_settings", "Get the node's settings", SETTINGS, "NodeSettings"),
+        AdminRoute::UnhealthyConsumers => {
+            new("list_unhealthy_consumers", "List unhealthy named consumers", UNHEALTHY, "UnhealthyConsumers")
+                .errors(&[Unavailable])
+        }
         AdminRoute::Schema(_) => {
             let errors = [BadPath, Code::SchemaNotFound, Invalid, Unavailable, UpstreamTimeout];
             new("get_schema", "Get a schema from the schema registry", SCHEMA, "RegisteredSchema").errors(&errors)
@@ -127,6 +131,8 @@ const HISTORY: &str = "Returns the throughput and latency of the whole cluster i
     history in memory.";
 const SETTINGS: &str = "Returns the settings with which the responding node was started, without secrets. The token's \
     scope must include all basins.";
+const UNHEALTHY: &str = "Returns the named consumers that have failing streams, or that are behind and have no \
+    members. It includes only the basins in the token's scope. A report is reused for 5 s.";
 const SCHEMA: &str = "Fetches a schema from the external schema registry. The caller must be permitted to read all \
     streams of the default Kafka basin, or a topic there whose subject `TOPIC-key` or `TOPIC-value` has the schema.";
 const TOPICS: &str = "Lists the topics whose first partition is a stream in the token's scope.";
