@@ -190,7 +190,7 @@ def test_failing_stream_is_shown_first_with_the_command_that_skips_its_record(cl
         assert lag(cli, basin)["failing_streams"] == 1
         assert cli.text("consumer", "list", basin.name).split()[-1] == "1"
         assert cli.text("consumer", "peek", name, "--limit", 1) == "bad\tpoison\n"
-        skip = f"consumer seek {name} --stream bad --seq-num 1"
+        skip = f"consumer seek {name} --stream bad --seq-num 1 --if-position 0"
         for command in ("describe", "lag"):
             done = cli.run("consumer", command, name)
             shown = " ".join(done.stdout.decode().split())

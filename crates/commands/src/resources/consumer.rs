@@ -330,7 +330,8 @@ fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
     let name = cell(&stream["name"]);
     let address = format!("{}/{}", consumer.basin, consumer.name);
     output::note(&format!(
-        "hint: to skip record {position} of stream {}, run `millrace consumer seek {} --stream {} --seq-num {}`",
+        "hint: to skip record {position} of stream {}, run `millrace consumer seek {} --stream {} --seq-num {} \
+         --if-position {position}`",
         escape(&name),
         shell_word(&address, "BASIN/CONSUMER"),
         shell_word(&name, "NAME"),
