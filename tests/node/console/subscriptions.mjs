@@ -93,7 +93,7 @@ browserTest("a consumer is created, shows its lag and its member, and is deleted
   await eventually(row, ["search/indexer", "rooms/…", "1", "1", "2"]);
   await page.getByRole("link", { name: "search/indexer" }).click();
   await eventually(async () => (await page.cells())[0]?.slice(0, 4), ["rooms/a", "pod-1", "0", "2"]);
-  await page.getByRole("row", { name: /^pod-1 .*Active/ }).waitFor();
+  await page.getByRole("row", { name: /^pod-1 [0-9a-f]{16} / }).waitFor();
   await page.getByRole("link", { name: "rooms/a" }).click();
   await page.sees("two");
   await page.goBack();
@@ -105,6 +105,107 @@ browserTest("a consumer is created, shows its lag and its member, and is deleted
   await page.field("Type its name to confirm").fill("search/indexer");
   await page.submit();
   await page.sees("No consumers yet");
+});
+
+/** Creates a consumer `indexer`, whose member fails the stream `bad`. The stream `busy` is further behind. */
+async function newFailingConsumer(reason) {
+  const { basin, append } = await newStream({ name: "bad" });
+  const call = (method, path, body) => api(method, `/consumers${path}`, body, { "s2-basin": basin });
+  await call("POST", "", { consumer: "indexer" });
+  await append([{ body: "poison" }]);
+  const headers = { authorization: `Bearer ${rootToken}`, "s2-basin": basin };
+  const session = await fetch(`${target}/v1/subscription?consumer=indexer&member_name=pod-1`, { headers });
+  const reader = session.body.pipeThrough(new TextDecoderStream()).getReader();
+  let text = "";
+  const next = async (field) => {
+    const pattern = new RegExp(`"${field}":"([^"]+)"`);
+    while (!pattern.test(text)) {
+      const { value, done } = await reader.read();
+      assert.ok(!done, text);
+      text += value;
+    }
+    return text.match(pattern)[1];
+  };
+  const failures = [{ cursor: await next("cursor"), delay_ms: 3_600_000, reason }];
+  await call("POST", "/indexer/commit", { member_id: await next("member_id"), failures });
+  await append([{ body: "good" }, { body: "good" }]);
+  await (await newStream({ basin, name: "busy" })).append(Array(5).fill({ body: "x" }));
+  const position = async () => (await call("GET", "/indexer/streams")).streams.find((it) => it.name === "bad").position;
+  return { basin, call, position, view: `/basins/${basin}/consumers/indexer`, close: () => reader.cancel() };
+}
+
+browserTest("a failing stream comes first, and its record is skipped after a confirmation", async (page) => {
+  const reason = "<img class=pwn src=x>";
+  const { call, position, view, close } = await newFailingConsumer(reason);
+  await page.open(view);
+  await page.sees(reason);
+  const [failing, other] = await page.cells();
+  assert.match(failing.join("|"), /^bad\|pod-1\|0\|3\|1\|In .+\|Reported by a member\|<img class=pwn src=x>\|/);
+  assert.equal(other[0], "busy");
+  assert.equal(await page.locator(".pwn").count(), 0);
+
+  await page.button("Skip record").click();
+  await page.sees("will not process record 0 of bad");
+  assert.equal(await position(), 0);
+  // This supersedes the revision with which the dialog was opened.
+  await call("POST", "/indexer/seek", {
+    stream: "busy",
+    to: "now",
+    revision: (await call("GET", "/indexer")).revision,
+  });
+  await page.submit();
+  await page.sees("Skipped record 0 of bad");
+  assert.equal(await position(), 1);
+  await page.button("Skip record").waitFor({ state: "detached" });
+  await close();
+});
+
+browserTest("a skip does nothing if the stream has moved since the dialog was opened", async (page) => {
+  const { call, position, view, close } = await newFailingConsumer("");
+  await page.open(view);
+  await page.button("Skip record").click();
+  await call("POST", "/indexer/seek", {
+    stream: "bad",
+    seq_num: 2,
+    revision: (await call("GET", "/indexer")).revision,
+  });
+  await page.locator("button", { hasText: "Skip record" }).waitFor({ state: "detached" });
+  await page.submit();
+  await page.sees("This request skipped nothing. The stream is no longer at record 0");
+  assert.equal(await position(), 2);
+  await close();
+});
+
+browserTest(
+  "a skip needs the permissions to manage the consumer and to read its streams",
+  async (page) => {
+    const { basin, view, close } = await newFailingConsumer("");
+    for (const [missing, ops] of Object.entries({
+      "manage-consumers": ["consume", "read"],
+      read: ["manage-consumers"],
+    })) {
+      const scope = { basins: { exact: basin }, streams: { prefix: "" }, ops: [...ops, "list-streams"] };
+      await signInAs(page, (await api("POST", "/access-tokens", { id: `lacks-${missing}`, scope })).access_token);
+      await page.open(view);
+      assert.ok(await page.button("Skip record").isDisabled());
+      assert.equal(await page.button("Skip record").getAttribute("title"), `You lack the permission ${missing} here`);
+      await page.button("Sign out").click();
+    }
+    await close();
+  },
+  { token: null },
+);
+
+browserTest("a consumer's page shows the records that it has lost to trims", async (page) => {
+  const basin = await newBasin();
+  const call = (method, path, body) => api(method, `/consumers${path}`, body, { "s2-basin": basin });
+  await call("POST", "", { consumer: "indexer" });
+  const json = await call("GET", "/indexer");
+  assert.equal(json.lag.trimmed_records, 0);
+  json.lag.trimmed_records = 1200;
+  await page.route("**/v1/consumers/indexer", (route) => route.fulfill({ json }));
+  await page.open(`/basins/${basin}/consumers/indexer`);
+  await page.sees("Retention or a trim removed 1,200 records");
 });
 
 browserTest("tokens and grants can name consumers", async (page) => {

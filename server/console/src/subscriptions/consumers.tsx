@@ -6,7 +6,7 @@ import { send, type ApiRequest } from "../api/http";
 import { usePermissions } from "../api/identity";
 import { MISSING, formatCount, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
 import { useLoad } from "../lib/load";
-import { link, navigate, streamLink } from "../lib/router";
+import { link, navigate } from "../lib/router";
 import { millrace } from "../lib/shell";
 import { OpenByName } from "../streams/open_by_name";
 import { Action } from "../ui/button";
@@ -16,6 +16,7 @@ import { SelectField, TextField, type FormValues } from "../ui/fields";
 import { Age, Badge, Card, Facts, Name, Page, Stat } from "../ui/layout";
 import { Listing, REFRESH_MS, useListPage } from "../ui/listing";
 import { LongTable, type Column } from "../ui/table";
+import { Backlog } from "./backlog";
 import { useCanFollow, useFollowablePrefix } from "./live";
 
 interface Consumer {
@@ -23,6 +24,8 @@ interface Consumer {
   prefix: string;
   start: keyof typeof STARTS;
   created_at: string;
+  /** A seek must carry the current one. */
+  revision: U64;
   lag?: Lag;
   /** A listing omits them. */
   members?: Member[];
@@ -30,9 +33,11 @@ interface Consumer {
 
 interface Lag {
   streams_behind: U64;
+  failing_streams: U64;
   records_behind: U64;
   oldest_age_secs: number;
   deleted_records: U64;
+  trimmed_records: U64;
   member_count: number;
   /** True if the other numbers omit streams that are unavailable. */
   partial: boolean;
@@ -42,15 +47,6 @@ interface Member {
   id: string;
   name: string;
   uncommitted_streams: U64;
-  stalled: boolean;
-}
-
-interface StreamLag {
-  name: string;
-  position: U64;
-  records_behind: U64;
-  age_secs: number;
-  member: string | null;
 }
 
 const SHOWN_ROWS = 10;
@@ -89,6 +85,7 @@ export function Consumers({ basin }: { basin: string }) {
     { title: "Streams behind", kind: "number", cell: ({ lag }) => behind(lag, "streams_behind") },
     { title: "Records behind", kind: "number", cell: ({ lag }) => behind(lag, "records_behind") },
     { title: "Oldest record", kind: "number", cell: ({ lag }) => oldestAge(lag) },
+    { title: "Failing streams", kind: "number", cell: ({ lag }) => behind(lag, "failing_streams") },
   ];
   const empty = (
     <Empty icon={ListChecks} title="No consumers yet" command={millrace("consumer", "create", `${basin}/indexer`)}>
@@ -164,7 +161,8 @@ export function ConsumerPage({ basin, name }: { basin: string; name: string }) {
   );
 }
 
-function Details({ basin, name, prefix, start, created_at, lag, members = [] }: Consumer & { basin: string }) {
+function Details(props: Consumer & { basin: string }) {
+  const { basin, name, prefix, start, created_at, revision, lag, members = [] } = props;
   const liveView = useCanFollow(basin)(prefix) && (
     <a href={link(["basins", basin], { tab: "live-view", prefix })}>Open the live view</a>
   );
@@ -172,7 +170,7 @@ function Details({ basin, name, prefix, start, created_at, lag, members = [] }: 
   return (
     <>
       <LagSummary lag={lag} />
-      {canListStreams && <Backlog {...{ basin, name, members }} />}
+      {canListStreams && <Backlog consumer={name} {...{ basin, prefix, revision, members }} />}
       <Members members={members} />
       <Card title="Definition" note={liveView}>
         <Facts
@@ -196,6 +194,9 @@ function Details({ basin, name, prefix, start, created_at, lag, members = [] }: 
 }
 
 function LagSummary({ lag }: { lag?: Lag }) {
+  const failingNote = lag && lag.failing_streams !== 0 && (
+    <Badge tone="warning">{behind(lag, "failing_streams")} failing</Badge>
+  );
   return (
     <>
       {lag?.partial && (
@@ -206,11 +207,16 @@ function LagSummary({ lag }: { lag?: Lag }) {
           Streams were deleted with {formatCount(lag.deleted_records, "record")} that this consumer had not committed.
         </Notice>
       )}
+      {lag && lag.trimmed_records !== 0 && (
+        <Notice tone="warning">
+          Retention or a trim removed {formatCount(lag.trimmed_records, "record")} that this consumer had not committed.
+        </Notice>
+      )}
       <div class="stats">
         <Stat label="Members" note="Sessions that share the streams">
           {formatNumber(lag?.member_count)}
         </Stat>
-        <Stat label="Streams behind" note="With uncommitted records">
+        <Stat label="Streams behind" note={failingNote || "With uncommitted records"}>
           {behind(lag, "streams_behind")}
         </Stat>
         <Stat label="Records behind" note="After the committed positions">
@@ -224,43 +230,10 @@ function LagSummary({ lag }: { lag?: Lag }) {
   );
 }
 
-function Backlog({ basin, name, members }: { basin: string; name: string; members: Member[] }) {
-  const request = { path: ["consumers", name, "streams"], basin };
-  const loaded = useLoad((signal) => send<{ streams: StreamLag[] }>(request, signal), [request], REFRESH_MS);
-  const memberName = (id: string | null) => members.find((member) => member.id === id)?.name || id || MISSING;
-  const columns: Column<StreamLag>[] = [
-    {
-      title: "Stream",
-      cell: (row) => <Name name={row.name} href={streamLink(basin, row.name, { seq_num: row.position })} />,
-    },
-    { title: "Member", cell: (row) => <span class="wrap">{printable(memberName(row.member))}</span> },
-    { title: "Position", kind: "number", cell: (row) => formatNumber(row.position) },
-    { title: "Records behind", kind: "number", cell: (row) => formatNumber(row.records_behind) },
-    { title: "Oldest record", kind: "number", cell: (row) => formatDuration(row.age_secs) },
-  ];
-  return (
-    <Card title="Streams furthest behind" note="Open a stream to see its uncommitted records">
-      <Await loaded={loaded}>
-        {({ streams }) =>
-          streams.length === 0 ? (
-            <p class="muted padded">The consumer has committed all records.</p>
-          ) : (
-            <LongTable limit={SHOWN_ROWS} columns={columns} rows={streams} rowKey={(row) => row.name} />
-          )
-        }
-      </Await>
-    </Card>
-  );
-}
-
 function Members({ members }: { members: Member[] }) {
   const columns: Column<Member>[] = [
     { title: "Name", cell: ({ name }) => <span class="wrap">{printable(name || MISSING)}</span> },
     { title: "ID", cell: ({ id }) => <span class="mono">{id}</span> },
-    {
-      title: "State",
-      cell: ({ stalled }) => (stalled ? <Badge tone="warning">Stalled</Badge> : <Badge tone="good">Active</Badge>),
-    },
     { title: "Uncommitted streams", kind: "number", cell: (member) => formatNumber(member.uncommitted_streams) },
   ];
   return (
@@ -274,7 +247,7 @@ function Members({ members }: { members: Member[] }) {
   );
 }
 
-function behind(lag: Lag | undefined, field: "streams_behind" | "records_behind"): string {
+function behind(lag: Lag | undefined, field: "streams_behind" | "failing_streams" | "records_behind"): string {
   return lag ? (lag.partial ? "≥ " : "") + formatNumber(lag[field]) : MISSING;
 }
 
@@ -286,6 +259,6 @@ function consumersLink(basin: string): string {
   return link(["basins", basin], { tab: "consumers" });
 }
 
-function consumerLink(basin: string, name: string): string {
+export function consumerLink(basin: string, name: string): string {
   return link(["basins", basin, "consumers", name]);
 }

@@ -47,6 +47,8 @@ export interface RequestFormProps<T> {
   check?: (values: FormValues) => Promise<void>;
   /** If `losses` describes data that the request deletes, the user must first type `name`. */
   confirmation?: { name: string; losses: (values: FormValues) => string[] };
+  /** Returns a clearer message for an error, if there is one. */
+  explain?: (error: unknown) => string | undefined;
   onDone: (response: T, values: FormValues) => void;
   cancel?: () => void;
   children: ComponentChildren;
@@ -54,7 +56,7 @@ export interface RequestFormProps<T> {
 
 /** A form that sends its request, or copies it as a curl command. */
 export function RequestForm<T>(props: RequestFormProps<T>) {
-  const { submit, isDestructive, request, check, confirmation, onDone, cancel, children } = props;
+  const { submit, isDestructive, request, check, confirmation, explain, onDone, cancel, children } = props;
   const form = useRef<HTMLFormElement>(null);
   const [error, setError] = useState<Error>();
   const [isSending, setSending] = useState(false);
@@ -71,7 +73,8 @@ export function RequestForm<T>(props: RequestFormProps<T>) {
       // The user may have cancelled during the check.
       else if (form.current) onDone(await send<T>(change.request), values);
     } catch (error) {
-      setError(error as Error);
+      const explanation = explain?.(error);
+      setError(explanation ? new Error(explanation) : (error as Error));
     }
     setSending(false);
   };

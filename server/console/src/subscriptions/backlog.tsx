@@ -1,0 +1,183 @@
+// The failing streams of a named consumer, those on which it is furthest behind, and the skip of a blocking record.
+
+import { SkipForward } from "lucide-preact";
+import { useRef, useState } from "preact/hooks";
+import { hasCode, send, type ApiRequest } from "../api/http";
+import { usePermissions } from "../api/identity";
+import { MISSING, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
+import { useLoad } from "../lib/load";
+import { streamLink } from "../lib/router";
+import { Button } from "../ui/button";
+import { RequestDialog } from "../ui/dialog";
+import { Await, Notice } from "../ui/feedback";
+import { Card, Name } from "../ui/layout";
+import { REFRESH_MS } from "../ui/listing";
+import { LongTable, type Column } from "../ui/table";
+import { toast } from "../ui/toast";
+
+interface StreamLag {
+  name: string;
+  position: U64;
+  records_behind: U64;
+  age_secs: number;
+  member?: string;
+  failure?: Failure;
+}
+
+interface Failure {
+  cause: keyof typeof CAUSES;
+  attempts: number;
+  retry_in_ms: number;
+  /** Untrusted text. */
+  reason: string;
+}
+
+type FailingStream = StreamLag & { failure: Failure };
+
+interface BacklogProps {
+  basin: string;
+  consumer: string;
+  prefix: string;
+  revision: U64;
+  members: { id: string; name: string }[];
+}
+
+const SHOWN_ROWS = 10;
+/** From this attempt on, an event has only one record. */
+const SINGLE_RECORD_ATTEMPT = 3;
+
+const CAUSES = {
+  reported: "Reported by a member",
+  timed_out: "Not committed in time",
+  member_lost: "Members died or expired",
+  unreadable: "Unreadable",
+};
+
+export function Backlog({ basin, consumer, prefix, revision, members }: BacklogProps) {
+  const can = usePermissions();
+  const request = { path: ["consumers", consumer, "streams"], basin };
+  const loaded = useLoad((signal) => send<{ streams: StreamLag[] }>(request, signal), [request], REFRESH_MS);
+  // The dialog keeps the row that the user has chosen, so that a refresh cannot change which record is skipped.
+  const [skipped, setSkipped] = useState<FailingStream>();
+  const closeDialog = () => {
+    setSkipped(undefined);
+    loaded.reload();
+  };
+  const missingPermission = !can("manage-consumers", { basin, consumer })
+    ? "manage-consumers"
+    : !can("read", { basin, prefix }) && "read";
+  const denial = missingPermission && { disabled: true, title: `You lack the permission ${missingPermission} here` };
+
+  const memberName = (id?: string) => members.find((member) => member.id === id)?.name || id || MISSING;
+  const sharedColumns: Column<StreamLag>[] = [
+    {
+      title: "Stream",
+      cell: (row) => <Name name={row.name} href={streamLink(basin, row.name, { seq_num: row.position })} />,
+    },
+    { title: "Member", cell: (row) => <span class="wrap">{printable(memberName(row.member))}</span> },
+    { title: "Position", kind: "number", cell: (row) => formatNumber(row.position) },
+    { title: "Records behind", kind: "number", cell: (row) => formatNumber(row.records_behind) },
+  ];
+  const failingColumns: Column<FailingStream>[] = [
+    ...sharedColumns,
+    { title: "Attempts", kind: "number", cell: ({ failure }) => formatNumber(failure.attempts) },
+    { title: "Next retry", cell: ({ failure }) => <span class="nowrap">{nextRetry(failure)}</span> },
+    { title: "Cause", cell: ({ failure }) => CAUSES[failure.cause] },
+    { title: "Reason", cell: ({ failure }) => <span class="wrap">{printable(failure.reason || MISSING)}</span> },
+    {
+      title: "Actions",
+      kind: "actions",
+      cell: (row) => (
+        <Button icon={SkipForward} {...denial} onClick={() => setSkipped(row)}>
+          Skip record
+        </Button>
+      ),
+    },
+  ];
+  const otherColumns: Column<StreamLag>[] = [
+    ...sharedColumns,
+    { title: "Oldest record", kind: "number", cell: (row) => formatDuration(row.age_secs) },
+  ];
+
+  const streams = loaded.data?.streams ?? [];
+  const failing = streams.filter((stream): stream is FailingStream => !!stream.failure);
+  const others = streams.filter((stream) => !stream.failure);
+  return (
+    <>
+      {failing.length > 0 && (
+        <Card title="Failing streams" note="Each is retried from its position. Open a stream to see that record">
+          <LongTable limit={SHOWN_ROWS} columns={failingColumns} rows={failing} rowKey={(row) => row.name} />
+        </Card>
+      )}
+      {(failing.length === 0 || others.length > 0 || loaded.error) && (
+        <Card title="Streams furthest behind" note="Open a stream to see its uncommitted records">
+          <Await loaded={loaded}>
+            {() =>
+              streams.length === 0 ? (
+                <p class="muted padded">The consumer has committed all records.</p>
+              ) : (
+                <LongTable limit={SHOWN_ROWS} columns={otherColumns} rows={others} rowKey={(row) => row.name} />
+              )
+            }
+          </Await>
+        </Card>
+      )}
+      {skipped && <SkipDialog {...{ basin, consumer, revision }} stream={skipped} close={closeDialog} />}
+    </>
+  );
+}
+
+type SkipProps = Pick<BacklogProps, "basin" | "consumer" | "revision"> & { stream: FailingStream; close: () => void };
+
+/** Moves a stream past the record at its position, unless the position has changed. */
+function SkipDialog({ basin, consumer, revision, stream, close }: SkipProps) {
+  const position = BigInt(stream.position);
+  const record = `record ${formatNumber(position)}`;
+  const latestRevision = useRef(revision);
+  const readRevision = async () => {
+    latestRevision.current = (await send<{ revision: U64 }>({ path: ["consumers", consumer], basin })).revision;
+  };
+  const request = (): ApiRequest => ({
+    method: "POST",
+    path: ["consumers", consumer, "seek"],
+    basin,
+    body: {
+      stream: stream.name,
+      seq_num: position + 1n,
+      if_position: position,
+      revision: BigInt(latestRevision.current),
+    },
+  });
+  const conflict =
+    `This request skipped nothing. The stream is no longer at ${record}, or another seek ran at the same time. ` +
+    "Close this dialog to see the current position.";
+  return (
+    <RequestDialog
+      title="Skip a record"
+      submit="Skip"
+      isDestructive
+      check={readRevision}
+      explain={(error) => (hasCode(error, "seek_conflict") ? conflict : undefined)}
+      onDone={() => toast(`Skipped ${record} of ${printable(stream.name)}`)}
+      {...{ request, close }}
+    >
+      <p>
+        The consumer will not process {record} of <Name name={stream.name} />, and continues with the next one. The
+        record stays in the stream.
+      </p>
+      {stream.failure.cause === "unreadable" ? (
+        <Notice tone="warning">The stream cannot be read, so the record itself is probably not at fault.</Notice>
+      ) : (
+        stream.failure.attempts < SINGLE_RECORD_ATTEMPT && (
+          <Notice tone="warning">
+            The first attempts can include several records, so a later one may be at fault.
+          </Notice>
+        )
+      )}
+    </RequestDialog>
+  );
+}
+
+function nextRetry({ retry_in_ms }: Failure): string {
+  return retry_in_ms === 0 ? "Now" : `In ${formatDuration(Math.ceil(retry_in_ms / 1000))}`;
+}
