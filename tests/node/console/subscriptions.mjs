@@ -196,6 +196,28 @@ browserTest(
   { token: null },
 );
 
+browserTest("the overview lists consumers that have failing streams, or are behind without members", async (page) => {
+  const { basin, call, close } = await newFailingConsumer("the reason");
+  await call("POST", "", { consumer: "abandoned", start: "earliest" });
+  await call("POST", "", { consumer: "caught-up" });
+  // The consumers of other tests would push these out of the first rows.
+  await page.route("**/admin/unhealthy-consumers", async (route) => {
+    const json = await api("GET", "/admin/unhealthy-consumers");
+    await route.fulfill({ json: { ...json, consumers: json.consumers.filter((it) => it.basin === basin) } });
+  });
+  await page.open("");
+  await eventually(
+    async () => (await page.cells()).filter((row) => row[1] === basin).map((row) => row.slice(0, 4)),
+    [
+      ["indexer", basin, "1 failing stream", "8"],
+      ["abandoned", basin, "No members", "8"],
+    ],
+  );
+  await page.getByRole("link", { name: "indexer" }).click();
+  await page.sees("the reason");
+  await close();
+});
+
 browserTest("a consumer's page shows the records that it has lost to trims", async (page) => {
   const basin = await newBasin();
   const call = (method, path, body) => api(method, `/consumers${path}`, body, { "s2-basin": basin });

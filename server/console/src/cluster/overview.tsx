@@ -1,4 +1,4 @@
-// The start page: health, and charts of the last hour.
+// The start page: health, the consumers that need attention, and charts of the last hour.
 
 import { useMemo } from "preact/hooks";
 import { send } from "../api/http";
@@ -8,6 +8,7 @@ import { useLoad } from "../lib/load";
 import { streamLink } from "../lib/router";
 import { millrace } from "../lib/shell";
 import { CREATE_BASIN_COMMAND, CreateBasin } from "../streams/basins";
+import { UnhealthyConsumers } from "../subscriptions/unhealthy";
 import { Await, Notice, Snippet } from "../ui/feedback";
 import { Card, Page, Stat } from "../ui/layout";
 import { REFRESH_MS } from "../ui/listing";
@@ -49,6 +50,7 @@ export function OverviewPage() {
     <Page title="Overview" description="Health, and the traffic of all nodes over the last hour.">
       <GettingStarted />
       <Await loaded={status}>{(status) => <Summary status={status} latest={history.data?.points.at(-1)} />}</Await>
+      {status.data && <UnhealthyConsumers />}
       {(history.data || status.data) && <Await loaded={history}>{(history) => <Charts history={history} />}</Await>}
     </Page>
   );
