@@ -1,11 +1,17 @@
-//! Appends to two streams, and follows both with one subscription.
+//! Appends to two streams, and processes both with one consumer.
 //!
 //! Start a server, and run `cargo run -p millrace-client --example quick_start`. Set `MILLRACE_ENDPOINT` to the
 //! server's URL unless it is the default.
 
 use std::env;
 
-use millrace_client::{BasinConfig, Client, ProducerOptions, StreamConfig, SubscribeOptions};
+use millrace_client::{
+    BasinConfig, Batch, Client, ConsumerStart, HandlerError, ProducerOptions, RunOptions, StreamConfig,
+};
+use tokio::sync::Semaphore;
+
+/// Counts the printed records, so that the example can end.
+static PRINTED: Semaphore = Semaphore::const_new(0);
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -14,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for name in ["rooms/lobby", "rooms/kitchen"] {
         basin.ensure_stream(name, StreamConfig::default()).await?;
     }
-    let mut subscription = basin.subscribe(SubscribeOptions::prefix("rooms/")).await?;
+    basin.create_consumer("printer", "rooms/", ConsumerStart::Earliest).await?;
 
     let ack = basin.stream("rooms/lobby").append(["hello"]).await?;
     println!("appended at {}", ack.start.seq_num);
@@ -25,13 +31,16 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     producer.close().await?;
 
-    let mut received = 0;
-    while received < 4 {
-        let event = subscription.recv().await?;
-        for record in event.records() {
-            println!("{} {} {}", event.stream, record.seq_num, String::from_utf8_lossy(&record.body));
-            received += 1;
-        }
+    // A service would stop at a signal instead, with `tokio::signal::ctrl_c()`.
+    let stop = PRINTED.acquire_many(4);
+    basin.run(RunOptions::new("printer").concurrency(8), print, stop).await?;
+    Ok(())
+}
+
+async fn print(batch: Batch) -> Result<(), HandlerError> {
+    for record in &batch.records {
+        println!("{} {} {}", batch.stream, record.seq_num, str::from_utf8(&record.body)?);
     }
+    PRINTED.add_permits(batch.records.len());
     Ok(())
 }

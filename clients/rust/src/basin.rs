@@ -13,7 +13,7 @@ use crate::proto::{
 use crate::resource_config::StreamConfig;
 use crate::runtime::random;
 use crate::stream::StreamClient;
-use crate::subscription::{SubscribeOptions, Subscription};
+use crate::subscription::{Batch, HandlerError, RunOptions, SubscribeOptions, Subscription, run_member};
 
 /// Manages the streams and consumers of one basin.
 #[derive(Debug, Clone)]
@@ -149,6 +149,41 @@ impl BasinClient {
     /// Fails if the consumer does not exist, or if the credentials do not cover the whole prefix.
     pub async fn subscribe(&self, options: SubscribeOptions) -> Result<Subscription> {
         Box::pin(Subscription::open(self.caller.clone(), self.name.clone(), options)).await
+    }
+
+    /// Joins a named consumer, and calls `handler` with the records of this member's streams until `stop` resolves.
+    ///
+    /// Handlers run as tasks: concurrently for different streams, and in order within each. A batch is committed when
+    /// its handler succeeds. After an error or a panic, its stream is delivered again later, and the others continue.
+    /// Each record is handled at least once.
+    ///
+    /// After `stop`, the running handlers finish, and the member commits and leaves. Dropping the future instead
+    /// cancels the handlers, and the server treats that like a crash.
+    ///
+    /// ```no_run
+    /// # async fn index(_: &[millrace_client::SequencedRecord]) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(basin: millrace_client::BasinClient) -> millrace_client::Result<()> {
+    /// use millrace_client::{Batch, HandlerError, RunOptions};
+    ///
+    /// async fn handle(batch: Batch) -> Result<(), HandlerError> {
+    ///     index(&batch.records).await?;
+    ///     Ok(())
+    /// }
+    ///
+    /// basin.run(RunOptions::new("indexer").concurrency(32), handle, std::future::pending::<()>()).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Outlasts an outage of any length. Fails for an error that no retry can cure, such as a deleted consumer, and
+    /// then cancels the running handlers. Also fails if the last commit does not succeed within the retry time.
+    pub async fn run<H, F>(&self, options: RunOptions, handler: H, stop: impl Future) -> Result<()>
+    where
+        H: Fn(Batch) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        Box::pin(run_member(self.caller.clone(), self.name.clone(), options, handler, stop)).await
     }
 }
 

@@ -77,5 +77,7 @@ pub use self::record::{
 };
 pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, Timestamping};
 pub use self::stream::StreamClient;
-pub use self::subscription::{Committer, Event, EventKind, SubscribeOptions, Subscription};
+pub use self::subscription::{
+    Batch, Committer, Event, EventKind, HandlerError, RetryAfter, RunOptions, SubscribeOptions, Subscription,
+};
 pub use self::tls::Tls;

@@ -141,6 +141,13 @@ impl SequencedRecord {
     }
 }
 
+/// Copies the headers and the body, for example to a stream of dead letters. The copy gets a new timestamp.
+impl From<SequencedRecord> for AppendRecord {
+    fn from(record: SequencedRecord) -> Self {
+        Self { timestamp: None, headers: record.headers, body: record.body }
+    }
+}
+
 impl proto::AppendRecord {
     pub(crate) fn metered_size(&self) -> usize {
         metered_size(self.headers.iter().map(|header| header.name.len() + header.value.len()), &self.body)

@@ -2,6 +2,14 @@
 
 mod committer;
 mod event;
+mod handler;
+mod jobs;
+mod member;
+mod pending;
+mod run;
+mod shared_member;
+#[cfg(test)]
+mod test_events;
 
 use std::fmt;
 use std::pin::Pin;
@@ -11,10 +19,16 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 pub use self::committer::Committer;
 pub use self::event::{Event, EventKind};
+pub use self::handler::{Batch, HandlerError, RetryAfter};
+use self::jobs::Jobs;
+use self::member::Member;
+pub use self::run::RunOptions;
+pub(crate) use self::run::run_member;
 use crate::caller::{Attempts, Caller, Idempotency};
 use crate::config::EncryptionKey;
 use crate::discovery;
@@ -33,6 +47,7 @@ pub struct SubscribeOptions {
     source: Source,
     member_name: String,
     commit_timeout_secs: u32,
+    concurrency: u32,
     includes_commands: bool,
     encryption_key: Option<EncryptionKey>,
 }
@@ -55,8 +70,8 @@ impl SubscribeOptions {
         Self { member_name: name.into(), ..self }
     }
 
-    /// Sets the time for which this member may have events without acknowledging any. Its streams then go to the other
-    /// members. It is rounded up to seconds. The default is five minutes, and the maximum is one day.
+    /// Sets the time after which an event fails if it is not acknowledged. It is rounded up to seconds. The default is
+    /// five minutes, and the maximum is one day.
     pub fn commit_timeout(self, timeout: Duration) -> Self {
         let commit_timeout_secs = u32::try_from(timeout.as_millis().div_ceil(1000).max(1)).unwrap_or(u32::MAX);
         Self { commit_timeout_secs, ..self }
@@ -77,6 +92,7 @@ impl SubscribeOptions {
             source,
             member_name: String::new(),
             commit_timeout_secs: 0,
+            concurrency: 1,
             includes_commands: false,
             encryption_key: None,
         }
@@ -86,7 +102,9 @@ impl SubscribeOptions {
 /// Delivers the records of many streams. Each stream arrives in order, and streams take turns.
 ///
 /// A named consumer gets each record at least once. Acknowledge an event after processing it. Acknowledgements are
-/// committed in the background every second, which also shows the server that the member is alive.
+/// committed in the background every second, which also shows the server that the member is alive. The server sends
+/// about two seconds of work ahead of the application. Most consumers are simpler with
+/// [`BasinClient::run`](crate::BasinClient::run).
 ///
 /// It is a [`Stream`] of events, which ends after its first error.
 ///
@@ -115,14 +133,34 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    pub(crate) async fn open(mut caller: Caller, basin: String, options: SubscribeOptions) -> Result<Self> {
-        let SubscribeOptions { source, member_name, commit_timeout_secs, includes_commands, encryption_key } = options;
+    pub(crate) async fn open(caller: Caller, basin: String, options: SubscribeOptions) -> Result<Self> {
+        Self::open_with(caller, basin, options, None).await
+    }
+
+    /// With `jobs`, the subscription queues its events there, returns only those of unreadable streams, and reconnects
+    /// without a time limit.
+    async fn open_with(
+        mut caller: Caller,
+        basin: String,
+        options: SubscribeOptions,
+        jobs: Option<Jobs>,
+    ) -> Result<Self> {
+        let SubscribeOptions {
+            source,
+            member_name,
+            commit_timeout_secs,
+            concurrency,
+            includes_commands,
+            encryption_key,
+        } = options;
         let consumer = match &source {
             Source::Consumer(name) => Some(name.clone()),
             Source::Prefix(_) => None,
         };
         let is_named = consumer.is_some();
-        let committer = Committer::new(caller.clone(), basin.clone(), consumer.unwrap_or_default());
+        let retry_time = if jobs.is_some() { Duration::MAX } else { caller.retry_time };
+        let committer = Committer::new(caller.clone(), basin.clone(), consumer.unwrap_or_default(), Member::new(jobs));
+        caller.retry_time = retry_time;
         if let Some(key) = encryption_key {
             key.add_to(&mut caller.headers);
         }
@@ -133,19 +171,12 @@ impl Subscription {
             member_name,
             commit_timeout_secs,
             include_commands: includes_commands,
+            concurrency: if is_named { concurrency } else { 0 },
         };
         let attempts =
             caller.attempts(Idempotency::ReadOnly).with_timeout(SILENCE_MAX).with_transfer(Transfer::Download);
-        let mut session = Box::new(Session {
-            caller,
-            attempts,
-            committer: committer.clone(),
-            request,
-            is_named,
-            responses: None,
-            restarts: 0,
-            delivered: 0,
-        });
+        let mut session =
+            Box::new(Session { caller, attempts, committer: committer.clone(), request, is_named, responses: None });
         session.responses = Some(session.start().await.map_err(without_effect)?);
         let events = stream::try_unfold(session, |mut session| async move {
             let committer = session.committer.clone();
@@ -174,9 +205,14 @@ impl Subscription {
         self.events.next().await.unwrap_or_else(ended)
     }
 
-    /// Marks `event` and all earlier events of its stream as processed. Does nothing in an unnamed subscription.
+    /// Marks `event` and all earlier events of its stream as processed. See [`Committer::ack`].
     pub fn ack(&self, event: &Event) {
         self.committer.ack(event);
+    }
+
+    /// Has `event` and the later events of its stream delivered again after a delay. See [`Committer::fail`].
+    pub fn fail(&self, event: &Event, reason: &str, delay: Option<Duration>) {
+        self.committer.fail(event, reason, delay);
     }
 
     /// Commits the acknowledged events now.
@@ -188,14 +224,18 @@ impl Subscription {
         self.committer.commit().await
     }
 
-    /// Commits the acknowledged events, and ends the subscription. The other members continue after those events.
-    /// Dropping it does the same in the background.
+    /// Commits the acknowledged events, and leaves the consumer. The other members continue after those events.
+    ///
+    /// Dropping the subscription commits in the background instead. The server treats that like a crash, and raises the
+    /// attempt of the uncommitted events.
     ///
     /// # Errors
     ///
     /// See [`Committer::commit`].
     pub async fn close(mut self) -> Result<()> {
-        self.commit().await
+        let committed = self.commit().await;
+        self.committer.leave().await;
+        committed
     }
 
     /// Returns a handle with which other tasks can acknowledge events.
@@ -226,43 +266,52 @@ struct Session {
     request: SubscribeRequest,
     is_named: bool,
     responses: Option<Streaming<SubscribeResponse>>,
-    /// The number of calls that have failed after their start.
-    restarts: u64,
-    /// The number of responses so far, over all attempts.
-    delivered: u64,
 }
 
 impl Session {
     async fn next(&mut self) -> Result<Event> {
+        self.committer.member().update(Member::finish_current);
         loop {
-            if self.responses.take_if(|_| self.committer.is_expired()).is_some() {
-                self.restarts += 1;
-            }
             let mut responses = match self.responses.take() {
                 Some(responses) => responses,
                 None => self.start().await?,
             };
-            match receive(&self.attempts, &mut responses).await {
-                Ok(response) => {
+            let received = tokio::select! {
+                biased;
+                received = receive(&self.attempts, &mut responses) => Some(received),
+                () = self.committer.member().session_over() => None,
+            };
+            match received {
+                Some(Ok(response)) => {
                     self.responses = Some(responses);
-                    self.delivered += 1;
-                    if let Some(event) = Event::new(response, self.restarts, self.delivered) {
+                    if let Some(event) = self.committer.member().update(|it| it.receive(response, Instant::now())) {
                         return Ok(event);
                     }
                 }
-                Err(error) if self.is_named => {
-                    self.restarts += 1;
+                Some(Err(error)) if self.is_named => {
+                    drop(responses);
+                    self.committer.member().update(Member::end_session);
                     self.attempts.retry(error).await?;
                 }
-                Err(error) => return Err(error),
+                Some(Err(error)) => return Err(error),
+                // The old call stays open until the new one has replaced it, so that the member does not seem to die.
+                None => self.responses = Some(self.replace().await?),
             }
         }
+    }
+
+    /// Commits, so that the next session repeats little, and opens that session.
+    async fn replace(&mut self) -> Result<Streaming<SubscribeResponse>> {
+        // The background commits repeat it, and report the errors that matter.
+        drop(timeout(LAST_COMMIT_TIME_MAX, self.committer.commit()).await);
+        sleep(REPLACEMENT_DELAY).await;
+        self.start().await
     }
 
     /// Opens a session, with retries, and consumes the heartbeat with which it starts.
     async fn start(&mut self) -> Result<Streaming<SubscribeResponse>> {
         loop {
-            let member_id = self.committer.member_id();
+            let member_id = self.committer.member().update(|member| member.id().to_owned());
             match self.call(SubscribeRequest { member_id: member_id.clone(), ..self.request.clone() }).await {
                 Ok(responses) => {
                     self.attempts.record_progress();
@@ -272,7 +321,7 @@ impl Session {
                 }
                 // The token is now that of another principal, or the consumer has been created again.
                 Err(error) if error.code() == ErrorCode::MemberNotFound && !member_id.is_empty() => {
-                    self.committer.forget_member(&member_id);
+                    self.committer.member().update(|member| member.forget_id(&member_id));
                 }
                 Err(error) => self.attempts.retry(error).await?,
             }
@@ -287,7 +336,7 @@ impl Session {
         let Some(subscribe_response::Event::Heartbeat(heartbeat)) = first.event else {
             return Err(Error::invalid_response("a subscription did not start with a heartbeat"));
         };
-        self.committer.start_session(heartbeat.member_id);
+        self.committer.member().update(|member| member.start_session(heartbeat));
         Ok(responses)
     }
 }
@@ -302,3 +351,7 @@ const fn without_effect(error: Error) -> Error {
 
 /// Five heartbeat periods.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The time for which a commit may delay the replacement of a session.
+const LAST_COMMIT_TIME_MAX: Duration = Duration::from_secs(2);
+/// Limits the rate of sessions if each of them expires at once.
+const REPLACEMENT_DELAY: Duration = Duration::from_millis(50);

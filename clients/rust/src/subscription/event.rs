@@ -1,12 +1,14 @@
 //! The events of a subscription.
 
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use crate::error::{Error, Outcome};
 use crate::error_code::ErrorCode;
-use crate::proto::{SubscribeResponse, subscribe_response};
+use crate::proto::{Delivery, SubscribeResponse, subscribe_response};
 use crate::record::{ReadBatch, SequencedRecord};
 
 /// An event of one stream.
@@ -22,12 +24,10 @@ pub struct Event {
     pub end_seq_num: u64,
     /// The number of command records that were left out of a batch.
     pub omitted_commands: u32,
-    /// Empty if the event cannot be committed.
-    pub(super) cursor: Bytes,
-    /// The number of times that the subscription had reconnected before this event.
-    pub(super) session: u64,
-    /// Orders the events of a subscription, because cursors are opaque.
-    pub(super) number: u64,
+    /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
+    pub attempt: u32,
+    /// `None` if the event cannot be committed.
+    pub(super) receipt: Option<Receipt>,
 }
 
 /// The content of an [`Event`].
@@ -37,7 +37,7 @@ pub enum EventKind {
     Batch(ReadBatch),
     /// The records with these sequence numbers were trimmed or expired before they were delivered.
     Trimmed(Range<u64>),
-    /// The stream cannot be read. The subscription continues without it, and a consumer stays behind on it.
+    /// The stream cannot be read. A consumer tries it again later. An unnamed subscription continues without it.
     Unreadable(Error),
 }
 
@@ -52,8 +52,9 @@ impl Event {
     }
 
     /// Returns `None` for a heartbeat, and for a kind that this version does not know.
-    pub(super) fn new(response: SubscribeResponse, session: u64, number: u64) -> Option<Self> {
-        let SubscribeResponse { stream, stream_id, cursor, event, end_seq_num, omitted_commands } = response;
+    pub(super) fn new(response: SubscribeResponse, receipt: Option<Receipt>) -> Option<Self> {
+        let SubscribeResponse { stream, stream_id, event, end_seq_num, omitted_commands, delivery, .. } = response;
+        let attempt = delivery.map_or(1, |delivery| delivery.attempt);
         let kind = match event? {
             subscribe_response::Event::Batch(batch) => EventKind::Batch(ReadBatch::from_proto(batch)),
             subscribe_response::Event::Trimmed(range) => EventKind::Trimmed(range.start_seq_num..range.end_seq_num),
@@ -64,6 +65,52 @@ impl Event {
             )),
             subscribe_response::Event::Heartbeat(_) => return None,
         };
-        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, cursor, session, number })
+        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, attempt, receipt })
+    }
+}
+
+/// What a member needs to finish, commit or fail one event.
+#[derive(Debug, Clone)]
+pub(super) struct Receipt {
+    pub(super) stream_id: u64,
+    pub(super) end_seq_num: u64,
+    pub(super) cursor: Bytes,
+    pub(super) delivery: Delivery,
+    /// The number of sessions that had started when the event arrived.
+    pub(super) session: u64,
+    /// Orders the events of a subscription, because cursors are opaque.
+    pub(super) number: u64,
+    pub(super) chain: Arc<Chain>,
+}
+
+/// The events of one stream from one with `at_position` to before the next such event.
+///
+/// The events share it, so the member remembers a failure for as long as the application can acknowledge a later event.
+#[derive(Debug)]
+pub(super) struct Chain {
+    /// The number of the first event that has failed, or `u64::MAX`. It changes only under the member's lock.
+    first_failed: AtomicU64,
+}
+
+impl Default for Chain {
+    fn default() -> Self {
+        Self { first_failed: AtomicU64::new(u64::MAX) }
+    }
+}
+
+impl Receipt {
+    /// Returns the amount by which the event raises the session's `finished`.
+    pub(super) fn weight(&self) -> u64 {
+        u64::from(self.delivery.weight)
+    }
+
+    /// Returns true if this event or an earlier one of its chain has failed.
+    pub(super) fn is_void(&self) -> bool {
+        self.chain.first_failed.load(Ordering::Relaxed) <= self.number
+    }
+
+    /// Makes this event and the later ones of its chain void.
+    pub(super) fn set_failed(&self) {
+        self.chain.first_failed.fetch_min(self.number, Ordering::Relaxed);
     }
 }

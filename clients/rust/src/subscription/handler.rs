@@ -1,0 +1,220 @@
+//! The handler of `run`: its argument, its errors, and the task that calls it.
+
+use std::any::Any;
+use std::error::Error;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::event::EventKind;
+use super::jobs::Job;
+use super::pending::Retry;
+use super::shared_member::SharedMember;
+use crate::record::SequencedRecord;
+
+/// The next records of one stream, for the handler of [`BasinClient::run`](crate::BasinClient::run).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Batch {
+    /// The name of the stream.
+    pub stream: String,
+    /// The stream's ID. A stream that is deleted and created again has a new ID, and starts at sequence number 0.
+    pub stream_id: u64,
+    /// At least one record, in order. Their bodies share one buffer, so copy a body to keep it for a long time.
+    pub records: Vec<SequencedRecord>,
+    /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
+    /// From attempt 3 on, a batch has one record.
+    pub attempt: u32,
+}
+
+/// The error of a handler. Operators see the first 256 bytes of its text.
+///
+/// The stream is delivered again after 1 second. That delay doubles with each attempt, up to 5 minutes. Return a
+/// [`RetryAfter`] to choose another.
+pub type HandlerError = Box<dyn Error + Send + Sync>;
+
+/// An error of a handler that sets the delay before the next attempt. It may be the source of another error.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{reason}")]
+pub struct RetryAfter {
+    delay: Duration,
+    reason: String,
+}
+
+impl RetryAfter {
+    /// Creates the error. A delay of more than one hour is shortened to that.
+    pub fn new(delay: Duration, reason: impl Into<String>) -> Self {
+        Self { delay, reason: reason.into() }
+    }
+}
+
+/// Handles one job at a time, until the member is stopping.
+pub(super) async fn handle_jobs<H, F>(member: Arc<SharedMember>, handler: Arc<H>, job_time_max: Duration)
+where
+    H: Fn(Batch) -> F,
+    F: Future<Output = Result<(), HandlerError>>,
+{
+    let mut yielded_at = Instant::now();
+    while let Some(Job { stream, kind, receipt, .. }) = member.next_job().await {
+        let stream_id = receipt.stream_id;
+        let attempt = receipt.delivery.attempt;
+        let records = records_of(&stream, kind);
+        let mut result = Ok(());
+        if !records.is_empty() {
+            let batch = Batch { stream: stream.clone(), stream_id, records, attempt };
+            result = call(&*handler, batch, job_time_max).await;
+        }
+        if let Err(retry) = &result {
+            warn!(%stream, attempt, reason = %retry.reason, "handler failed; the stream will be delivered again");
+        }
+        member.update(|member| member.end_job(&receipt, result));
+        // A handler that never waits must not keep the reports of a single-threaded runtime from being sent.
+        if yielded_at.elapsed() >= YIELD_INTERVAL {
+            tokio::task::yield_now().await;
+            yielded_at = Instant::now();
+        }
+    }
+}
+
+fn records_of(stream: &str, kind: EventKind) -> Vec<SequencedRecord> {
+    match kind {
+        EventKind::Batch(batch) => batch.records,
+        EventKind::Trimmed(range) => {
+            warn!(stream, start = range.start, end = range.end, "records were removed before they were handled");
+            Vec::new()
+        }
+        EventKind::Unreadable(_) => Vec::new(),
+    }
+}
+
+async fn call<H, F>(handler: &H, batch: Batch, job_time_max: Duration) -> Result<(), Retry>
+where
+    H: Fn(Batch) -> F,
+    F: Future<Output = Result<(), HandlerError>>,
+{
+    // This block contains all of the application's code, including its destructors.
+    let handled = async move {
+        let result = timeout(job_time_max, handler(batch)).await;
+        match result {
+            Ok(result) => result.map_err(|error| retry_for_error(&*error)),
+            Err(_) => Err(Retry::new(&format!("the handler did not finish within {job_time_max:?}"), None)),
+        }
+    };
+    AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|payload| Err(retry_for_panic(&*payload)))
+}
+
+fn retry_for_error(error: &(dyn Error + 'static)) -> Retry {
+    let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
+    let delay = causes.find_map(|cause| cause.downcast_ref::<RetryAfter>()).map(|retry| retry.delay);
+    Retry::new(&error.to_string(), delay)
+}
+
+fn retry_for_panic(payload: &(dyn Any + Send)) -> Retry {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    let text = formatted.or_else(|| payload.downcast_ref::<&str>().copied());
+    Retry::new(text.unwrap_or("the handler panicked"), None)
+}
+
+const YIELD_INTERVAL: Duration = Duration::from_millis(1);
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::sync::{Semaphore, mpsc};
+
+    use super::*;
+    use crate::subscription::jobs::Jobs;
+    use crate::subscription::member::Member;
+    use crate::subscription::test_events::{batch, cursors, deliver, failures, finished, joined};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Returns a member with one queued record in each of these streams.
+    fn member_with(stream_ids: &[u64]) -> Arc<SharedMember> {
+        let mut member = joined(Some(Jobs::new(1)));
+        for &stream_id in stream_ids {
+            deliver(&mut member, batch(stream_id, 0..1));
+        }
+        Arc::new(SharedMember::new(member))
+    }
+
+    async fn wait_for_finished(member: &SharedMember, weight: u64) {
+        while member.update(|member| finished(member)) < weight {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn scripted(batch: Batch) -> Result<(), HandlerError> {
+        match batch.stream_id {
+            1 => Err("plain error".into()),
+            2 => Err(RetryAfter::new(Duration::from_secs(7), "busy").into()),
+            3 => panic!("literal panic"),
+            4 => panic!("panic in stream {}", batch.stream_id),
+            5 => pending().await,
+            _ => Ok(()),
+        }
+    }
+
+    #[tokio::test]
+    async fn errors_panics_and_the_time_limit_fail_only_their_own_streams() {
+        let member = member_with(&[1, 2, 3, 4, 5, 6]);
+        tokio::spawn(handle_jobs(Arc::clone(&member), Arc::new(scripted), Duration::from_millis(5)));
+        wait_for_finished(&member, 6).await;
+        let failures = member.update(|member| failures(member));
+        let reasons: Vec<_> = failures.iter().map(|failure| (failure.reason.as_str(), failure.delay_ms)).collect();
+        let expected = [
+            ("plain error", None),
+            ("busy", Some(7000)),
+            ("literal panic", None),
+            ("panic in stream 4", None),
+            ("the handler did not finish within 5ms", None),
+        ];
+        assert_eq!(reasons, expected);
+        assert_eq!(member.update(|member| cursors(member)), ["6:1"]);
+    }
+
+    #[tokio::test]
+    async fn batch_without_records_is_committed_without_the_handler() {
+        let member = member_with(&[]);
+        member.update(|member| deliver(member, batch(1, 5..5)));
+        let handler = |_: Batch| ready(Err::<(), HandlerError>("called".into()));
+        tokio::spawn(handle_jobs(Arc::clone(&member), Arc::new(handler), HOUR));
+        wait_for_finished(&member, 1).await;
+        assert_eq!(member.update(|member| cursors(member)), ["1:5"]);
+    }
+
+    #[tokio::test]
+    async fn stop_lets_running_handlers_finish_and_starts_no_others() {
+        let member = member_with(&[]);
+        let (on_start, mut started) = mpsc::unbounded_channel();
+        let gate = Arc::new(Semaphore::new(0));
+        let handler_gate = Arc::clone(&gate);
+        let handler = Arc::new(move |batch: Batch| {
+            on_start.send(batch.stream_id).unwrap();
+            let gate = Arc::clone(&handler_gate);
+            async move {
+                drop(gate.acquire().await);
+                Ok::<(), HandlerError>(())
+            }
+        });
+        let spawn = |_| tokio::spawn(handle_jobs(Arc::clone(&member), Arc::clone(&handler), HOUR));
+        let tasks: Vec<_> = (0..4).map(spawn).collect();
+        tokio::task::yield_now().await;
+        member.update(|member| {
+            deliver(member, batch(1, 0..1));
+            deliver(member, batch(1, 1..2));
+            deliver(member, batch(2, 0..1));
+        });
+        assert_eq!([started.recv().await, started.recv().await], [Some(1), Some(2)]);
+        member.update(Member::stop);
+        gate.add_permits(1);
+        for task in tasks {
+            task.await.unwrap();
+        }
+        assert_eq!(member.update(|member| cursors(member)), ["1:1", "2:1"]);
+    }
+}
