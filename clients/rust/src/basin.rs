@@ -12,6 +12,7 @@ use crate::proto::{
 };
 use crate::resource_config::StreamConfig;
 use crate::runtime::random;
+use crate::seek::Seek;
 use crate::stream::StreamClient;
 use crate::subscription::{Batch, HandlerError, RunOptions, SubscribeOptions, Subscription, run_member};
 
@@ -129,6 +130,27 @@ impl BasinClient {
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).list_consumers(request).await };
         let page = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
         Ok(Page { items: page.consumers.into_iter().map(Consumer::from_proto).collect(), has_more: page.has_more })
+    }
+
+    /// Moves a consumer's positions, also while its members run. Returns the number of streams that have moved.
+    ///
+    /// ```no_run
+    /// # async fn example(basin: millrace_client::BasinClient) -> millrace_client::Result<()> {
+    /// use millrace_client::{Seek, SeekTarget};
+    ///
+    /// // Skip record 17, unless it has been processed meanwhile.
+    /// basin.seek_consumer("indexer", Seek::stream("rooms/lobby", SeekTarget::SeqNum(18)).if_position(17)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails with `seek_conflict` if [`Seek::if_position`] does not hold, or if another seek has superseded this one.
+    /// If the outcome is unknown, that may have been an earlier attempt of this call, and some streams may have moved.
+    pub async fn seek_consumer(&self, name: &str, seek: Seek) -> Result<u64> {
+        let revision = self.get_consumer(name).await?.revision;
+        seek.send(&self.caller, self.name.clone(), name.to_owned(), revision).await
     }
 
     /// Deletes a consumer and its positions, and ends its subscriptions.

@@ -96,6 +96,8 @@ codes! {
     ResourceAlreadyExists = "resource_already_exists";
     /// The schema registry does not have the schema, or the node has no schema registry.
     SchemaNotFound = "schema_not_found";
+    /// Another seek has superseded this one, or the position differs from `if_position`. Get the consumer again.
+    SeekConflict = "seek_conflict";
     /// The stream's next sequence number is not the expected one.
     SeqNumMismatch = "seq_num_mismatch";
     /// The server is shutting down. The request had no effect; reconnect and retry.

@@ -26,6 +26,7 @@ mod response_codec;
 mod retry_log;
 mod router;
 mod runtime;
+mod seek;
 mod socket;
 mod steering;
 mod stream;
@@ -76,6 +77,7 @@ pub use self::record::{
     AppendAck, AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, ReadBatch, SequencedRecord,
 };
 pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, Timestamping};
+pub use self::seek::{Seek, SeekTarget};
 pub use self::stream::StreamClient;
 pub use self::subscription::{
     Batch, Committer, Event, EventKind, HandlerError, RetryAfter, RunOptions, SubscribeOptions, Subscription,

@@ -37,6 +37,8 @@ pub struct Consumer {
     pub start: ConsumerStart,
     /// The time of its creation, in milliseconds since the Unix epoch.
     pub created_at: u64,
+    /// A value that changes with every seek that succeeds.
+    pub revision: u64,
     /// The work that it has not committed. The response to its creation has none.
     pub lag: Option<ConsumerLag>,
 }
@@ -62,6 +64,11 @@ pub struct ConsumerLag {
     pub oldest_age: Duration,
     /// The number of uncommitted records that were deleted with their streams, since the consumer was created.
     pub deleted_records: u64,
+    /// The number of records that were trimmed or expired before a member had received them, since the consumer was
+    /// created.
+    pub trimmed_records: u64,
+    /// The number of streams whose delivery has failed, and has not succeeded since.
+    pub failing_streams: u64,
     /// The number of members.
     pub member_count: u32,
     /// Whether some streams are unavailable. The other fields do not include them.
@@ -85,10 +92,19 @@ impl Consumer {
             records_behind: lag.records_behind,
             oldest_age: Duration::from_secs(lag.oldest_age_secs.into()),
             deleted_records: lag.deleted_records,
+            trimmed_records: lag.trimmed_records,
+            failing_streams: lag.failing_streams,
             member_count: lag.member_count,
             is_partial: lag.partial,
         });
-        Self { name: consumer.name, prefix: consumer.prefix, start, created_at: consumer.created_at, lag }
+        Self {
+            name: consumer.name,
+            prefix: consumer.prefix,
+            start,
+            created_at: consumer.created_at,
+            revision: consumer.revision,
+            lag,
+        }
     }
 }
 
