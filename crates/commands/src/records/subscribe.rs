@@ -1,7 +1,8 @@
 //! `millrace subscribe`: prints the records of all streams under a prefix (docs/concepts/subscriptions.md).
 //!
 //! An event is acknowledged only after its lines have been flushed to standard output. A consumer may therefore print a
-//! record again after a failure, but never skips one.
+//! record again after a failure, but never skips one. The next event is requested only after that, so a slow reader
+//! of the output shrinks the member's window.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -126,7 +127,7 @@ async fn print_events(
             event = subscription.recv() => event.map_err(|error| args.follow_error(error))?,
         };
         outage.end();
-        warn_of_missing_records(&args.selection.0, &event);
+        warn_of_missing_records(args, &event);
         let records = event.records();
         let records = if args.consumer.is_some() { records } else { &records[..remaining.min(records.len())] };
         remaining = remaining.saturating_sub(records.len());
@@ -147,14 +148,16 @@ async fn print_events(
     Ok(())
 }
 
-fn warn_of_missing_records(basin: &BasinName, event: &Event) {
+fn warn_of_missing_records(args: &SubscribeArgs, event: &Event) {
+    let basin = &args.selection.0;
     let stream = || format!("{basin}/{}", escape(&event.stream));
     match &event.kind {
         EventKind::Batch(_) => {}
         EventKind::Trimmed(range) => warn_of_removal(&stream(), range.start, range.end),
         EventKind::Unreadable(error) => {
             let reason = escape(&error.to_string());
-            output::warn(&format!("cannot read {}: {reason}; continuing without that stream", stream()));
+            let action = if args.consumer.is_some() { "retrying it later" } else { "continuing without that stream" };
+            output::warn(&format!("cannot read {}: {reason}; {action}", stream()));
         }
     }
 }
