@@ -3,7 +3,8 @@
 //! `scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]`
 //!
 //! The options are `--stream S`, `--consumer C`, `--token T`, `--token-file FILE`, which is read for each request,
-//! `--ca FILE`, `--retry-secs N` and `--no-routing`.
+//! `--ca FILE`, `--retry-secs N` and `--no-routing`. The mode `run` also has `--concurrency N`, `--record-ms N`,
+//! `--commit-timeout-secs N`, `--job-secs N` and `--name NAME`.
 //!
 //! | Mode | Action | Output |
 //! |---|---|---|
@@ -11,21 +12,36 @@
 //! | `append` | Sends each input line in a unary append | `ack SEQ_NUM BODY` |
 //! | `read` | Follows the stream from its start | `record STREAM SEQ_NUM BODY` |
 //! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
+//! | `run` | Runs a handler | `ready`, then `start` or `record`, and `STREAM SEQ_NUM ATTEMPT UNIX_MS BODY` |
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
-//! The client's log goes to standard error.
+//! The client's log goes to standard error. SIGTERM also ends `run`.
+//!
+//! The handler of `run` prints `record` for each record that it has handled. If the body is one of these commands, it
+//! first prints `start`. The mode `subscribe` obeys only `fail`.
+//!
+//! | Body | Action |
+//! |---|---|
+//! | `fail:N` | Fails up to attempt N |
+//! | `retry:N:MS` | Fails up to attempt N, with a delay of MS milliseconds |
+//! | `panic:N` | Panics up to attempt N |
+//! | `crash:N` | Exits with status 3 up to attempt N |
+//! | `sleep:MS` | Sleeps for MS milliseconds |
 
 use std::collections::HashMap;
-use std::process::ExitCode;
-use std::time::Duration;
-use std::{env, fs, io, thread};
+use std::num::ParseIntError;
+use std::process::{self, ExitCode};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Client, LeaseOptions, Outcome, ProducerOptions, Result, SequencedRecord, Start, StreamClient,
-    SubscribeOptions, Tls,
+    BasinClient, Batch, Client, HandlerError, LeaseOptions, Outcome, ProducerOptions, Result, RetryAfter, RunOptions,
+    SequencedRecord, Start, StreamClient, SubscribeOptions, Tls,
 };
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
+use tokio::time::sleep;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
@@ -50,6 +66,12 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         "append" => append(stream, lines).await,
         "read" => read(stream, lines).await,
         "subscribe" => subscribe(basin, flag("--consumer"), lines).await,
+        "run" => {
+            let record_time = Duration::from_millis(number(&flags, "--record-ms")?);
+            let options = run_options(&flags)?;
+            let terminated = signal(SignalKind::terminate())?;
+            run(basin, options, record_time, lines, terminated).await
+        }
         "lease" => lease(stream, lines).await,
         _ => return Err(USAGE.into()),
     };
@@ -74,6 +96,26 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
         builder = builder.retry_time(Duration::from_secs(seconds.parse()?));
     }
     Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
+}
+
+fn run_options(flags: &HashMap<String, String>) -> Result<RunOptions, Box<dyn std::error::Error>> {
+    let concurrency = u32::try_from(number(flags, "--concurrency")?)?;
+    let mut options = RunOptions::new(flags.get("--consumer").ok_or(USAGE)?).concurrency(concurrency);
+    if let Some(name) = flags.get("--name") {
+        options = options.member_name(name);
+    }
+    if let seconds @ 1.. = number(flags, "--commit-timeout-secs")? {
+        options = options.commit_timeout(Duration::from_secs(seconds));
+    }
+    if let seconds @ 1.. = number(flags, "--job-secs")? {
+        options = options.job_time_max(Duration::from_secs(seconds));
+    }
+    Ok(options)
+}
+
+/// Returns the value of a flag, or 0 if it is absent.
+fn number(flags: &HashMap<String, String>, name: &str) -> Result<u64, ParseIntError> {
+    flags.get(name).map_or(Ok(0), |text| text.parse())
 }
 
 async fn produce(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
@@ -126,10 +168,105 @@ async fn subscribe(basin: BasinClient, consumer: &str, mut lines: Receiver<Strin
             () = end_of_input(&mut lines) => break,
             event = subscription.recv() => event?,
         };
+        let mut commands = event.records().iter().filter_map(Command::parse);
+        if commands.any(|command| matches!(command, Command::Fail { attempts } if event.attempt <= attempts)) {
+            subscription.fail(&event, FAILURE_REASON, None);
+            continue;
+        }
         print_records(&event.stream, event.records());
         subscription.ack(&event);
     }
     subscription.close().await
+}
+
+async fn run(
+    basin: BasinClient,
+    options: RunOptions,
+    record_time: Duration,
+    mut lines: Receiver<String>,
+    mut terminated: Signal,
+) -> Result<()> {
+    let stop = async {
+        tokio::select! {
+            () = end_of_input(&mut lines) => {}
+            _ = terminated.recv() => {}
+        }
+    };
+    println!("ready");
+    basin.run(options, move |batch| handle(batch, record_time), stop).await
+}
+
+async fn handle(batch: Batch, record_time: Duration) -> Result<(), HandlerError> {
+    // Lines are collected for speed, but printed before anything that can end the handler.
+    let mut output = String::new();
+    for record in &batch.records {
+        let command = Command::parse(record);
+        if command.is_some() {
+            output += &handler_line("start", &batch, record);
+        }
+        if command.is_some() || !record_time.is_zero() {
+            print!("{}", mem::take(&mut output));
+        }
+        if !record_time.is_zero() {
+            sleep(record_time).await;
+        }
+        if let Some(command) = command {
+            command.obey(batch.attempt).await?;
+        }
+        output += &handler_line("record", &batch, record);
+    }
+    print!("{output}");
+    Ok(())
+}
+
+fn handler_line(word: &str, batch: &Batch, record: &SequencedRecord) -> String {
+    let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let body = String::from_utf8_lossy(&record.body);
+    format!("{word} {} {} {} {unix_ms} {body}\n", batch.stream, record.seq_num, batch.attempt)
+}
+
+/// The body of a record that scripts its handler. Most apply only to the first `attempts`.
+#[derive(Clone, Copy)]
+enum Command {
+    Fail { attempts: u32 },
+    Retry { attempts: u32, delay: Duration },
+    Panic { attempts: u32 },
+    Crash { attempts: u32 },
+    Sleep(Duration),
+}
+
+impl Command {
+    fn parse(record: &SequencedRecord) -> Option<Self> {
+        let (word, numbers) = str::from_utf8(&record.body).ok()?.split_once(':')?;
+        match word {
+            "fail" => Some(Self::Fail { attempts: numbers.parse().ok()? }),
+            "retry" => {
+                let (attempts, delay_ms) = numbers.split_once(':')?;
+                let delay = Duration::from_millis(delay_ms.parse().ok()?);
+                Some(Self::Retry { attempts: attempts.parse().ok()?, delay })
+            }
+            "panic" => Some(Self::Panic { attempts: numbers.parse().ok()? }),
+            "crash" => Some(Self::Crash { attempts: numbers.parse().ok()? }),
+            "sleep" => Some(Self::Sleep(Duration::from_millis(numbers.parse().ok()?))),
+            _ => None,
+        }
+    }
+
+    async fn obey(self, attempt: u32) -> Result<(), HandlerError> {
+        match self {
+            Self::Fail { attempts } if attempt <= attempts => Err(FAILURE_REASON.into()),
+            Self::Retry { attempts, delay } if attempt <= attempts => {
+                Err(RetryAfter::new(delay, FAILURE_REASON).into())
+            }
+            Self::Panic { attempts } if attempt <= attempts => panic!("scripted panic"),
+            Self::Crash { attempts } if attempt <= attempts => process::exit(3),
+            Self::Fail { .. } | Self::Retry { .. } | Self::Panic { .. } | Self::Crash { .. } => Ok(()),
+            Self::Sleep(time) => {
+                sleep(time).await;
+                Ok(())
+            }
+        }
+    }
 }
 
 async fn lease(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
@@ -159,6 +296,20 @@ async fn end_of_input(lines: &mut Receiver<String>) {
     while lines.recv().await.is_some() {}
 }
 
-const FLAGS_WITH_VALUE: [&str; 8] =
-    ["--endpoints", "--basin", "--stream", "--consumer", "--token", "--token-file", "--ca", "--retry-secs"];
-const USAGE: &str = "usage: scenario produce|append|read|subscribe|lease --endpoints URL[,URL] --basin B [OPTIONS]";
+const FLAGS_WITH_VALUE: [&str; 13] = [
+    "--endpoints",
+    "--basin",
+    "--stream",
+    "--consumer",
+    "--token",
+    "--token-file",
+    "--ca",
+    "--retry-secs",
+    "--concurrency",
+    "--record-ms",
+    "--commit-timeout-secs",
+    "--job-secs",
+    "--name",
+];
+const FAILURE_REASON: &str = "scripted failure";
+const USAGE: &str = "usage: scenario produce|append|read|subscribe|run|lease --endpoints URL[,URL] --basin B [OPTIONS]";
