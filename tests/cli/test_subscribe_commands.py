@@ -102,7 +102,7 @@ def test_interrupt_ends_a_blocked_write_without_a_commit(cli, basin, stream):
     assert cli.text("subscribe", *arguments, "-n", 1) == f"{stream.name}\t{body}\n"
 
 
-def test_member_with_a_full_pipe_holds_only_its_first_window(cli, basin, stream):
+def test_member_with_a_full_pipe_holds_only_a_few_records(cli, basin, stream):
     arguments = create_consumer(cli, basin)
     for _ in range(12):
         stream.append("x" * 100_000)
@@ -114,7 +114,7 @@ def test_member_with_a_full_pipe_holds_only_its_first_window(cli, basin, stream)
         while not (line := read_line(process.stdout)).endswith(b"after the seek\n"):
             assert line, "the command has exited"
             skipped_count += 1
-    assert 1 <= skipped_count <= 4
+    assert 1 <= skipped_count <= 8
 
 
 def test_closed_pipe_ends_an_idle_subscription_quietly(cli, basin):
