@@ -246,14 +246,15 @@ func TestOnlyAnAddressOfTheSameClusterIsUsed(t *testing.T) {
 
 func TestCommitHasTheFurthestCursorsAndForgetsThoseFromBeforeARestore(t *testing.T) {
 	server := &scriptedServer{}
-	s := &Subscription{route: server.stream(t).route, request: &millracepb.SubscribeRequest{}}
-	s.acknowledged = map[uint64]map[ackKey]cursor{}
+	s := unstarted(server.stream(t).route.client)
 	for order, step := range []struct {
 		value        string
 		session, end uint64
 	}{{"stale", 0, 500}, {"first", 1, 100}, {"with a marker", 1, 100}, {"redelivered", 1, 10}, {"empty", 1, 0}} {
-		acknowledged := cursor{value: []byte(step.value), session: step.session, order: uint64(order), end: step.end}
-		s.Ack(Event{StreamID: 1, cursor: acknowledged})
+		event := eventWith(1, step.value, step.session)
+		event.delivery.order = uint64(order)
+		event.delivery.end = step.end
+		s.Ack(event)
 	}
 	if err := s.Commit(t.Context()); !errors.Is(err, ErrInvalid) {
 		t.Errorf("got %v", err)

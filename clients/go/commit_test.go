@@ -10,40 +10,47 @@ import (
 	"millrace.dev/clients/go/millracepb"
 )
 
+// unstarted returns a subscription that has no session, and commits only when it is told to.
+func unstarted(client *Client) *Subscription {
+	return client.newSubscription(&millracepb.SubscribeRequest{}, SubscribeOptions{})
+}
+
+func eventWith(streamID uint64, cursor string, session uint64) Event {
+	return Event{StreamID: streamID, delivery: delivery{cursor: []byte(cursor), session: session, chain: &chain{}}}
+}
+
 func TestCommitContinuesAfterAnUnavailableGroup(t *testing.T) {
 	server := &scriptedServer{}
 	client, err := New(Config{Endpoints: []string{"http://" + server.start(t)}, RetryTimeout: time.Millisecond})
 	must(t, err)
 	defer client.Close()
-	s := &Subscription{route: client.route, request: &millracepb.SubscribeRequest{}}
-	s.acknowledged = map[uint64]map[ackKey]cursor{}
+	s := unstarted(client)
 	for id := range uint64(3 * commitCursorsMax) {
 		value := "healthy"
 		if id < commitCursorsMax {
 			value = "unavailable"
 		}
-		s.Ack(Event{StreamID: id, cursor: cursor{value: []byte(value)}})
+		s.Ack(eventWith(id, value, 0))
 	}
 	if err := s.Commit(t.Context()); !errors.Is(err, errUnavailable) {
 		t.Errorf("got %v", err)
 	}
 	server.mutex.Lock()
 	defer server.mutex.Unlock()
-	if len(server.committed) != 2*commitCursorsMax || len(s.acknowledged[0]) != commitCursorsMax {
-		t.Errorf("committed %d cursors, and kept %d", len(server.committed), len(s.acknowledged[0]))
+	if len(server.committed) != 2*commitCursorsMax || len(s.member.outcomes[0]) != commitCursorsMax {
+		t.Errorf("committed %d cursors, and kept %d", len(server.committed), len(s.member.outcomes[0]))
 	}
 }
 
 func TestCommitThatIsRetriedIncludesLaterAcknowledgements(t *testing.T) {
 	server := &scriptedServer{}
-	s := &Subscription{route: server.stream(t).route, request: &millracepb.SubscribeRequest{}}
-	s.acknowledged = map[uint64]map[ackKey]cursor{}
+	s := unstarted(server.stream(t).route.client)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	s.Ack(Event{StreamID: 1, cursor: cursor{value: []byte("unavailable")}})
+	s.Ack(eventWith(1, "unavailable", 0))
 	// The token source runs before each attempt.
 	s.route.client.config.TokenSource = func(context.Context) (string, error) {
-		s.Ack(Event{StreamID: 2, cursor: cursor{value: []byte("later"), session: 1}})
+		s.Ack(eventWith(2, "later", 1))
 		server.mutex.Lock()
 		defer server.mutex.Unlock()
 		if slices.Contains(server.committed, "later") {

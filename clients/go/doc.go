@@ -6,7 +6,9 @@
 //   - [Stream.Append] appends one batch and waits. A [Producer] batches and pipelines records. Both retry after a
 //     timeout or failover, and the server stores each record once.
 //   - [Stream.Read] reads or follows one stream, and resumes after a failure.
-//   - [Client.Subscribe] and [Client.Consume] follow all streams under a prefix.
+//   - [Client.Run] calls a handler for the records of a named consumer, and retries the streams that fail.
+//     [Client.Consume] delivers them event by event instead.
+//   - [Client.Subscribe] follows all streams under a prefix from now on.
 //   - [Stream.AcquireLease] elects one writer.
 //   - [Client.Conn] connects the generated clients in package millracepb, which cover the rest of the API.
 //

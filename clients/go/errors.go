@@ -45,6 +45,8 @@ const (
 	ErrLeaseHeld Code = "lease_held"
 	// ErrLeaseLost means that the lease has expired or has a new holder.
 	ErrLeaseLost Code = "lease_lost"
+	// ErrSeekConflict means that another seek came first, or that the position is not the expected one.
+	ErrSeekConflict Code = "seek_conflict"
 	// The server did not issue the member ID for this consumer and principal.
 	errMemberNotFound Code = "member_not_found"
 	// The session of a member has ended.

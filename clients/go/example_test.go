@@ -82,6 +82,50 @@ func ExampleProducer() {
 	// 9999 9999
 }
 
+func ExampleClient_Run() {
+	check(client.CreateConsumer(ctx, basin, "mailer", "outbox/", false))
+	outbox := client.Stream(basin, "outbox/ada")
+	check(outbox.Ensure(ctx))
+	_, err := outbox.Append(ctx, millrace.Record{Body: []byte("welcome")})
+	check(err)
+
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	send := func(_ context.Context, batch millrace.Batch) error {
+		if batch.Attempt == 1 {
+			return &millrace.RetryError{Delay: 10 * time.Millisecond, Err: errors.New("the mail server is busy")}
+		}
+		for _, record := range batch.Records {
+			fmt.Println(batch.Stream, string(record.Body), "at attempt", batch.Attempt)
+		}
+		stop()
+		return nil
+	}
+	check(client.Run(running, basin, "mailer", send, millrace.RunOptions{Concurrency: 32}))
+	// Output: outbox/ada welcome at attempt 2
+}
+
+func ExampleClient_SeekConsumer() {
+	check(client.CreateConsumer(ctx, basin, "biller", "invoices/", false))
+	name := "invoices/ada"
+	invoices := client.Stream(basin, name)
+	check(invoices.Ensure(ctx))
+	_, err := invoices.Append(ctx, millrace.Record{Body: []byte("malformed")}, millrace.Record{Body: []byte("valid")})
+	check(err)
+
+	// Skip one record, but only while the consumer is still at it.
+	position := uint64(0)
+	skip := &millracepb.SeekConsumerRequest{
+		Basin: basin, Consumer: "biller", Stream: &name, IfPosition: &position,
+		Target: &millracepb.SeekConsumerRequest_SeqNum{SeqNum: position + 1},
+	}
+	_, err = client.SeekConsumer(ctx, skip)
+	check(err)
+	_, err = client.SeekConsumer(ctx, skip)
+	fmt.Println(errors.Is(err, millrace.ErrSeekConflict))
+	// Output: true
+}
+
 func ExampleClient_Consume() {
 	check(client.CreateConsumer(ctx, basin, "indexer", "rooms/", false))
 	room := client.Stream(basin, "rooms/lobby")

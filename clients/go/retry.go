@@ -27,6 +27,8 @@ type retrier struct {
 	limit time.Duration
 	// The time that the first attempt may take.
 	baseTimeout time.Duration
+	// A code that is not retried, even if the server marks it as retryable.
+	finalCode Code
 
 	delay    time.Duration
 	failedAt time.Time
@@ -81,7 +83,7 @@ func (r *retrier) backOff(ctx context.Context, failure *Error) bool {
 // maySucceed permits one retry after a rejected token, because the server ends a session when its token expires.
 func (r *retrier) maySucceed(failure *Error) bool {
 	if failure.Retryable {
-		return true
+		return r.finalCode == "" || failure.Code != r.finalCode
 	}
 	if failure.Code != errAuthn || r.config.TokenSource == nil || r.failures.hasRenewedToken {
 		return false

@@ -56,13 +56,3 @@ func TestMemberKeepsItsIDUntilTheServerRefusesIt(t *testing.T) {
 		t.Errorf("got %q", ids)
 	}
 }
-
-func TestAcknowledgementAfterASeekIsKeptBesideTheFurthestOne(t *testing.T) {
-	s := &Subscription{acknowledged: map[uint64]map[ackKey]cursor{}}
-	for order, end := range []uint64{99, 9, 19} {
-		s.Ack(Event{StreamID: 1, cursor: cursor{value: []byte("cursor"), order: uint64(order), end: end}})
-	}
-	if cursors := s.acknowledged[0]; cursors[ackKey{1, false}].end != 99 || cursors[ackKey{1, true}].end != 19 {
-		t.Errorf("got %v", cursors)
-	}
-}

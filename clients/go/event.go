@@ -1,0 +1,129 @@
+package millrace
+
+import (
+	"fmt"
+	"time"
+
+	"millrace.dev/clients/go/millracepb"
+)
+
+// An Event is the next piece of one stream in a [Subscription].
+type Event struct {
+	// Stream is the name of the stream.
+	Stream string
+	// StreamID changes if the stream is deleted and created again. Its sequence numbers then start at 0.
+	StreamID uint64
+	// Records are the next records, in order. An event can have none, and must still be acknowledged.
+	Records []Record
+	// Attempt is 1, plus the number of times that the first record has failed. It starts again when the stream's leader
+	// changes. It is 0 in an unnamed subscription.
+	Attempt int
+	// OmittedCommands is the number of command records that were left out of Records.
+	OmittedCommands int
+	// Trimmed, if set, has the records that were trimmed or expired before they could be delivered.
+	Trimmed *Range
+	// Err, if set, is the reason why this stream cannot be read. The subscription continues with the other streams, and
+	// a named consumer tries this one again later.
+	Err error
+
+	delivery delivery
+}
+
+// A Range is the sequence numbers from Start up to, but not including, End.
+type Range struct {
+	Start, End uint64
+}
+
+// A RetryError fails an event, and chooses the delay before its stream is delivered again. After any other error, the
+// delay starts at one second, and doubles with each attempt up to five minutes.
+type RetryError struct {
+	// Delay is the time until the next attempt. A delay of more than one hour is shortened to that.
+	Delay time.Duration
+	// Err is the cause, which operators see.
+	Err error
+}
+
+// Error returns the text of the cause.
+func (e *RetryError) Error() string {
+	if e.Err == nil {
+		return fmt.Sprintf("retry after %v", e.Delay)
+	}
+	return e.Err.Error()
+}
+
+// Unwrap returns the cause.
+func (e *RetryError) Unwrap() error { return e.Err }
+
+// A delivery is what a member needs to know about an event. Errors, and the events of an unnamed subscription, have no
+// cursor and no weight.
+type delivery struct {
+	cursor []byte
+	// The sequence number after the event.
+	end uint64
+	// These are the fields of [millracepb.Delivery].
+	weight, reportAfter   uint64
+	generation            uint32
+	atPosition, commitNow bool
+
+	// The member sets the remaining fields. It numbers both its sessions and its events from 1.
+	session, order uint64
+	chain          *chain
+	arrivedAt      time.Time
+	bytes          int
+}
+
+// newEvent returns false for a response that needs no handling, such as a heartbeat.
+func newEvent(response *millracepb.SubscribeResponse) (Event, bool) {
+	sent := response.Delivery
+	event := Event{
+		Stream: response.Stream, StreamID: response.StreamId, Attempt: int(sent.GetAttempt()),
+		OmittedCommands: int(response.OmittedCommands),
+	}
+	event.delivery = delivery{
+		cursor: response.Cursor, end: response.EndSeqNum, generation: sent.GetGeneration(),
+		weight: uint64(sent.GetWeight()), reportAfter: uint64(sent.GetReportAfter()),
+		atPosition: sent.GetAtPosition(), commitNow: sent.GetCommitNow(),
+	}
+	switch kind := response.Event.(type) {
+	case *millracepb.SubscribeResponse_Batch:
+		event.Records = newRecords(kind.Batch.Records)
+	case *millracepb.SubscribeResponse_Trimmed:
+		event.Trimmed = &Range{kind.Trimmed.StartSeqNum, kind.Trimmed.EndSeqNum}
+	case *millracepb.SubscribeResponse_Error:
+		event.Err = localError(Code(kind.Error.Code), "%s", kind.Error.Message)
+	default:
+		// An unknown kind with a cursor occupies the window, so it is treated as an empty batch.
+		return event, event.hasCursor()
+	}
+	return event, true
+}
+
+func (e Event) hasCursor() bool { return len(e.delivery.cursor) > 0 }
+
+func (e Event) lastTimestamp() uint64 {
+	if len(e.Records) == 0 {
+		return 0
+	}
+	return e.Records[len(e.Records)-1].Timestamp
+}
+
+// memoryBytes estimates the memory that the event occupies.
+func (e Event) memoryBytes() int {
+	const eventBytes, recordBytes = 256, 64
+	bytes := eventBytes
+	for _, record := range e.Records {
+		bytes += recordBytes + record.meteredBytes()
+	}
+	return bytes
+}
+
+func newRecords(stored []*millracepb.SequencedRecord) []Record {
+	records := make([]Record, len(stored))
+	for index, record := range stored {
+		records[index] = Record{SeqNum: record.SeqNum, Timestamp: record.Timestamp, Body: record.Body}
+		for _, header := range record.Headers {
+			records[index].Headers = append(records[index].Headers, Header{header.Name, header.Value})
+		}
+	}
+	return records
+}
