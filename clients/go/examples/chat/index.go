@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log"
 	"os"
 	"path/filepath"
 	"slices"
@@ -33,33 +32,18 @@ func index(ctx context.Context, client *millrace.Client, name string) error {
 	if err := client.CreateConsumer(ctx, basin, "indexer", roomPrefix, fromEarliest); err != nil {
 		return err
 	}
-	subscription, err := client.Consume(ctx, basin, "indexer", millrace.SubscribeOptions{MemberName: name})
-	if err != nil {
-		return err
-	}
-	err = unlessInterrupted(indexEvents(ctx, subscription))
-	// Close commits the last acknowledgements. After Ctrl-C, it needs a context that has not ended.
-	return errors.Join(err, subscription.Close(context.WithoutCancel(ctx)))
+	options := millrace.RunOptions{Concurrency: 8}
+	options.MemberName = name
+	return client.Run(ctx, basin, "indexer", indexBatch, options)
 }
 
-func indexEvents(ctx context.Context, subscription *millrace.Subscription) error {
-	for {
-		event, err := subscription.Next(ctx)
-		if err != nil {
-			return err
-		}
-		switch room := strings.TrimPrefix(event.Stream, roomPrefix); {
-		case event.Err != nil:
-			log.Printf("cannot index %s: %v", room, event.Err)
-		case event.Trimmed != nil:
-			log.Printf("%s lost %d messages before they were indexed", room, event.Trimmed.End-event.Trimmed.Start)
-		case validRoom.MatchString(room):
-			if err := addMessages(room, event.StreamID, event.Records); err != nil {
-				return err
-			}
-		}
-		subscription.Ack(event)
+// indexBatch indexes the next messages of one room. After an error, that room is retried later.
+func indexBatch(_ context.Context, batch millrace.Batch) error {
+	room := strings.TrimPrefix(batch.Stream, roomPrefix)
+	if !validRoom.MatchString(room) {
+		return nil
 	}
+	return addMessages(room, batch.StreamID, batch.Records)
 }
 
 // addMessages durably adds messages to the index. Adding a message again changes nothing.
