@@ -245,22 +245,25 @@ def test_sessions_continue_when_their_jwts_expire(programs, tmp_path, driver):
         clients = []
         for language in programs:
             basin.create_stream(name=language)
-            create_consumer(basin, language, prefix=language)
+            for mode in ("subscribe", "run"):
+                create_consumer(basin, f"{language}-{mode}", prefix=language)
         expires_at = renew(JWT_SECONDS)
         for language, program in programs.items():
-            flags = ["--basin", basin.name, "--stream", language, "--consumer", language, "--token-file", token_file]
-            modes = ["produce", "read", "subscribe"]
-            clients.append([stack.enter_context(Scenario(program, each, server.target, *flags)) for each in modes])
+            flags = ["--basin", basin.name, "--stream", language, "--token-file", token_file]
+            clients.append([])
+            for mode in ("produce", "read", "subscribe", "run"):
+                client = Scenario(program, mode, server.target, *flags, "--consumer", f"{language}-{mode}")
+                clients[-1].append(stack.enter_context(client))
             clients[-1][0].send("before")
         # On a slow machine, some sessions open with the second token. The test then checks less, but passes.
-        wait_until(lambda: server.metric("millrace_sessions ") == 6 or time.time() > expires_at - JWT_SECONDS / 2)
+        wait_until(lambda: server.metric("millrace_sessions ") == 8 or time.time() > expires_at - JWT_SECONDS / 2)
         renew(600)
         time.sleep(max(0, expires_at + 1 - time.time()))
         for producer, *readers in clients:
             producer.send("after")
             for reader in readers:
                 reader.wait_for(lambda lines: any(line[-1] == "after" for line in lines), "the second record")
-            assert [client.finish() for client in (producer, *readers)] == [0, 0, 0]
+            assert [client.finish() for client in (producer, *readers)] == [0, 0, 0, 0]
 
 
 @pytest.mark.rule("Certificates")

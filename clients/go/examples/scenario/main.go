@@ -1,7 +1,7 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|lease --endpoints URL,... --basin NAME [OPTIONS]
+//	scenario produce|append|read|subscribe|run|lease --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
@@ -34,12 +34,12 @@ var (
 )
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
-	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "lease": holdLease,
+	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "run": run, "lease": holdLease,
 }
 
 func main() {
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("the first argument must be produce, append, read, subscribe or lease")
+		log.Fatal("the first argument must be produce, append, read, subscribe, run or lease")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
 	client, err := newClient()
@@ -163,6 +163,10 @@ func subscribe(ctx context.Context, client *millrace.Client) error {
 			return subscription.Close(ctx)
 		} else if err = errors.Join(err, event.Err); err != nil {
 			return err
+		}
+		if mustFail(event) {
+			subscription.Fail(event, errScripted)
+			continue
 		}
 		for _, record := range event.Records {
 			fmt.Println("record", event.Stream, record.SeqNum, string(record.Body))

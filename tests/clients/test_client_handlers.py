@@ -1,0 +1,242 @@
+"""Members on the Rust and Go clients treat slow and failing records alike.
+
+The marker `rule` names the row of docs/contributors/client-rules.md that a test checks. That page also lists the record
+bodies that make the handler fail or wait.
+"""
+
+import collections
+import contextlib
+import signal
+import time
+
+import pytest
+
+from client_proxies import Relay, ScriptedProxy
+from millrace_cluster import RetryingBasin
+from millrace_process import wait_until
+from official_clients import Scenario
+from raw_subscription import create_consumer, lag, members_of, wait_for_members
+
+# In a cluster, a change of the leader would repeat records and restart their attempts.
+pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone, pytest.mark.xdist_group("client_faults")]
+
+ENDLESS_JOB = "sleep:3600000"
+
+Line = collections.namedtuple("Line", "stream seq_num attempt")
+
+
+@pytest.fixture
+def basin(account):
+    """A new basin for each test, with the consumer `c` of all its streams."""
+    basin = account.create_basin()
+    create_consumer(basin)
+    yield basin
+    # The shared server would otherwise keep reporting its failing streams.
+    basin.send("DELETE", "/consumers/c")
+
+
+@pytest.fixture
+def start(program, basin):
+    """A function that starts a member."""
+    with contextlib.ExitStack() as stack:
+
+        def start_member(*flags, mode="run", endpoint=basin.target):
+            member = Scenario(program, mode, endpoint, "--basin", basin.name, "--consumer", "c", *flags)
+            return stack.enter_context(member)
+
+        yield start_member
+
+
+def fill(basin, prefix, count, *bodies):
+    """Creates `count` streams with the same records, and returns their names."""
+    names = [f"{prefix}-{number}" for number in range(count)]
+    for name in names:
+        assert basin.create_stream(name=name).append(*bodies).status == 200
+    return names
+
+
+def lines_of(member, kind):
+    """Returns the `start` or `record` lines of the mode `run`."""
+    return [Line(line[1], int(line[2]), int(line[3])) for line in member.lines if line[0] == kind]
+
+
+def wait_for_count(member, kind, count):
+    member.wait_for(lambda lines: sum(line[0] == kind for line in lines) >= count, f"{count} `{kind}` lines")
+
+
+def wait_until_committed(basin):
+    wait_until(lambda: lag(basin)["records_behind"] == 0, "all records are committed", 90)
+
+
+def streams_behind(basin):
+    return {stream["name"]: stream for stream in basin.send("GET", "/consumers/c/streams").json()["streams"]}
+
+
+def wait_for_failure(basin, stream, attempts):
+    def failure():
+        found = streams_behind(basin).get(stream, {}).get("failure")
+        return found and found["attempts"] >= attempts and found
+
+    return wait_until(failure, f"{stream} has failed {attempts} times", 90)
+
+
+@pytest.mark.rule("Order")
+def test_streams_are_handled_concurrently_and_each_in_order(start, basin):
+    basin.create_stream(name="blocked").append(ENDLESS_JOB, "later")
+    member = start("--concurrency", "4", "--record-ms", "2")
+    wait_for_count(member, "start", 1)
+    names = fill(basin, "s", 8, *["record"] * 25)
+    wait_for_count(member, "record", 8 * 25)
+    seq_nums = collections.defaultdict(list)
+    for line in lines_of(member, "record"):
+        seq_nums[line.stream].append(line.seq_num)
+    assert seq_nums == {name: list(range(25)) for name in names}
+
+
+@pytest.mark.rule("Handler errors")
+@pytest.mark.parametrize("body", ["fail:2", "panic:2"])
+def test_failed_record_returns_with_growing_attempts(start, basin, body):
+    basin.create_stream(name="s").append(body, "later")
+    member = start()
+    wait_for_count(member, "record", 2)
+    assert [line.attempt for line in lines_of(member, "start")] == [1, 2, 3]
+    assert lines_of(member, "record") == [("s", 0, 3), ("s", 1, 1)]
+
+
+@pytest.mark.rule("Failures")
+@pytest.mark.parametrize(
+    ("mode", "body", "reason"),
+    [
+        ("run", "fail:99", "scripted failure"),
+        ("run", "panic:99", "scripted panic"),
+        ("subscribe", "fail:99", "scripted failure"),
+    ],
+)
+def test_nothing_is_committed_past_a_failure_and_other_streams_continue(start, basin, mode, body, reason):
+    bad = basin.create_stream(name="bad")
+    bad.append("earlier")
+    member = start(mode=mode)
+    wait_for_count(member, "record", 1)
+    bad.append(body, *["later"] * 20)
+    failure = wait_for_failure(basin, "bad", 2)
+    assert failure["cause"] == "reported" and reason in failure["reason"]
+    fill(basin, "good", 3, *["good"] * 10)
+    wait_for_count(member, "record", 31)
+    assert member.finish() == 0
+    assert [line[-1] for line in member.lines if line[0] == "record"] == ["earlier", *["good"] * 30]
+    assert {name: stream["position"] for name, stream in streams_behind(basin).items()} == {"bad": 1}
+
+
+@pytest.mark.rule("Progress")
+def test_failed_and_dropped_events_leave_the_window(start, basin):
+    """The streams wait for an hour, so the member would get no more events if it still held theirs."""
+    names = fill(basin, "bad", 30, "retry:1:3600000", *["later"] * 20)
+    member = start()
+    for name in names:
+        assert wait_for_failure(basin, name, 1)["retry_in_ms"] > 3_000_000
+    fill(basin, "good", 1, *["good"] * 500)
+    wait_for_count(member, "record", 500)
+    assert {line.stream for line in lines_of(member, "record")} == {"good-0"}
+
+
+@pytest.mark.rule("Clean stops")
+def test_clean_stop_repeats_no_record_and_raises_no_attempt(start, basin):
+    names = fill(basin, "s", 10, *["sleep:30"] * 10)
+    first = start("--concurrency", "2")
+    wait_for_count(first, "start", 3)
+    first.process.send_signal(signal.SIGTERM)
+    first.process.wait(90)
+    assert first.finish() == 0
+    second = start("--concurrency", "10")
+    wait_until_committed(basin)
+    assert second.finish() == 0
+    for kind in ("start", "record"):
+        handled = sorted(lines_of(first, kind) + lines_of(second, kind))
+        assert handled == [(name, seq_num, 1) for name in names for seq_num in range(10)]
+
+
+@pytest.mark.full
+@pytest.mark.rule("Long jobs")
+def test_long_jobs_outlast_the_commit_timeout_and_a_joining_member(start, basin):
+    """With this many streams, some of them belong to the second member."""
+    names = fill(basin, "s", 10, "sleep:12000")
+    flags = ["--concurrency", "16", "--commit-timeout-secs", "4"]
+    first = start(*flags)
+    wait_for_count(first, "start", len(names))
+    second = start(*flags)
+    wait_for_members(basin, 2)
+    wait_until_committed(basin)
+    assert [first.finish(), second.finish()] == [0, 0]
+    assert sorted(lines_of(first, "start")) == [(name, 0, 1) for name in names]
+    assert lines_of(second, "start") == []
+
+
+@pytest.mark.rule("Job limit")
+def test_handler_is_cancelled_at_its_limit(start, basin):
+    basin.create_stream(name="s").append(ENDLESS_JOB)
+    member = start("--job-secs", "1")
+    wait_for_count(member, "start", 2)
+    assert lines_of(member, "start")[:2] == [("s", 0, 1), ("s", 0, 2)]
+    assert wait_for_failure(basin, "s", 1)["cause"] == "reported"
+
+
+@pytest.mark.full
+@pytest.mark.rule("Repeats")
+def test_handler_continues_across_a_reconnection_and_runs_once(start, basin):
+    stream = basin.create_stream(name="s")
+    stream.append("sleep:10000")
+    with Relay(basin.target) as relay:
+        member = start("--concurrency", "2", "--no-routing", endpoint=relay.target)
+        wait_for_count(member, "start", 1)
+        connections_count = relay.connections_count
+        relay.drop_responses()
+        wait_until(lambda: relay.connections_count > connections_count, "a new connection")
+        stream.append("later")
+        wait_until_committed(basin)
+        assert member.finish() == 0
+    assert [line.seq_num for line in lines_of(member, "record")] == [0, 1]
+
+
+@pytest.mark.full
+@pytest.mark.rule("Slow handlers")
+def test_member_restarts_its_window_when_its_handler_becomes_slow(start, basin):
+    streams = [basin.create_stream(name=f"s-{number}") for number in range(60)]
+    with ScriptedProxy(basin.target) as proxy:
+        member = start("--no-routing", endpoint=proxy.target)
+        fill(basin, "fast", 5, *["record"] * 1000)
+        wait_for_count(member, "record", 5000)
+        [before] = members_of(basin)
+        sessions_count = len(proxy.calls_of("Subscribe"))
+        for stream in streams:
+            stream.append("sleep:1000")
+        wait_until(lambda: len(proxy.calls_of("Subscribe")) > sessions_count, "a new session", 90)
+        wait_for_count(member, "start", len(lines_of(member, "start")) + 3)
+        assert [each["id"] for each in members_of(basin)] == [before["id"]]
+        assert {line.attempt for line in lines_of(member, "start")} == {1}
+
+
+@pytest.mark.rule("Outages")
+def test_run_outlasts_an_outage_that_is_longer_than_the_retry_time(program, server):
+    basin = RetryingBasin.create(server.target)
+    create_consumer(basin)
+    stream = basin.create_stream()
+    flags = ["--basin", basin.name, "--consumer", "c", "--retry-secs", "1"]
+    with Scenario(program, "run", server.target, *flags) as member:
+        stream.append("before")
+        wait_for_count(member, "record", 1)
+        server.kill_running()
+        time.sleep(3)
+        # Unlike `start`, this keeps the port.
+        server.spawn()
+        wait_until(server.healthy, "the server has restarted", 90)
+        stream.append("after")
+        member.wait_for(lambda lines: lines[-1][-1] == "after", "the new record")
+        assert member.finish() == 0
+
+
+@pytest.mark.rule("Final errors")
+def test_run_ends_when_its_consumer_is_deleted(start, basin):
+    member = start()
+    wait_for_members(basin, 1)
+    assert basin.send("DELETE", "/consumers/c").status < 300
+    assert member.error()[1] == "consumer_not_found"
