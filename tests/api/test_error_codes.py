@@ -226,6 +226,7 @@ def session_expired(account):
     create_consumer(basin)
     with Subscription(basin, consumer="c") as first:
         query = f"consumer=c&member_id={first.member_id}"
+        first.disconnect()
     with open_subscription(basin, query) as older, open_subscription(basin, query):
         return terminal_response(older)
 

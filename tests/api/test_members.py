@@ -1,4 +1,4 @@
-"""Tests the members of a consumer: how they share its streams, and what happens when one leaves, dies or stalls."""
+"""Tests the members of a consumer: how they share its streams, and what happens when one leaves, dies or hangs."""
 
 import collections
 import contextlib
@@ -91,17 +91,17 @@ def test_the_others_take_over_from_a_member_that_dies_or_freezes(basin, start_me
 
 @pytest.mark.ci
 def test_a_member_that_is_alive_but_never_commits_loses_its_streams(basin, start_member):
-    with Subscription(basin, consumer="c", member_name="stuck", commit_timeout_secs=2) as stuck:
+    with Subscription(basin, reports=False, consumer="c", commit_timeout_secs=2) as stuck:
         append_to_all(basin)
-        stuck.take(len(STREAMS))
+        stuck.take(4)
         worker = start_member()
 
         def has_lost_them():
-            assert commit(basin, [], member_id=stuck.member_id).status == 200
+            assert stuck.commit().status in (200, 409)
             return lag(basin)["records_behind"] == 0
 
         wait_until(has_lost_them, "the other member has committed all records", 60)
-        assert [member["name"] for member in members_of(basin) if member["stalled"]] == ["stuck"]
+        assert stuck.end() == "session_expired"
     worker.stop()
     assert sorted(deliveries([worker])) == sorted(all_records(basin))
 
@@ -113,14 +113,19 @@ def test_a_new_session_of_a_member_replaces_the_old_one_and_keeps_its_streams(ba
         with Subscription(basin, consumer="c", member_name="pod-1", member_id=old.member_id) as new:
             assert old.end() == "session_expired"
             assert (new.member_id, new.take(1)) == (old.member_id, {"s": ["a"]})
-            expected = {"id": old.member_id[:16], "name": "pod-1", "uncommitted_streams": 1, "stalled": False}
+            expected = {"id": old.member_id[:16], "name": "pod-1", "uncommitted_streams": 1}
             assert members_of(basin) == [expected]
 
 
-def test_a_heartbeat_reports_that_the_session_has_ended(basin):
+def test_every_commit_reports_that_the_session_has_ended_but_stores_its_cursors(basin):
     with Subscription(basin, consumer="c") as session:
-        assert commit(basin, [], member_id=session.member_id).status == 200
-    wait_until(lambda: commit(basin, [], member_id=session.member_id).status == 409, "the heartbeat fails")
+        assert basin.stream("s").append("a").status == 200
+        event = session.next()
+        assert session.commit().status == 200
+        session.disconnect()
+    wait_until(lambda: session.commit().status == 409, "the heartbeat fails")
+    assert session.commit(event).code == "session_expired"
+    assert lag(basin)["records_behind"] == 0
 
 
 def test_a_member_id_works_only_for_its_consumer_and_principal(tmp_path, driver):

@@ -72,10 +72,10 @@ def test_a_running_member_replays_and_its_earlier_cursor_cannot_undo_the_seek(ba
             session.take(1)
         earlier = session.cursors()
         assert seek(basin, timestamp=30, stream="rooms/a").json() == {"stream_count": 1}
-        assert commit(basin, earlier).json() == {"deleted": [], "stale": [0]}
+        assert commit(basin, earlier).json() == {"deleted": [], "stale": [0], "refused": []}
         assert positions(basin) == [("rooms/a", 2, 2)]
         assert session.take(2) == {"rooms/a": ["30", "new"]}
-    assert commit(basin, session.cursors()).json() == {"deleted": [], "stale": []}
+    assert commit(basin, session.cursors()).json() == {"deleted": [], "stale": [], "refused": []}
     assert positions(basin) == []
 
 

@@ -12,7 +12,7 @@ import backups
 import grpc_client
 import raw_http
 from millrace_process import Millrace, wait_until
-from raw_subscription import Subscription, commit, create_consumer, lag
+from raw_subscription import Subscription, commit, create_consumer, lag, streams_of
 from test_access_tokens import ROOT, new_client
 from test_grants import new_root
 
@@ -78,7 +78,7 @@ def test_a_stream_with_a_long_backlog_does_not_delay_the_others(tmp_path, driver
             append(basin, name, "y")
         with Subscription(basin, consumer="c") as session:
             session.take(100_060)
-    assert {event["stream"] for event in session.events[:-1]} >= quiet, "the backlog of 25 turns ends last"
+    assert {event["stream"] for event in session.events[:-1]} >= quiet, "the long backlog ends last"
 
 
 def test_small_and_large_records_arrive_unchanged(basin):
@@ -98,7 +98,7 @@ def test_a_consumer_resumes_at_its_committed_positions(basin):
         append(basin, "a", "1")
         append(basin, "b", "0")
         first.take(2)
-    assert commit(basin, early).json() == {"deleted": [], "stale": []}
+    assert commit(basin, early).json() == {"deleted": [], "stale": [], "refused": []}
     with Subscription(basin, consumer="c") as second:
         assert second.take(2) == {"a": ["1"], "b": ["0"]}
     assert commit(basin, second.cursors()).status == 200
@@ -198,7 +198,7 @@ def test_an_invalid_request_is_refused_before_the_session_starts(basin):
     assert Subscription(basin, consumer="absent").refusal() == (404, "consumer_not_found")
 
 
-def test_a_stream_with_another_key_gets_one_error_and_stays_behind(account):
+def test_a_stream_with_another_key_is_failing_until_a_member_has_that_key(account):
     basin = account.create_basin({**AUTO_CREATE, "stream_cipher": "aegis-256"})
     create_consumer(basin)
     with Subscription(basin, KEY, consumer="c") as session:
@@ -208,10 +208,13 @@ def test_a_stream_with_another_key_gets_one_error_and_stays_behind(account):
         assert "cursor" not in error
         append(basin, "foreign", "more", headers=OTHER_KEY)
         append(basin, "mine", "plain", headers=KEY)
-        assert session.take(1) == {"mine": ["plain"]}
+        assert session.next_batch()["stream"] == "mine"
+        failure = wait_until(lambda: streams_of(basin)["foreign"].get("failure"), "the stream is failing")
+        assert failure["cause"] == "unreadable"
     assert commit(basin, session.cursors()).status == 200
     with Subscription(basin, OTHER_KEY, consumer="c") as session:
         assert session.take(2) == {"foreign": ["secret", "more"]}
+        assert session.events[0]["delivery"]["attempt"] == 1
 
 
 def test_s2s_frames_carry_the_messages_of_grpc(api, basin):
@@ -350,5 +353,5 @@ def test_one_session_follows_every_storage_class(tmp_path, driver):
                 for name in classes:
                     assert basin.stream(name).append("again").status == 200
                 assert named.take(3) == unnamed.take(3) == later.take(3) == {name: ["again"] for name in classes}
-        assert commit(basin, named.cursors()).json() == {"deleted": [], "stale": []}
+        assert commit(basin, named.cursors()).json() == {"deleted": [], "stale": [], "refused": []}
         assert lag(basin)["streams_behind"] == 0

@@ -88,7 +88,7 @@ def test_an_unnamed_subscription_has_each_record_once_while_the_other_nodes_are_
 
 
 @pytest.mark.full
-def test_only_an_unnamed_subscription_ends_when_the_quorum_is_lost(tmp_path, driver):
+def test_only_a_consumer_can_resume_after_the_quorum_was_lost(tmp_path, driver):
     with Cluster(tmp_path, driver) as cluster:
         mine, *others = cluster.nodes
         basin = RetryingBasin.create(mine.target, config={"create_stream_on_append": True})
@@ -96,9 +96,31 @@ def test_only_an_unnamed_subscription_ends_when_the_quorum_is_lost(tmp_path, dri
         with Subscription(basin, consumer="c") as named, Subscription(basin, prefix="") as unnamed:
             for node in others:
                 node.kill_running()
+            assert named.end() == "unavailable"
             assert unnamed.end() == "subscription_lost"
             for node in others:
                 node.spawn()
             cluster.wait()
             append_to_all(basin, 0)
-            follow(named, dict.fromkeys(STREAMS, 0), 1)
+            with Subscription(basin, consumer="c", member_id=named.member_id) as successor:
+                follow(successor, dict.fromkeys(STREAMS, 0), 1)
+
+
+@pytest.mark.full
+def test_a_session_on_a_node_that_is_cut_off_ends_and_resumes_on_another(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver)
+    other, _, isolated = cluster.nodes
+    partition = cluster.fault(isolated, "peers:cut")
+    with cluster:
+        basin = RetryingBasin.create(other.target, config={"create_stream_on_append": True})
+        create_consumer(basin)
+        cluster.wait()
+        next_seq_nums = dict.fromkeys(STREAMS, 0)
+        with Subscription(RetryingBasin(isolated.target, basin.name), consumer="c") as session:
+            append_to_all(basin, 0)
+            follow(session, next_seq_nums, 1)
+            partition.touch()
+            assert session.end() == "unavailable"
+            append_to_all(basin, 1)
+            with Subscription(basin, consumer="c", member_id=session.member_id) as successor:
+                follow(successor, next_seq_nums, 2)
