@@ -26,14 +26,21 @@ headers = {
     "s2-basin": basin,
 }
 member_id = None
-# The cursor of the last processed event of each stream ID, until it is committed.
-cursors = {}
-cursors_lock = threading.Lock()
+# The progress of the current session. The server sends only about two seconds of work beyond it.
+report = {}
+# What is not committed yet: the last cursor and the failure of each stream, by the commit's field and the stream ID.
+pending = {}
+pending_lock = threading.Lock()
+# The IDs of the streams whose events are dropped until the failed records return.
+failed = set()
 stopping = threading.Event()
 
 
 def process(stream, stream_id, record):
-    """Put your work here. Records can arrive again, so detect duplicates by `stream_id` and `seq_num`."""
+    """Put your work here. Records can arrive again, so detect duplicates by `stream_id` and `seq_num`.
+
+    After an exception, or after five minutes, the server retries this stream later. The other streams continue.
+    """
     print(stream, record["seq_num"], record.get("body", ""), flush=True)
 
 
@@ -42,56 +49,97 @@ def send(path, body=None):
     return urllib.request.urlopen(request, timeout=5)
 
 
-def commit():
-    """Commits the cursors. Even without any, this shows the server that the member is alive."""
-    with cursors_lock:
-        pending = list(cursors.items())
-    for start in range(0, max(len(pending), 1), 1000):
-        batch = pending[start : start + 1000]
-        body = {"member_id": member_id, "cursors": [cursor for _, cursor in batch]}
-        try:
-            send(f"/v1/consumers/{urllib.parse.quote(consumer, safe='')}/commit", body).close()
-        except (OSError, http.client.HTTPException) as error:
-            print("cannot commit:", error, file=sys.stderr)
-            # 422 means that the cursors will never be accepted, for example after a restore.
-            if getattr(error, "code", None) != 422:
-                continue
-        with cursors_lock:
-            for stream_id, cursor in batch:
-                if cursors.get(stream_id) == cursor:
-                    del cursors[stream_id]
+def post(body):
+    """Sends a commit with the report, which also shows that the member is alive. Returns False if it needs a retry."""
+    path = f"/v1/consumers/{urllib.parse.quote(consumer, safe='')}/commit"
+    try:
+        send(path, {"member_id": member_id, "report": report, **body}).close()
+    except (OSError, http.client.HTTPException) as error:
+        print("commit:", error, file=sys.stderr)
+        # After 409, the cursors are stored, but the session has ended. After 422, they will never be accepted.
+        return getattr(error, "code", None) in (409, 422)
+    return True
+
+
+def commit(is_last=False):
+    """Sends the pending cursors and failures. Returns False if some remain."""
+    with pending_lock:
+        items = list(pending.items())
+    for start in range(0, max(len(items), 1), 1000):
+        batch = items[start : start + 1000]
+        body = {"cursors": [], "failures": [], "leave": is_last and start + 1000 >= len(items)}
+        for (field, _), value in batch:
+            body[field].append(value)
+        if not post(body):
+            return False
+        with pending_lock:
+            for key, value in batch:
+                if pending.get(key) == value:
+                    del pending[key]
+    return True
 
 
 def commit_every_second():
     while True:
         time.sleep(1)
-        commit()
+        if member_id:
+            commit()
 
 
-def wait_for_commit():
-    """Other members would process uncommitted records again."""
+def leave():
+    """Exits after a last commit. Without it, the server would count the unprocessed events as failed."""
     deadline = time.monotonic() + 5
-    while cursors and time.monotonic() < deadline:
+    while member_id and not commit(is_last=True) and time.monotonic() < deadline:
         time.sleep(0.1)
+    sys.exit()
+
+
+def handle(event):
+    """Processes, fails or drops an event. Returns True if the server needs the outcome at once."""
+    stream_id = event["stream_id"]
+    if event["delivery"].get("at_position"):
+        failed.discard(stream_id)
+        with pending_lock:
+            pending.pop(("failures", stream_id), None)
+    if stream_id in failed:
+        return False
+    try:
+        for record in event.get("records", []):
+            process(event["stream"], stream_id, record)
+        field, value = "cursors", event["cursor"]
+    except Exception as error:
+        print("cannot process", event["stream"], repr(error), file=sys.stderr)
+        failed.add(stream_id)
+        field, value = "failures", {"cursor": event["cursor"], "reason": repr(error)[:256]}
+    with pending_lock:
+        pending[field, stream_id] = value
+    return stream_id in failed or event["delivery"].get("commit_now", False)
 
 
 def follow(session):
-    """Processes server-sent events until the session ends."""
-    global member_id
+    """Handles server-sent events until the session ends."""
+    global member_id, report
+    reported = 0
     for line in session:
         if stopping.is_set():
-            return wait_for_commit()
+            leave()
         if not line.startswith(b"data: "):
             continue
         event = json.loads(line.removeprefix(b"data: "))
-        member_id = event.get("member_id", member_id)
+        if "member_id" in event:
+            report = {"session_id": event["session_id"], "finished": 0}
+            member_id = event["member_id"]
         if "code" in event or "start_seq_num" in event:
             print("an error or trimmed records:", event, file=sys.stderr)
-        for record in event.get("records", []):
-            process(event["stream"], event["stream_id"], record)
-        if "cursor" in event:
-            with cursors_lock:
-                cursors[event["stream_id"]] = event["cursor"]
+        if "delivery" not in event:
+            continue
+        is_urgent = handle(event)
+        report["finished"] += event["delivery"]["weight"]
+        if is_urgent:
+            commit()
+        elif report["finished"] - reported >= event["delivery"]["report_after"]:
+            reported = report["finished"]
+            post({})
 
 
 for number in (signal.SIGINT, signal.SIGTERM):
@@ -112,4 +160,4 @@ while not stopping.is_set():
         print("reconnecting:", error, file=sys.stderr)
     endpoints.rotate()
     time.sleep(0.1)
-wait_for_commit()
+leave()

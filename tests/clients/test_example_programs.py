@@ -1,6 +1,7 @@
 """The writers and members in clients/examples survive the death of a leader. The console's tests run follow.html."""
 
 import contextlib
+import re
 
 import pytest
 
@@ -10,7 +11,7 @@ from example_programs import Program, deliveries, python_command, typescript_com
 from millrace_cluster import RetryingBasin
 from millrace_process import wait_until
 from official_clients import ANY_STREAM
-from raw_subscription import create_consumer, lag, wait_for_members
+from raw_subscription import create_consumer, lag, streams_of, wait_for_members
 
 pytestmark = pytest.mark.millrace_only
 
@@ -56,3 +57,34 @@ def test_a_line_whose_response_is_lost_is_stored_once(target, stream, command):
         writer.send("second", "third")
         writer.wait_for_lines(3)
     assert stored_bodies(stream) == ["first", "second", "third"]
+
+
+def failing_member(command, folder):
+    """Returns the command of a copy of the member whose work fails for the body `bad`."""
+    interpreter, path = command("member")
+    output, check = {
+        ".py": (r"^    print\(stream, ", '    assert record["body"] != "bad", "a bad record"\n'),
+        ".mjs": (r"^  console\.log\(", '  if (record.body === "bad") throw new Error("a bad record");\n'),
+    }[path.suffix]
+    source, count = re.subn(output, lambda found: check + found[0], path.read_text(), flags=re.M)
+    assert count == 1
+    copy = folder / f"failing{path.suffix}"
+    copy.write_text(source)
+    return [interpreter, copy]
+
+
+def test_an_exception_holds_back_only_its_stream(account, command, tmp_path):
+    basin = account.create_basin({"create_stream_on_append": True})
+    create_consumer(basin)
+    assert basin.stream("failing").append("good", "bad", *LINES).status == 200
+    assert basin.stream("other").append(*LINES).status == 200
+    with Program(failing_member(command, tmp_path), [basin.target], basin.name, "c") as member:
+
+        def is_blocked_alone():
+            streams = streams_of(basin)
+            return list(streams) == ["failing"] and streams["failing"]["position"] == 1 and streams["failing"]
+
+        wait_until(lambda: (is_blocked_alone() or {}).get("failure", {}).get("attempts", 0) >= 2, "two failures")
+        assert "a bad record" in streams_of(basin)["failing"]["failure"]["reason"]
+        assert {seq_num for name, seq_num in deliveries([member]) if name == "failing"} == {0}
+        member.stop()
