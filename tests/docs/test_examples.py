@@ -91,8 +91,9 @@ def code_lines(code):
     [
         (ROOT / "README.md", "rust", "clients/rust/examples/quick_start.rs"),
         (CHAT_TUTORIAL, "go", "clients/go/examples/chat/*.go"),
+        (ROOT / "docs/guides/failing-records.md", "go", "clients/go/examples/worker/main.go"),
     ],
-    ids=["README", "chat"],
+    ids=["README", "chat", "failing-records"],
 )
 def test_excerpts_are_in_the_example_program(page, language, sources):
     """An excerpt may omit code where it has an empty line."""

@@ -1,0 +1,30 @@
+"""Follows the guide on slow and failing records. test_examples.py checks that its Go code is in the example program."""
+
+import re
+import shlex
+
+import pytest
+
+import guides
+import raw_http
+from command import run
+from millrace_process import ROOT, Millrace
+from official_clients import GO_ENVIRONMENT
+from raw_subscription import lag
+
+
+@pytest.mark.xdist_group("client_faults")
+@pytest.mark.guide("guides/failing-records.md")
+def test_every_job_is_done_except_the_dead_letter_and_the_skipped_one(guide, tmp_path, driver):
+    # This fills Go's cache, so that the page's own build fits into the time limit.
+    run("go", "build", "-o", tmp_path, "./examples/worker", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
+    script = f"timeout --foreground 150 bash -euo pipefail -c {shlex.quote(guide.script())}"
+    with Millrace(tmp_path / "data", driver) as server:
+        environment = GO_ENVIRONMENT | {"S2_ACCOUNT_ENDPOINT": server.target}
+        output = guides.shell(script, ROOT, {"$(mktemp -d)": tmp_path}, environment)
+        basin = raw_http.Basin(server.target, "jobs-basin")
+        assert [record["body"] for record in basin.stream("dead-letters").read(seq_num=0).json()["records"]] == ["soon"]
+        assert lag(basin, "worker")["records_behind"] == 0
+    assert "jobs/erin\tbusy\n" in output
+    done = re.findall(r"^done jobs/(.*)$", (tmp_path / "worker.log").read_text(), re.M)
+    assert sorted(done) == ["alice #1", "bob #0", "carol #0", "dave #0", "erin #1"]
