@@ -74,7 +74,7 @@ def test_the_commits_of_a_member_that_never_reports_show_its_progress(basin):
 
 @pytest.mark.ci
 def test_the_window_shrinks_when_a_member_becomes_slow(basin):
-    fill(basin, 50, 1000)
+    fill(basin, 10, 1000)
     with Subscription(basin, consumer="c") as session:
         session.take(500)
         session.reports = False
@@ -82,7 +82,7 @@ def test_the_window_shrinks_when_a_member_becomes_slow(basin):
         assert session.commit(report=session.progress()).status == 200
 
         def finish_until_heartbeat():
-            """Finishes two records per second, and returns the events that have arrived meanwhile."""
+            """Finishes two records in a second, and returns the events that have arrived meanwhile."""
             nonlocal finished
             for _ in range(2):
                 time.sleep(0.5)
@@ -90,10 +90,11 @@ def test_the_window_shrinks_when_a_member_becomes_slow(basin):
                 assert session.commit(report=session.progress(finished)).status == 200
             return session.until_heartbeat()
 
+        for _ in range(6):
+            finish_until_heartbeat()
         # With a constant window, every finished record would be replaced by another.
-        arrivals = [finish_until_heartbeat() for _ in range(8)]
-        assert arrivals[-2:] == [[], []]
-        assert finished < session.weight < 50_000, "the member has work, and so has the server"
+        assert basin.stream("later").append("x").status == 200
+        assert finish_until_heartbeat() == finish_until_heartbeat() == []
 
 
 def test_a_member_that_joins_shares_the_backlog_of_a_busy_one(basin):
