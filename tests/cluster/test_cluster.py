@@ -143,15 +143,25 @@ def test_basin_change_is_visible_on_every_node_once_acknowledged(cluster):
         assert used.stream(f"s{number}").append("body").status == (200 if creates else 404)
 
 
-def test_leadership_follows_clients(cluster):
-    """A group moves if it gets at least 10 requests per second. One session achieves that even on a busy machine."""
+@pytest.mark.full
+def test_leadership_follows_a_steady_client(cluster):
+    """A group moves after two minutes with 10 requests per second. One session achieves that even on a busy machine."""
     client, first = basins(cluster)[0], cluster.nodes[0]
     client.create_basin(name=client.name)
     wait_until(lambda: all(count >= 10 for count in leads(cluster)), seconds=LEAD_SECONDS)
     name = next(name for name in STREAMS if not cluster.leads(first, f"{client.name}/{name}"))
     pipeline = AppendPipeline(client.create_stream(name=name))
     pipeline.start()
-    wait_until(lambda: cluster.leads(first, f"{client.name}/{name}"), seconds=LEAD_SECONDS)
+
+    def keeps_leading():
+        """A new leader that did not prefer itself would return the group after 2 s."""
+        for _ in range(6):
+            if not cluster.leads(first, f"{client.name}/{name}"):
+                return False
+            time.sleep(1)
+        return True
+
+    wait_until(keeps_leading, "the leader moves to its client, and stays", 400, 1)
     pipeline.stop()
 
 
@@ -429,7 +439,7 @@ class Writer:
 
 
 def move_leader_and_check(cluster, flags, node):
-    """Moves group 3 to the third node, with ID `node`. Returns whether it stays despite client locality."""
+    """Moves group 3 to the third node, with ID `node`. Returns whether it stays there."""
     assert cluster.command("move-leader", *flags, "3", node).returncode == 0
     time.sleep(3)
     return 3 in cluster.status()["nodes"][2]["leads"]

@@ -144,21 +144,6 @@ def test_a_tailing_reader_gets_a_record_with_the_acknowledgement(tmp_path, drive
         assert statistics.median(delays) < one_way_seconds
 
 
-def test_idle_readers_do_not_move_leadership(cluster):
-    basin = raw_http.Account(cluster.nodes[0].target).create_basin()
-    streams = [basin.create_stream() for _ in range(8)]
-    wait_until(lambda: all(len(node["leads"]) >= 10 for node in cluster.status()["nodes"]), "groups settle", 90)
-    stream = next(each for each in streams if not cluster.leads(cluster.nodes[0], f"{basin.name}/{each.name}"))
-    with contextlib.ExitStack() as readers:
-        for _ in range(30):
-            readers.enter_context(tailing(stream))
-        # Load is counted over two seconds, so a move would happen well within this time.
-        deadline = time.monotonic() + 10
-        while time.monotonic() < deadline:
-            assert not cluster.leads(cluster.nodes[0], f"{basin.name}/{stream.name}")
-            time.sleep(0.5)
-
-
 def test_idle_readers_survive_repeated_leader_changes(cluster):
     (stream,) = streams_in_distinct_groups(cluster, 1)
     move_leader(cluster, stream, cluster.nodes[0])

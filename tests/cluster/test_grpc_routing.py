@@ -148,5 +148,5 @@ def test_only_clients_that_do_not_route_attract_the_leader(tmp_path, driver):
         def hint_after_appends(caller):
             return [retry(caller, lambda: caller.Append(stream="s", records=RECORDS)) for _ in range(20)][-1].leader
 
-        wait_until(lambda: hint_after_appends(client) == "", "the leader moves to its client", 90)
+        wait_until(lambda: hint_after_appends(client) == "", "the leader moves to its client", 300)
         wait_until(lambda: hint_after_appends(routed) == address(home), "the leader returns to its home node", 90)

@@ -97,5 +97,5 @@ def test_a_partition_returns_to_its_home_node_under_load(start_cluster):
     home.kill()
     assert leader_after_producing(3) is not home
     home.spawn()
-    # An idle group would return after 30 s anyway, but this one is never idle.
+    # An idle group would return anyway, but this one is never idle.
     wait_until(lambda: leader_after_producing(1) is home, "the partition returns", 60, 0)

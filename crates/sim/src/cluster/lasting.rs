@@ -71,8 +71,6 @@ struct LastingScenario<'a> {
     cluster: &'a mut Cluster,
     fault: LastingFault,
     writers: Vec<StreamWriter>,
-    /// The node through which all clients connect, which attracts their groups. `None` spreads the clients.
-    entry_node: Option<usize>,
     /// The nodes that must not lead during the fault.
     unhealthy: BTreeSet<usize>,
 }
@@ -82,8 +80,7 @@ pub(super) fn run(cluster: &mut Cluster, seed: u64) -> Result<(), ScenarioViolat
     cluster.nodes.iter_mut().for_each(|node| node.config.segments_max = SEGMENTS_MAX);
     cluster.has_faults = false;
     let fault = FAULTS[to_usize(seed % FAULTS.len() as u64)];
-    let mut scenario =
-        LastingScenario { cluster, fault, writers: Vec::new(), entry_node: None, unhealthy: BTreeSet::new() };
+    let mut scenario = LastingScenario { cluster, fault, writers: Vec::new(), unhealthy: BTreeSet::new() };
     scenario.run().map_err(|message| violation!("{fault:?}: {message}"))
 }
 
@@ -156,7 +153,6 @@ impl LastingScenario<'_> {
                 let access = BucketAccess { tier: self.fault == LastingFault::LostExpress, express: false };
                 outages.insert(victim, outage(access));
                 self.unhealthy.insert(victim);
-                self.entry_node = rng.one_in(2).then_some(victim);
             }
             LastingFault::BrokenLink | LastingFault::OneWayLink => {
                 cuts.insert((victim, other), u64::MAX);
@@ -214,7 +210,6 @@ impl LastingScenario<'_> {
     fn check_recovery(&mut self, homes: &[(GroupId, usize)]) -> Result<(), ScenarioViolation> {
         self.cluster.partitions.clear();
         self.cluster.outages.clear();
-        self.entry_node = None;
         let deadline_us = self.cluster.now_us + RECOVERY_US_MAX;
         while self.leaders() != homes {
             if self.cluster.now_us > deadline_us {
@@ -262,8 +257,8 @@ impl LastingScenario<'_> {
         let context = cluster.request_context(0, writer.stream);
         let body = RecordSpec::Data(if is_bulk { writer.body_bytes } else { SMALL_BYTES }, None);
         cluster.pending.insert(attempt, PendingClusterRequest::Append(context));
-        // Clients that are spread take the nodes in turn, so that no node attracts a group by chance.
-        let entry_node = self.entry_node.unwrap_or(to_usize(writer.acked_end) % cluster.nodes.len());
+        // Clients take the nodes in turn, so that no new leader keeps a group for their sake.
+        let entry_node = to_usize(writer.acked_end) % cluster.nodes.len();
         let via = cluster.nodes[entry_node].id();
         let append = cluster.build_append(attempt, writer.stream, &[body]);
         cluster.submit_to(leader, Destination::Local(Some(via)), attempt, Op::Append(append));

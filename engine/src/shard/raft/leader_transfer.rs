@@ -372,8 +372,8 @@ fn preferred_leader(cx: &Context, now: Now, group: &mut Group) -> Option<NodeId>
     let target = map.group(*id)?.target();
     let votes = |node| replica.configuration().member(node).is_some_and(|member| member.role == Role::Voter);
     let staying = target.voters.iter().map(|store| store.node).filter(|node| votes(*node));
-    let wanted =
-        locality.preferred_leader(now.mono_us, |node| nearest_voter(map, target.leader, staying.clone(), node))?;
+    let nearest = |node| nearest_voter(map, target.leader, staying.clone(), node);
+    let wanted = locality.preferred_leader(now.mono_us, cx.config.membership.node(), nearest)?;
     let follows_clients = !hosts_class(&cx.config, *id) && staying.clone().any(|node| node == wanted);
     Some(if follows_clients { wanted } else { target.leader }).filter(|node| votes(*node))
 }

@@ -10,6 +10,7 @@ use replication::{Message, MessageKind};
 use crate::event::*;
 use crate::event::{Event, Op, Reply, ReplyTo};
 use crate::log::SegmentNo;
+use crate::shard::groups::client_locality::{SCORE_MAX, WINDOW_US};
 use crate::shard::raft::disk_pressure::{DiskPressure, has_space_to_replicate};
 use crate::shard::test_harness::*;
 use crate::shard::tests::slow_follower::initial_map;
@@ -351,16 +352,19 @@ fn waiting_readers_do_not_attract_leadership() {
     let slot = leader.shard.groups.slot(target("s").group).expect("the shard has all groups");
     let mut now_us = leader.now.mono_us;
     let mut preferred_after = |op: &Op| {
-        for _ in 0..30 {
-            leader.last_token += 1;
-            let reply_to = ReplyTo { worker: 0, token: leader.last_token };
-            let request = Request { reply_to, arrived_us: 0, forwarded_by: Some(other), op: op.clone() };
-            leader.with_step(|dispatcher, step| _ = dispatcher.reject_if_not_leader(step, &request));
+        let mut preferred = None;
+        for _ in 0..=SCORE_MAX {
+            for _ in 0..30 {
+                leader.last_token += 1;
+                let reply_to = ReplyTo { worker: 0, token: leader.last_token };
+                let request = Request { reply_to, arrived_us: 0, forwarded_by: Some(other), op: op.clone() };
+                leader.with_step(|dispatcher, step| _ = dispatcher.reject_if_not_leader(step, &request));
+            }
+            let leader_state = leader.shard.groups[slot].leader_state.as_mut().expect("it is the leader");
+            now_us += WINDOW_US;
+            preferred = leader_state.client_locality.preferred_leader(now_us, NodeId(1), |node| node);
         }
-        let locality = &mut leader.shard.groups[slot].leader_state.as_mut().expect("it is the leader").client_locality;
-        locality.preferred_leader(now_us, |node| node);
-        now_us += 2_000_000;
-        locality.preferred_leader(now_us, |node| node)
+        preferred
     };
     assert_eq!([preferred_after(&open), preferred_after(&follow)], [Some(home); 2]);
     assert_eq!(preferred_after(&Op::Read(at_tail)), Some(other), "catch-up reads are load");
