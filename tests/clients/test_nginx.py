@@ -1,10 +1,12 @@
 """The clients and the commands work behind nginx, with the configuration from docs/guides/deploy.md."""
 
 import contextlib
+import json
 import re
 import signal
 import socket
 import subprocess
+import time
 
 import pytest
 
@@ -15,10 +17,13 @@ from client_workload import cluster_workloads
 from millrace_cluster import RetryingBasin
 from millrace_process import ROOT, free_port, wait_until
 from official_clients import LARGE_BODY, Scenario, one_group_cluster
+from raw_subscription import commit, create_consumer
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.full, pytest.mark.xdist_group("client_faults")]
 
 TEMPORARY_PATHS = ["client_body", "fastcgi", "proxy", "scgi", "uwsgi"]
+# By default, nginx waits 60 s for a client that reads nothing.
+BUSY_SECONDS = 75
 
 
 class Nginx:
@@ -101,6 +106,49 @@ def test_session_has_no_size_limit_and_outlasts_a_slow_link(programs, server, ng
         for producer in producers:
             assert producer.finish() == 0, producer.lines[-1][:20]
     assert "too large" not in (nginx.folder / "nginx.log").read_text()
+
+
+@contextlib.contextmanager
+def member_events(nginx, basin, consumer, version, concurrency):
+    """Yields the events of a member. curl stops reading from nginx while the test takes none."""
+    url = f"{nginx.target}/v1/subscription?consumer={consumer}&concurrency={concurrency}"
+    options = ["--no-buffer", "--max-time", "300", "--noproxy", "*", "--cacert", nginx.ca, version]
+    command = ["curl", "-fsS", *options, "-H", f"s2-basin: {basin.name}", url]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as curl:
+        try:
+            lines = (line for line in curl.stdout if line.startswith(b"data: ") and line.endswith(b"\n"))
+            yield (json.loads(line.removeprefix(b"data: ")) for line in lines)
+        finally:
+            curl.kill()
+
+
+def test_member_that_reads_nothing_for_over_a_minute_stays_connected(server, nginx):
+    """The member's window admits all records, and they exceed the buffers between nginx and the member."""
+    basin = RetryingBasin.create(server.target)
+    versions = {"first": "--http1.1", "second": "--http2"}
+    for consumer in versions:
+        create_consumer(basin, consumer)
+    streams = [basin.create_stream() for _ in range(24)]
+    for stream in streams:
+        assert stream.append(LARGE_BODY).status == 200
+    with contextlib.ExitStack() as stack:
+        sessions = {
+            consumer: stack.enter_context(member_events(nginx, basin, consumer, version, len(streams)))
+            for consumer, version in versions.items()
+        }
+        member_ids = {consumer: next(events)["member_id"] for consumer, events in sessions.items()}
+        for _ in range(BUSY_SECONDS):
+            for consumer, member_id in member_ids.items():
+                heartbeat = commit(basin, [], consumer, member_id=member_id)
+                assert heartbeat.status == 200, heartbeat
+            time.sleep(1)
+        for consumer, events in sessions.items():
+            missing = {stream.name for stream in streams}
+            while missing:
+                event = next(events, None)
+                assert event is not None, f"the session with {versions[consumer]} has ended"
+                if event.get("records"):
+                    missing.discard(event["stream"])
 
 
 def test_commands_and_the_http_api_work(nginx):
