@@ -24,8 +24,8 @@ pub use self::compaction::{
 };
 pub use self::consumer::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstalledConsumer,
-    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamRange, StreamSelection, Turn,
-    TurnEnd, TurnPoll, TurnProgress,
+    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamRange,
+    StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

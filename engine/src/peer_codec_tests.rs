@@ -346,7 +346,11 @@ fn replies() -> Vec<Reply> {
         Reply::LeaseLost,
         Reply::Done,
         Reply::Applied(6),
-        Reply::Consumer(crate::event::ConsumerReply::Committed { deleted: vec![1, 4], stale: vec![2] }),
+        Reply::Consumer(crate::event::ConsumerReply::Committed {
+            deleted: vec![1, 4],
+            stale: vec![2],
+            refused: vec![3],
+        }),
         Reply::Restoring(RestoreProgress { stream: StreamId(5), tail: Position::ZERO, is_complete: true }),
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),

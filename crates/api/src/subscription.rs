@@ -383,7 +383,9 @@ fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
     json.raw("},");
 }
 
-fn message_of(error: &ApiError) -> &str {
+/// Returns the message of the error of an unreadable stream.
+#[must_use]
+pub fn message_of(error: &ApiError) -> &str {
     if let ErrorBody::Coded(_, message) = &error.body { message.as_str() } else { "" }
 }
 

@@ -8,8 +8,8 @@ use model::consumer::{
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
     AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstallState,
-    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamPosition,
-    StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
+    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice,
+    StreamPosition, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 use crate::format::codec::Malformed;
 

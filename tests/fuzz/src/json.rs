@@ -41,10 +41,9 @@ pub fn json(input: &[u8]) {
         assert!(model::grant::GrantIndex::new([&stored.grant]).holds(&stored.grant), "{stored:?}");
     }
     let _ = ok_or_client_error(api::consumer::parse_seek(input));
-    if let Some(api::subscription::Commit { cursors, .. }) = ok_or_client_error(api::subscription::parse_commit(input))
+    if let Some(api::subscription::Commit { cursors, .. }) = ok_or_client_error(api::subscription::Commit::parse(input))
     {
-        let encoded = cursors.iter().map(api::subscription::Cursor::encode);
-        assert_eq!(api::subscription::decode_cursors(encoded).as_ref(), Ok(&cursors));
+        assert!(cursors.iter().all(|cursor| api::subscription::Cursor::decode(&cursor.encode()) == Some(*cursor)));
     }
     if let Some(request) = ok_or_client_error(parse_create_basin(input)) {
         check_basin_config(&request.config);

@@ -1,13 +1,16 @@
 //! Named consumers and unnamed subscriptions (`millrace-sim --consumers`), with the production sessions and reconciler.
 //!
 //! A writer appends to, trims, deletes and recreates the streams of a separate basin. Consumers are created, paused,
-//! moved by seeks and deleted. Their members join, reconnect, fall silent and leave. With `--kafka`, one more consumer
+//! moved by seeks and deleted. Their members join, reconnect, fall silent and leave, and have handlers that are
+//! slow, fail or crash. With `--kafka`, one more consumer
 //! follows the Kafka partitions, which have transaction markers and are compacted.
 //!
-//! [`history`] and [`sharing`] have the rules for deliveries. The digest of a replica covers its positions. After the
+//! [`history`], [`sharing`], [`handler`] and [`fences`] have the rules for deliveries. The digest of a replica covers its positions. After the
 //! faults, each group must have exactly the consumers of the registry, and their lag must reach zero.
 
 mod abandoned_seeks;
+mod fences;
+mod handler;
 mod history;
 mod named;
 mod reconciler;
@@ -176,8 +179,15 @@ impl Cluster {
 
     /// Verifies that all consumers and subscriptions catch up once the faults have ended, and then stops them.
     pub(super) fn finish_consumers(&mut self) -> Result<(), ScenarioViolation> {
-        let until_us = self.now_us + SETTLE_US_MAX;
+        let mut until_us = self.now_us + SETTLE_US_MAX;
+        let last_retry_us = self.now_us + RETRY_DELAY_US_MAX;
         while let Some(problem) = self.find_unsettled_consumer()? {
+            if self.now_us < last_retry_us
+                && self.now_us + SETTLE_US_MAX / 2 >= until_us
+                && self.has_failing_streams()?
+            {
+                until_us = self.now_us + SETTLE_US_MAX;
+            }
             if self.now_us >= until_us {
                 return Err(violation!("after the faults have ended, {problem}"));
             }
@@ -188,6 +198,24 @@ impl Cluster {
             self.followed_streams = workload.into_followed_streams();
         }
         Ok(())
+    }
+
+    /// Returns true if a stream may be waiting for its next attempt.
+    fn has_failing_streams(&mut self) -> Result<bool, ScenarioViolation> {
+        for group in self.routes.data_groups().to_vec() {
+            if self.installed_consumers(group)?.iter().any(|consumer| consumer.lag.failing_streams > 0) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn installed_consumers(&mut self, group: GroupId) -> Result<Vec<InstalledConsumer>, ScenarioViolation> {
+        let reply = self.send_with_retries(&Op::consumer(group, ConsumerAction::List(ConsumerKey::MIN)))?;
+        let Reply::Consumer(ConsumerReply::Installed { consumers, .. }) = reply else {
+            return Err(violation!("unexpected reply to a listing of consumers: {reply:?}"));
+        };
+        Ok(consumers)
     }
 
     fn find_unsettled_consumer(&mut self) -> Result<Option<String>, ScenarioViolation> {
@@ -205,10 +233,7 @@ impl Cluster {
             return Ok(Some(format!("the reconciler has not finished {consumer:?}")));
         }
         for group in self.routes.data_groups().to_vec() {
-            let reply = self.send_with_retries(&Op::consumer(group, ConsumerAction::List(ConsumerKey::MIN)))?;
-            let Reply::Consumer(ConsumerReply::Installed { consumers, .. }) = reply else {
-                return Err(violation!("unexpected reply to a listing of consumers: {reply:?}"));
-            };
+            let consumers = self.installed_consumers(group)?;
             let is_settled = |it: &InstalledConsumer| {
                 let is_behind = it.lag.streams_behind > 0 || it.lag.records_behind > 0;
                 it.state == InstallState::Active && !(is_behind && served.contains(&it.key))
@@ -247,3 +272,5 @@ const PREFIXES: [&str; 4] = ["", "", "a", "b"];
 const TICK_US: u64 = 5_000;
 /// The time in which the clients must catch up. The reconciler lists a group every 10 s.
 const SETTLE_US_MAX: u64 = 60_000_000;
+/// The longest delay of a failing stream. While one waits, the clients have longer.
+const RETRY_DELAY_US_MAX: u64 = 300_000_000;

@@ -74,6 +74,10 @@ counts! {
     cursor_commits,
     /// Cursors in them whose streams were deleted.
     deleted_cursors,
+    /// Events that a member has failed.
+    failed_events,
+    /// Cursors that were refused because they followed such an event.
+    refused_cursors,
     /// Commits that were rejected because their cursors were from before a recovery.
     stale_commits,
     /// Sessions of members that a group has ended.
@@ -273,6 +277,8 @@ impl ClusterCounts {
             (self.trim_events, "trims reported"),
             (self.cursor_commits, "commits"),
             (self.deleted_cursors, "cursors of deleted streams"),
+            (self.failed_events, "events failed"),
+            (self.refused_cursors, "cursors refused"),
             (self.expired_sessions, "sessions expired"),
             (self.handovers, "streams handed over"),
             (self.replays, "replays after a seek"),

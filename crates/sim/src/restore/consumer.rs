@@ -85,10 +85,16 @@ impl RestoreConsumer {
         }
         let attachment = AttachmentId(self.rng.below(u64::MAX));
         let member = MemberKey { consumer: self.key, id: MemberId(1) };
-        let session =
-            MemberSession { key: member, session: 1, name: "".into(), home: None, commit_timeout_s: u32::MAX };
+        let session = MemberSession {
+            key: member,
+            session: 1,
+            name: "".into(),
+            home: None,
+            commit_timeout_s: u32::MAX,
+            concurrency: 1,
+        };
         node.request(Op::consumer(group, ConsumerAction::Attach(attachment, session)))?;
-        let poll = TurnPoll { member, attachment, received: 0, progress: Vec::new(), turns_max: u32::MAX };
+        let poll = TurnPoll::first(member, attachment);
         let reply = node.request(Op::consumer(group, ConsumerAction::Poll(poll)))?;
         let Reply::Consumer(ConsumerReply::Turns(turns)) = reply else {
             return Err(violation!("unexpected reply to a poll: {reply:?}"));

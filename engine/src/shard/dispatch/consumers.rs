@@ -218,14 +218,15 @@ impl Dispatcher {
 
 /// Returns the failure for a request that no replica may serve.
 fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> Option<Reply> {
-    let is_oversized = if let ConsumerAction::Poll(TurnPoll { progress, .. }) | ConsumerAction::Detach(.., progress) = action {
-        progress.len() > TurnPoll::OPEN_TURNS_MAX
-    } else {
-        let positions_max = StreamPosition::PER_COMMIT_MAX;
-        matches!(action, ConsumerAction::Commit { positions, .. } if positions.len() > positions_max)
-            || matches!(action, ConsumerAction::Fail { events, .. } if events.len() > positions_max)
-            || matches!(action, ConsumerAction::Seek(_, page) if page.targets.len() > positions_max)
-    };
+    let is_oversized =
+        if let ConsumerAction::Poll(TurnPoll { progress, .. }) | ConsumerAction::Detach(.., progress) = action {
+            progress.len() > TurnPoll::OPEN_TURNS_MAX
+        } else {
+            let positions_max = StreamPosition::PER_COMMIT_MAX;
+            matches!(action, ConsumerAction::Commit { positions, .. } if positions.len() > positions_max)
+                || matches!(action, ConsumerAction::Fail { events, .. } if events.len() > positions_max)
+                || matches!(action, ConsumerAction::Seek(_, page) if page.targets.len() > positions_max)
+        };
     if group == GroupId::METADATA {
         Some(invalid_reply("the metadata Raft group has no streams to consume"))
     } else if is_oversized {

@@ -1,6 +1,7 @@
 //! Consumers and subscriptions in one group: positions, commits, turns and lag.
 
 mod durability;
+mod failures;
 mod losses;
 mod members;
 mod seeks;
@@ -65,7 +66,10 @@ fn commit_op(rig: &Rig, name: &str, seq_num: u64) -> Op {
 
 fn commit(rig: &mut Rig, name: &str, seq_num: u64) {
     let op = commit_op(rig, name, seq_num);
-    assert_eq!(consumer_reply(rig.request(op)), ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new() });
+    assert_eq!(
+        consumer_reply(rig.request(op)),
+        ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new(), refused: Vec::new() }
+    );
 }
 
 fn consumer_reply(reply: Reply) -> ConsumerReply {
@@ -94,7 +98,7 @@ fn states(rig: &mut Rig) -> Vec<InstallState> {
 /// Returns the first session of a member. Its commit timeout is a minute, and it needs no heartbeats.
 fn session(member: u64) -> MemberSession {
     let key = MemberKey { consumer: CONSUMER, id: MemberId(member) };
-    MemberSession { key, session: 0, name: "".into(), home: None, commit_timeout_s: 60 }
+    MemberSession { key, session: 0, name: "".into(), home: None, commit_timeout_s: 60, concurrency: 1 }
 }
 
 /// Returns the attachment of a member, which has the same ID as the member.
@@ -108,8 +112,8 @@ fn poll(received: u64, ended: &[(u64, u64)], turns_max: u32) -> Op {
 }
 
 fn poll_of(member: u64, received: u64, ended: &[(u64, u64)]) -> TurnPoll {
-    let progress = ended.iter().map(|(turn, next)| TurnProgress { turn: *turn, next_seq_num: Some(*next) }).collect();
-    TurnPoll { member: session(member).key, attachment: AttachmentId(member), received, progress, turns_max: 256 }
+    let progress = ended.iter().map(|(turn, next)| TurnProgress { turn: *turn, end: TurnEnd::At(*next) }).collect();
+    TurnPoll { received, progress, turns_max: 256, ..TurnPoll::first(session(member).key, AttachmentId(member)) }
 }
 
 /// Returns each turn as `stream@position`.
@@ -172,7 +176,10 @@ fn a_deleted_stream_loses_its_positions_and_its_cursors_do_not_reach_its_success
     rig.advance_time(3000);
     assert_eq!(described(&mut rig).deleted_records, 3);
     append(&mut rig, "s", 3);
-    assert_eq!(consumer_reply(rig.request(stale)), ConsumerReply::Committed { deleted: vec![0], stale: Vec::new() });
+    assert_eq!(
+        consumer_reply(rig.request(stale)),
+        ConsumerReply::Committed { deleted: vec![0], stale: Vec::new(), refused: Vec::new() }
+    );
     assert_eq!(position(&rig, "s"), Some(0));
 }
 

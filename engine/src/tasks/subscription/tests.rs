@@ -1,12 +1,14 @@
 //! Tests of the subscription session, with hand-written replies from its groups.
 
+mod members;
+
 use bytes::Bytes;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, MemberId, StreamPosition};
 use model::lineage::RESTORE_TERM_STEP;
-use model::{Position, StreamId, StreamName};
+use model::{Position, StreamName};
 
 use super::*;
-use crate::event::{ConsumerAction, ConsumerReply, MemberKey, Op, ReadBatch, Turn, TurnProgress, WholeFrames};
+use crate::event::{ConsumerAction, ConsumerReply, MemberKey, Op, ReadBatch, TurnProgress, WholeFrames};
 
 const FIRST: GroupId = GroupId(1);
 const SECOND: GroupId = GroupId(2);
@@ -25,10 +27,15 @@ impl Session {
         Self { subscription: Subscription::new(0, config, groups), now_us: 0 }
     }
 
+    /// Returns a member's session whose first window has room for a thousand turns.
     fn named(groups: &[GroupId]) -> Self {
+        Self::with_concurrency(groups, 1000)
+    }
+
+    fn with_concurrency(groups: &[GroupId], concurrency: u32) -> Self {
         let consumer = ConsumerKey { basin: BasinId(1), id: ConsumerId(1) };
         let key = MemberKey { consumer, id: MemberId(1) };
-        let member = MemberSession { key, session: 1, name: "".into(), home: None, commit_timeout_s: 300 };
+        let member = MemberSession { key, session: 1, name: "".into(), home: None, commit_timeout_s: 300, concurrency };
         Self::new(SubscriptionSource::Named(member), groups)
     }
 
@@ -65,7 +72,8 @@ impl Session {
     }
 
     fn reads(&mut self) -> Vec<TurnRead> {
-        std::iter::from_fn(|| self.subscription.next_read()).collect()
+        let mut next = || Lane::ALL.into_iter().find_map(|lane| self.subscription.next_read(self.now_us, lane));
+        std::iter::from_fn(&mut next).collect()
     }
 
     /// Returns a started session with one group, and the read of its first turn. A further poll is waiting.
@@ -84,17 +92,22 @@ fn turns(numbers: std::ops::Range<u64>) -> Reply {
 }
 
 fn turns_of_term(numbers: std::ops::Range<u64>, term: u32) -> Reply {
-    let name = StreamName::try_from("s").unwrap();
-    let turn = |number| Turn {
+    Reply::Consumer(ConsumerReply::Turns(numbers.map(|number| Turn { term, ..turn(number) }).collect()))
+}
+
+fn turn(number: u64) -> Turn {
+    Turn {
         number,
         stream: StreamId(number),
-        name: name.clone(),
+        name: StreamName::try_from("s").unwrap(),
         seq_num: 10,
         tail_seq_num: 100,
-        term,
+        term: 1,
         generation: 0,
-    };
-    Reply::Consumer(ConsumerReply::Turns(numbers.map(turn).collect()))
+        uncommitted_count: 0,
+        lane: Lane::Fast,
+        retry: Retry::default(),
+    }
 }
 
 fn not_leader() -> Reply {
@@ -203,7 +216,7 @@ fn session_without_reads_asks_for_no_more_turns_but_keeps_polling() {
 fn progress_is_repeated_until_a_poll_with_it_is_answered() {
     let (mut session, read, waiting) = Session::named(&[FIRST]).reading();
     session.subscription.on_read(0, &read, records(&[10], 0, 11));
-    let progress = [TurnProgress { turn: 0, next_seq_num: Some(11) }];
+    let progress = [TurnProgress { turn: 0, end: TurnEnd::At(11) }];
     let report = session.only_request();
     assert_eq!(poll_of(&report).progress, progress);
     session.reply(&report, not_leader());
@@ -228,18 +241,25 @@ fn turn_that_two_polls_return_is_read_once() {
 }
 
 #[test]
-fn unavailable_turn_is_given_back_later_and_a_corrupt_or_deleted_stream_is_dropped() {
-    let deleted = Rejected::BasinNotFound(BasinName::try_from("my-basin").unwrap());
-    for (failure, is_reported, next_seq_num) in [
-        (Failure::from(Unavailable::TierUnreachable), false, Some(10)),
-        (Failure::Corrupt(String::new()), true, None),
-        (Failure::from(deleted), false, None),
+fn failed_read_ends_its_turn_according_to_the_failure_and_the_kind_of_session() {
+    let deleted = Failure::from(Rejected::BasinNotFound(BasinName::try_from("my-basin").unwrap()));
+    let corrupt = Failure::Corrupt(String::new());
+    let no_bucket = Failure::from(Unavailable::TierUnreachable);
+    let unreadable = |failure: &Failure| TurnEnd::Unreadable(FailureReason::new(&failure.to_string()));
+    for (is_named, failure, is_reported, end) in [
+        (true, &Failure::from(Unavailable::NotLeader), false, TurnEnd::At(10)),
+        (true, &no_bucket, false, unreadable(&no_bucket)),
+        (true, &corrupt, true, unreadable(&corrupt)),
+        (true, &deleted, false, TurnEnd::Dropped),
+        (false, &no_bucket, false, TurnEnd::At(10)),
+        (false, &corrupt, true, TurnEnd::Dropped),
     ] {
-        let (mut session, read, _) = Session::named(&[FIRST]).reading();
-        assert_eq!(session.subscription.on_read_failed(0, &read, &failure), is_reported);
+        let session = if is_named { Session::named(&[FIRST]) } else { Session::unnamed(&[FIRST]) };
+        let (mut session, read, _) = session.reading();
+        assert_eq!(session.subscription.on_read_failed(0, &read, failure), is_reported);
         session.wait_for_deadline();
-        assert_eq!(session.now_us > 0, next_seq_num.is_some());
-        assert_eq!(poll_of(&session.only_request()).progress, [TurnProgress { turn: 0, next_seq_num }]);
+        assert_eq!(session.now_us > 0, end == TurnEnd::At(10));
+        assert_eq!(poll_of(&session.only_request()).progress, [TurnProgress { turn: 0, end }]);
     }
 }
 
@@ -281,7 +301,10 @@ fn unnamed_session_commits_late_but_before_it_attaches_to_a_new_leader() {
     assert!(!commits(&session.only_request()));
     assert_eq!(session.subscription.deadline_us(), Some(5 * SECOND_US));
     session.reply(&waiting, Reply::Consumer(ConsumerReply::Detached));
-    for reply in [not_leader(), Reply::Consumer(ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new() })] {
+    for reply in [
+        not_leader(),
+        Reply::Consumer(ConsumerReply::Committed { deleted: Vec::new(), stale: Vec::new(), refused: Vec::new() }),
+    ] {
         session.wait_for_deadline();
         let commit = session.only_request();
         assert!(commits(&commit));

@@ -5,7 +5,8 @@
 //!
 //! Each event has a *weight*, and the member reports the total weight that it has finished. The window follows the
 //! member's rate, which is sampled like the delivery rate of TCP BBR. A *round* starts with the work that is unfinished,
-//! and ends when the member has finished that much. A late or bunched report can then only lower the estimate.
+//! and ends when the member has finished that much. A delayed report shortens the next round, so the window grows only
+//! by the rate of both together.
 
 use model::planted_bugs::planted;
 
@@ -43,6 +44,8 @@ struct Round {
     finished: u64,
     /// The work that was unfinished then.
     goal: u64,
+    /// The work and the duration in microseconds of the previous round, if that has left work to this one.
+    previous: (u64, u64),
 }
 
 impl Window {
@@ -107,7 +110,7 @@ impl Window {
     pub(super) fn on_sent(&mut self, now_us: u64, weight: u64) {
         self.sent += weight;
         self.has_spare = false;
-        self.start_round(now_us);
+        self.start_round(now_us, (0, 0));
     }
 
     /// Lets one more record pass, like the zero window probe of TCP.
@@ -126,7 +129,7 @@ impl Window {
 
     /// Adjusts the window if the member has reached the goal of the round, or has missed it for too long.
     pub(super) fn end_round_if_due(&mut self, now_us: u64) {
-        let Some(round) = self.round else { return self.start_round(now_us) };
+        let Some(round) = self.round else { return self.start_round(now_us, (0, 0)) };
         let done = self.finished - round.finished;
         let elapsed_us = now_us.saturating_sub(round.start_us).max(1);
         let is_late = elapsed_us >= TARGET_US;
@@ -136,17 +139,23 @@ impl Window {
         // A member that reports only at intervals has been idle for an unknown part of the round.
         let was_starved = self.sent == self.finished && elapsed_us >= PERIODIC_REPORT_US_MIN;
         let busy_us = if was_starved { elapsed_us / 2 } else { elapsed_us };
-        let estimate = (done.saturating_mul(TARGET_US) / busy_us).min(done.saturating_mul(GROWTH_MAX));
-        // A short round may have lacked work, so it proves only that the window is not too large.
-        self.limit = if is_late { estimate.max(1) } else { self.limit.max(estimate) };
+        let estimate = |done: u64, busy_us: u64| done.saturating_mul(TARGET_US) / busy_us;
+        self.limit = if is_late {
+            estimate(done, busy_us).max(1)
+        } else {
+            // A short round may have lacked work, so it proves only that the window is not too large.
+            let (previous_done, previous_us) = round.previous;
+            let both = estimate(previous_done + done, previous_us + busy_us);
+            self.limit.max(both.min(done.saturating_mul(GROWTH_MAX)))
+        };
         self.round = None;
-        self.start_round(now_us);
+        self.start_round(now_us, (done, elapsed_us));
     }
 
-    fn start_round(&mut self, now_us: u64) {
+    fn start_round(&mut self, now_us: u64, previous: (u64, u64)) {
         let goal = self.unfinished();
         if self.round.is_none() && goal > 0 {
-            self.round = Some(Round { start_us: now_us, finished: self.finished, goal });
+            self.round = Some(Round { start_us: now_us, finished: self.finished, goal, previous });
         }
     }
 
@@ -253,6 +262,16 @@ mod tests {
             let (handled, unfinished_max) = member.run(10, 1_000);
             assert!(handled >= 9_500 && unfinished_max <= 4_100, "{handled} handled, {unfinished_max} unfinished");
         }
+    }
+
+    #[test]
+    fn reports_that_arrive_together_do_not_inflate_the_window() {
+        let mut window = Window::new(1);
+        window.on_sent(0, 10);
+        window.on_sent(0, 80);
+        window.on_report(1_800_000, 10, LongJobs::default());
+        window.on_report(1_800_001, 90, LongJobs::default());
+        assert!(window.limit <= 100, "{window:?}");
     }
 
     #[test]

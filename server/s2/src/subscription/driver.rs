@@ -18,6 +18,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use api::subscription::message_of;
 use api::{ApiError, Code};
 use bytes::Bytes;
 use engine::event::{Expiry, Lane, ReadReply, Reply};
@@ -323,7 +324,7 @@ impl Driver {
         let error = match result {
             Ok(Some(reply)) => match decryption {
                 Ok(()) => return self.deliver(now_us, &read, reply, charge),
-                Err(error) => self.subscription.on_unreadable(now_us, &read, &error.to_string()).then_some(error),
+                Err(error) => self.subscription.on_unreadable(now_us, &read, message_of(&error)).then_some(error),
             },
             Ok(None) => {
                 lane.waiting.push_back((read, BATCH_BYTES_MAX));

@@ -18,6 +18,7 @@ use model::GroupId;
 use model::consumer::{ConsumerStart, MemberId};
 use model::stored::StoredRecords;
 
+use super::fences::Fences;
 use super::sharing::{Receipt, Sharing};
 use super::stream_key::{StreamKey, key_of};
 use crate::cluster::Cluster;
@@ -74,6 +75,9 @@ pub(super) struct Subscriber {
     /// The highest cursors whose commits were acknowledged.
     pub(super) committed: SeqNums,
     pub(super) sharing: Sharing,
+    /// The streams that may wait for a delay or for a commit, because their delivery has failed.
+    pub(super) retried: BTreeSet<StreamKey>,
+    pub(super) fences: Fences,
 }
 
 /// The events that one session has received.
@@ -82,10 +86,12 @@ pub(super) struct Delivery {
     pub(super) subscriber: u64,
     /// `None` for an unnamed subscription.
     pub(super) member: Option<MemberId>,
-    /// True if its commit timeout is so short that it can lose its streams at any time.
-    pub(super) may_stall: bool,
+    /// True if its events fail or time out, so that its streams can start again at any time.
+    pub(super) may_fail: bool,
     /// The lowest sequence numbers at which the next events may start.
     next: SeqNums,
+    /// The end of the last event of each stream.
+    pub(super) cursors: SeqNums,
     /// The streams whose tails the current attachments are known to have seen.
     waiting: BTreeMap<StreamKey, Waiting>,
 }
@@ -122,6 +128,8 @@ impl History {
             resume_max: SeqNums::new(),
             committed: SeqNums::new(),
             sharing: Sharing::default(),
+            retried: BTreeSet::new(),
+            fences: Fences::default(),
         };
         let followed = self.streams.iter().filter(|(_, stream)| new.follows(stream));
         new.initial_ends = followed.map(|(key, stream)| (*key, stream.acked_end)).collect();
@@ -147,6 +155,7 @@ impl History {
             subscriber.stale_terms.extend(subscriber.terms.get_key_value(&group));
             subscriber.rewound.insert(group);
             subscriber.sharing.rewind(group);
+            subscriber.fences.forget_group(group);
         }
     }
 
@@ -166,7 +175,7 @@ impl History {
     pub(super) fn check_fairness(&mut self, delivery: &mut Delivery, read: &TurnRead) -> Result<(), ScenarioViolation> {
         let number = delivery.subscriber;
         let key = key_of(read);
-        let Some(subscriber) = self.subscribers.get(&number) else { return Ok(()) };
+        let Some(subscriber) = self.subscribers.get(&number).filter(|it| it.retried.is_empty()) else { return Ok(()) };
         for (other, waiting) in delivery.waiting.iter_mut().filter(|(other, _)| other.0 == key.0 && **other != key) {
             let stream = self.streams.entry(*other).or_default();
             let reached = delivery.next.get(other).max(subscriber.resume_max.get(other)).copied().unwrap_or(0);
@@ -176,7 +185,12 @@ impl History {
                 return Err(violation!("subscriber {number} is behind on {other:?}, but only other streams get turns"));
             }
         }
-        delivery.waiting.insert(key, Waiting { tail_seq_num: read.tail_seq_num, passed_count: 0 });
+        if delivery.member.is_some() {
+            // The stream may now have its share of the window.
+            delivery.waiting.remove(&key);
+        } else {
+            delivery.waiting.insert(key, Waiting { tail_seq_num: read.tail_seq_num, passed_count: 0 });
+        }
         Ok(())
     }
 
@@ -201,10 +215,10 @@ impl History {
                 cluster.counts.replays += u64::from(subscriber.sharing.check_replay(read, last.next_seq_num())?);
                 return Ok(());
             }
-            let repeated_from = if delivery.may_stall { read.seq_num.min(*next) } else { *next };
+            let repeated_from = if delivery.may_fail { read.seq_num.min(*next) } else { *next };
             subscriber.check_start(stream, read, repeated_from)?;
             let Some(member) = delivery.member else { return Ok(()) };
-            let alive_until_us = if delivery.may_stall { 0 } else { stream.granted_after_us(read) + ALIVE_US_MIN };
+            let alive_until_us = if delivery.may_fail { 0 } else { stream.granted_after_us(read) + ALIVE_US_MIN };
             let receipt = Receipt { member, term: read.term, end_seq_num: last.next_seq_num(), alive_until_us };
             let is_handover =
                 subscriber.sharing.check_handover(cluster.now_us, read, receipt, subscriber.resume_max[&key]);
@@ -213,6 +227,7 @@ impl History {
         check()
             .map_err(|problem| violation!("subscriber {number} in `{name}` {key:?} at {}: {problem}", read.seq_num))?;
         *next = last.next_seq_num();
+        delivery.cursors.insert(key, *next);
         raise(&mut subscriber.delivered, key, *next);
         subscriber.terms.insert(key.0, read.term);
         Ok(())

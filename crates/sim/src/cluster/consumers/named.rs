@@ -9,7 +9,7 @@ use model::{Failure, GroupId, Rejected};
 use registry::{ConsumerChange, ConsumerOutcome, ConsumerState, NewConsumer, RegistryRequest, RegistryResponse};
 
 use super::history::{of_group, raise};
-use super::sessions::{STALLING_TIMEOUT_S, SessionSpec};
+use super::sessions::{SHORT_TIMEOUT_S, SessionSpec, has_bad_handler};
 use super::stream_key::StreamKey;
 use super::{Basin, Caller, ConsumerWorkload, PREFIXES};
 use crate::cluster::Cluster;
@@ -22,15 +22,13 @@ pub(super) struct NamedConsumer {
     is_permanent: bool,
     /// The ID of each of its processes. A consumer with one process always has the same member.
     members: Vec<MemberId>,
-    /// True if it has had only one process from the start, so no stream ever waits for its commit.
-    is_single: bool,
+    /// True if it has had only one process from the start, so only a failed stream waits for its commit.
+    pub(super) is_single: bool,
     /// True if it starts sessions before it is active.
     is_eager: bool,
     is_active: bool,
     /// True once one of its processes has left for good, near the end of the run.
     has_shrunk: bool,
-    /// The number of commits, which stands for the hash of their cursors.
-    pub(super) commits_count: u64,
     deleted_at_us: u64,
     next_request_us: u64,
 }
@@ -79,7 +77,6 @@ impl ConsumerWorkload {
             is_eager: !self.rng.one_in(3),
             is_active: false,
             has_shrunk: members_count == 1,
-            commits_count: 0,
             deleted_at_us: u64::MAX,
             next_request_us: 0,
         };
@@ -100,7 +97,7 @@ impl ConsumerWorkload {
 
     fn drive_consumer(&mut self, cluster: &mut Cluster, number: u64) {
         let consumer = self.consumers.get_mut(&number).expect("the consumer is due");
-        // During a long pause, trims overtake the consumer, and members stall.
+        // During a long pause, trims overtake the consumer, and events time out.
         let pauses = cluster.has_faults && self.rng.one_in(150);
         let pause_us = if pauses { self.rng.below(PAUSE_US_MAX) } else { self.rng.delay_us(REQUEST_INTERVAL_US) };
         consumer.next_request_us = cluster.now_us + pause_us;
@@ -130,9 +127,8 @@ impl ConsumerWorkload {
             }
         }
         // Through the same node, a commit often reaches the group while the seek is still being written.
-        if !delays_commits {
-            self.commit(cluster, node, number, key, group);
-        }
+        let cursors = self.choose_cursors(cluster, number, group, delays_commits);
+        self.commit(cluster, node, number, group, cursors);
     }
 
     /// Starts a session for one process, if that has none. During the faults, it sometimes replaces one.
@@ -158,6 +154,9 @@ impl ConsumerWorkload {
         }
         let member = MemberKey { consumer: key, id: consumer.members[index] };
         let basin = consumer.basin.clone();
+        if has_bad_handler(id) && self.rng.one_in(3) {
+            self.leave(cluster, MemberKey { consumer: key, id });
+        }
         self.abandon_sessions(cluster, id, member.id == id);
         let groups = cluster.routes.data_groups();
         let session = MemberSession {
@@ -165,10 +164,20 @@ impl ConsumerWorkload {
             session: cluster.now_us,
             name: "".into(),
             home: Some(groups[usize::from(member.id.0.to_le_bytes()[0]) % groups.len()]),
-            commit_timeout_s: if !is_alone && member.id.0.is_multiple_of(5) { STALLING_TIMEOUT_S } else { 3_600 },
+            commit_timeout_s: if !is_alone && member.id.0.is_multiple_of(5) { SHORT_TIMEOUT_S } else { 3_600 },
+            concurrency: 1,
         };
         let spec = SessionSpec { subscriber: number, basin, source: SubscriptionSource::Named(session), is_alone };
         self.pick_node(cluster).map_or(Ok(()), |node| self.open_session(cluster, node, spec))
+    }
+
+    /// Announces to all groups that a member leaves. That can arrive after the start of its next session.
+    fn leave(&mut self, cluster: &mut Cluster, member: MemberKey) {
+        let Some(node) = self.pick_node(cluster) else { return };
+        for group in cluster.routes.data_groups().to_vec() {
+            let token = cluster.next_token(node);
+            cluster.submit_to(node, Destination::Leader, token, Op::consumer(group, ConsumerAction::Leave(member)));
+        }
     }
 
     /// Moves one stream of a group back by a few records.
@@ -182,6 +191,7 @@ impl ConsumerWorkload {
         let (key, delivered) = self.rng.pick(&candidates);
         let target = delivered.saturating_sub(self.rng.between(1, 5));
         subscriber.sharing.on_seek_sent(key, target, delivered);
+        subscriber.fences.forget(key);
         let targets = vec![StreamPosition::new(key.1, target)];
         let page = SeekPage { claim: cluster.now_us, targets, if_position: None };
         let op = Op::consumer(group, ConsumerAction::Seek(consumer, page.clone()));
@@ -207,24 +217,44 @@ impl ConsumerWorkload {
         self.submit(cluster, Caller::Consumer(number, call), op);
     }
 
-    /// Commits cursors of one group. During the faults it omits some, and repeats others, also of deleted streams.
-    fn commit(&mut self, cluster: &mut Cluster, node: usize, number: u64, consumer: ConsumerKey, group: GroupId) {
-        let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
-        let chosen = of_group(&subscriber.delivered, group).filter(|(key, seq_num)| {
+    /// Returns cursors of one group. During the faults it omits some, and repeats others, also of deleted streams.
+    fn choose_cursors(
+        &mut self,
+        cluster: &Cluster,
+        number: u64,
+        group: GroupId,
+        is_delayed: bool,
+    ) -> Vec<StreamPosition> {
+        let subscriber = &self.history.subscribers[&number];
+        // The retry of a failed stream has lower cursors than the first delivery.
+        let sessions = self.sessions.values().filter(|session| session.subscriber() == number);
+        let latest = sessions.flat_map(|session| of_group(session.cursors(), group));
+        let retries = latest.filter(|(key, seq_num)| subscriber.delivered.get(key) > Some(seq_num));
+        let chosen = of_group(&subscriber.delivered, group).chain(retries).filter(|(key, seq_num)| {
             let is_new = subscriber.committed.get(key) < Some(seq_num);
             let is_chosen = if cluster.has_faults { self.rng.percent(if is_new { 70 } else { 10 }) } else { is_new };
-            is_chosen && !subscriber.sharing.is_sought(*key)
+            is_chosen && !subscriber.sharing.is_sought(*key) && (!is_delayed || subscriber.retried.contains(key))
         });
         let chosen = chosen.map(|((_, stream), seq_num)| StreamPosition::new(stream, seq_num));
-        let positions: Vec<_> =
-            chosen.chain(subscriber.sharing.sought_cursors(group)).take(StreamPosition::PER_COMMIT_MAX).collect();
-        if positions.is_empty() {
-            return;
+        let is_due = |position: &StreamPosition| !is_delayed || subscriber.retried.contains(&(group, position.stream));
+        let sought = subscriber.sharing.sought_cursors(group).filter(is_due);
+        chosen.chain(sought).take(StreamPosition::PER_COMMIT_MAX).collect()
+    }
+
+    fn commit(
+        &mut self,
+        cluster: &mut Cluster,
+        node: usize,
+        number: u64,
+        group: GroupId,
+        positions: Vec<StreamPosition>,
+    ) {
+        let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
+        let Some(consumer) = self.consumers[&number].key().filter(|_| !positions.is_empty()) else { return };
+        for position in &positions {
+            raise(&mut subscriber.resume_max, (group, position.stream), position.seq_num);
+            subscriber.fences.on_commit_sent((group, position.stream), position.seq_num);
         }
-        positions
-            .iter()
-            .for_each(|position| raise(&mut subscriber.resume_max, (group, position.stream), position.seq_num));
-        self.consumers.entry(number).and_modify(|consumer| consumer.commits_count += 1);
         let term = *subscriber.stale_terms.get(&group).unwrap_or(&subscriber.terms[&group]);
         let recovery = cluster.oracle.map.group(group).and_then(|row| row.assignment.recovery);
         let is_stale = recovery.is_some_and(|recovery| recovery.term > term.into());
@@ -258,10 +288,15 @@ impl ConsumerWorkload {
             (NamedCall::Seek(key), _, Reply::Done) => {
                 self.history.subscribers.entry(number).and_modify(|it| it.sharing.on_seek_acknowledged(*key));
             }
-            (NamedCall::Commit(group, positions), _, Reply::Consumer(ConsumerReply::Committed { deleted, stale })) => {
+            (
+                NamedCall::Commit(group, positions),
+                _,
+                Reply::Consumer(ConsumerReply::Committed { deleted, stale, refused }),
+            ) => {
                 cluster.counts.cursor_commits += 1;
                 cluster.counts.deleted_cursors += deleted.len() as u64;
-                return self.on_committed(number, *group, positions, deleted, stale);
+                cluster.counts.refused_cursors += refused.len() as u64;
+                return self.on_committed(cluster, number, *group, positions, [deleted, stale, refused]);
             }
             (NamedCall::StaleCommit(group), _, Reply::Failed(Failure::Rejected(Rejected::Invalid(_)))) => {
                 cluster.counts.stale_commits += 1;
@@ -297,11 +332,11 @@ impl ConsumerWorkload {
 
     fn on_committed(
         &mut self,
+        cluster: &Cluster,
         number: u64,
         group: GroupId,
         positions: &[StreamPosition],
-        deleted: &[u32],
-        stale: &[u32],
+        [deleted, stale, refused]: [&[u32]; 3],
     ) -> Result<(), ScenarioViolation> {
         for (index, position) in (0u32..).zip(positions) {
             let key = (group, position.stream);
@@ -311,6 +346,20 @@ impl ConsumerWorkload {
             let subscriber = self.history.subscribers.get_mut(&number).expect("the deletion has not been requested");
             if stale.contains(&index) && !subscriber.sharing.is_sought(key) {
                 return Err(violation!("a commit of consumer {number} reports a seek of {key:?}"));
+            }
+            if refused.contains(&index) {
+                if !subscriber.retried.contains(&key) {
+                    return Err(violation!("a commit of consumer {number} reports a failure in {key:?}"));
+                }
+                continue;
+            }
+            let terms = (0..cluster.nodes.len()).filter_map(|node| cluster.replica(node, group)).map(|it| it.term);
+            let is_certain = !deleted.contains(&index) && (0..cluster.nodes.len()).all(|node| cluster.is_running(node));
+            if let Some(fence) =
+                terms.max().and_then(|term| subscriber.fences.find_skipped(key, position.seq_num, term))
+                && is_certain
+            {
+                return Err(violation!("consumer {number} commits {position:?} in {group:?}, and skips {fence:?}"));
             }
             raise(&mut subscriber.committed, key, position.seq_num);
         }

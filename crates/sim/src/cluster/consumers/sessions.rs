@@ -1,8 +1,6 @@
 //! The driver of subscription sessions. Each runs the production [`Subscription`] on the worker of one node.
 
-use engine::event::{
-    ConsumerAction, ConsumerReply, MemberKey, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply,
-};
+use engine::event::{ConsumerAction, Lane, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply};
 use engine::read::view::records_of;
 use engine::tasks::subscription::{
     Event, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, SubscriptionSource, TurnRead,
@@ -10,8 +8,10 @@ use engine::tasks::subscription::{
 use model::consumer::{ConsumerStart, MemberId};
 use model::{Failure, GroupId, NamePrefix};
 
-use super::history::Delivery;
-use super::stream_key::key_of;
+use super::fences::Fence;
+use super::handler::{Handler, Job, Outcome};
+use super::history::{Delivery, SeqNums};
+use super::stream_key::{StreamKey, key_of};
 use super::{Basin, Caller, ConsumerCall, ConsumerWorkload, PREFIXES};
 use crate::cluster::worker::Destination;
 use crate::cluster::{Cluster, PendingClusterRequest};
@@ -31,6 +31,7 @@ pub(super) struct Session {
     incarnation: u32,
     /// `None` for an unnamed subscription.
     member: Option<MemberSession>,
+    handler: Option<Handler>,
     is_alone: bool,
     /// True if its client has reconnected, and its node has not noticed. Its events reach no client.
     is_abandoned: bool,
@@ -54,7 +55,8 @@ pub(super) enum SessionCall {
     /// Any other request of the state machine.
     Attach(RequestId),
     Read(Box<ReadCall>),
-    Heartbeat(MemberKey),
+    /// The report of a failure, with its stream and the time at which it was sent.
+    Fail(StreamKey, u64),
 }
 
 #[derive(Debug)]
@@ -75,6 +77,11 @@ impl Session {
         self.delivery.member.filter(|_| !self.is_abandoned)
     }
 
+    /// Returns the end of the last event that the client has received of each stream.
+    pub(super) const fn cursors(&self) -> &SeqNums {
+        &self.delivery.cursors
+    }
+
     fn is_alive(&self, cluster: &Cluster) -> bool {
         cluster.is_running(self.node) && cluster.nodes[self.node].incarnation == self.incarnation
     }
@@ -92,7 +99,9 @@ impl ConsumerWorkload {
         let member = if let SubscriptionSource::Named(member) = &source { Some(member.clone()) } else { None };
         let mut delivery = Delivery::new(subscriber);
         delivery.member = member.as_ref().map(|member| member.key.id);
-        delivery.may_stall = member.as_ref().is_some_and(|member| member.commit_timeout_s == STALLING_TIMEOUT_S);
+        let has_bad_handler = delivery.member.is_some_and(has_bad_handler);
+        delivery.may_fail = has_bad_handler || member.as_ref().is_some_and(|it| it.commit_timeout_s == SHORT_TIMEOUT_S);
+        let handler = member.as_ref().map(|member| Handler::new(&mut self.rng, member.session, has_bad_handler));
         // The Kafka producers write too much for small reads.
         let records_max = self.rng.pick(&[Some(1), Some(1), Some(4), None]).filter(|_| basin.id == self.basin.id);
         let first_id = self.rng.below(u64::MAX);
@@ -103,6 +112,7 @@ impl ConsumerWorkload {
             node,
             incarnation: cluster.nodes[node].incarnation,
             member,
+            handler,
             is_alone,
             is_abandoned: false,
             is_silent: self.rng.one_in(5),
@@ -126,20 +136,11 @@ impl ConsumerWorkload {
                 self.close_session(cluster, number);
                 continue;
             }
-            if let Some(member) = &session.member
-                && self.rng.one_in(TICKS_PER_HEARTBEAT)
-                && !(session.is_abandoned || (session.is_silent && cluster.has_faults))
-            {
-                let cursors_hash = self.consumers.get(&session.subscriber()).map(|consumer| consumer.commits_count);
-                let heartbeat = ConsumerAction::Heartbeat { member: member.key, cursors_hash };
-                let caller = Caller::Session(number, SessionCall::Heartbeat(member.key));
-                let home = member.home.expect("a named member has a home");
-                cluster.submit_for(session.node, Destination::Leader, caller, Op::consumer(home, heartbeat));
-            }
             let released = if self.rng.one_in(4) { std::mem::take(&mut session.held) } else { Vec::new() };
             for (turn, reply) in released {
                 self.deliver(cluster, number, &turn, reply)?;
             }
+            self.run_handler(cluster, number);
             self.advance_session(cluster, number)?;
         }
         let unnamed_count = self.sessions.values().filter(|session| session.member.is_none()).count();
@@ -152,6 +153,53 @@ impl ConsumerWorkload {
         let prefix = NamePrefix::of_stream(prefix).expect("valid");
         let source = SubscriptionSource::Unnamed(prefix);
         self.open_session(cluster, node, SessionSpec { subscriber, basin, source, is_alone: true })
+    }
+
+    /// Finishes the jobs of a member that are due, and sends its heartbeat.
+    fn run_handler(&mut self, cluster: &mut Cluster, number: u64) {
+        loop {
+            let session = self.sessions.get_mut(&number).expect("the session is open");
+            let Some(handler) = session.handler.as_mut().filter(|_| !session.is_abandoned) else { return };
+            match handler.finish_next(cluster.now_us, cluster.has_faults, &mut self.rng) {
+                Some(Outcome::Handled) => {}
+                Some(Outcome::Failed(job)) => self.fail(cluster, number, &job),
+                Some(Outcome::Crashed) => return self.close_session(cluster, number),
+                None => break,
+            }
+        }
+        let session = self.sessions.get_mut(&number).expect("the session is open");
+        let Some((handler, member)) = session.handler.as_mut().zip(session.member.as_ref()) else { return };
+        let is_due = handler.is_report_due() || self.rng.one_in(TICKS_PER_HEARTBEAT);
+        if is_due && !(session.is_silent && cluster.has_faults) {
+            let report = Some(handler.report(cluster.now_us));
+            // Any group relays a report if the home group does not respond.
+            let group = member.home.filter(|_| !self.rng.one_in(8));
+            let group = group.unwrap_or_else(|| self.rng.pick(cluster.routes.data_groups()));
+            let heartbeat = Op::consumer(group, ConsumerAction::Heartbeat { member: member.key, is_own: true, report });
+            let token = cluster.next_token(session.node);
+            cluster.submit_to(session.node, Destination::Leader, token, heartbeat);
+        }
+    }
+
+    /// Reports a failed event. The client is careless: it keeps committing the later events of the stream.
+    fn fail(&mut self, cluster: &mut Cluster, number: u64, job: &Job) {
+        let session = &self.sessions[&number];
+        let Some(subscriber) = self.history.subscribers.get_mut(&session.subscriber()) else { return };
+        let event = job.failure(self.rng.one_in(2).then_some(200));
+        let key = (job.group, event.end.stream);
+        let sent_us = cluster.now_us;
+        let is_uncommitted = subscriber.resume_max.get(&key).is_some_and(|max| *max < event.end.seq_num);
+        let is_only_member = self.consumers.get(&session.subscriber()).is_some_and(|consumer| consumer.is_single);
+        // The group ignores a failure that follows an earlier one, and forgets it after a seek.
+        if subscriber.retried.insert(key) && is_uncommitted && is_only_member && !subscriber.sharing.is_sought(key) {
+            let fence = Fence { end_seq_num: event.end.seq_num, term: job.term, sent_us, is_acknowledged: false };
+            subscriber.fences.on_sent(key, fence);
+        }
+        cluster.counts.failed_events += 1;
+        let member = session.member.as_ref().expect("only a member has a handler").key;
+        let op = Op::consumer(job.group, ConsumerAction::Fail { member, events: vec![event], term: job.term });
+        let caller = Caller::Session(number, SessionCall::Fail(key, sent_us));
+        cluster.submit_for(session.node, Destination::Leader, caller, op);
     }
 
     /// Ends the sessions of a member for its client. If `may_linger`, their nodes sometimes do not notice that.
@@ -186,14 +234,16 @@ impl ConsumerWorkload {
             let subscriber = self.history.subscribers.get_mut(&session.subscriber());
             subscriber.expect("it lasts as long as its session").started_us.get_or_insert(now_us);
         }
-        while let Some(turn) = session.machine.next_read() {
+        while let Some(turn) = Lane::ALL.into_iter().find_map(|lane| session.machine.next_read(now_us, lane)) {
             cluster.counts.turns += 1;
-            if session.turns_max == 1 && session.is_alone && !session.is_abandoned {
+            let has_one_lane = session.member.is_none() || !cluster.scenario.has_tier;
+            if session.turns_max == 1 && session.is_alone && !session.is_abandoned && has_one_lane {
                 self.history.check_fairness(&mut session.delivery, &turn)?;
             }
             let count = session.records_max.filter(|_| now_us < self.writes_until_us);
             let limits =
                 ReadLimits { count, batches: 1 + self.rng.index(4), keeps_fetched: true, ..ReadLimits::default() };
+            let limits = turn.limit(limits);
             let is_local = is_followed_on(cluster, node, turn.target.group);
             send_read(cluster, node, number, ReadCall { turn, limits, is_local });
         }
@@ -204,7 +254,7 @@ impl ConsumerWorkload {
         let session = &self.sessions[&number];
         let subscriber = session.subscriber();
         match (end, &session.member) {
-            (SubscriptionEnd::Expired(_), Some(_)) => cluster.counts.expired_sessions += 1,
+            (SubscriptionEnd::Expired(_) | SubscriptionEnd::CutOff, Some(_)) => cluster.counts.expired_sessions += 1,
             // The temporary consumers of sessions that have crashed take up room for a while.
             (
                 SubscriptionEnd::Lost | SubscriptionEnd::AtLimit | SubscriptionEnd::Failed(Failure::Unavailable(_)),
@@ -228,14 +278,11 @@ impl ConsumerWorkload {
             (SessionCall::Poll(id) | SessionCall::Attach(id), reply) => {
                 session.machine.on_reply(cluster.now_us, id, reply);
             }
-            (SessionCall::Heartbeat(member), Reply::Consumer(ConsumerReply::ProgressDue)) => {
-                for group in cluster.routes.data_groups().to_vec() {
-                    let token = cluster.next_token(session.node);
-                    let progress = Op::consumer(group, ConsumerAction::Progress(member));
-                    cluster.submit_to(session.node, Destination::Leader, token, progress);
-                }
+            (SessionCall::Fail(key, sent_us), Reply::Done) => {
+                let subscriber = self.history.subscribers.entry(session.subscriber());
+                subscriber.and_modify(|subscriber| subscriber.fences.on_acknowledged(key, sent_us));
             }
-            (SessionCall::Heartbeat(_), _) => {}
+            (SessionCall::Fail(..), _) => {}
             (SessionCall::Read(call), Reply::Read(reply)) => {
                 let ReadCall { turn, limits, .. } = *call;
                 let reply = records_of(reply, ReadStart::SeqNum(turn.seq_num), limits);
@@ -269,6 +316,15 @@ impl ConsumerWorkload {
         if session.is_abandoned {
             return Ok(());
         }
+        if let Some(handler) = &mut session.handler {
+            events.iter().try_for_each(|event| handler.receive(turn, event))?;
+        }
+        if let Some(subscriber) = self.history.subscribers.get_mut(&session.delivery.subscriber)
+            && events.iter().any(|event| event.delivery.is_some_and(|(delivery, _)| delivery.is_urgent))
+        {
+            subscriber.retried.insert(key_of(turn));
+        }
+        let events: Vec<_> = events.into_iter().map(|it| it.event).collect();
         for event in &events {
             cluster.counts.trim_events += u64::from(matches!(event, Event::Trimmed(_)));
             cluster.counts.empty_events += u64::from(matches!(event, Event::Batch(batch) if batch.runs.is_empty()));
@@ -342,6 +398,11 @@ fn is_followed_on(cluster: &Cluster, node: usize, group: GroupId) -> bool {
     leaders.shard_of(group).is_some() && leaders.remote_leader(group).is_some()
 }
 
+/// Returns true if the handler of a member fails and crashes. Its late reports can also affect its later sessions.
+pub(super) const fn has_bad_handler(member: MemberId) -> bool {
+    member.0.is_multiple_of(3)
+}
+
 /// Returns the group to which `op` attaches a session, if it does.
 fn attached_by(op: &Op) -> Option<GroupId> {
     let Op::Consumer(request) = op.inner() else { return None };
@@ -352,5 +413,5 @@ const UNNAMED_COUNT: usize = 3;
 /// The mean number of ticks after which a client closes its session during the faults.
 const TICKS_PER_SESSION: u64 = 1_500;
 const TICKS_PER_HEARTBEAT: u64 = 100;
-/// The commit timeout of the members that stall when their consumer pauses.
-pub(super) const STALLING_TIMEOUT_S: u32 = 2;
+/// The commit timeout of the members whose events time out when their consumer pauses.
+pub(super) const SHORT_TIMEOUT_S: u32 = 2;

@@ -4,7 +4,7 @@
 //!   continues there, unless the group has changed its leader or that member may be gone;
 //! - after an acknowledged seek, the stream is delivered again from exactly its target.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use engine::tasks::subscription::TurnRead;
 use model::GroupId;
@@ -36,6 +36,8 @@ struct Seek {
     is_replayed: bool,
     /// The highest cursor of each generation.
     cursors: BTreeMap<u32, u64>,
+    /// The generation and the end of the latest events. A retry makes them lower than the highest cursor.
+    recent: VecDeque<(u32, u64)>,
 }
 
 impl Sharing {
@@ -45,8 +47,16 @@ impl Sharing {
 
     /// Records a request to move a stream back from `delivered` to `target`.
     pub(super) fn on_seek_sent(&mut self, key: StreamKey, target: u64, delivered: u64) {
-        self.seeks
-            .insert(key, Seek { target, is_acknowledged: false, is_replayed: false, cursors: [(0, delivered)].into() });
+        self.seeks.insert(
+            key,
+            Seek {
+                target,
+                is_acknowledged: false,
+                is_replayed: false,
+                cursors: [(0, delivered)].into(),
+                recent: VecDeque::new(),
+            },
+        );
     }
 
     pub(super) fn on_seek_acknowledged(&mut self, key: StreamKey) {
@@ -61,7 +71,7 @@ impl Sharing {
                 generation: *generation,
                 ..StreamPosition::new(key.1, *seq_num)
             };
-            seek.cursors.iter().map(cursor)
+            seek.cursors.iter().chain(seek.recent.iter().map(|(generation, end)| (generation, end))).map(cursor)
         })
     }
 
@@ -75,6 +85,7 @@ impl Sharing {
         for (_, seek) in self.seeks.iter_mut().filter(|(key, _)| key.0 == group) {
             seek.is_acknowledged = false;
             seek.cursors.clear();
+            seek.recent.clear();
         }
     }
 
@@ -83,6 +94,8 @@ impl Sharing {
         let seek = self.seeks.get_mut(&key_of(read)).expect("the stream has had a seek");
         let cursor = seek.cursors.entry(read.generation).or_default();
         *cursor = end_seq_num.max(*cursor);
+        seek.recent.push_front((read.generation, end_seq_num));
+        seek.recent.truncate(3);
         let is_first = read.generation != 0 && !std::mem::replace(&mut seek.is_replayed, true);
         if is_first && read.seq_num != seek.target {
             return Err(violation!("a seek to {} has been undone", seek.target));

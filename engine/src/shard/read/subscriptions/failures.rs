@@ -282,13 +282,14 @@ impl Failure {
         }
         // The record that kills members need not be the first that they have received.
         let is_suspect = self.losses_count >= 2 && committed < self.suspect_end;
+        // After a failure within a retry, the rest of the first failed event remains.
         *self = Self {
             generation: self.generation,
             seq_num: committed,
             losses_count: if is_suspect { self.losses_count } else { 0 },
             suspect_end: self.suspect_end,
             single_end: self.single_end,
-            fence: self.fence.filter(|fence| committed < *fence),
+            fence: self.fence.and_then(|fence| [fence, self.single_end].into_iter().find(|end| committed < *end)),
             ..Self::default()
         };
     }

@@ -79,6 +79,8 @@ struct Member {
     heartbeat_us: u64,
     /// The last time at which the session extended all of its events.
     extended_us: u64,
+    /// The time at which the member announced that it leaves.
+    left_us: u64,
 }
 
 impl Members {
@@ -190,10 +192,11 @@ impl Members {
 
     /// Takes all streams from a member that leaves. The next sweep releases those that it holds.
     pub(super) fn leave(&mut self, now_us: u64, id: MemberId, notices: &mut Notices) {
-        let Some(attachment) = self.by_id.get_mut(&id).map(|member| &mut member.attachment) else { return };
-        let Some(tenure) = attachment.tenure else { return };
-        attachment.recall_turns();
-        attachment.forget_all();
+        let Some(member) = self.by_id.get_mut(&id) else { return };
+        let Some(tenure) = member.attachment.tenure else { return };
+        member.left_us = now_us;
+        member.attachment.recall_turns();
+        member.attachment.forget_all();
         self.shared.assignment.end(tenure, TenureEnd::Left);
         self.checked_to = Some(Bound::Unbounded);
         notices.check_at(now_us);
@@ -372,6 +375,9 @@ impl Members {
                 member.close(now_us, ConsumerReply::Expired(Expiry::Silent), &self.shared.assignment, notices);
             } else if member.attachment.poll.is_none() {
                 notices.check_at(member.gone_at_us);
+            } else if member.attachment.tenure.is_none() && now_us >= member.left_us + LEAVING_US_MAX {
+                // Its announcement may have been overtaken by its next session. A new attachment gets streams again.
+                member.close(now_us, ConsumerReply::Detached, &self.shared.assignment, notices);
             }
         }
         if has_freed_streams {
@@ -474,6 +480,7 @@ impl Member {
             gone_at_us: now_us + TurnPoll::IDLE_US_MAX,
             heartbeat_us: now_us,
             extended_us: 0,
+            left_us: 0,
         }
     }
 
@@ -531,6 +538,8 @@ impl Notices {
 /// The time for which a member with uncommitted records keeps its streams after its session has ended, so that it can
 /// reconnect and commit them.
 const CLOSED_US_MAX: u64 = 1_000_000;
+/// The time for which a member may keep its session after it has announced that it leaves.
+const LEAVING_US_MAX: u64 = 10_000_000;
 /// The time for which an event may wait behind others in its member's window. The commit timeout starts after it.
 const WAITING_US: u64 = 2_000_000;
 /// The pause between two checks of all holds. It grows with their number, which limits the share of the shard's time.

@@ -5,21 +5,21 @@ use model::Holder;
 use super::*;
 
 /// A poll that waits, with the turns that its member has received before.
-struct Waiting {
+pub(super) struct Waiting {
     token: u64,
 }
 
 impl Waiting {
-    fn start(rig: &mut Rig, poll: TurnPoll) -> Self {
+    pub(super) fn start(rig: &mut Rig, poll: TurnPoll) -> Self {
         Self { token: rig.send(op(ConsumerAction::Poll(poll))) }
     }
 
-    fn reply(&self, rig: &mut Rig) -> Option<Reply> {
+    pub(super) fn reply(&self, rig: &mut Rig) -> Option<Reply> {
         rig.settle();
         rig.replies.remove(&self.token)
     }
 
-    fn turns(&self, rig: &mut Rig) -> Vec<String> {
+    pub(super) fn turns(&self, rig: &mut Rig) -> Vec<String> {
         self.reply(rig).map_or_else(Vec::new, turns)
     }
 }
@@ -38,7 +38,7 @@ fn moving_stream() -> String {
 }
 
 /// Returns a rig in which member 1 has received two records of `s0`, and [`JOINER`] waits for that stream.
-fn during_handover() -> (Rig, Waiting, Waiting) {
+pub(super) fn during_handover() -> (Rig, Waiting, Waiting) {
     let mut rig = with_consumer();
     append(&mut rig, &moving_stream(), 2);
     rig.request(attach(1));
@@ -51,8 +51,8 @@ fn during_handover() -> (Rig, Waiting, Waiting) {
     (rig, holder, joiner)
 }
 
-fn heartbeat(rig: &mut Rig, member: u64, cursors_hash: Option<u64>) -> Reply {
-    rig.request(op(ConsumerAction::Heartbeat { member: session(member).key, cursors_hash }))
+fn heartbeat(rig: &mut Rig, member: u64, report: Option<MemberReport>) -> Reply {
+    rig.request(op(ConsumerAction::Heartbeat { member: session(member).key, is_own: true, report }))
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_holder_that_reconnects_receives_its_records_again_and_its_old_session_ends(
 #[test]
 fn the_streams_of_a_closed_session_move_after_a_second() {
     let (mut rig, _, joiner) = during_handover();
-    rig.request(op(ConsumerAction::Detach(session(1).key, AttachmentId(1))));
+    rig.request(op(ConsumerAction::Detach(session(1).key, AttachmentId(1), Vec::new())));
     rig.advance_time(900);
     assert!(joiner.turns(&mut rig).is_empty());
     rig.advance_time(300);
@@ -98,7 +98,7 @@ fn a_member_that_holds_nothing_is_gone_as_soon_as_it_closes_its_session() {
     let mut rig = with_consumer();
     rig.request(attach(JOINER));
     rig.request(attach(1));
-    rig.request(op(ConsumerAction::Detach(session(JOINER).key, AttachmentId(JOINER))));
+    rig.request(op(ConsumerAction::Detach(session(JOINER).key, AttachmentId(JOINER), Vec::new())));
     append(&mut rig, &moving_stream(), 1);
     let waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
     rig.advance_time(200);
@@ -116,36 +116,26 @@ fn the_streams_of_a_session_on_a_failed_node_move_after_three_seconds() {
 }
 
 #[test]
-fn a_member_that_commits_nothing_loses_its_streams_until_it_commits_again() {
-    let (mut rig, holder, joiner) = during_handover();
-    rig.advance_time(62_000);
-    assert_eq!(holder.turns(&mut rig), ["s0@2"], "the handover has timed out");
-    let _holder = Waiting::start(&mut rig, poll_of(1, 2, &[(1, 3)]));
-    rig.advance_time(15_000);
-    assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
-    let _joiner = Waiting::start(&mut rig, poll_of(JOINER, 1, &[]));
-    let stalled_count = |rig: &mut Rig| {
-        let reply = consumer_reply(rig.request(op(ConsumerAction::Describe(CONSUMER))));
-        let ConsumerReply::Description { members, .. } = reply else { panic!("{reply:?}") };
-        members.iter().filter(|member| member.is_stalled).count()
-    };
-    assert_eq!(stalled_count(&mut rig), 1);
-    rig.request(op(ConsumerAction::Progress(session(1).key)));
-    rig.advance_time(1_000);
-    assert_eq!(stalled_count(&mut rig), 0);
+fn a_member_that_leaves_hands_its_streams_over_at_once_and_without_a_failure() {
+    let (mut rig, _holder, joiner) = during_handover();
+    rig.request(op(ConsumerAction::Leave(session(1).key)));
+    rig.advance_time(200);
+    let Some(Reply::Consumer(ConsumerReply::Turns(turns))) = joiner.reply(&mut rig) else { panic!("turns") };
+    assert_eq!((turns[0].seq_num, turns[0].retry), (0, Retry::default()));
 }
 
 #[test]
-fn a_slow_member_that_commits_in_other_groups_keeps_its_stream_and_gets_further_records() {
-    let (mut rig, holder, joiner) = during_handover();
-    for _ in 0..4 {
-        rig.advance_time(15_500);
-        rig.request(op(ConsumerAction::Progress(session(1).key)));
-    }
-    assert_eq!(holder.turns(&mut rig), ["s0@2"]);
-    let _waiting = Waiting::start(&mut rig, poll_of(1, 2, &[(1, 3)]));
-    rig.advance_time(70_000);
-    assert!(joiner.turns(&mut rig).is_empty());
+fn a_new_member_recalls_the_turns_that_wait_in_other_sessions() {
+    let mut rig = with_consumer();
+    append(&mut rig, &moving_stream(), 2);
+    rig.request(attach(1));
+    rig.request(poll(0, &[], 8));
+    let holder = Waiting::start(&mut rig, poll_of(1, 1, &[]));
+    rig.request(attach(JOINER));
+    let recall = SessionNotice { number: 1, recalled_below: 1, report: None };
+    assert_eq!(holder.reply(&mut rig).map(consumer_reply), Some(ConsumerReply::Notice(recall)));
+    rig.request(poll(1, &[(0, 0)], 8));
+    assert_eq!(Waiting::start(&mut rig, poll_of(JOINER, 0, &[])).turns(&mut rig), ["s0@0"]);
 }
 
 #[test]
@@ -165,14 +155,18 @@ fn a_silent_member_expires_only_if_there_is_another() {
 }
 
 #[test]
-fn only_new_cursors_are_progress_and_it_is_announced_rarely() {
+fn a_report_reaches_only_its_own_session_and_only_if_it_has_news() {
     let mut rig = with_consumer();
     rig.request(attach(1));
-    let _waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
-    let is_due = |rig: &mut Rig, hash| matches!(heartbeat(rig, 1, hash), Reply::Consumer(ConsumerReply::ProgressDue));
-    assert_eq!([None, Some(1), Some(2)].map(|hash| is_due(&mut rig, hash)), [false, true, false]);
-    rig.advance_time(15_000);
-    assert_eq!([Some(2), Some(3)].map(|hash| is_due(&mut rig, hash)), [false, true]);
+    let report = |session, finished| Some(MemberReport { finished: Some(finished), ..MemberReport::new(session) });
+    let waiting = Waiting::start(&mut rig, poll_of(1, 0, &[]));
+    heartbeat(&mut rig, 1, report(5, 9));
+    heartbeat(&mut rig, 1, report(0, 3));
+    let notice = SessionNotice { number: 1, recalled_below: 0, report: report(0, 3) };
+    assert_eq!(waiting.reply(&mut rig).map(consumer_reply), Some(ConsumerReply::Notice(notice)));
+    let waiting = Waiting::start(&mut rig, TurnPoll { notices_seen: 1, ..poll_of(1, 0, &[]) });
+    heartbeat(&mut rig, 1, report(0, 2));
+    assert!(waiting.reply(&mut rig).is_none());
 }
 
 #[test]
@@ -192,4 +186,4 @@ fn a_principal_at_its_share_of_members_leaves_room_for_another() {
 }
 
 /// The member to which the first stream of a group moves from member 1.
-const JOINER: u64 = 7;
+pub(super) const JOINER: u64 = 7;

@@ -37,7 +37,7 @@ fn a_seek_invalidates_only_the_earlier_cursors_of_its_stream() {
     seek(&mut rig, "s", 1);
     let positions = ["other", "s"].map(|name| StreamPosition::new(row(&rig, name).id, 4)).to_vec();
     let reply = consumer_reply(rig.request(op(ConsumerAction::Commit { consumer: CONSUMER, positions, term: 1 })));
-    assert_eq!(reply, ConsumerReply::Committed { deleted: Vec::new(), stale: vec![1] });
+    assert_eq!(reply, ConsumerReply::Committed { deleted: Vec::new(), stale: vec![1], refused: Vec::new() });
     assert_eq!(["other", "s"].map(|name| position(&rig, name)), [Some(4), Some(1)]);
 }
 
@@ -60,7 +60,10 @@ fn a_seek_during_a_turn_takes_effect_with_the_next_turn() {
     rig.request(attach(1));
     assert_eq!(turns(rig.request(poll(0, &[], 8))), ["s@0"]);
     seek(&mut rig, "s", 2);
-    let ConsumerReply::Turns(turns) = consumer_reply(rig.request(poll(1, &[(0, 5)], 8))) else { panic!("turns") };
+    let recall = SessionNotice { number: 1, recalled_below: 1, report: None };
+    assert_eq!(consumer_reply(rig.request(poll(1, &[], 8))), ConsumerReply::Notice(recall));
+    let ended = op(ConsumerAction::Poll(TurnPoll { notices_seen: 1, ..poll_of(1, 1, &[(0, 5)]) }));
+    let ConsumerReply::Turns(turns) = consumer_reply(rig.request(ended)) else { panic!("turns") };
     assert_eq!(turns[0].seq_num, 2);
     let position = StreamPosition { generation: turns[0].generation, ..StreamPosition::new(turns[0].stream, 5) };
     rig.request(op(ConsumerAction::Commit { consumer: CONSUMER, positions: vec![position], term: 1 }));
@@ -73,7 +76,7 @@ fn a_seek_past_an_unreadable_record_resumes_the_stream() {
     append(&mut rig, "s", 5);
     rig.request(attach(1));
     rig.request(poll(0, &[], 8));
-    let failed = TurnPoll { progress: vec![TurnProgress { turn: 0, next_seq_num: None }], ..poll_of(1, 1, &[]) };
+    let failed = TurnPoll { progress: vec![TurnProgress { turn: 0, end: TurnEnd::Dropped }], ..poll_of(1, 1, &[]) };
     let waiting = rig.send(op(ConsumerAction::Poll(failed)));
     append(&mut rig, "s", 1);
     assert!(!rig.replies.contains_key(&waiting));

@@ -1,0 +1,210 @@
+//! Streams whose delivery fails: their delays, their attempts, and the commits that must not skip them.
+
+use std::ops::Range;
+
+use model::consumer::{FailureCause, FailureReason, StreamFailure};
+
+use super::members::{JOINER, Waiting, during_handover};
+use super::*;
+
+/// The session of the only member, which polls for one turn at a time.
+struct Session {
+    member: u64,
+    received: u64,
+    waiting: Waiting,
+}
+
+impl Session {
+    fn join(rig: &mut Rig, member: u64) -> Self {
+        rig.request(attach(member));
+        Self { member, received: 0, waiting: Waiting::start(rig, one_turn(poll_of(member, 0, &[]))) }
+    }
+
+    /// Takes the next turn if there is one, and delivers as much as it permits.
+    fn receive(&mut self, rig: &mut Rig) -> Option<(Range<u64>, Retry)> {
+        self.end_turn(rig, |turn| TurnEnd::At(end_of(turn))).map(|turn| (turn.seq_num..end_of(&turn), turn.retry))
+    }
+
+    fn end_turn(&mut self, rig: &mut Rig, end: impl Fn(&Turn) -> TurnEnd) -> Option<Turn> {
+        let ConsumerReply::Turns(mut turns) = consumer_reply(self.waiting.reply(rig)?) else { panic!("turns") };
+        let turn = turns.pop().expect("one turn");
+        self.received += 1;
+        let progress = vec![TurnProgress { turn: turn.number, end: end(&turn) }];
+        self.waiting = Waiting::start(rig, one_turn(TurnPoll { progress, ..poll_of(self.member, self.received, &[]) }));
+        Some(turn)
+    }
+
+    /// Returns the range and the attempt of each event that is delivered now.
+    fn receive_all(&mut self, rig: &mut Rig) -> Vec<(Range<u64>, u32)> {
+        std::iter::from_fn(|| self.receive(rig)).map(|(range, retry)| (range, retry.failures_count + 1)).collect()
+    }
+
+    /// Ends the session without a commit, and starts that of a new member.
+    fn crash(self, rig: &mut Rig) -> Self {
+        rig.request(op(ConsumerAction::Detach(session(self.member).key, AttachmentId(self.member), Vec::new())));
+        rig.advance_time(2_000);
+        Self::join(rig, self.member + 1)
+    }
+}
+
+fn one_turn(poll: TurnPoll) -> TurnPoll {
+    TurnPoll { turns_max: 1, slow_turns_max: 1, ..poll }
+}
+
+fn end_of(turn: &Turn) -> u64 {
+    if turn.retry.single_below.is_some() { turn.seq_num + 1 } else { turn.tail_seq_num }
+}
+
+/// Returns a rig in which member 1 has received the five records of the stream `s`.
+fn delivered() -> (Rig, Session) {
+    let mut rig = with_consumer();
+    append(&mut rig, "s", 5);
+    let mut session = Session::join(&mut rig, 1);
+    assert_eq!(session.receive_all(&mut rig), [(0..5, 1)]);
+    (rig, session)
+}
+
+fn fail(rig: &mut Rig, member: u64, name: &str, event: Range<u64>, attempt: u32) {
+    let end = StreamPosition::new(row(rig, name).id, event.end);
+    let reason = FailureReason::new("why");
+    let events = vec![FailedEvent { end, start_seq_num: event.start, attempt, delay_ms: None, reason }];
+    rig.request(op(ConsumerAction::Fail { member: session(member).key, events, term: 1 }));
+}
+
+fn is_refused(rig: &mut Rig, seq_num: u64) -> bool {
+    let commit = commit_op(rig, "s", seq_num);
+    matches!(consumer_reply(rig.request(commit)), ConsumerReply::Committed { refused, .. } if refused == [0])
+}
+
+fn failure(rig: &mut Rig) -> Option<StreamFailure> {
+    let backlog = ConsumerAction::Backlog { consumer: CONSUMER, from: 0, records_min: u64::MAX, limit: 1 };
+    let ConsumerReply::Backlog { mut streams, .. } = consumer_reply(rig.request(op(backlog))) else {
+        panic!("backlog")
+    };
+    assert_eq!(described(rig).failing_streams, streams.len() as u64);
+    streams.pop()?.failure
+}
+
+#[test]
+fn a_failed_event_returns_record_by_record_after_a_growing_delay() {
+    let (mut rig, mut session) = delivered();
+    append(&mut rig, "s", 2);
+    assert_eq!(session.receive_all(&mut rig), [(5..7, 1)]);
+    fail(&mut rig, 1, "s", 0..5, 1);
+    rig.advance_time(800);
+    assert!(session.receive_all(&mut rig).is_empty());
+    rig.advance_time(400);
+    assert_eq!(session.receive_all(&mut rig), [(0..1, 2), (1..2, 1), (2..3, 1), (3..4, 1), (4..5, 1)]);
+    commit(&mut rig, "s", 2);
+    for attempt in [1, 1, 2] {
+        fail(&mut rig, 1, "s", 2..3, attempt);
+    }
+    let status = failure(&mut rig).expect("the stream is failing");
+    assert_eq!((status.cause, status.attempts, status.reason.as_str()), (FailureCause::Reported, 2, "why"));
+    rig.advance_time(1_800);
+    assert!(session.receive_all(&mut rig).is_empty());
+    rig.advance_time(400);
+    assert_eq!(session.receive_all(&mut rig), [(2..3, 3)]);
+    commit(&mut rig, "s", 3);
+    assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(3..4, 1), (4..5, 1)], None));
+    commit(&mut rig, "s", 5);
+    assert_eq!(session.receive_all(&mut rig), [(5..7, 1)]);
+}
+
+#[test]
+fn no_cursor_skips_any_record_of_a_failed_event() {
+    let (mut rig, _session) = delivered();
+    append(&mut rig, "s", 2);
+    fail(&mut rig, 1, "s", 0..5, 1);
+    fail(&mut rig, 1, "s", 0..1, 2);
+    assert_eq!([7, 2, 1, 7, 5, 7].map(|end| is_refused(&mut rig, end)), [true, true, false, true, false, false]);
+}
+
+#[test]
+fn other_streams_continue_and_another_member_cannot_fail_a_held_stream() {
+    let (mut rig, mut session) = delivered();
+    fail(&mut rig, 2, "s", 0..5, 1);
+    assert_eq!(failure(&mut rig), None);
+    fail(&mut rig, 1, "s", 0..5, 1);
+    append(&mut rig, "other", 3);
+    assert_eq!(session.receive_all(&mut rig), [(0..3, 1)]);
+}
+
+#[test]
+fn a_seek_ends_a_failure_and_its_delay() {
+    let (mut rig, mut session) = delivered();
+    fail(&mut rig, 1, "s", 0..5, 9);
+    let targets = vec![StreamPosition::new(row(&rig, "s").id, 1)];
+    rig.request(op(ConsumerAction::Seek(CONSUMER, SeekPage { claim: 1, targets, if_position: None })));
+    assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(1..5, 1)], None));
+}
+
+#[test]
+fn an_event_that_is_not_committed_in_time_fails_but_a_late_commit_counts() {
+    let (mut rig, mut session) = delivered();
+    rig.advance_time(61_000);
+    assert!(session.receive_all(&mut rig).is_empty());
+    rig.advance_time(5_000);
+    assert_eq!(session.receive_all(&mut rig), [(0..5, 2)]);
+    rig.advance_time(70_000);
+    assert_eq!(failure(&mut rig).map(|it| (it.cause, it.attempts)), Some((FailureCause::TimedOut, 2)));
+    commit(&mut rig, "s", 5);
+    assert_eq!((failure(&mut rig), lag(&mut rig)), (None, (0, 0)));
+}
+
+#[test]
+fn a_long_job_keeps_its_stream_during_a_handover_until_it_is_no_longer_extended() {
+    let (mut rig, _holder, joiner) = during_handover();
+    let long_jobs = vec![StreamPosition::new(row(&rig, "s0").id, 2)];
+    for _ in 0..4 {
+        let extension = Extension { long_jobs: long_jobs.clone(), covers_all: false };
+        Waiting::start(&mut rig, TurnPoll { extension, ..poll_of(1, 1, &[]) });
+        rig.advance_time(40_000);
+    }
+    assert!(joiner.turns(&mut rig).is_empty());
+    rig.advance_time(30_000);
+    assert_eq!(joiner.turns(&mut rig), ["s0@0"]);
+}
+
+#[test]
+fn a_leader_that_knows_no_holds_learns_those_of_long_jobs() {
+    let mut rig = with_consumer();
+    append(&mut rig, "s0", 2);
+    [1, JOINER].into_iter().for_each(|member| drop(rig.request(attach(member))));
+    let extension = Extension { long_jobs: vec![StreamPosition::new(row(&rig, "s0").id, 1)], covers_all: false };
+    Waiting::start(&mut rig, TurnPoll { extension, turns_max: 0, ..poll_of(1, 0, &[]) });
+    let joiner = Waiting::start(&mut rig, poll_of(JOINER, 0, &[]));
+    assert!(joiner.turns(&mut rig).is_empty());
+    commit(&mut rig, "s0", 1);
+    assert_eq!(joiner.turns(&mut rig), ["s0@1"]);
+}
+
+#[test]
+fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
+    let (mut rig, session) = delivered();
+    let mut session = session.crash(&mut rig);
+    assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(0..5, 2)], None));
+    let mut session = session.crash(&mut rig);
+    let probe = Retry { failures_count: 2, single_below: Some(u64::MAX), is_probe: true };
+    assert_eq!([(); 2].map(|()| session.receive(&mut rig)), [Some((0..1, probe)), None]);
+    commit(&mut rig, "s", 1);
+    assert_eq!(session.receive(&mut rig), Some((1..5, Retry { is_probe: true, ..Retry::default() })));
+    let mut session = session.crash(&mut rig);
+    assert_eq!(failure(&mut rig).map(|it| it.cause), Some(FailureCause::MemberLost));
+    rig.advance_time(25_000);
+    assert!(session.receive_all(&mut rig).is_empty());
+    rig.advance_time(10_000);
+    assert_eq!(session.receive_all(&mut rig), [(1..2, 2)]);
+}
+
+#[test]
+fn an_unreadable_stream_is_retried_without_raising_its_attempt() {
+    let mut rig = with_consumer();
+    append(&mut rig, "s", 5);
+    let mut session = Session::join(&mut rig, 1);
+    session.end_turn(&mut rig, |_| TurnEnd::Unreadable(FailureReason::new("no bucket")));
+    assert_eq!(failure(&mut rig).map(|it| (it.cause, it.attempts)), Some((FailureCause::Unreadable, 0)));
+    assert!(session.receive_all(&mut rig).is_empty());
+    rig.advance_time(2_000);
+    assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(0..5, 1)], None));
+}

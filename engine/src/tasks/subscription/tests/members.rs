@@ -1,0 +1,164 @@
+//! The window, the long jobs and the probes of a member's session.
+
+use super::*;
+use crate::event::{LongJob, SessionNotice};
+
+/// A member's session with one group.
+struct Member {
+    session: Session,
+    /// The polls without a reply. The last one is the newest.
+    polls: Vec<Request>,
+    notices_count: u64,
+}
+
+impl Member {
+    fn start(concurrency: u32, turns: impl IntoIterator<Item = Turn>) -> Self {
+        let mut session = Session::with_concurrency(&[FIRST], concurrency);
+        let polls = session.start();
+        let mut member = Self { session, polls, notices_count: 0 };
+        member.reply(ConsumerReply::Turns(turns.into_iter().collect()));
+        member
+    }
+
+    /// Replies to the oldest poll.
+    fn reply(&mut self, reply: ConsumerReply) {
+        let poll = self.polls.remove(0);
+        self.session.reply(&poll, Reply::Consumer(reply));
+        self.polls.extend(self.session.requests());
+    }
+
+    fn notify(&mut self, notice: SessionNotice) {
+        self.notices_count += 1;
+        self.reply(ConsumerReply::Notice(SessionNotice { number: self.notices_count, ..notice }));
+    }
+
+    fn report(&mut self, report: MemberReport) {
+        self.notify(SessionNotice { report: Some(report), ..SessionNotice::default() });
+    }
+
+    /// Reads one record for each turn that the session permits. Returns the origins of the events.
+    fn receive(&mut self) -> Vec<EventOrigin> {
+        let now_us = self.session.now_us;
+        let reads = self.session.reads();
+        let events = reads.iter().flat_map(|it| self.session.subscription.on_read(now_us, it, records(&[10], 0, 11)));
+        events.map(|event| event.delivery.expect("the session is a member's").1).collect()
+    }
+
+    fn run_until(&mut self, seconds: u64) {
+        while self.session.now_us < seconds * SECOND_US && self.session.subscription.end().is_none() {
+            self.session.wait_for_deadline();
+            self.polls.extend(self.session.requests());
+        }
+    }
+
+    fn newest_poll(&self) -> &TurnPoll {
+        poll_of(self.polls.last().expect("a poll waits"))
+    }
+}
+
+fn finished(weight: u64) -> MemberReport {
+    MemberReport { finished: Some(weight), ..MemberReport::new(1) }
+}
+
+fn committed(origin: &EventOrigin) -> MemberReport {
+    let mut report = MemberReport::new(1);
+    report.add_event(origin);
+    report
+}
+
+#[test]
+fn four_records_are_sent_and_then_only_what_the_member_makes_room_for() {
+    let mut member = Member::start(1, (0..100).map(turn));
+    let origins = member.receive();
+    assert_eq!((origins.len(), member.receive().len()), (4, 0));
+    member.session.now_us = 3 * SECOND_US;
+    member.report(committed(&origins[2]));
+    assert_eq!(member.receive().len(), 1, "it has finished one record in each second");
+}
+
+#[test]
+fn a_report_beyond_what_was_sent_ends_the_session() {
+    let mut member = Member::start(1, (0..2).map(turn));
+    member.receive();
+    member.report(finished(3));
+    assert_eq!(member.session.subscription.end(), Some(&SubscriptionEnd::FalseReport { finished: 3, sent: 2 }));
+}
+
+#[test]
+fn recalled_turns_are_given_back_without_events() {
+    let mut member = Member::start(1, (0..6).map(turn));
+    let reads = member.session.reads();
+    member.notify(SessionNotice { recalled_below: 6, ..SessionNotice::default() });
+    assert_eq!(member.newest_poll().progress, [4, 5].map(|turn| TurnProgress { turn, end: TurnEnd::At(10) }));
+    assert!(member.session.subscription.on_read(0, &reads[0], records(&[10], 0, 11)).is_empty());
+}
+
+#[test]
+fn a_stream_with_its_share_of_the_window_waits_while_the_others_continue() {
+    let mut member = Member::start(1, (0..2).map(turn));
+    member.receive();
+    member.reply(ConsumerReply::Turns(vec![Turn { uncommitted_count: 2, ..turn(2) }, turn(3)]));
+    let streams: Vec<_> = member.session.reads().iter().map(|read| read.stream_key().1).collect();
+    assert_eq!(streams, [StreamId(3)]);
+}
+
+#[test]
+fn a_long_job_is_extended_and_its_stream_gets_no_further_events() {
+    let mut member = Member::start(2, [turn(0)]);
+    member.receive();
+    let end = StreamPosition::new(StreamId(0), 11);
+    member.report(MemberReport { long_jobs: vec![LongJob { group: FIRST, end, weight: 1 }], ..finished(0) });
+    assert_eq!(member.newest_poll().extension.long_jobs, [end]);
+    member.reply(ConsumerReply::Turns(vec![Turn { stream: StreamId(0), ..turn(1) }]));
+    assert!(member.receive().is_empty());
+    member.run_until(1000);
+    assert_eq!(member.session.subscription.end(), None);
+}
+
+#[test]
+fn a_member_that_finishes_nothing_expires_after_its_commit_timeout() {
+    let mut member = Member::start(1, (0..4).map(turn));
+    member.receive();
+    member.run_until(300);
+    assert_eq!(member.session.subscription.end(), None);
+    member.run_until(310);
+    assert_eq!(member.session.subscription.end(), Some(&SubscriptionEnd::Expired(Expiry::Stuck)));
+}
+
+#[test]
+fn the_next_probe_waits_for_the_commit_of_the_last_one() {
+    let probe = |number| Turn { lane: Lane::Slow, retry: Retry { is_probe: true, ..Retry::default() }, ..turn(number) };
+    let mut member = Member::start(100, [probe(0), probe(1)]);
+    let first = member.receive();
+    member.report(finished(1));
+    assert_eq!((first.len(), member.receive().len()), (1, 0));
+    member.report(committed(&first[0]));
+    assert_eq!(member.receive().len(), 1);
+}
+
+#[test]
+fn a_retry_covers_nothing_beyond_the_failed_event_even_if_that_is_trimmed() {
+    let retry = Retry { failures_count: 1, single_below: Some(15), is_probe: false };
+    let mut member = Member::start(1, [Turn { retry, ..turn(0) }]);
+    let read = member.session.reads().remove(0);
+    let events = member.session.subscription.on_read(0, &read, records(&[30], 30, 31));
+    assert_eq!(events.into_iter().map(|it| it.event).collect::<Vec<_>>(), [Event::Trimmed(10..15)]);
+}
+
+#[test]
+fn a_session_that_reaches_no_data_group_ends() {
+    for is_second_reachable in [false, true] {
+        let mut session = Session::named(&[FIRST, SECOND]);
+        while session.now_us < 10 * SECOND_US && session.subscription.end().is_none() {
+            for request in session.requests() {
+                match (is_second_reachable && request.id.group == SECOND, action(&request)) {
+                    (false, _) => session.reply(&request, not_leader()),
+                    (true, ConsumerAction::Attach(..)) => session.reply(&request, Reply::Done),
+                    (true, _) => {}
+                }
+            }
+            session.wait_for_deadline();
+        }
+        assert_eq!(session.subscription.end(), (!is_second_reachable).then_some(&SubscriptionEnd::CutOff));
+    }
+}
