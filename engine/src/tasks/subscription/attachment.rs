@@ -315,8 +315,10 @@ impl SessionAttachment {
             None => {
                 let postponed =
                     self.postponed.iter().map(|((_, turn), end)| TurnProgress { turn: *turn, end: end.clone() });
-                let progress = self.reports.iter().cloned().chain(postponed).take(TurnPoll::OPEN_TURNS_MAX);
-                ConsumerAction::Detach(self.member.key, self.id, progress.collect())
+                let parked = self.parked.iter().map(|(_, progress)| progress.clone());
+                let queued = self.lanes.iter().flat_map(|lane| &lane.queued).map(unread);
+                let progress = self.reports.iter().cloned().chain(postponed).chain(parked).chain(queued);
+                ConsumerAction::Detach(self.member.key, self.id, progress.take(TurnPoll::OPEN_TURNS_MAX).collect())
             }
         };
         (self.phase != Phase::Unused).then(|| self.request(action))
@@ -352,13 +354,15 @@ impl SessionAttachment {
             let room = turns_max.saturating_sub(queued.len() + reading_count + returning_count);
             u32::try_from(room).expect("at most OPEN_TURNS_MAX")
         };
+        let slow_max = if self.temporary.is_some() { 0 } else { turns_max.min(SLOW_TURNS_MAX) };
+        let fast_max = turns_max.min(TurnPoll::OPEN_TURNS_MAX - slow_max);
         TurnPoll {
             member: self.member.key,
             attachment: self.id,
             received: self.received_count,
             progress,
-            turns_max: room(Lane::Fast, turns_max, self.postponed.len()),
-            slow_turns_max: room(Lane::Slow, turns_max.min(SLOW_TURNS_MAX), 0),
+            turns_max: room(Lane::Fast, fast_max, self.postponed.len()),
+            slow_turns_max: room(Lane::Slow, slow_max, 0),
             notices_seen: self.notices_seen,
             extension: self.extension.take().unwrap_or_default(),
         }

@@ -52,7 +52,9 @@ impl MemberFlow {
 
     /// Returns true if a read may start in a lane.
     pub(super) fn is_open(&self, lane: Lane) -> bool {
-        self.window.room(lane) > 0 && (lane == Lane::Fast || self.probe.is_none())
+        // The lane waits for a short probe. That is cheaper than giving back the turns of all other suspects.
+        let awaits_probe = self.probe.is_some_and(|probe| !self.paused.contains(&probe.stream));
+        self.window.room(lane) > 0 && (lane == Lane::Fast || !awaits_probe)
     }
 
     /// Reserves the window for a turn. Returns the most records that it may deliver, or `None` if its stream must wait.
@@ -60,7 +62,7 @@ impl MemberFlow {
         let stream = (group, turn.stream);
         let backlog = if turn.retry.single_below.is_some() { 1 } else { turn.tail_seq_num - turn.seq_num };
         let records_max = self.window.turn_max(turn.lane, turn.uncommitted_count).min(backlog);
-        if records_max == 0 || self.paused.contains(&stream) {
+        if records_max == 0 || self.paused.contains(&stream) || (turn.retry.is_probe && self.probe.is_some()) {
             return None;
         }
         self.window.reserve(turn.lane, records_max);

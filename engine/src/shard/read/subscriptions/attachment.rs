@@ -112,9 +112,11 @@ impl Attachment {
 
     /// Passes a report on to the session.
     pub(super) fn relay(&mut self, report: MemberReport) {
+        // An older report from another group may have replaced the long jobs in the session.
+        let has_long_jobs = !report.long_jobs.is_empty();
         let earlier = self.notice.report.clone();
         self.notice.report.get_or_insert_with(|| MemberReport::new(report.session)).merge(report);
-        self.notice.number += u64::from(self.notice.report != earlier);
+        self.notice.number += u64::from(has_long_jobs || self.notice.report != earlier);
     }
 
     /// Makes the session give back the turns that it has not delivered yet. They may wait long for its window.
@@ -215,16 +217,15 @@ impl Attachment {
     }
 
     /// Ends the open turns of an attachment that is being replaced, and returns their streams. Each turn may have
-    /// delivered everything up to the current tail.
+    /// delivered something, so its stream stays with the member until its next commit.
     pub(super) fn abandon_turns<'a>(&self, streams: &'a StreamTable, assignment: &mut Assignment) -> Vec<&'a Stream> {
-        let abandoned: Vec<_> = self.open.values().filter_map(|turn| streams.get(turn.stream)).collect();
         if let Some(tenure) = self.tenure {
-            for stream in &abandoned {
-                let is_obsolete = self.state_of(stream.id) == Some(TurnState::Obsolete);
-                assignment.close_turn(tenure, stream.id, if is_obsolete { 0 } else { stream.tail.seq_num });
+            for turn in self.open.values() {
+                let is_obsolete = self.state_of(turn.stream) == Some(TurnState::Obsolete);
+                assignment.close_turn(tenure, turn.stream, if is_obsolete { 0 } else { turn.seq_num + 1 });
             }
         }
-        abandoned
+        self.open.values().filter_map(|turn| streams.get(turn.stream)).collect()
     }
 
     /// Returns true if there may be a notice or a turn for the waiting poll.

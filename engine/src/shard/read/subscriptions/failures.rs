@@ -125,7 +125,7 @@ impl Failures {
         }
     }
 
-    /// Records a member's report. It is idempotent, apart from restarting the delay.
+    /// Records a member's report. It is idempotent: a client may repeat it for as long as another group is down.
     pub(super) fn on_reported(&mut self, now_us: u64, stream: &Stream, event: &FailedEvent) {
         // The event was in flight when an earlier one failed.
         if self.refuses(&event.end) || event.end.seq_num <= stream.committed_by(self.consumer) {
@@ -134,6 +134,9 @@ impl Failures {
         let reason = self.share(&event.reason);
         self.change(stream, |failure| {
             let known_attempts = if failure.seq_num == event.start_seq_num { failure.attempts } else { 0 };
+            if failure.cause == Some(FailureCause::Reported) && event.attempt <= known_attempts {
+                return;
+            }
             failure.seq_num = event.start_seq_num;
             failure.attempts = known_attempts.max(event.attempt);
             failure.cause = Some(FailureCause::Reported);

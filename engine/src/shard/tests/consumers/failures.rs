@@ -112,6 +112,16 @@ fn a_failed_event_returns_record_by_record_after_a_growing_delay() {
 }
 
 #[test]
+fn a_repeated_report_does_not_prolong_the_delay() {
+    let (mut rig, mut session) = delivered();
+    for _ in 0..2 {
+        fail(&mut rig, 1, "s", 0..5, 1);
+        rig.advance_time(600);
+    }
+    assert_eq!(session.receive_all(&mut rig).first(), Some(&(0..1, 2)));
+}
+
+#[test]
 fn no_cursor_skips_any_record_of_a_failed_event() {
     let (mut rig, _session) = delivered();
     append(&mut rig, "s", 2);

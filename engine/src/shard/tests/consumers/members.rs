@@ -84,6 +84,18 @@ fn a_holder_that_reconnects_receives_its_records_again_and_its_old_session_ends(
 }
 
 #[test]
+fn a_turn_that_was_open_at_a_reconnection_does_not_keep_the_whole_backlog() {
+    let mut rig = with_consumer();
+    append(&mut rig, &moving_stream(), 50);
+    rig.request(attach(1));
+    rig.request(poll(0, &[], 8));
+    rig.request(op(ConsumerAction::Attach(AttachmentId(99), MemberSession { session: 1, ..session(1) })));
+    rig.request(attach(JOINER));
+    commit(&mut rig, "s0", 1);
+    assert_eq!(Waiting::start(&mut rig, poll_of(JOINER, 0, &[])).turns(&mut rig), ["s0@1"]);
+}
+
+#[test]
 fn the_streams_of_a_closed_session_move_after_a_second() {
     let (mut rig, _, joiner) = during_handover();
     rig.request(op(ConsumerAction::Detach(session(1).key, AttachmentId(1), Vec::new())));
