@@ -74,6 +74,67 @@ func (ConsumerStart) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{0}
 }
 
+// The reason why the delivery of a stream has failed.
+type FailureCause int32
+
+const (
+	// Not used.
+	FailureCause_FAILURE_CAUSE_UNSPECIFIED FailureCause = 0
+	// A member has reported the failure.
+	FailureCause_FAILURE_CAUSE_REPORTED FailureCause = 1
+	// An event was not committed within the commit timeout.
+	FailureCause_FAILURE_CAUSE_TIMED_OUT FailureCause = 2
+	// Members have died or expired while they had the event.
+	FailureCause_FAILURE_CAUSE_MEMBER_LOST FailureCause = 3
+	// The stream cannot be read.
+	FailureCause_FAILURE_CAUSE_UNREADABLE FailureCause = 4
+)
+
+// Enum value maps for FailureCause.
+var (
+	FailureCause_name = map[int32]string{
+		0: "FAILURE_CAUSE_UNSPECIFIED",
+		1: "FAILURE_CAUSE_REPORTED",
+		2: "FAILURE_CAUSE_TIMED_OUT",
+		3: "FAILURE_CAUSE_MEMBER_LOST",
+		4: "FAILURE_CAUSE_UNREADABLE",
+	}
+	FailureCause_value = map[string]int32{
+		"FAILURE_CAUSE_UNSPECIFIED": 0,
+		"FAILURE_CAUSE_REPORTED":    1,
+		"FAILURE_CAUSE_TIMED_OUT":   2,
+		"FAILURE_CAUSE_MEMBER_LOST": 3,
+		"FAILURE_CAUSE_UNREADABLE":  4,
+	}
+)
+
+func (x FailureCause) Enum() *FailureCause {
+	p := new(FailureCause)
+	*p = x
+	return p
+}
+
+func (x FailureCause) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (FailureCause) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_subscriptions_proto_enumTypes[1].Descriptor()
+}
+
+func (FailureCause) Type() protoreflect.EnumType {
+	return &file_millrace_v1_subscriptions_proto_enumTypes[1]
+}
+
+func (x FailureCause) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use FailureCause.Descriptor instead.
+func (FailureCause) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{1}
+}
+
 // The request of Subscribe.
 type SubscribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -91,13 +152,16 @@ type SubscribeRequest struct {
 	MemberId string `protobuf:"bytes,6,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
 	// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
 	MemberName string `protobuf:"bytes,7,opt,name=member_name,json=memberName,proto3" json:"member_name,omitempty"`
-	// For a consumer: the time for which the member may have records without committing any. Its streams then go to the
-	// other members. At most 86,400; 0 means 300.
+	// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job. At
+	// most 86,400; 0 means 300.
 	CommitTimeoutSecs uint32 `protobuf:"varint,8,opt,name=commit_timeout_secs,json=commitTimeoutSecs,proto3" json:"commit_timeout_secs,omitempty"`
 	// If true, batches include command records, such as fences and trims.
 	IncludeCommands bool `protobuf:"varint,9,opt,name=include_commands,json=includeCommands,proto3" json:"include_commands,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// For a consumer: the number of events that the member handles at the same time. The window always has room for that
+	// many. At most 1,000; 0 means 1.
+	Concurrency   uint32 `protobuf:"varint,10,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -190,6 +254,13 @@ func (x *SubscribeRequest) GetIncludeCommands() bool {
 	return false
 }
 
+func (x *SubscribeRequest) GetConcurrency() uint32 {
+	if x != nil {
+		return x.Concurrency
+	}
+	return 0
+}
+
 type isSubscribeRequest_Source interface {
 	isSubscribeRequest_Source()
 }
@@ -230,8 +301,10 @@ type SubscribeResponse struct {
 	EndSeqNum uint64 `protobuf:"varint,8,opt,name=end_seq_num,json=endSeqNum,proto3" json:"end_seq_num,omitempty"`
 	// For a batch: the number of command records that were left out.
 	OmittedCommands uint32 `protobuf:"varint,9,opt,name=omitted_commands,json=omittedCommands,proto3" json:"omitted_commands,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// For an event with a cursor: how the member must treat it.
+	Delivery      *Delivery `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeResponse) Reset() {
@@ -342,6 +415,13 @@ func (x *SubscribeResponse) GetOmittedCommands() uint32 {
 	return 0
 }
 
+func (x *SubscribeResponse) GetDelivery() *Delivery {
+	if x != nil {
+		return x.Delivery
+	}
+	return nil
+}
+
 type isSubscribeResponse_Event interface {
 	isSubscribeResponse_Event()
 }
@@ -357,7 +437,7 @@ type SubscribeResponse_Trimmed struct {
 }
 
 type SubscribeResponse_Error struct {
-	// The stream cannot be read. The session continues without it, and a consumer stays behind on it.
+	// The stream cannot be read. A consumer tries it again later. An unnamed subscription continues without it.
 	Error *StreamError `protobuf:"bytes,6,opt,name=error,proto3,oneof"`
 }
 
@@ -374,6 +454,99 @@ func (*SubscribeResponse_Error) isSubscribeResponse_Event() {}
 
 func (*SubscribeResponse_Heartbeat) isSubscribeResponse_Event() {}
 
+// The delivery of one event to a member.
+type Delivery struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1, plus the number of times that the event's first record has failed. It starts again after a change of the leader.
+	Attempt uint32 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// The amount by which the event raises `finished`. It is at least 1, and usually the number of records.
+	Weight uint32 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
+	// Report early once `finished` has grown by this much since the last report.
+	ReportAfter uint32 `protobuf:"varint,3,opt,name=report_after,json=reportAfter,proto3" json:"report_after,omitempty"`
+	// True if the event starts at the stream's committed position. It replaces all earlier events of the stream that the
+	// member has not started. After a failure, drop the stream's events until one has this flag.
+	AtPosition bool `protobuf:"varint,4,opt,name=at_position,json=atPosition,proto3" json:"at_position,omitempty"`
+	// True if the server waits for the event's commit, so that it should not wait for the next second.
+	CommitNow bool `protobuf:"varint,5,opt,name=commit_now,json=commitNow,proto3" json:"commit_now,omitempty"`
+	// Changes with every seek of the stream. Of two events with the same generation, the second repeats the first if it
+	// does not end later.
+	Generation    uint32 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Delivery) Reset() {
+	*x = Delivery{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Delivery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Delivery) ProtoMessage() {}
+
+func (x *Delivery) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
+func (*Delivery) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Delivery) GetAttempt() uint32 {
+	if x != nil {
+		return x.Attempt
+	}
+	return 0
+}
+
+func (x *Delivery) GetWeight() uint32 {
+	if x != nil {
+		return x.Weight
+	}
+	return 0
+}
+
+func (x *Delivery) GetReportAfter() uint32 {
+	if x != nil {
+		return x.ReportAfter
+	}
+	return 0
+}
+
+func (x *Delivery) GetAtPosition() bool {
+	if x != nil {
+		return x.AtPosition
+	}
+	return false
+}
+
+func (x *Delivery) GetCommitNow() bool {
+	if x != nil {
+		return x.CommitNow
+	}
+	return false
+}
+
+func (x *Delivery) GetGeneration() uint32 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 // A range of sequence numbers whose records no longer exist.
 type Trimmed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -387,7 +560,7 @@ type Trimmed struct {
 
 func (x *Trimmed) Reset() {
 	*x = Trimmed{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[2]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -399,7 +572,7 @@ func (x *Trimmed) String() string {
 func (*Trimmed) ProtoMessage() {}
 
 func (x *Trimmed) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[2]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -412,7 +585,7 @@ func (x *Trimmed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Trimmed.ProtoReflect.Descriptor instead.
 func (*Trimmed) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Trimmed) GetStartSeqNum() uint64 {
@@ -442,7 +615,7 @@ type StreamError struct {
 
 func (x *StreamError) Reset() {
 	*x = StreamError{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[3]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -454,7 +627,7 @@ func (x *StreamError) String() string {
 func (*StreamError) ProtoMessage() {}
 
 func (x *StreamError) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[3]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -467,7 +640,7 @@ func (x *StreamError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamError.ProtoReflect.Descriptor instead.
 func (*StreamError) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StreamError) GetCode() string {
@@ -488,14 +661,16 @@ func (x *StreamError) GetMessage() string {
 type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In the first heartbeat of a consumer's session: the member's ID, for its commits and its next session.
-	MemberId      string `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	MemberId string `protobuf:"bytes,1,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	// In the same heartbeat: the session's ID, for the member's reports.
+	SessionId     uint64 `protobuf:"varint,2,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[4]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +682,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[4]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +695,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Heartbeat) GetMemberId() string {
@@ -528,6 +703,13 @@ func (x *Heartbeat) GetMemberId() string {
 		return x.MemberId
 	}
 	return ""
+}
+
+func (x *Heartbeat) GetSessionId() uint64 {
+	if x != nil {
+		return x.SessionId
+	}
+	return 0
 }
 
 // The request of Commit.
@@ -540,14 +722,23 @@ type CommitRequest struct {
 	// At most 1,000 cursors, from any session of the consumer. A cursor never moves a position backwards.
 	Cursors [][]byte `protobuf:"bytes,3,rep,name=cursors,proto3" json:"cursors,omitempty"`
 	// The ID of the member that commits. It may be empty if the consumer has no other member.
-	MemberId      string `protobuf:"bytes,4,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	MemberId string `protobuf:"bytes,4,opt,name=member_id,json=memberId,proto3" json:"member_id,omitempty"`
+	// The member's progress. It needs `member_id`. Without it, the cursors and failures show the progress, which is only
+	// sufficient for a member that handles and commits all events in the order of their arrival.
+	Report *MemberReport `protobuf:"bytes,5,opt,name=report,proto3" json:"report,omitempty"`
+	// At most 1,000 events that the member has failed to handle. Their streams are delivered again from their positions,
+	// after a delay. It needs `member_id`, and the events must have been delivered to that member.
+	Failures []*EventFailure `protobuf:"bytes,6,rep,name=failures,proto3" json:"failures,omitempty"`
+	// True in a member's last commit. Its streams go to the others at once, and the events that it has not committed do
+	// not count as failed. It needs `member_id`.
+	Leave         bool `protobuf:"varint,7,opt,name=leave,proto3" json:"leave,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[5]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -559,7 +750,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[5]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -572,7 +763,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CommitRequest) GetBasin() string {
@@ -603,20 +794,229 @@ func (x *CommitRequest) GetMemberId() string {
 	return ""
 }
 
+func (x *CommitRequest) GetReport() *MemberReport {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
+func (x *CommitRequest) GetFailures() []*EventFailure {
+	if x != nil {
+		return x.Failures
+	}
+	return nil
+}
+
+func (x *CommitRequest) GetLeave() bool {
+	if x != nil {
+		return x.Leave
+	}
+	return false
+}
+
+// The progress of one session. A later report replaces it.
+type MemberReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The `session_id` from the session's first heartbeat.
+	SessionId uint64 `protobuf:"varint,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
+	// The sum of the weights of the session's events that the member has handled, failed or dropped.
+	Finished uint64 `protobuf:"varint,2,opt,name=finished,proto3" json:"finished,omitempty"`
+	// At most 1,000 events whose handlers have been running for a second or more. These events do not time out. Their
+	// streams stay with the member, get no further events, and do not hold up other streams.
+	LongJobs      []*LongJob `protobuf:"bytes,3,rep,name=long_jobs,json=longJobs,proto3" json:"long_jobs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MemberReport) Reset() {
+	*x = MemberReport{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MemberReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MemberReport) ProtoMessage() {}
+
+func (x *MemberReport) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MemberReport.ProtoReflect.Descriptor instead.
+func (*MemberReport) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *MemberReport) GetSessionId() uint64 {
+	if x != nil {
+		return x.SessionId
+	}
+	return 0
+}
+
+func (x *MemberReport) GetFinished() uint64 {
+	if x != nil {
+		return x.Finished
+	}
+	return 0
+}
+
+func (x *MemberReport) GetLongJobs() []*LongJob {
+	if x != nil {
+		return x.LongJobs
+	}
+	return nil
+}
+
+// An event whose handler is still running.
+type LongJob struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The event's cursor. It may be from an earlier session.
+	Cursor []byte `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The sum of the weights of the session's unfinished events of this stream, including this one.
+	Weight        uint64 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LongJob) Reset() {
+	*x = LongJob{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LongJob) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LongJob) ProtoMessage() {}
+
+func (x *LongJob) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LongJob.ProtoReflect.Descriptor instead.
+func (*LongJob) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *LongJob) GetCursor() []byte {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+func (x *LongJob) GetWeight() uint64 {
+	if x != nil {
+		return x.Weight
+	}
+	return 0
+}
+
+// An event that a member has failed to handle.
+type EventFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The event's cursor.
+	Cursor []byte `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1 second,
+	// and doubles with each attempt up to 5 minutes.
+	DelayMs *uint32 `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
+	// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
+	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventFailure) Reset() {
+	*x = EventFailure{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventFailure) ProtoMessage() {}
+
+func (x *EventFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventFailure.ProtoReflect.Descriptor instead.
+func (*EventFailure) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *EventFailure) GetCursor() []byte {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+func (x *EventFailure) GetDelayMs() uint32 {
+	if x != nil && x.DelayMs != nil {
+		return *x.DelayMs
+	}
+	return 0
+}
+
+func (x *EventFailure) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 // The response of Commit.
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The indexes in `cursors` of those whose stream has been deleted. They changed nothing.
 	Deleted []uint32 `protobuf:"varint,1,rep,packed,name=deleted,proto3" json:"deleted,omitempty"`
 	// The indexes of those from before a seek of their stream. They changed nothing.
-	Stale         []uint32 `protobuf:"varint,2,rep,packed,name=stale,proto3" json:"stale,omitempty"`
+	Stale []uint32 `protobuf:"varint,2,rep,packed,name=stale,proto3" json:"stale,omitempty"`
+	// The indexes of those that follow a failed event of their stream. They changed nothing, and their records are
+	// delivered again.
+	Refused       []uint32 `protobuf:"varint,3,rep,packed,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CommitResponse) Reset() {
 	*x = CommitResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[6]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -628,7 +1028,7 @@ func (x *CommitResponse) String() string {
 func (*CommitResponse) ProtoMessage() {}
 
 func (x *CommitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[6]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -641,7 +1041,7 @@ func (x *CommitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitResponse.ProtoReflect.Descriptor instead.
 func (*CommitResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CommitResponse) GetDeleted() []uint32 {
@@ -654,6 +1054,13 @@ func (x *CommitResponse) GetDeleted() []uint32 {
 func (x *CommitResponse) GetStale() []uint32 {
 	if x != nil {
 		return x.Stale
+	}
+	return nil
+}
+
+func (x *CommitResponse) GetRefused() []uint32 {
+	if x != nil {
+		return x.Refused
 	}
 	return nil
 }
@@ -672,14 +1079,16 @@ type Consumer struct {
 	// Its lag.
 	Lag *ConsumerLag `protobuf:"bytes,5,opt,name=lag,proto3" json:"lag,omitempty"`
 	// Its members, ordered by ID. Only GetConsumer returns them.
-	Members       []*ConsumerMember `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
+	Members []*ConsumerMember `protobuf:"bytes,6,rep,name=members,proto3" json:"members,omitempty"`
+	// The value that a seek must name. It changes with every seek that succeeds, and is below 2^53.
+	Revision      uint64 `protobuf:"varint,7,opt,name=revision,proto3" json:"revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Consumer) Reset() {
 	*x = Consumer{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[7]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -691,7 +1100,7 @@ func (x *Consumer) String() string {
 func (*Consumer) ProtoMessage() {}
 
 func (x *Consumer) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[7]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -704,7 +1113,7 @@ func (x *Consumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumer.ProtoReflect.Descriptor instead.
 func (*Consumer) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Consumer) GetName() string {
@@ -749,6 +1158,13 @@ func (x *Consumer) GetMembers() []*ConsumerMember {
 	return nil
 }
 
+func (x *Consumer) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
 // A session of a consumer, with the sessions that it has replaced.
 type ConsumerMember struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -758,15 +1174,13 @@ type ConsumerMember struct {
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The number of streams of which it has received records that are not committed.
 	UncommittedStreams uint64 `protobuf:"varint,3,opt,name=uncommitted_streams,json=uncommittedStreams,proto3" json:"uncommitted_streams,omitempty"`
-	// True if it has lost streams, because it committed nothing within its commit timeout.
-	Stalled       bool `protobuf:"varint,4,opt,name=stalled,proto3" json:"stalled,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *ConsumerMember) Reset() {
 	*x = ConsumerMember{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -778,7 +1192,7 @@ func (x *ConsumerMember) String() string {
 func (*ConsumerMember) ProtoMessage() {}
 
 func (x *ConsumerMember) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[8]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -791,7 +1205,7 @@ func (x *ConsumerMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerMember.ProtoReflect.Descriptor instead.
 func (*ConsumerMember) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ConsumerMember) GetId() string {
@@ -815,13 +1229,6 @@ func (x *ConsumerMember) GetUncommittedStreams() uint64 {
 	return 0
 }
 
-func (x *ConsumerMember) GetStalled() bool {
-	if x != nil {
-		return x.Stalled
-	}
-	return false
-}
-
 // The work that a consumer has not committed.
 type ConsumerLag struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -836,14 +1243,19 @@ type ConsumerLag struct {
 	// The number of members.
 	MemberCount uint32 `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
 	// True if some streams are unavailable. The other fields do not include them.
-	Partial       bool `protobuf:"varint,9,opt,name=partial,proto3" json:"partial,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Partial bool `protobuf:"varint,9,opt,name=partial,proto3" json:"partial,omitempty"`
+	// The number of streams whose delivery has failed, and has not succeeded since.
+	FailingStreams uint64 `protobuf:"varint,10,opt,name=failing_streams,json=failingStreams,proto3" json:"failing_streams,omitempty"`
+	// The number of records that were trimmed or expired before a member had received them, since the consumer was
+	// created.
+	TrimmedRecords uint64 `protobuf:"varint,11,opt,name=trimmed_records,json=trimmedRecords,proto3" json:"trimmed_records,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ConsumerLag) Reset() {
 	*x = ConsumerLag{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -855,7 +1267,7 @@ func (x *ConsumerLag) String() string {
 func (*ConsumerLag) ProtoMessage() {}
 
 func (x *ConsumerLag) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[9]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -868,7 +1280,7 @@ func (x *ConsumerLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerLag.ProtoReflect.Descriptor instead.
 func (*ConsumerLag) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ConsumerLag) GetStreamsBehind() uint64 {
@@ -913,6 +1325,20 @@ func (x *ConsumerLag) GetPartial() bool {
 	return false
 }
 
+func (x *ConsumerLag) GetFailingStreams() uint64 {
+	if x != nil {
+		return x.FailingStreams
+	}
+	return 0
+}
+
+func (x *ConsumerLag) GetTrimmedRecords() uint64 {
+	if x != nil {
+		return x.TrimmedRecords
+	}
+	return 0
+}
+
 // The request of CreateConsumer.
 type CreateConsumerRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -931,7 +1357,7 @@ type CreateConsumerRequest struct {
 
 func (x *CreateConsumerRequest) Reset() {
 	*x = CreateConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1369,7 @@ func (x *CreateConsumerRequest) String() string {
 func (*CreateConsumerRequest) ProtoMessage() {}
 
 func (x *CreateConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[10]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1382,7 @@ func (x *CreateConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerRequest.ProtoReflect.Descriptor instead.
 func (*CreateConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateConsumerRequest) GetBasin() string {
@@ -998,7 +1424,7 @@ type CreateConsumerResponse struct {
 
 func (x *CreateConsumerResponse) Reset() {
 	*x = CreateConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1010,7 +1436,7 @@ func (x *CreateConsumerResponse) String() string {
 func (*CreateConsumerResponse) ProtoMessage() {}
 
 func (x *CreateConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[11]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1023,7 +1449,7 @@ func (x *CreateConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateConsumerResponse.ProtoReflect.Descriptor instead.
 func (*CreateConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CreateConsumerResponse) GetConsumer() *Consumer {
@@ -1046,7 +1472,7 @@ type GetConsumerRequest struct {
 
 func (x *GetConsumerRequest) Reset() {
 	*x = GetConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1484,7 @@ func (x *GetConsumerRequest) String() string {
 func (*GetConsumerRequest) ProtoMessage() {}
 
 func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[12]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1497,7 @@ func (x *GetConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerRequest.ProtoReflect.Descriptor instead.
 func (*GetConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetConsumerRequest) GetBasin() string {
@@ -1099,7 +1525,7 @@ type GetConsumerResponse struct {
 
 func (x *GetConsumerResponse) Reset() {
 	*x = GetConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1111,7 +1537,7 @@ func (x *GetConsumerResponse) String() string {
 func (*GetConsumerResponse) ProtoMessage() {}
 
 func (x *GetConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[13]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1124,7 +1550,7 @@ func (x *GetConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetConsumerResponse.ProtoReflect.Descriptor instead.
 func (*GetConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetConsumerResponse) GetConsumer() *Consumer {
@@ -1151,7 +1577,7 @@ type ListConsumersRequest struct {
 
 func (x *ListConsumersRequest) Reset() {
 	*x = ListConsumersRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1589,7 @@ func (x *ListConsumersRequest) String() string {
 func (*ListConsumersRequest) ProtoMessage() {}
 
 func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[14]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1602,7 @@ func (x *ListConsumersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumersRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListConsumersRequest) GetBasin() string {
@@ -1220,7 +1646,7 @@ type ListConsumersResponse struct {
 
 func (x *ListConsumersResponse) Reset() {
 	*x = ListConsumersResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1658,7 @@ func (x *ListConsumersResponse) String() string {
 func (*ListConsumersResponse) ProtoMessage() {}
 
 func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[15]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1671,7 @@ func (x *ListConsumersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumersResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumersResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListConsumersResponse) GetConsumers() []*Consumer {
@@ -1262,6 +1688,189 @@ func (x *ListConsumersResponse) GetHasMore() bool {
 	return false
 }
 
+// The request of ListUnhealthyConsumers.
+type ListUnhealthyConsumersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListUnhealthyConsumersRequest) Reset() {
+	*x = ListUnhealthyConsumersRequest{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListUnhealthyConsumersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListUnhealthyConsumersRequest) ProtoMessage() {}
+
+func (x *ListUnhealthyConsumersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListUnhealthyConsumersRequest.ProtoReflect.Descriptor instead.
+func (*ListUnhealthyConsumersRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{20}
+}
+
+// The response of ListUnhealthyConsumers.
+type ListUnhealthyConsumersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The consumers with failing streams, and then the others. Each kind is ordered by basin and name.
+	Consumers []*UnhealthyConsumer `protobuf:"bytes,1,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// True if some streams are unavailable, and were not considered.
+	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListUnhealthyConsumersResponse) Reset() {
+	*x = ListUnhealthyConsumersResponse{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListUnhealthyConsumersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListUnhealthyConsumersResponse) ProtoMessage() {}
+
+func (x *ListUnhealthyConsumersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListUnhealthyConsumersResponse.ProtoReflect.Descriptor instead.
+func (*ListUnhealthyConsumersResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ListUnhealthyConsumersResponse) GetConsumers() []*UnhealthyConsumer {
+	if x != nil {
+		return x.Consumers
+	}
+	return nil
+}
+
+func (x *ListUnhealthyConsumersResponse) GetPartial() bool {
+	if x != nil {
+		return x.Partial
+	}
+	return false
+}
+
+// A consumer that has failing streams, or that is behind and has no members.
+type UnhealthyConsumer struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of its basin.
+	Basin string `protobuf:"bytes,1,opt,name=basin,proto3" json:"basin,omitempty"`
+	// Its name.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The number of streams whose delivery has failed, and has not succeeded since.
+	FailingStreams uint64 `protobuf:"varint,3,opt,name=failing_streams,json=failingStreams,proto3" json:"failing_streams,omitempty"`
+	// The number of members.
+	MemberCount uint32 `protobuf:"varint,4,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
+	// The number of sequence numbers between the committed positions and the tails.
+	RecordsBehind uint64 `protobuf:"varint,5,opt,name=records_behind,json=recordsBehind,proto3" json:"records_behind,omitempty"`
+	// The age of the oldest uncommitted record in seconds. It can be too high, but not too low.
+	OldestAgeSecs uint32 `protobuf:"varint,6,opt,name=oldest_age_secs,json=oldestAgeSecs,proto3" json:"oldest_age_secs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnhealthyConsumer) Reset() {
+	*x = UnhealthyConsumer{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnhealthyConsumer) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnhealthyConsumer) ProtoMessage() {}
+
+func (x *UnhealthyConsumer) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnhealthyConsumer.ProtoReflect.Descriptor instead.
+func (*UnhealthyConsumer) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *UnhealthyConsumer) GetBasin() string {
+	if x != nil {
+		return x.Basin
+	}
+	return ""
+}
+
+func (x *UnhealthyConsumer) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *UnhealthyConsumer) GetFailingStreams() uint64 {
+	if x != nil {
+		return x.FailingStreams
+	}
+	return 0
+}
+
+func (x *UnhealthyConsumer) GetMemberCount() uint32 {
+	if x != nil {
+		return x.MemberCount
+	}
+	return 0
+}
+
+func (x *UnhealthyConsumer) GetRecordsBehind() uint64 {
+	if x != nil {
+		return x.RecordsBehind
+	}
+	return 0
+}
+
+func (x *UnhealthyConsumer) GetOldestAgeSecs() uint32 {
+	if x != nil {
+		return x.OldestAgeSecs
+	}
+	return 0
+}
+
 // The request of DeleteConsumer.
 type DeleteConsumerRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1275,7 +1884,7 @@ type DeleteConsumerRequest struct {
 
 func (x *DeleteConsumerRequest) Reset() {
 	*x = DeleteConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1896,7 @@ func (x *DeleteConsumerRequest) String() string {
 func (*DeleteConsumerRequest) ProtoMessage() {}
 
 func (x *DeleteConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[16]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1909,7 @@ func (x *DeleteConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerRequest.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DeleteConsumerRequest) GetBasin() string {
@@ -1326,7 +1935,7 @@ type DeleteConsumerResponse struct {
 
 func (x *DeleteConsumerResponse) Reset() {
 	*x = DeleteConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1338,7 +1947,7 @@ func (x *DeleteConsumerResponse) String() string {
 func (*DeleteConsumerResponse) ProtoMessage() {}
 
 func (x *DeleteConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[17]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1351,7 +1960,7 @@ func (x *DeleteConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteConsumerResponse.ProtoReflect.Descriptor instead.
 func (*DeleteConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{24}
 }
 
 // The request of ListConsumerStreams.
@@ -1369,7 +1978,7 @@ type ListConsumerStreamsRequest struct {
 
 func (x *ListConsumerStreamsRequest) Reset() {
 	*x = ListConsumerStreamsRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1381,7 +1990,7 @@ func (x *ListConsumerStreamsRequest) String() string {
 func (*ListConsumerStreamsRequest) ProtoMessage() {}
 
 func (x *ListConsumerStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[18]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1394,7 +2003,7 @@ func (x *ListConsumerStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListConsumerStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListConsumerStreamsRequest) GetBasin() string {
@@ -1421,7 +2030,7 @@ func (x *ListConsumerStreamsRequest) GetLimit() uint32 {
 // The response of ListConsumerStreams.
 type ListConsumerStreamsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The streams with the most uncommitted records, in descending order.
+	// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
 	Streams []*ConsumerStream `protobuf:"bytes,1,rep,name=streams,proto3" json:"streams,omitempty"`
 	// True if some streams are unavailable, and were not considered.
 	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
@@ -1431,7 +2040,7 @@ type ListConsumerStreamsResponse struct {
 
 func (x *ListConsumerStreamsResponse) Reset() {
 	*x = ListConsumerStreamsResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1443,7 +2052,7 @@ func (x *ListConsumerStreamsResponse) String() string {
 func (*ListConsumerStreamsResponse) ProtoMessage() {}
 
 func (x *ListConsumerStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[19]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1456,7 +2065,7 @@ func (x *ListConsumerStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListConsumerStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListConsumerStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListConsumerStreamsResponse) GetStreams() []*ConsumerStream {
@@ -1485,14 +2094,16 @@ type ConsumerStream struct {
 	// The age of the record at the position in seconds. It can be too high, but not too low.
 	AgeSecs uint32 `protobuf:"varint,4,opt,name=age_secs,json=ageSecs,proto3" json:"age_secs,omitempty"`
 	// The `id` of the member that has the stream, or empty if the consumer has no members.
-	Member        string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
+	Member string `protobuf:"bytes,5,opt,name=member,proto3" json:"member,omitempty"`
+	// Present if the stream is failing.
+	Failure       *StreamFailure `protobuf:"bytes,6,opt,name=failure,proto3" json:"failure,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumerStream) Reset() {
 	*x = ConsumerStream{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1504,7 +2115,7 @@ func (x *ConsumerStream) String() string {
 func (*ConsumerStream) ProtoMessage() {}
 
 func (x *ConsumerStream) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[20]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1517,7 +2128,7 @@ func (x *ConsumerStream) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumerStream.ProtoReflect.Descriptor instead.
 func (*ConsumerStream) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ConsumerStream) GetName() string {
@@ -1555,6 +2166,86 @@ func (x *ConsumerStream) GetMember() string {
 	return ""
 }
 
+func (x *ConsumerStream) GetFailure() *StreamFailure {
+	if x != nil {
+		return x.Failure
+	}
+	return nil
+}
+
+// The state of a stream whose delivery has failed.
+type StreamFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cause of the latest failure.
+	Cause FailureCause `protobuf:"varint,1,opt,name=cause,proto3,enum=millrace.v1.FailureCause" json:"cause,omitempty"`
+	// The number of times that the record at the position has failed.
+	Attempts uint32 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
+	RetryInMs uint32 `protobuf:"varint,3,opt,name=retry_in_ms,json=retryInMs,proto3" json:"retry_in_ms,omitempty"`
+	// The member's reason, or the error of the read. It is untrusted text of at most 256 bytes, and may be empty.
+	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamFailure) Reset() {
+	*x = StreamFailure{}
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamFailure) ProtoMessage() {}
+
+func (x *StreamFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamFailure.ProtoReflect.Descriptor instead.
+func (*StreamFailure) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *StreamFailure) GetCause() FailureCause {
+	if x != nil {
+		return x.Cause
+	}
+	return FailureCause_FAILURE_CAUSE_UNSPECIFIED
+}
+
+func (x *StreamFailure) GetAttempts() uint32 {
+	if x != nil {
+		return x.Attempts
+	}
+	return 0
+}
+
+func (x *StreamFailure) GetRetryInMs() uint32 {
+	if x != nil {
+		return x.RetryInMs
+	}
+	return 0
+}
+
+func (x *StreamFailure) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 // The request of SeekConsumer.
 type SeekConsumerRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1570,14 +2261,20 @@ type SeekConsumerRequest struct {
 	//
 	//	*SeekConsumerRequest_To
 	//	*SeekConsumerRequest_Timestamp
-	Target        isSeekConsumerRequest_Target `protobuf_oneof:"target"`
+	//	*SeekConsumerRequest_SeqNum
+	Target isSeekConsumerRequest_Target `protobuf_oneof:"target"`
+	// The consumer's `revision`. It is required. Read it just before the seek, and keep it for all retries. An attempt
+	// that you have abandoned then cannot run after one that has succeeded.
+	Revision *uint64 `protobuf:"varint,7,opt,name=revision,proto3,oneof" json:"revision,omitempty"`
+	// If present, the seek fails with `seek_conflict` unless the consumer has this position. It needs `stream`.
+	IfPosition    *uint64 `protobuf:"varint,8,opt,name=if_position,json=ifPosition,proto3,oneof" json:"if_position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SeekConsumerRequest) Reset() {
 	*x = SeekConsumerRequest{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +2286,7 @@ func (x *SeekConsumerRequest) String() string {
 func (*SeekConsumerRequest) ProtoMessage() {}
 
 func (x *SeekConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[21]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +2299,7 @@ func (x *SeekConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekConsumerRequest.ProtoReflect.Descriptor instead.
 func (*SeekConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SeekConsumerRequest) GetBasin() string {
@@ -1651,6 +2348,29 @@ func (x *SeekConsumerRequest) GetTimestamp() uint64 {
 	return 0
 }
 
+func (x *SeekConsumerRequest) GetSeqNum() uint64 {
+	if x != nil {
+		if x, ok := x.Target.(*SeekConsumerRequest_SeqNum); ok {
+			return x.SeqNum
+		}
+	}
+	return 0
+}
+
+func (x *SeekConsumerRequest) GetRevision() uint64 {
+	if x != nil && x.Revision != nil {
+		return *x.Revision
+	}
+	return 0
+}
+
+func (x *SeekConsumerRequest) GetIfPosition() uint64 {
+	if x != nil && x.IfPosition != nil {
+		return *x.IfPosition
+	}
+	return 0
+}
+
 type isSeekConsumerRequest_Target interface {
 	isSeekConsumerRequest_Target()
 }
@@ -1666,9 +2386,17 @@ type SeekConsumerRequest_Timestamp struct {
 	Timestamp uint64 `protobuf:"varint,5,opt,name=timestamp,proto3,oneof"`
 }
 
+type SeekConsumerRequest_SeqNum struct {
+	// This sequence number, or the first retained record if that is later. It needs `stream`, and must not exceed the
+	// tail.
+	SeqNum uint64 `protobuf:"varint,6,opt,name=seq_num,json=seqNum,proto3,oneof"`
+}
+
 func (*SeekConsumerRequest_To) isSeekConsumerRequest_Target() {}
 
 func (*SeekConsumerRequest_Timestamp) isSeekConsumerRequest_Target() {}
+
+func (*SeekConsumerRequest_SeqNum) isSeekConsumerRequest_Target() {}
 
 // The response of SeekConsumer.
 type SeekConsumerResponse struct {
@@ -1681,7 +2409,7 @@ type SeekConsumerResponse struct {
 
 func (x *SeekConsumerResponse) Reset() {
 	*x = SeekConsumerResponse{}
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +2421,7 @@ func (x *SeekConsumerResponse) String() string {
 func (*SeekConsumerResponse) ProtoMessage() {}
 
 func (x *SeekConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_subscriptions_proto_msgTypes[22]
+	mi := &file_millrace_v1_subscriptions_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +2434,7 @@ func (x *SeekConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeekConsumerResponse.ProtoReflect.Descriptor instead.
 func (*SeekConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_subscriptions_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SeekConsumerResponse) GetStreamCount() uint64 {
@@ -1720,7 +2448,7 @@ var File_millrace_v1_subscriptions_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\x8f\x02\n" +
+	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\xb1\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x18\n" +
 	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x1c\n" +
@@ -1729,8 +2457,10 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\vmember_name\x18\a \x01(\tR\n" +
 	"memberName\x12.\n" +
 	"\x13commit_timeout_secs\x18\b \x01(\rR\x11commitTimeoutSecs\x12)\n" +
-	"\x10include_commands\x18\t \x01(\bR\x0fincludeCommandsB\b\n" +
-	"\x06sourceJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x83\x03\n" +
+	"\x10include_commands\x18\t \x01(\bR\x0fincludeCommands\x12 \n" +
+	"\vconcurrency\x18\n" +
+	" \x01(\rR\vconcurrencyB\b\n" +
+	"\x06sourceJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb6\x03\n" +
 	"\x11SubscribeResponse\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1b\n" +
 	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x12\x16\n" +
@@ -1740,24 +2470,56 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x05error\x18\x06 \x01(\v2\x18.millrace.v1.StreamErrorH\x00R\x05error\x126\n" +
 	"\theartbeat\x18\a \x01(\v2\x16.millrace.v1.HeartbeatH\x00R\theartbeat\x12\x1e\n" +
 	"\vend_seq_num\x18\b \x01(\x04R\tendSeqNum\x12)\n" +
-	"\x10omitted_commands\x18\t \x01(\rR\x0fomittedCommandsB\a\n" +
-	"\x05event\"M\n" +
+	"\x10omitted_commands\x18\t \x01(\rR\x0fomittedCommands\x121\n" +
+	"\bdelivery\x18\n" +
+	" \x01(\v2\x15.millrace.v1.DeliveryR\bdeliveryB\a\n" +
+	"\x05event\"\xbf\x01\n" +
+	"\bDelivery\x12\x18\n" +
+	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x16\n" +
+	"\x06weight\x18\x02 \x01(\rR\x06weight\x12!\n" +
+	"\freport_after\x18\x03 \x01(\rR\vreportAfter\x12\x1f\n" +
+	"\vat_position\x18\x04 \x01(\bR\n" +
+	"atPosition\x12\x1d\n" +
+	"\n" +
+	"commit_now\x18\x05 \x01(\bR\tcommitNow\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x06 \x01(\rR\n" +
+	"generation\"M\n" +
 	"\aTrimmed\x12\"\n" +
 	"\rstart_seq_num\x18\x01 \x01(\x04R\vstartSeqNum\x12\x1e\n" +
 	"\vend_seq_num\x18\x02 \x01(\x04R\tendSeqNum\";\n" +
 	"\vStreamError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"(\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"G\n" +
 	"\tHeartbeat\x12\x1b\n" +
-	"\tmember_id\x18\x01 \x01(\tR\bmemberId\"x\n" +
+	"\tmember_id\x18\x01 \x01(\tR\bmemberId\x12\x1d\n" +
+	"\n" +
+	"session_id\x18\x02 \x01(\x04R\tsessionId\"\xf8\x01\n" +
 	"\rCommitRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x18\n" +
 	"\acursors\x18\x03 \x03(\fR\acursors\x12\x1b\n" +
-	"\tmember_id\x18\x04 \x01(\tR\bmemberId\"@\n" +
+	"\tmember_id\x18\x04 \x01(\tR\bmemberId\x121\n" +
+	"\x06report\x18\x05 \x01(\v2\x19.millrace.v1.MemberReportR\x06report\x125\n" +
+	"\bfailures\x18\x06 \x03(\v2\x19.millrace.v1.EventFailureR\bfailures\x12\x14\n" +
+	"\x05leave\x18\a \x01(\bR\x05leave\"|\n" +
+	"\fMemberReport\x12\x1d\n" +
+	"\n" +
+	"session_id\x18\x01 \x01(\x04R\tsessionId\x12\x1a\n" +
+	"\bfinished\x18\x02 \x01(\x04R\bfinished\x121\n" +
+	"\tlong_jobs\x18\x03 \x03(\v2\x14.millrace.v1.LongJobR\blongJobs\"9\n" +
+	"\aLongJob\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x16\n" +
+	"\x06weight\x18\x02 \x01(\x04R\x06weight\"k\n" +
+	"\fEventFailure\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x1e\n" +
+	"\bdelay_ms\x18\x02 \x01(\rH\x00R\adelayMs\x88\x01\x01\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reasonB\v\n" +
+	"\t_delay_ms\"Z\n" +
 	"\x0eCommitResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x03(\rR\adeleted\x12\x14\n" +
-	"\x05stale\x18\x02 \x03(\rR\x05stale\"\xea\x01\n" +
+	"\x05stale\x18\x02 \x03(\rR\x05stale\x12\x18\n" +
+	"\arefused\x18\x03 \x03(\rR\arefused\"\x86\x02\n" +
 	"\bConsumer\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x120\n" +
@@ -1765,19 +2527,22 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\n" +
 	"created_at\x18\x04 \x01(\x04R\tcreatedAt\x12*\n" +
 	"\x03lag\x18\x05 \x01(\v2\x18.millrace.v1.ConsumerLagR\x03lag\x125\n" +
-	"\amembers\x18\x06 \x03(\v2\x1b.millrace.v1.ConsumerMemberR\amembers\"\x7f\n" +
+	"\amembers\x18\x06 \x03(\v2\x1b.millrace.v1.ConsumerMemberR\amembers\x12\x1a\n" +
+	"\brevision\x18\a \x01(\x04R\brevision\"k\n" +
 	"\x0eConsumerMember\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12/\n" +
-	"\x13uncommitted_streams\x18\x03 \x01(\x04R\x12uncommittedStreams\x12\x18\n" +
-	"\astalled\x18\x04 \x01(\bR\astalled\"\xfb\x01\n" +
+	"\x13uncommitted_streams\x18\x03 \x01(\x04R\x12uncommittedStreamsJ\x04\b\x04\x10\x05\"\xcd\x02\n" +
 	"\vConsumerLag\x12%\n" +
 	"\x0estreams_behind\x18\x01 \x01(\x04R\rstreamsBehind\x12%\n" +
 	"\x0erecords_behind\x18\x02 \x01(\x04R\rrecordsBehind\x12&\n" +
 	"\x0foldest_age_secs\x18\x06 \x01(\rR\roldestAgeSecs\x12'\n" +
 	"\x0fdeleted_records\x18\a \x01(\x04R\x0edeletedRecords\x12!\n" +
 	"\fmember_count\x18\b \x01(\rR\vmemberCount\x12\x18\n" +
-	"\apartial\x18\t \x01(\bR\apartialJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x93\x01\n" +
+	"\apartial\x18\t \x01(\bR\apartial\x12'\n" +
+	"\x0ffailing_streams\x18\n" +
+	" \x01(\x04R\x0efailingStreams\x12'\n" +
+	"\x0ftrimmed_records\x18\v \x01(\x04R\x0etrimmedRecordsJ\x04\b\x03\x10\x04J\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\x93\x01\n" +
 	"\x15CreateConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x16\n" +
@@ -1798,7 +2563,18 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\"g\n" +
 	"\x15ListConsumersResponse\x123\n" +
 	"\tconsumers\x18\x01 \x03(\v2\x15.millrace.v1.ConsumerR\tconsumers\x12\x19\n" +
-	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"I\n" +
+	"\bhas_more\x18\x02 \x01(\bR\ahasMore\"\x1f\n" +
+	"\x1dListUnhealthyConsumersRequest\"x\n" +
+	"\x1eListUnhealthyConsumersResponse\x12<\n" +
+	"\tconsumers\x18\x01 \x03(\v2\x1e.millrace.v1.UnhealthyConsumerR\tconsumers\x12\x18\n" +
+	"\apartial\x18\x02 \x01(\bR\apartial\"\xd8\x01\n" +
+	"\x11UnhealthyConsumer\x12\x14\n" +
+	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12'\n" +
+	"\x0ffailing_streams\x18\x03 \x01(\x04R\x0efailingStreams\x12!\n" +
+	"\fmember_count\x18\x04 \x01(\rR\vmemberCount\x12%\n" +
+	"\x0erecords_behind\x18\x05 \x01(\x04R\rrecordsBehind\x12&\n" +
+	"\x0foldest_age_secs\x18\x06 \x01(\rR\roldestAgeSecs\"I\n" +
 	"\x15DeleteConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\"\x18\n" +
@@ -1809,34 +2585,53 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x05limit\x18\x03 \x01(\rR\x05limit\"n\n" +
 	"\x1bListConsumerStreamsResponse\x125\n" +
 	"\astreams\x18\x01 \x03(\v2\x1b.millrace.v1.ConsumerStreamR\astreams\x12\x18\n" +
-	"\apartial\x18\x02 \x01(\bR\apartial\"\x9a\x01\n" +
+	"\apartial\x18\x02 \x01(\bR\apartial\"\xd0\x01\n" +
 	"\x0eConsumerStream\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x12%\n" +
 	"\x0erecords_behind\x18\x03 \x01(\x04R\rrecordsBehind\x12\x19\n" +
 	"\bage_secs\x18\x04 \x01(\rR\aageSecs\x12\x16\n" +
-	"\x06member\x18\x05 \x01(\tR\x06member\"\xc7\x01\n" +
+	"\x06member\x18\x05 \x01(\tR\x06member\x124\n" +
+	"\afailure\x18\x06 \x01(\v2\x1a.millrace.v1.StreamFailureR\afailure\"\x94\x01\n" +
+	"\rStreamFailure\x12/\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x19.millrace.v1.FailureCauseR\x05cause\x12\x1a\n" +
+	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1e\n" +
+	"\vretry_in_ms\x18\x03 \x01(\rR\tretryInMs\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xc6\x02\n" +
 	"\x13SeekConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x1b\n" +
 	"\x06stream\x18\x03 \x01(\tH\x01R\x06stream\x88\x01\x01\x12,\n" +
 	"\x02to\x18\x04 \x01(\x0e2\x1a.millrace.v1.ConsumerStartH\x00R\x02to\x12\x1e\n" +
-	"\ttimestamp\x18\x05 \x01(\x04H\x00R\ttimestampB\b\n" +
+	"\ttimestamp\x18\x05 \x01(\x04H\x00R\ttimestamp\x12\x19\n" +
+	"\aseq_num\x18\x06 \x01(\x04H\x00R\x06seqNum\x12\x1f\n" +
+	"\brevision\x18\a \x01(\x04H\x02R\brevision\x88\x01\x01\x12$\n" +
+	"\vif_position\x18\b \x01(\x04H\x03R\n" +
+	"ifPosition\x88\x01\x01B\b\n" +
 	"\x06targetB\t\n" +
-	"\a_stream\"9\n" +
+	"\a_streamB\v\n" +
+	"\t_revisionB\x0e\n" +
+	"\f_if_position\"9\n" +
 	"\x14SeekConsumerResponse\x12!\n" +
 	"\fstream_count\x18\x01 \x01(\x04R\vstreamCount*d\n" +
 	"\rConsumerStart\x12\x1e\n" +
 	"\x1aCONSUMER_START_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12CONSUMER_START_NOW\x10\x01\x12\x1b\n" +
-	"\x17CONSUMER_START_EARLIEST\x10\x022\xab\x01\n" +
+	"\x17CONSUMER_START_EARLIEST\x10\x02*\xa3\x01\n" +
+	"\fFailureCause\x12\x1d\n" +
+	"\x19FAILURE_CAUSE_UNSPECIFIED\x10\x00\x12\x1a\n" +
+	"\x16FAILURE_CAUSE_REPORTED\x10\x01\x12\x1b\n" +
+	"\x17FAILURE_CAUSE_TIMED_OUT\x10\x02\x12\x1d\n" +
+	"\x19FAILURE_CAUSE_MEMBER_LOST\x10\x03\x12\x1c\n" +
+	"\x18FAILURE_CAUSE_UNREADABLE\x10\x042\xab\x01\n" +
 	"\x13SubscriptionService\x12L\n" +
 	"\tSubscribe\x12\x1d.millrace.v1.SubscribeRequest\x1a\x1e.millrace.v1.SubscribeResponse0\x01\x12F\n" +
-	"\x06Commit\x12\x1a.millrace.v1.CommitRequest\x1a\x1b.millrace.v1.CommitResponse\"\x03\x90\x02\x022\xc4\x04\n" +
+	"\x06Commit\x12\x1a.millrace.v1.CommitRequest\x1a\x1b.millrace.v1.CommitResponse\"\x03\x90\x02\x022\xbc\x05\n" +
 	"\x0fConsumerService\x12^\n" +
 	"\x0eCreateConsumer\x12\".millrace.v1.CreateConsumerRequest\x1a#.millrace.v1.CreateConsumerResponse\"\x03\x90\x02\x02\x12U\n" +
 	"\vGetConsumer\x12\x1f.millrace.v1.GetConsumerRequest\x1a .millrace.v1.GetConsumerResponse\"\x03\x90\x02\x01\x12[\n" +
-	"\rListConsumers\x12!.millrace.v1.ListConsumersRequest\x1a\".millrace.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12Y\n" +
+	"\rListConsumers\x12!.millrace.v1.ListConsumersRequest\x1a\".millrace.v1.ListConsumersResponse\"\x03\x90\x02\x01\x12v\n" +
+	"\x16ListUnhealthyConsumers\x12*.millrace.v1.ListUnhealthyConsumersRequest\x1a+.millrace.v1.ListUnhealthyConsumersResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\x0eDeleteConsumer\x12\".millrace.v1.DeleteConsumerRequest\x1a#.millrace.v1.DeleteConsumerResponse\x12m\n" +
 	"\x13ListConsumerStreams\x12'.millrace.v1.ListConsumerStreamsRequest\x1a(.millrace.v1.ListConsumerStreamsResponse\"\x03\x90\x02\x01\x12S\n" +
 	"\fSeekConsumer\x12 .millrace.v1.SeekConsumerRequest\x1a!.millrace.v1.SeekConsumerResponseB7\n" +
@@ -1854,70 +2649,88 @@ func file_millrace_v1_subscriptions_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_subscriptions_proto_rawDescData
 }
 
-var file_millrace_v1_subscriptions_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_subscriptions_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_v1_subscriptions_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_millrace_v1_subscriptions_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_millrace_v1_subscriptions_proto_goTypes = []any{
-	(ConsumerStart)(0),                  // 0: millrace.v1.ConsumerStart
-	(*SubscribeRequest)(nil),            // 1: millrace.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),           // 2: millrace.v1.SubscribeResponse
-	(*Trimmed)(nil),                     // 3: millrace.v1.Trimmed
-	(*StreamError)(nil),                 // 4: millrace.v1.StreamError
-	(*Heartbeat)(nil),                   // 5: millrace.v1.Heartbeat
-	(*CommitRequest)(nil),               // 6: millrace.v1.CommitRequest
-	(*CommitResponse)(nil),              // 7: millrace.v1.CommitResponse
-	(*Consumer)(nil),                    // 8: millrace.v1.Consumer
-	(*ConsumerMember)(nil),              // 9: millrace.v1.ConsumerMember
-	(*ConsumerLag)(nil),                 // 10: millrace.v1.ConsumerLag
-	(*CreateConsumerRequest)(nil),       // 11: millrace.v1.CreateConsumerRequest
-	(*CreateConsumerResponse)(nil),      // 12: millrace.v1.CreateConsumerResponse
-	(*GetConsumerRequest)(nil),          // 13: millrace.v1.GetConsumerRequest
-	(*GetConsumerResponse)(nil),         // 14: millrace.v1.GetConsumerResponse
-	(*ListConsumersRequest)(nil),        // 15: millrace.v1.ListConsumersRequest
-	(*ListConsumersResponse)(nil),       // 16: millrace.v1.ListConsumersResponse
-	(*DeleteConsumerRequest)(nil),       // 17: millrace.v1.DeleteConsumerRequest
-	(*DeleteConsumerResponse)(nil),      // 18: millrace.v1.DeleteConsumerResponse
-	(*ListConsumerStreamsRequest)(nil),  // 19: millrace.v1.ListConsumerStreamsRequest
-	(*ListConsumerStreamsResponse)(nil), // 20: millrace.v1.ListConsumerStreamsResponse
-	(*ConsumerStream)(nil),              // 21: millrace.v1.ConsumerStream
-	(*SeekConsumerRequest)(nil),         // 22: millrace.v1.SeekConsumerRequest
-	(*SeekConsumerResponse)(nil),        // 23: millrace.v1.SeekConsumerResponse
-	(*ReadResponse)(nil),                // 24: millrace.v1.ReadResponse
+	(ConsumerStart)(0),                     // 0: millrace.v1.ConsumerStart
+	(FailureCause)(0),                      // 1: millrace.v1.FailureCause
+	(*SubscribeRequest)(nil),               // 2: millrace.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),              // 3: millrace.v1.SubscribeResponse
+	(*Delivery)(nil),                       // 4: millrace.v1.Delivery
+	(*Trimmed)(nil),                        // 5: millrace.v1.Trimmed
+	(*StreamError)(nil),                    // 6: millrace.v1.StreamError
+	(*Heartbeat)(nil),                      // 7: millrace.v1.Heartbeat
+	(*CommitRequest)(nil),                  // 8: millrace.v1.CommitRequest
+	(*MemberReport)(nil),                   // 9: millrace.v1.MemberReport
+	(*LongJob)(nil),                        // 10: millrace.v1.LongJob
+	(*EventFailure)(nil),                   // 11: millrace.v1.EventFailure
+	(*CommitResponse)(nil),                 // 12: millrace.v1.CommitResponse
+	(*Consumer)(nil),                       // 13: millrace.v1.Consumer
+	(*ConsumerMember)(nil),                 // 14: millrace.v1.ConsumerMember
+	(*ConsumerLag)(nil),                    // 15: millrace.v1.ConsumerLag
+	(*CreateConsumerRequest)(nil),          // 16: millrace.v1.CreateConsumerRequest
+	(*CreateConsumerResponse)(nil),         // 17: millrace.v1.CreateConsumerResponse
+	(*GetConsumerRequest)(nil),             // 18: millrace.v1.GetConsumerRequest
+	(*GetConsumerResponse)(nil),            // 19: millrace.v1.GetConsumerResponse
+	(*ListConsumersRequest)(nil),           // 20: millrace.v1.ListConsumersRequest
+	(*ListConsumersResponse)(nil),          // 21: millrace.v1.ListConsumersResponse
+	(*ListUnhealthyConsumersRequest)(nil),  // 22: millrace.v1.ListUnhealthyConsumersRequest
+	(*ListUnhealthyConsumersResponse)(nil), // 23: millrace.v1.ListUnhealthyConsumersResponse
+	(*UnhealthyConsumer)(nil),              // 24: millrace.v1.UnhealthyConsumer
+	(*DeleteConsumerRequest)(nil),          // 25: millrace.v1.DeleteConsumerRequest
+	(*DeleteConsumerResponse)(nil),         // 26: millrace.v1.DeleteConsumerResponse
+	(*ListConsumerStreamsRequest)(nil),     // 27: millrace.v1.ListConsumerStreamsRequest
+	(*ListConsumerStreamsResponse)(nil),    // 28: millrace.v1.ListConsumerStreamsResponse
+	(*ConsumerStream)(nil),                 // 29: millrace.v1.ConsumerStream
+	(*StreamFailure)(nil),                  // 30: millrace.v1.StreamFailure
+	(*SeekConsumerRequest)(nil),            // 31: millrace.v1.SeekConsumerRequest
+	(*SeekConsumerResponse)(nil),           // 32: millrace.v1.SeekConsumerResponse
+	(*ReadResponse)(nil),                   // 33: millrace.v1.ReadResponse
 }
 var file_millrace_v1_subscriptions_proto_depIdxs = []int32{
-	24, // 0: millrace.v1.SubscribeResponse.batch:type_name -> millrace.v1.ReadResponse
-	3,  // 1: millrace.v1.SubscribeResponse.trimmed:type_name -> millrace.v1.Trimmed
-	4,  // 2: millrace.v1.SubscribeResponse.error:type_name -> millrace.v1.StreamError
-	5,  // 3: millrace.v1.SubscribeResponse.heartbeat:type_name -> millrace.v1.Heartbeat
-	0,  // 4: millrace.v1.Consumer.start:type_name -> millrace.v1.ConsumerStart
-	10, // 5: millrace.v1.Consumer.lag:type_name -> millrace.v1.ConsumerLag
-	9,  // 6: millrace.v1.Consumer.members:type_name -> millrace.v1.ConsumerMember
-	0,  // 7: millrace.v1.CreateConsumerRequest.start:type_name -> millrace.v1.ConsumerStart
-	8,  // 8: millrace.v1.CreateConsumerResponse.consumer:type_name -> millrace.v1.Consumer
-	8,  // 9: millrace.v1.GetConsumerResponse.consumer:type_name -> millrace.v1.Consumer
-	8,  // 10: millrace.v1.ListConsumersResponse.consumers:type_name -> millrace.v1.Consumer
-	21, // 11: millrace.v1.ListConsumerStreamsResponse.streams:type_name -> millrace.v1.ConsumerStream
-	0,  // 12: millrace.v1.SeekConsumerRequest.to:type_name -> millrace.v1.ConsumerStart
-	1,  // 13: millrace.v1.SubscriptionService.Subscribe:input_type -> millrace.v1.SubscribeRequest
-	6,  // 14: millrace.v1.SubscriptionService.Commit:input_type -> millrace.v1.CommitRequest
-	11, // 15: millrace.v1.ConsumerService.CreateConsumer:input_type -> millrace.v1.CreateConsumerRequest
-	13, // 16: millrace.v1.ConsumerService.GetConsumer:input_type -> millrace.v1.GetConsumerRequest
-	15, // 17: millrace.v1.ConsumerService.ListConsumers:input_type -> millrace.v1.ListConsumersRequest
-	17, // 18: millrace.v1.ConsumerService.DeleteConsumer:input_type -> millrace.v1.DeleteConsumerRequest
-	19, // 19: millrace.v1.ConsumerService.ListConsumerStreams:input_type -> millrace.v1.ListConsumerStreamsRequest
-	22, // 20: millrace.v1.ConsumerService.SeekConsumer:input_type -> millrace.v1.SeekConsumerRequest
-	2,  // 21: millrace.v1.SubscriptionService.Subscribe:output_type -> millrace.v1.SubscribeResponse
-	7,  // 22: millrace.v1.SubscriptionService.Commit:output_type -> millrace.v1.CommitResponse
-	12, // 23: millrace.v1.ConsumerService.CreateConsumer:output_type -> millrace.v1.CreateConsumerResponse
-	14, // 24: millrace.v1.ConsumerService.GetConsumer:output_type -> millrace.v1.GetConsumerResponse
-	16, // 25: millrace.v1.ConsumerService.ListConsumers:output_type -> millrace.v1.ListConsumersResponse
-	18, // 26: millrace.v1.ConsumerService.DeleteConsumer:output_type -> millrace.v1.DeleteConsumerResponse
-	20, // 27: millrace.v1.ConsumerService.ListConsumerStreams:output_type -> millrace.v1.ListConsumerStreamsResponse
-	23, // 28: millrace.v1.ConsumerService.SeekConsumer:output_type -> millrace.v1.SeekConsumerResponse
-	21, // [21:29] is the sub-list for method output_type
-	13, // [13:21] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	33, // 0: millrace.v1.SubscribeResponse.batch:type_name -> millrace.v1.ReadResponse
+	5,  // 1: millrace.v1.SubscribeResponse.trimmed:type_name -> millrace.v1.Trimmed
+	6,  // 2: millrace.v1.SubscribeResponse.error:type_name -> millrace.v1.StreamError
+	7,  // 3: millrace.v1.SubscribeResponse.heartbeat:type_name -> millrace.v1.Heartbeat
+	4,  // 4: millrace.v1.SubscribeResponse.delivery:type_name -> millrace.v1.Delivery
+	9,  // 5: millrace.v1.CommitRequest.report:type_name -> millrace.v1.MemberReport
+	11, // 6: millrace.v1.CommitRequest.failures:type_name -> millrace.v1.EventFailure
+	10, // 7: millrace.v1.MemberReport.long_jobs:type_name -> millrace.v1.LongJob
+	0,  // 8: millrace.v1.Consumer.start:type_name -> millrace.v1.ConsumerStart
+	15, // 9: millrace.v1.Consumer.lag:type_name -> millrace.v1.ConsumerLag
+	14, // 10: millrace.v1.Consumer.members:type_name -> millrace.v1.ConsumerMember
+	0,  // 11: millrace.v1.CreateConsumerRequest.start:type_name -> millrace.v1.ConsumerStart
+	13, // 12: millrace.v1.CreateConsumerResponse.consumer:type_name -> millrace.v1.Consumer
+	13, // 13: millrace.v1.GetConsumerResponse.consumer:type_name -> millrace.v1.Consumer
+	13, // 14: millrace.v1.ListConsumersResponse.consumers:type_name -> millrace.v1.Consumer
+	24, // 15: millrace.v1.ListUnhealthyConsumersResponse.consumers:type_name -> millrace.v1.UnhealthyConsumer
+	29, // 16: millrace.v1.ListConsumerStreamsResponse.streams:type_name -> millrace.v1.ConsumerStream
+	30, // 17: millrace.v1.ConsumerStream.failure:type_name -> millrace.v1.StreamFailure
+	1,  // 18: millrace.v1.StreamFailure.cause:type_name -> millrace.v1.FailureCause
+	0,  // 19: millrace.v1.SeekConsumerRequest.to:type_name -> millrace.v1.ConsumerStart
+	2,  // 20: millrace.v1.SubscriptionService.Subscribe:input_type -> millrace.v1.SubscribeRequest
+	8,  // 21: millrace.v1.SubscriptionService.Commit:input_type -> millrace.v1.CommitRequest
+	16, // 22: millrace.v1.ConsumerService.CreateConsumer:input_type -> millrace.v1.CreateConsumerRequest
+	18, // 23: millrace.v1.ConsumerService.GetConsumer:input_type -> millrace.v1.GetConsumerRequest
+	20, // 24: millrace.v1.ConsumerService.ListConsumers:input_type -> millrace.v1.ListConsumersRequest
+	22, // 25: millrace.v1.ConsumerService.ListUnhealthyConsumers:input_type -> millrace.v1.ListUnhealthyConsumersRequest
+	25, // 26: millrace.v1.ConsumerService.DeleteConsumer:input_type -> millrace.v1.DeleteConsumerRequest
+	27, // 27: millrace.v1.ConsumerService.ListConsumerStreams:input_type -> millrace.v1.ListConsumerStreamsRequest
+	31, // 28: millrace.v1.ConsumerService.SeekConsumer:input_type -> millrace.v1.SeekConsumerRequest
+	3,  // 29: millrace.v1.SubscriptionService.Subscribe:output_type -> millrace.v1.SubscribeResponse
+	12, // 30: millrace.v1.SubscriptionService.Commit:output_type -> millrace.v1.CommitResponse
+	17, // 31: millrace.v1.ConsumerService.CreateConsumer:output_type -> millrace.v1.CreateConsumerResponse
+	19, // 32: millrace.v1.ConsumerService.GetConsumer:output_type -> millrace.v1.GetConsumerResponse
+	21, // 33: millrace.v1.ConsumerService.ListConsumers:output_type -> millrace.v1.ListConsumersResponse
+	23, // 34: millrace.v1.ConsumerService.ListUnhealthyConsumers:output_type -> millrace.v1.ListUnhealthyConsumersResponse
+	26, // 35: millrace.v1.ConsumerService.DeleteConsumer:output_type -> millrace.v1.DeleteConsumerResponse
+	28, // 36: millrace.v1.ConsumerService.ListConsumerStreams:output_type -> millrace.v1.ListConsumerStreamsResponse
+	32, // 37: millrace.v1.ConsumerService.SeekConsumer:output_type -> millrace.v1.SeekConsumerResponse
+	29, // [29:38] is the sub-list for method output_type
+	20, // [20:29] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_subscriptions_proto_init() }
@@ -1936,17 +2749,19 @@ func file_millrace_v1_subscriptions_proto_init() {
 		(*SubscribeResponse_Error)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 	}
-	file_millrace_v1_subscriptions_proto_msgTypes[21].OneofWrappers = []any{
+	file_millrace_v1_subscriptions_proto_msgTypes[9].OneofWrappers = []any{}
+	file_millrace_v1_subscriptions_proto_msgTypes[29].OneofWrappers = []any{
 		(*SeekConsumerRequest_To)(nil),
 		(*SeekConsumerRequest_Timestamp)(nil),
+		(*SeekConsumerRequest_SeqNum)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_subscriptions_proto_rawDesc), len(file_millrace_v1_subscriptions_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   23,
+			NumEnums:      2,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

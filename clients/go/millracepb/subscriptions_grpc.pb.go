@@ -34,7 +34,8 @@ type SubscriptionServiceClient interface {
 	//
 	// The session of a named consumer is one of its members. The server divides the streams among the members, and each
 	// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
-	// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
+	// retryable error by calling Subscribe again, with its `member_id`. The session sends only about two seconds of work
+	// more than the member has reported or committed. To leave, commit with `leave` and then cancel the call.
 	//
 	// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
 	// records.
@@ -46,7 +47,8 @@ type SubscriptionServiceClient interface {
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
 	//
 	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
+	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
+	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 }
 
@@ -98,7 +100,8 @@ type SubscriptionServiceServer interface {
 	//
 	// The session of a named consumer is one of its members. The server divides the streams among the members, and each
 	// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
-	// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
+	// retryable error by calling Subscribe again, with its `member_id`. The session sends only about two seconds of work
+	// more than the member has reported or committed. To leave, commit with `leave` and then cancel the call.
 	//
 	// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
 	// records.
@@ -110,7 +113,8 @@ type SubscriptionServiceServer interface {
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
 	//
 	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
+	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
+	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	mustEmbedUnimplementedSubscriptionServiceServer()
 }
@@ -201,12 +205,13 @@ var SubscriptionService_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	ConsumerService_CreateConsumer_FullMethodName      = "/millrace.v1.ConsumerService/CreateConsumer"
-	ConsumerService_GetConsumer_FullMethodName         = "/millrace.v1.ConsumerService/GetConsumer"
-	ConsumerService_ListConsumers_FullMethodName       = "/millrace.v1.ConsumerService/ListConsumers"
-	ConsumerService_DeleteConsumer_FullMethodName      = "/millrace.v1.ConsumerService/DeleteConsumer"
-	ConsumerService_ListConsumerStreams_FullMethodName = "/millrace.v1.ConsumerService/ListConsumerStreams"
-	ConsumerService_SeekConsumer_FullMethodName        = "/millrace.v1.ConsumerService/SeekConsumer"
+	ConsumerService_CreateConsumer_FullMethodName         = "/millrace.v1.ConsumerService/CreateConsumer"
+	ConsumerService_GetConsumer_FullMethodName            = "/millrace.v1.ConsumerService/GetConsumer"
+	ConsumerService_ListConsumers_FullMethodName          = "/millrace.v1.ConsumerService/ListConsumers"
+	ConsumerService_ListUnhealthyConsumers_FullMethodName = "/millrace.v1.ConsumerService/ListUnhealthyConsumers"
+	ConsumerService_DeleteConsumer_FullMethodName         = "/millrace.v1.ConsumerService/DeleteConsumer"
+	ConsumerService_ListConsumerStreams_FullMethodName    = "/millrace.v1.ConsumerService/ListConsumerStreams"
+	ConsumerService_SeekConsumer_FullMethodName           = "/millrace.v1.ConsumerService/SeekConsumer"
 )
 
 // ConsumerServiceClient is the client API for ConsumerService service.
@@ -223,13 +228,18 @@ type ConsumerServiceClient interface {
 	GetConsumer(ctx context.Context, in *GetConsumerRequest, opts ...grpc.CallOption) (*GetConsumerResponse, error)
 	// Lists the consumers of a basin on which the caller has `consume` or `manage-consumers`, ordered by name.
 	ListConsumers(ctx context.Context, in *ListConsumersRequest, opts ...grpc.CallOption) (*ListConsumersResponse, error)
+	// Lists the consumers of all basins that have failing streams, or that are behind and have no members. A report is
+	// reused for 5 seconds. It includes only the basins on which the caller has the operation `account-metrics`.
+	ListUnhealthyConsumers(ctx context.Context, in *ListUnhealthyConsumersRequest, opts ...grpc.CallOption) (*ListUnhealthyConsumersResponse, error)
 	// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
 	DeleteConsumer(ctx context.Context, in *DeleteConsumerRequest, opts ...grpc.CallOption) (*DeleteConsumerResponse, error)
-	// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
-	// `list-streams` on the whole prefix.
+	// Lists a consumer's failing streams, and then those on which it is furthest behind. Needs the operation `consume` or
+	// `manage-consumers`, and `list-streams` on the whole prefix.
 	ListConsumerStreams(ctx context.Context, in *ListConsumerStreamsRequest, opts ...grpc.CallOption) (*ListConsumerStreamsResponse, error)
 	// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
-	// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+	// is appended after the response. After an error, some streams may have moved; repeat the call with the same
+	// `revision`. Fails with `seek_conflict` if another seek has succeeded since that revision was read, or starts while
+	// this one runs. Get the consumer again, and decide whether the seek is still needed. Needs the operation
 	// `manage-consumers`, and `read` on the whole prefix.
 	SeekConsumer(ctx context.Context, in *SeekConsumerRequest, opts ...grpc.CallOption) (*SeekConsumerResponse, error)
 }
@@ -266,6 +276,16 @@ func (c *consumerServiceClient) ListConsumers(ctx context.Context, in *ListConsu
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListConsumersResponse)
 	err := c.cc.Invoke(ctx, ConsumerService_ListConsumers_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *consumerServiceClient) ListUnhealthyConsumers(ctx context.Context, in *ListUnhealthyConsumersRequest, opts ...grpc.CallOption) (*ListUnhealthyConsumersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListUnhealthyConsumersResponse)
+	err := c.cc.Invoke(ctx, ConsumerService_ListUnhealthyConsumers_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -316,13 +336,18 @@ type ConsumerServiceServer interface {
 	GetConsumer(context.Context, *GetConsumerRequest) (*GetConsumerResponse, error)
 	// Lists the consumers of a basin on which the caller has `consume` or `manage-consumers`, ordered by name.
 	ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error)
+	// Lists the consumers of all basins that have failing streams, or that are behind and have no members. A report is
+	// reused for 5 seconds. It includes only the basins on which the caller has the operation `account-metrics`.
+	ListUnhealthyConsumers(context.Context, *ListUnhealthyConsumersRequest) (*ListUnhealthyConsumersResponse, error)
 	// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
 	DeleteConsumer(context.Context, *DeleteConsumerRequest) (*DeleteConsumerResponse, error)
-	// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
-	// `list-streams` on the whole prefix.
+	// Lists a consumer's failing streams, and then those on which it is furthest behind. Needs the operation `consume` or
+	// `manage-consumers`, and `list-streams` on the whole prefix.
 	ListConsumerStreams(context.Context, *ListConsumerStreamsRequest) (*ListConsumerStreamsResponse, error)
 	// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
-	// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+	// is appended after the response. After an error, some streams may have moved; repeat the call with the same
+	// `revision`. Fails with `seek_conflict` if another seek has succeeded since that revision was read, or starts while
+	// this one runs. Get the consumer again, and decide whether the seek is still needed. Needs the operation
 	// `manage-consumers`, and `read` on the whole prefix.
 	SeekConsumer(context.Context, *SeekConsumerRequest) (*SeekConsumerResponse, error)
 	mustEmbedUnimplementedConsumerServiceServer()
@@ -343,6 +368,9 @@ func (UnimplementedConsumerServiceServer) GetConsumer(context.Context, *GetConsu
 }
 func (UnimplementedConsumerServiceServer) ListConsumers(context.Context, *ListConsumersRequest) (*ListConsumersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListConsumers not implemented")
+}
+func (UnimplementedConsumerServiceServer) ListUnhealthyConsumers(context.Context, *ListUnhealthyConsumersRequest) (*ListUnhealthyConsumersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListUnhealthyConsumers not implemented")
 }
 func (UnimplementedConsumerServiceServer) DeleteConsumer(context.Context, *DeleteConsumerRequest) (*DeleteConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteConsumer not implemented")
@@ -428,6 +456,24 @@ func _ConsumerService_ListConsumers_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ConsumerService_ListUnhealthyConsumers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListUnhealthyConsumersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ConsumerServiceServer).ListUnhealthyConsumers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ConsumerService_ListUnhealthyConsumers_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ConsumerServiceServer).ListUnhealthyConsumers(ctx, req.(*ListUnhealthyConsumersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ConsumerService_DeleteConsumer_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteConsumerRequest)
 	if err := dec(in); err != nil {
@@ -500,6 +546,10 @@ var ConsumerService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListConsumers",
 			Handler:    _ConsumerService_ListConsumers_Handler,
+		},
+		{
+			MethodName: "ListUnhealthyConsumers",
+			Handler:    _ConsumerService_ListUnhealthyConsumers_Handler,
 		},
 		{
 			MethodName: "DeleteConsumer",

@@ -5821,13 +5821,17 @@ pub struct SubscribeRequest {
     /// For a consumer: a name of at most 128 bytes by which operators recognize the member, such as its host name.
     #[prost(string, tag = "7")]
     pub member_name: ::prost::alloc::string::String,
-    /// For a consumer: the time for which the member may have records without committing any. Its streams then go to the
-    /// other members. At most 86,400; 0 means 300.
+    /// For a consumer: the time in seconds after which an event fails, unless it is committed or reported as a long job. At
+    /// most 86,400; 0 means 300.
     #[prost(uint32, tag = "8")]
     pub commit_timeout_secs: u32,
     /// If true, batches include command records, such as fences and trims.
     #[prost(bool, tag = "9")]
     pub include_commands: bool,
+    /// For a consumer: the number of events that the member handles at the same time. The window always has room for that
+    /// many. At most 1,000; 0 means 1.
+    #[prost(uint32, tag = "10")]
+    pub concurrency: u32,
     /// What to follow. It is required.
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
@@ -5863,6 +5867,9 @@ pub struct SubscribeResponse {
     /// For a batch: the number of command records that were left out.
     #[prost(uint32, tag = "9")]
     pub omitted_commands: u32,
+    /// For an event with a cursor: how the member must treat it.
+    #[prost(message, optional, tag = "10")]
+    pub delivery: ::core::option::Option<Delivery>,
     /// The event. A client must ignore kinds that it does not know.
     #[prost(oneof = "subscribe_response::Event", tags = "4, 5, 6, 7")]
     pub event: ::core::option::Option<subscribe_response::Event>,
@@ -5878,13 +5885,37 @@ pub mod subscribe_response {
         /// Records that were trimmed or expired before they were delivered.
         #[prost(message, tag = "5")]
         Trimmed(super::Trimmed),
-        /// The stream cannot be read. The session continues without it, and a consumer stays behind on it.
+        /// The stream cannot be read. A consumer tries it again later. An unnamed subscription continues without it.
         #[prost(message, tag = "6")]
         Error(super::StreamError),
         /// The session is alive. It is sent at the start, and after 2 seconds without another event.
         #[prost(message, tag = "7")]
         Heartbeat(super::Heartbeat),
     }
+}
+/// The delivery of one event to a member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Delivery {
+    /// 1, plus the number of times that the event's first record has failed. It starts again after a change of the leader.
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    /// The amount by which the event raises `finished`. It is at least 1, and usually the number of records.
+    #[prost(uint32, tag = "2")]
+    pub weight: u32,
+    /// Report early once `finished` has grown by this much since the last report.
+    #[prost(uint32, tag = "3")]
+    pub report_after: u32,
+    /// True if the event starts at the stream's committed position. It replaces all earlier events of the stream that the
+    /// member has not started. After a failure, drop the stream's events until one has this flag.
+    #[prost(bool, tag = "4")]
+    pub at_position: bool,
+    /// True if the server waits for the event's commit, so that it should not wait for the next second.
+    #[prost(bool, tag = "5")]
+    pub commit_now: bool,
+    /// Changes with every seek of the stream. Of two events with the same generation, the second repeats the first if it
+    /// does not end later.
+    #[prost(uint32, tag = "6")]
+    pub generation: u32,
 }
 /// A range of sequence numbers whose records no longer exist.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5912,9 +5943,12 @@ pub struct Heartbeat {
     /// In the first heartbeat of a consumer's session: the member's ID, for its commits and its next session.
     #[prost(string, tag = "1")]
     pub member_id: ::prost::alloc::string::String,
+    /// In the same heartbeat: the session's ID, for the member's reports.
+    #[prost(uint64, tag = "2")]
+    pub session_id: u64,
 }
 /// The request of Commit.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitRequest {
     /// The name of the basin.
     #[prost(string, tag = "1")]
@@ -5928,6 +5962,56 @@ pub struct CommitRequest {
     /// The ID of the member that commits. It may be empty if the consumer has no other member.
     #[prost(string, tag = "4")]
     pub member_id: ::prost::alloc::string::String,
+    /// The member's progress. It needs `member_id`. Without it, the cursors and failures show the progress, which is only
+    /// sufficient for a member that handles and commits all events in the order of their arrival.
+    #[prost(message, optional, tag = "5")]
+    pub report: ::core::option::Option<MemberReport>,
+    /// At most 1,000 events that the member has failed to handle. Their streams are delivered again from their positions,
+    /// after a delay. It needs `member_id`, and the events must have been delivered to that member.
+    #[prost(message, repeated, tag = "6")]
+    pub failures: ::prost::alloc::vec::Vec<EventFailure>,
+    /// True in a member's last commit. Its streams go to the others at once, and the events that it has not committed do
+    /// not count as failed. It needs `member_id`.
+    #[prost(bool, tag = "7")]
+    pub leave: bool,
+}
+/// The progress of one session. A later report replaces it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberReport {
+    /// The `session_id` from the session's first heartbeat.
+    #[prost(uint64, tag = "1")]
+    pub session_id: u64,
+    /// The sum of the weights of the session's events that the member has handled, failed or dropped.
+    #[prost(uint64, tag = "2")]
+    pub finished: u64,
+    /// At most 1,000 events whose handlers have been running for a second or more. These events do not time out. Their
+    /// streams stay with the member, get no further events, and do not hold up other streams.
+    #[prost(message, repeated, tag = "3")]
+    pub long_jobs: ::prost::alloc::vec::Vec<LongJob>,
+}
+/// An event whose handler is still running.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LongJob {
+    /// The event's cursor. It may be from an earlier session.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cursor: ::prost::bytes::Bytes,
+    /// The sum of the weights of the session's unfinished events of this stream, including this one.
+    #[prost(uint64, tag = "2")]
+    pub weight: u64,
+}
+/// An event that a member has failed to handle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EventFailure {
+    /// The event's cursor.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cursor: ::prost::bytes::Bytes,
+    /// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1 second,
+    /// and doubles with each attempt up to 5 minutes.
+    #[prost(uint32, optional, tag = "2")]
+    pub delay_ms: ::core::option::Option<u32>,
+    /// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The response of Commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5938,6 +6022,10 @@ pub struct CommitResponse {
     /// The indexes of those from before a seek of their stream. They changed nothing.
     #[prost(uint32, repeated, tag = "2")]
     pub stale: ::prost::alloc::vec::Vec<u32>,
+    /// The indexes of those that follow a failed event of their stream. They changed nothing, and their records are
+    /// delivered again.
+    #[prost(uint32, repeated, tag = "3")]
+    pub refused: ::prost::alloc::vec::Vec<u32>,
 }
 /// A named consumer.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5960,6 +6048,9 @@ pub struct Consumer {
     /// Its members, ordered by ID. Only GetConsumer returns them.
     #[prost(message, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<ConsumerMember>,
+    /// The value that a seek must name. It changes with every seek that succeeds, and is below 2^53.
+    #[prost(uint64, tag = "7")]
+    pub revision: u64,
 }
 /// A session of a consumer, with the sessions that it has replaced.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5973,9 +6064,6 @@ pub struct ConsumerMember {
     /// The number of streams of which it has received records that are not committed.
     #[prost(uint64, tag = "3")]
     pub uncommitted_streams: u64,
-    /// True if it has lost streams, because it committed nothing within its commit timeout.
-    #[prost(bool, tag = "4")]
-    pub stalled: bool,
 }
 /// The work that a consumer has not committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5998,6 +6086,13 @@ pub struct ConsumerLag {
     /// True if some streams are unavailable. The other fields do not include them.
     #[prost(bool, tag = "9")]
     pub partial: bool,
+    /// The number of streams whose delivery has failed, and has not succeeded since.
+    #[prost(uint64, tag = "10")]
+    pub failing_streams: u64,
+    /// The number of records that were trimmed or expired before a member had received them, since the consumer was
+    /// created.
+    #[prost(uint64, tag = "11")]
+    pub trimmed_records: u64,
 }
 /// The request of CreateConsumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6066,6 +6161,41 @@ pub struct ListConsumersResponse {
     #[prost(bool, tag = "2")]
     pub has_more: bool,
 }
+/// The request of ListUnhealthyConsumers.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUnhealthyConsumersRequest {}
+/// The response of ListUnhealthyConsumers.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListUnhealthyConsumersResponse {
+    /// The consumers with failing streams, and then the others. Each kind is ordered by basin and name.
+    #[prost(message, repeated, tag = "1")]
+    pub consumers: ::prost::alloc::vec::Vec<UnhealthyConsumer>,
+    /// True if some streams are unavailable, and were not considered.
+    #[prost(bool, tag = "2")]
+    pub partial: bool,
+}
+/// A consumer that has failing streams, or that is behind and has no members.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnhealthyConsumer {
+    /// The name of its basin.
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// The number of streams whose delivery has failed, and has not succeeded since.
+    #[prost(uint64, tag = "3")]
+    pub failing_streams: u64,
+    /// The number of members.
+    #[prost(uint32, tag = "4")]
+    pub member_count: u32,
+    /// The number of sequence numbers between the committed positions and the tails.
+    #[prost(uint64, tag = "5")]
+    pub records_behind: u64,
+    /// The age of the oldest uncommitted record in seconds. It can be too high, but not too low.
+    #[prost(uint32, tag = "6")]
+    pub oldest_age_secs: u32,
+}
 /// The request of DeleteConsumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteConsumerRequest {
@@ -6095,7 +6225,7 @@ pub struct ListConsumerStreamsRequest {
 /// The response of ListConsumerStreams.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListConsumerStreamsResponse {
-    /// The streams with the most uncommitted records, in descending order.
+    /// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
     #[prost(message, repeated, tag = "1")]
     pub streams: ::prost::alloc::vec::Vec<ConsumerStream>,
     /// True if some streams are unavailable, and were not considered.
@@ -6120,6 +6250,25 @@ pub struct ConsumerStream {
     /// The `id` of the member that has the stream, or empty if the consumer has no members.
     #[prost(string, tag = "5")]
     pub member: ::prost::alloc::string::String,
+    /// Present if the stream is failing.
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<StreamFailure>,
+}
+/// The state of a stream whose delivery has failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamFailure {
+    /// The cause of the latest failure.
+    #[prost(enumeration = "FailureCause", tag = "1")]
+    pub cause: i32,
+    /// The number of times that the record at the position has failed.
+    #[prost(uint32, tag = "2")]
+    pub attempts: u32,
+    /// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
+    #[prost(uint32, tag = "3")]
+    pub retry_in_ms: u32,
+    /// The member's reason, or the error of the read. It is untrusted text of at most 256 bytes, and may be empty.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// The request of SeekConsumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6133,8 +6282,15 @@ pub struct SeekConsumerRequest {
     /// The name of the stream to move. If it is absent, all streams of the consumer move.
     #[prost(string, optional, tag = "3")]
     pub stream: ::core::option::Option<::prost::alloc::string::String>,
+    /// The consumer's `revision`. It is required. Read it just before the seek, and keep it for all retries. An attempt
+    /// that you have abandoned then cannot run after one that has succeeded.
+    #[prost(uint64, optional, tag = "7")]
+    pub revision: ::core::option::Option<u64>,
+    /// If present, the seek fails with `seek_conflict` unless the consumer has this position. It needs `stream`.
+    #[prost(uint64, optional, tag = "8")]
+    pub if_position: ::core::option::Option<u64>,
     /// The new position. It is required.
-    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5")]
+    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5, 6")]
     pub target: ::core::option::Option<seek_consumer_request::Target>,
 }
 /// Nested message and enum types in `SeekConsumerRequest`.
@@ -6149,6 +6305,10 @@ pub mod seek_consumer_request {
         /// milliseconds since the Unix epoch.
         #[prost(uint64, tag = "5")]
         Timestamp(u64),
+        /// This sequence number, or the first retained record if that is later. It needs `stream`, and must not exceed the
+        /// tail.
+        #[prost(uint64, tag = "6")]
+        SeqNum(u64),
     }
 }
 /// The response of SeekConsumer.
@@ -6187,6 +6347,47 @@ impl ConsumerStart {
             "CONSUMER_START_UNSPECIFIED" => Some(Self::Unspecified),
             "CONSUMER_START_NOW" => Some(Self::Now),
             "CONSUMER_START_EARLIEST" => Some(Self::Earliest),
+            _ => None,
+        }
+    }
+}
+/// The reason why the delivery of a stream has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureCause {
+    /// Not used.
+    Unspecified = 0,
+    /// A member has reported the failure.
+    Reported = 1,
+    /// An event was not committed within the commit timeout.
+    TimedOut = 2,
+    /// Members have died or expired while they had the event.
+    MemberLost = 3,
+    /// The stream cannot be read.
+    Unreadable = 4,
+}
+impl FailureCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_CAUSE_UNSPECIFIED",
+            Self::Reported => "FAILURE_CAUSE_REPORTED",
+            Self::TimedOut => "FAILURE_CAUSE_TIMED_OUT",
+            Self::MemberLost => "FAILURE_CAUSE_MEMBER_LOST",
+            Self::Unreadable => "FAILURE_CAUSE_UNREADABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_CAUSE_REPORTED" => Some(Self::Reported),
+            "FAILURE_CAUSE_TIMED_OUT" => Some(Self::TimedOut),
+            "FAILURE_CAUSE_MEMBER_LOST" => Some(Self::MemberLost),
+            "FAILURE_CAUSE_UNREADABLE" => Some(Self::Unreadable),
             _ => None,
         }
     }
@@ -6278,7 +6479,8 @@ pub mod subscription_service_client {
         ///
         /// The session of a named consumer is one of its members. The server divides the streams among the members, and each
         /// stream is with one member at a time. A session starts at the committed positions, so a client resumes after any
-        /// retryable error by calling Subscribe again, with its `member_id`. To leave, commit and then cancel the call.
+        /// retryable error by calling Subscribe again, with its `member_id`. The session sends only about two seconds of work
+        /// more than the member has reported or committed. To leave, commit with `leave` and then cancel the call.
         ///
         /// An unnamed subscription starts now. It ends with `subscription_lost` if the server cannot continue without skipping
         /// records.
@@ -6313,7 +6515,8 @@ pub mod subscription_service_client {
         /// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
         ///
         /// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
-        /// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member.
+        /// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
+        /// commit of a member without a session also fails with that code, but only after its cursors have been committed.
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
@@ -6498,6 +6701,37 @@ pub mod consumer_service_client {
                 .insert(GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumers"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the consumers of all basins that have failing streams, or that are behind and have no members. A report is
+        /// reused for 5 seconds. It includes only the basins on which the caller has the operation `account-metrics`.
+        pub async fn list_unhealthy_consumers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListUnhealthyConsumersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListUnhealthyConsumersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::response_codec::ResponseCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/ListUnhealthyConsumers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.ConsumerService",
+                        "ListUnhealthyConsumers",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
         pub async fn delete_consumer(
             &mut self,
@@ -6525,8 +6759,8 @@ pub mod consumer_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the streams on which a consumer is furthest behind. Needs the operation `consume` or `manage-consumers`, and
-        /// `list-streams` on the whole prefix.
+        /// Lists a consumer's failing streams, and then those on which it is furthest behind. Needs the operation `consume` or
+        /// `manage-consumers`, and `list-streams` on the whole prefix.
         pub async fn list_consumer_streams(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConsumerStreamsRequest>,
@@ -6554,7 +6788,9 @@ pub mod consumer_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
-        /// is appended after the response. After an error, some streams may have moved; repeat the call. Needs the operation
+        /// is appended after the response. After an error, some streams may have moved; repeat the call with the same
+        /// `revision`. Fails with `seek_conflict` if another seek has succeeded since that revision was read, or starts while
+        /// this one runs. Get the consumer again, and decide whether the seek is still needed. Needs the operation
         /// `manage-consumers`, and `read` on the whole prefix.
         pub async fn seek_consumer(
             &mut self,

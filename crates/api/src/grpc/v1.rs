@@ -571,6 +571,8 @@ pub struct SubscribeRequest {
     pub commit_timeout_secs: u32,
     #[prost(bool, tag = "9")]
     pub include_commands: bool,
+    #[prost(uint32, tag = "10")]
+    pub concurrency: u32,
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
 }
@@ -606,6 +608,8 @@ pub struct SubscribeResponse {
     pub end_seq_num: u64,
     #[prost(uint32, tag = "9")]
     pub omitted_commands: u32,
+    #[prost(message, optional, tag = "10")]
+    pub delivery: ::core::option::Option<Delivery>,
     #[prost(oneof = "subscribe_response::Event", tags = "4, 5, 6, 7")]
     pub event: ::core::option::Option<subscribe_response::Event>,
 }
@@ -631,6 +635,31 @@ impl ::prost::Name for SubscribeResponse {
     }
     fn type_url() -> ::prost::alloc::string::String {
         "/millrace.v1.SubscribeResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Delivery {
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    #[prost(uint32, tag = "2")]
+    pub weight: u32,
+    #[prost(uint32, tag = "3")]
+    pub report_after: u32,
+    #[prost(bool, tag = "4")]
+    pub at_position: bool,
+    #[prost(bool, tag = "5")]
+    pub commit_now: bool,
+    #[prost(uint32, tag = "6")]
+    pub generation: u32,
+}
+impl ::prost::Name for Delivery {
+    const NAME: &'static str = "Delivery";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.Delivery".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.Delivery".into()
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -671,6 +700,8 @@ impl ::prost::Name for StreamError {
 pub struct Heartbeat {
     #[prost(string, tag = "1")]
     pub member_id: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub session_id: u64,
 }
 impl ::prost::Name for Heartbeat {
     const NAME: &'static str = "Heartbeat";
@@ -682,7 +713,7 @@ impl ::prost::Name for Heartbeat {
         "/millrace.v1.Heartbeat".into()
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitRequest {
     #[prost(string, tag = "1")]
     pub basin: ::prost::alloc::string::String,
@@ -692,6 +723,12 @@ pub struct CommitRequest {
     pub cursors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(string, tag = "4")]
     pub member_id: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "5")]
+    pub report: ::core::option::Option<MemberReport>,
+    #[prost(message, repeated, tag = "6")]
+    pub failures: ::prost::alloc::vec::Vec<EventFailure>,
+    #[prost(bool, tag = "7")]
+    pub leave: bool,
 }
 impl ::prost::Name for CommitRequest {
     const NAME: &'static str = "CommitRequest";
@@ -703,12 +740,69 @@ impl ::prost::Name for CommitRequest {
         "/millrace.v1.CommitRequest".into()
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MemberReport {
+    #[prost(uint64, tag = "1")]
+    pub session_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub finished: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub long_jobs: ::prost::alloc::vec::Vec<LongJob>,
+}
+impl ::prost::Name for MemberReport {
+    const NAME: &'static str = "MemberReport";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.MemberReport".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.MemberReport".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LongJob {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cursor: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub weight: u64,
+}
+impl ::prost::Name for LongJob {
+    const NAME: &'static str = "LongJob";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.LongJob".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.LongJob".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EventFailure {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cursor: ::prost::bytes::Bytes,
+    #[prost(uint32, optional, tag = "2")]
+    pub delay_ms: ::core::option::Option<u32>,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for EventFailure {
+    const NAME: &'static str = "EventFailure";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.EventFailure".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.EventFailure".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommitResponse {
     #[prost(uint32, repeated, tag = "1")]
     pub deleted: ::prost::alloc::vec::Vec<u32>,
     #[prost(uint32, repeated, tag = "2")]
     pub stale: ::prost::alloc::vec::Vec<u32>,
+    #[prost(uint32, repeated, tag = "3")]
+    pub refused: ::prost::alloc::vec::Vec<u32>,
 }
 impl ::prost::Name for CommitResponse {
     const NAME: &'static str = "CommitResponse";
@@ -734,6 +828,8 @@ pub struct Consumer {
     pub lag: ::core::option::Option<ConsumerLag>,
     #[prost(message, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<ConsumerMember>,
+    #[prost(uint64, tag = "7")]
+    pub revision: u64,
 }
 impl ::prost::Name for Consumer {
     const NAME: &'static str = "Consumer";
@@ -753,8 +849,6 @@ pub struct ConsumerMember {
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub uncommitted_streams: u64,
-    #[prost(bool, tag = "4")]
-    pub stalled: bool,
 }
 impl ::prost::Name for ConsumerMember {
     const NAME: &'static str = "ConsumerMember";
@@ -780,6 +874,10 @@ pub struct ConsumerLag {
     pub member_count: u32,
     #[prost(bool, tag = "9")]
     pub partial: bool,
+    #[prost(uint64, tag = "10")]
+    pub failing_streams: u64,
+    #[prost(uint64, tag = "11")]
+    pub trimmed_records: u64,
 }
 impl ::prost::Name for ConsumerLag {
     const NAME: &'static str = "ConsumerLag";
@@ -897,6 +995,60 @@ impl ::prost::Name for ListConsumersResponse {
         "/millrace.v1.ListConsumersResponse".into()
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUnhealthyConsumersRequest {}
+impl ::prost::Name for ListUnhealthyConsumersRequest {
+    const NAME: &'static str = "ListUnhealthyConsumersRequest";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ListUnhealthyConsumersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ListUnhealthyConsumersRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListUnhealthyConsumersResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub consumers: ::prost::alloc::vec::Vec<UnhealthyConsumer>,
+    #[prost(bool, tag = "2")]
+    pub partial: bool,
+}
+impl ::prost::Name for ListUnhealthyConsumersResponse {
+    const NAME: &'static str = "ListUnhealthyConsumersResponse";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.ListUnhealthyConsumersResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.ListUnhealthyConsumersResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnhealthyConsumer {
+    #[prost(string, tag = "1")]
+    pub basin: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub failing_streams: u64,
+    #[prost(uint32, tag = "4")]
+    pub member_count: u32,
+    #[prost(uint64, tag = "5")]
+    pub records_behind: u64,
+    #[prost(uint32, tag = "6")]
+    pub oldest_age_secs: u32,
+}
+impl ::prost::Name for UnhealthyConsumer {
+    const NAME: &'static str = "UnhealthyConsumer";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.UnhealthyConsumer".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.UnhealthyConsumer".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteConsumerRequest {
     #[prost(string, tag = "1")]
@@ -974,6 +1126,8 @@ pub struct ConsumerStream {
     pub age_secs: u32,
     #[prost(string, tag = "5")]
     pub member: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub failure: ::core::option::Option<StreamFailure>,
 }
 impl ::prost::Name for ConsumerStream {
     const NAME: &'static str = "ConsumerStream";
@@ -986,6 +1140,27 @@ impl ::prost::Name for ConsumerStream {
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StreamFailure {
+    #[prost(enumeration = "FailureCause", tag = "1")]
+    pub cause: i32,
+    #[prost(uint32, tag = "2")]
+    pub attempts: u32,
+    #[prost(uint32, tag = "3")]
+    pub retry_in_ms: u32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+impl ::prost::Name for StreamFailure {
+    const NAME: &'static str = "StreamFailure";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.StreamFailure".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.StreamFailure".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SeekConsumerRequest {
     #[prost(string, tag = "1")]
     pub basin: ::prost::alloc::string::String,
@@ -993,7 +1168,11 @@ pub struct SeekConsumerRequest {
     pub consumer: ::prost::alloc::string::String,
     #[prost(string, optional, tag = "3")]
     pub stream: ::core::option::Option<::prost::alloc::string::String>,
-    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5")]
+    #[prost(uint64, optional, tag = "7")]
+    pub revision: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "8")]
+    pub if_position: ::core::option::Option<u64>,
+    #[prost(oneof = "seek_consumer_request::Target", tags = "4, 5, 6")]
     pub target: ::core::option::Option<seek_consumer_request::Target>,
 }
 /// Nested message and enum types in `SeekConsumerRequest`.
@@ -1004,6 +1183,8 @@ pub mod seek_consumer_request {
         To(i32),
         #[prost(uint64, tag = "5")]
         Timestamp(u64),
+        #[prost(uint64, tag = "6")]
+        SeqNum(u64),
     }
 }
 impl ::prost::Name for SeekConsumerRequest {
@@ -1056,6 +1237,41 @@ impl ConsumerStart {
             "CONSUMER_START_UNSPECIFIED" => Some(Self::Unspecified),
             "CONSUMER_START_NOW" => Some(Self::Now),
             "CONSUMER_START_EARLIEST" => Some(Self::Earliest),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailureCause {
+    Unspecified = 0,
+    Reported = 1,
+    TimedOut = 2,
+    MemberLost = 3,
+    Unreadable = 4,
+}
+impl FailureCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILURE_CAUSE_UNSPECIFIED",
+            Self::Reported => "FAILURE_CAUSE_REPORTED",
+            Self::TimedOut => "FAILURE_CAUSE_TIMED_OUT",
+            Self::MemberLost => "FAILURE_CAUSE_MEMBER_LOST",
+            Self::Unreadable => "FAILURE_CAUSE_UNREADABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILURE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILURE_CAUSE_REPORTED" => Some(Self::Reported),
+            "FAILURE_CAUSE_TIMED_OUT" => Some(Self::TimedOut),
+            "FAILURE_CAUSE_MEMBER_LOST" => Some(Self::MemberLost),
+            "FAILURE_CAUSE_UNREADABLE" => Some(Self::Unreadable),
             _ => None,
         }
     }
