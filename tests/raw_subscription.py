@@ -134,7 +134,7 @@ class Subscription(raw_http.Conversation):
         headers = {**self.basin_headers, "content-type": "application/json"}
         body = json.dumps({"member_id": self.member_id, **fields}).encode()
         with contextlib.suppress(OSError, http.client.HTTPException):
-            raw_http.request(self.basin.target, "POST", path, headers, body, REPORT_SECONDS_MAX)
+            raw_http.request(self.basin.target, "POST", path, headers, body, timeout=REPORT_SECONDS_MAX)
 
 
 def create_consumer(basin, name="c", **fields):

@@ -29,7 +29,7 @@ def basin(account):
 
 @pytest.fixture
 def session(basin):
-    """A member whose window is large enough not to cut the events of these tests."""
+    """A member whose first window has room for the events of these tests."""
     with Subscription(basin, consumer="c", concurrency=20) as session:
         yield session
 
@@ -40,11 +40,10 @@ def append(basin, name, *bodies):
 
 
 def deliver(session, name, *bodies):
-    """Appends a batch, and returns its event."""
+    """Appends a batch, and returns the event with its last record."""
     append(session.basin, name, *bodies)
-    event = session.next()
-    assert (event["stream"], bodies_of(event)) == (name, list(bodies))
-    return event
+    assert session.take(len(bodies)) == {name: list(bodies)}
+    return session.events[-1]
 
 
 def bodies_of(event):
@@ -59,18 +58,23 @@ def failure_of(basin, name):
     return wait_until(lambda: streams_of(basin)[name].get("failure"), f"{name} is failing")
 
 
-def test_a_failed_event_returns_record_by_record_until_it_is_passed(basin, session):
-    failed = deliver(session, "s", "a", "b", "c")
-    assert attempt_of(failed) == 1
-    assert session.fail(failed, delay_ms=1).status == 200
-    retries = []
-    for _ in range(3):
-        retries.append(session.next())
+def test_a_failed_event_returns_record_by_record_until_it_is_passed(basin):
+    append(basin, "s", *map(str, range(1000)))
+    with Subscription(basin, consumer="c") as session:
+        # The events grow with the window.
+        while len((failed := session.next())["records"]) < 3:
+            assert session.commit(failed).status == 200
+        assert attempt_of(failed) == 1
+        assert session.fail(failed, delay_ms=1).status == 200
+        while attempt_of(first := session.next()) == 1:
+            pass
+        assert first["delivery"]["at_position"]
+        retries = [first, *(session.next() for _ in failed["records"][1:])]
+        assert [bodies_of(event) for event in retries] == [[body] for body in bodies_of(failed)]
+        assert [attempt_of(event) for event in retries] == [2] + [1] * (len(retries) - 1)
         assert session.commit(retries[-1]).json()["refused"] == []
-    assert [(bodies_of(event), attempt_of(event)) for event in retries] == [(["a"], 2), (["b"], 1), (["c"], 1)]
-    assert retries[0]["delivery"]["at_position"]
-    assert (lag(basin)["records_behind"], lag(basin)["failing_streams"]) == (0, 0)
-    deliver(session, "s", "d", "e")
+        assert session.next()["records"][0]["seq_num"] == failed["end_seq_num"]
+        assert lag(basin)["failing_streams"] == 0
 
 
 def test_a_failing_stream_is_listed_first_and_delays_no_other(basin, session):

@@ -279,7 +279,9 @@ def test_consumers(server, api, get, refusal):
         revision = api.GetConsumer(consumer=name).consumer.revision
         assert api.SeekConsumer(consumer=name, stream=room, revision=revision, **target).stream_count == 1
     repeated = {"consumer": name, "revision": revision, "timestamp": 0}
-    assert refusal(Code.FAILED_PRECONDITION, api.SeekConsumer, **repeated)[0] == "seek_conflict"
+    with pytest.raises(grpc.RpcError, match="superseded") as conflict:
+        api.SeekConsumer(**repeated)
+    assert conflict.value.code() == Code.FAILED_PRECONDITION
     behind = {stream.name: stream.records_behind for stream in api.ListConsumerStreams(consumer=name).streams}
     assert behind[room] == 2
     api.DeleteConsumer(consumer=name)

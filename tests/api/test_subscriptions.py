@@ -240,9 +240,9 @@ def test_grpc_delivers_commits_and_reports_a_replaced_session(api, basin):
     caller = api.in_basin(basin.name)
     session = caller.Subscribe(consumer="c")
     member_id = next(session).heartbeat.member_id
-    append(basin, "s", "a", "b")
+    append(basin, "s", "a")
     response = next(it for it in session if it.stream)
-    assert [record.body for record in response.batch.records] == [b"a", b"b"]
+    assert [record.body for record in response.batch.records] == [b"a"]
     assert response.stream_id == caller.Locate(stream="s").stream_id
     with pytest.raises(grpc.RpcError) as forged:
         caller.Commit(consumer="c", cursors=[response.cursor[::-1]])

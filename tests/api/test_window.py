@@ -160,7 +160,7 @@ def test_progress_needs_a_member_and_is_bounded(basin):
 
 
 def test_grpc_has_reports_failures_and_attempts(target, basin):
-    fill(basin, 1, 3)
+    fill(basin, 1, 2)
     with grpc_client.plain(target) as channel:
         caller = grpc_client.ReflectionClient(channel).in_basin(basin.name)
         session = caller.Subscribe(consumer="c")
@@ -168,20 +168,20 @@ def test_grpc_has_reports_failures_and_attempts(target, basin):
         member = {"consumer": "c", "member_id": heartbeat.member_id}
         events = (response for response in session if response.stream)
         first = next(events)
-        assert (first.delivery.attempt, first.delivery.weight, first.delivery.at_position) == (1, 2, True)
-        caller.Commit(**member, report={"session_id": heartbeat.session_id, "finished": 2})
+        assert (first.delivery.attempt, first.delivery.weight, first.delivery.at_position) == (1, 1, True)
+        caller.Commit(**member, report={"session_id": heartbeat.session_id, "finished": 1})
         second = next(events)
-        assert (second.end_seq_num, second.delivery.at_position) == (3, False)
+        assert (second.end_seq_num, second.delivery.at_position) == (2, False)
 
         failure = {"cursor": first.cursor, "delay_ms": 1, "reason": "no database"}
-        caller.Commit(**member, failures=[failure], report={"session_id": heartbeat.session_id, "finished": 3})
+        caller.Commit(**member, failures=[failure], report={"session_id": heartbeat.session_id, "finished": 2})
         again = next(events)
         assert (again.end_seq_num, again.delivery.attempt, again.delivery.at_position) == (1, 2, True)
         (listed,) = caller.ListConsumerStreams(consumer="c").streams
         assert (listed.failure.attempts, listed.failure.reason) == (1, "no database")
         caller.Commit(**member, cursors=[again.cursor], leave=True)
         session.cancel()
-    assert lag(basin)["records_behind"] == 2
+    assert lag(basin)["records_behind"] == 1
 
 
 def test_a_member_joins_and_commits_while_the_producers_of_its_basin_are_throttled(tmp_path, driver):

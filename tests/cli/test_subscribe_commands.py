@@ -82,8 +82,8 @@ def test_consumer_resumes_after_the_printed_records(cli, basin, stream):
         assert process.wait(SECONDS_MAX) == 0
     stream.append("b", "c")
     wait_until(lambda: lag(cli, basin)["records_behind"] == 2, "only the new records are uncommitted")
-    assert cli.text("subscribe", *arguments, "-n", 1) == f"{stream.name}\tb\n{stream.name}\tc\n"
-    wait_until(lambda: lag(cli, basin)["records_behind"] == 0, "the whole batch is committed")
+    assert cli.text("subscribe", *arguments, "-n", 2) == f"{stream.name}\tb\n{stream.name}\tc\n"
+    wait_until(lambda: lag(cli, basin)["records_behind"] == 0, "the printed records are committed")
 
 
 def test_record_that_cannot_be_written_is_not_committed(cli, basin, stream):

@@ -347,7 +347,7 @@ impl SessionAttachment {
     }
 
     fn poll(&mut self, turns_max: usize) -> TurnPoll {
-        let progress: Vec<_> = self.reports.iter().cloned().take(TurnPoll::OPEN_TURNS_MAX).collect();
+        let progress: Vec<_> = self.reports.iter().take(TurnPoll::OPEN_TURNS_MAX).cloned().collect();
         self.sent_count = self.confirmed_count + progress.len() as u64;
         let room = |lane: Lane, turns_max: usize, returning_count: usize| {
             let LaneTurns { queued, reading_count } = &self.lanes[lane as usize];

@@ -39,6 +39,15 @@ impl Session {
         std::iter::from_fn(|| self.receive(rig)).map(|(range, retry)| (range, retry.failures_count + 1)).collect()
     }
 
+    /// Lets time pass until a turn arrives, and returns the number of seconds.
+    fn wait_for_turn(&self, rig: &mut Rig) -> u64 {
+        let has_turn = |_: &u64| {
+            rig.advance_time(1_000);
+            self.waiting.has_reply(rig)
+        };
+        (1..1_000).find(has_turn).expect("a turn")
+    }
+
     /// Ends the session without a commit, and starts that of a new member.
     fn crash(self, rig: &mut Rig) -> Self {
         rig.request(op(ConsumerAction::Detach(session(self.member).key, AttachmentId(self.member), Vec::new())));
@@ -152,11 +161,9 @@ fn a_seek_ends_a_failure_and_its_delay() {
 #[test]
 fn an_event_that_is_not_committed_in_time_fails_but_a_late_commit_counts() {
     let (mut rig, mut session) = delivered();
-    rig.advance_time(61_000);
-    assert!(session.receive_all(&mut rig).is_empty());
-    rig.advance_time(5_000);
+    assert!((63..=65).contains(&session.wait_for_turn(&mut rig)));
     assert_eq!(session.receive_all(&mut rig), [(0..5, 2)]);
-    rig.advance_time(70_000);
+    session.wait_for_turn(&mut rig);
     assert_eq!(failure(&mut rig).map(|it| (it.cause, it.attempts)), Some((FailureCause::TimedOut, 2)));
     commit(&mut rig, "s", 5);
     assert_eq!((failure(&mut rig), lag(&mut rig)), (None, (0, 0)));
@@ -201,9 +208,7 @@ fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
     assert_eq!(session.receive(&mut rig), Some((1..5, Retry { is_probe: true, ..Retry::default() })));
     let mut session = session.crash(&mut rig);
     assert_eq!(failure(&mut rig).map(|it| it.cause), Some(FailureCause::MemberLost));
-    rig.advance_time(25_000);
-    assert!(session.receive_all(&mut rig).is_empty());
-    rig.advance_time(10_000);
+    assert!((29..=31).contains(&session.wait_for_turn(&mut rig)));
     assert_eq!(session.receive_all(&mut rig), [(1..2, 2)]);
 }
 

@@ -19,6 +19,10 @@ impl Waiting {
         rig.replies.remove(&self.token)
     }
 
+    pub(super) fn has_reply(&self, rig: &Rig) -> bool {
+        rig.replies.contains_key(&self.token)
+    }
+
     pub(super) fn turns(&self, rig: &mut Rig) -> Vec<String> {
         self.reply(rig).map_or_else(Vec::new, turns)
     }
