@@ -171,11 +171,11 @@ def parse_arguments(arguments):
     parser.add_argument("--minutes", type=float, default=MINUTES_DEFAULT, help="real time for which seeds start")
     # No mode runs a thousand seeds in a second, so a later campaign never repeats a seed.
     parser.add_argument("--first-seed", type=int, default=int(time.time()) * 1000)
-    parser.add_argument("--only", metavar="TEXT", default="", help="run only the modes that contain this text")
+    parser.add_argument("--only", metavar="TEXT", action="append", help="run the modes that contain one such text")
     options = parser.parse_args(arguments)
-    options.modes = [mode for mode in MODES if options.only in mode]
+    options.modes = [mode for mode in MODES if any(text in mode for text in options.only or [""])]
     if not options.modes:
-        parser.error(f"no mode contains `{options.only}`; the modes are in scripts/testing/campaign.py")
+        parser.error(f"no mode contains `{'` or `'.join(options.only)}`; the modes are in scripts/testing/campaign.py")
     return options
 
 
