@@ -241,8 +241,9 @@ def test_a_record_that_kills_its_members_is_isolated_and_the_other_streams_catch
     assert [attempt_of(event) for event in fatal] == [1, 2, 3]
     assert bodies_of(fatal[2]) == ["fatal"] and fatal[2]["delivery"]["commit_now"]
     assert run_member() is None
+    wait_until(lambda: failure_of(basin, "s5")["attempts"] == 3, "the third member is gone")
     stream = streams_of(basin)["s5"]
-    assert (stream["position"], stream["failure"]["cause"], stream["failure"]["attempts"]) == (0, "member_lost", 3)
+    assert (stream["position"], stream["failure"]["cause"]) == (0, "member_lost")
 
 
 # ---------------------------------------------------------------- bad input
