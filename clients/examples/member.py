@@ -18,6 +18,8 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
+if len(sys.argv) != 3:
+    sys.exit(__doc__)
 basin, consumer = sys.argv[1:]
 endpoints = collections.deque(os.environ.get("S2_ACCOUNT_ENDPOINT", "http://127.0.0.1:8080").split(","))
 headers = {
