@@ -140,7 +140,8 @@ browserTest("a failing stream comes first, and its record is skipped after a con
   await page.open(view);
   await page.sees(reason);
   const [failing, other] = await page.cells();
-  assert.match(failing.join("|"), /^bad\|pod-1\|0\|3\|1\|In .+\|Reported by a member\|<img class=pwn src=x>\|/);
+  assert.deepEqual(failing.slice(0, 2), ["badMember pod-1", "03 behind"]);
+  assert.match(failing[2], /^<img class=pwn src=x>Reported by a member\. 1 attempt, next retry in /);
   assert.equal(other[0], "busy");
   assert.equal(await page.locator(".pwn").count(), 0);
 

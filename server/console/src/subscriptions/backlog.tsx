@@ -4,7 +4,7 @@ import { SkipForward } from "lucide-preact";
 import { useRef, useState } from "preact/hooks";
 import { hasCode, send, type ApiRequest } from "../api/http";
 import { usePermissions } from "../api/identity";
-import { MISSING, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
+import { MISSING, formatCount, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
 import { useLoad } from "../lib/load";
 import { streamLink } from "../lib/router";
 import { Button } from "../ui/button";
@@ -69,21 +69,19 @@ export function Backlog({ basin, consumer, prefix, revision, members }: BacklogP
   const denial = missingPermission && { disabled: true, title: `You lack the permission ${missingPermission} here` };
 
   const memberName = (id?: string) => members.find((member) => member.id === id)?.name || id || MISSING;
-  const sharedColumns: Column<StreamLag>[] = [
-    {
-      title: "Stream",
-      cell: (row) => <Name name={row.name} href={streamLink(basin, row.name, { seq_num: row.position })} />,
-    },
-    { title: "Member", cell: (row) => <span class="wrap">{printable(memberName(row.member))}</span> },
-    { title: "Position", kind: "number", cell: (row) => formatNumber(row.position) },
-    { title: "Records behind", kind: "number", cell: (row) => formatNumber(row.records_behind) },
-  ];
+  const member = (row: StreamLag) => printable(memberName(row.member));
+  const stream = (row: StreamLag) => (
+    <Name name={row.name} href={streamLink(basin, row.name, { seq_num: row.position })} />
+  );
+  // Few columns leave room for the reason, which can have 256 bytes.
   const failingColumns: Column<FailingStream>[] = [
-    ...sharedColumns,
-    { title: "Attempts", kind: "number", cell: ({ failure }) => formatNumber(failure.attempts) },
-    { title: "Next retry", cell: ({ failure }) => <span class="nowrap">{nextRetry(failure)}</span> },
-    { title: "Cause", cell: ({ failure }) => CAUSES[failure.cause] },
-    { title: "Reason", cell: ({ failure }) => <span class="wrap">{printable(failure.reason || MISSING)}</span> },
+    { title: "Stream", cell: (row) => [stream(row), row.member && <small class="wrap">Member {member(row)}</small>] },
+    {
+      title: "Position",
+      kind: "number",
+      cell: (row) => [formatNumber(row.position), <small>{formatNumber(row.records_behind)} behind</small>],
+    },
+    { title: "Failure", cell: ({ failure }) => <FailureText {...failure} /> },
     {
       title: "Actions",
       kind: "actions",
@@ -95,13 +93,19 @@ export function Backlog({ basin, consumer, prefix, revision, members }: BacklogP
     },
   ];
   const otherColumns: Column<StreamLag>[] = [
-    ...sharedColumns,
+    { title: "Stream", cell: stream },
+    { title: "Member", cell: (row) => <span class="wrap">{member(row)}</span> },
+    { title: "Position", kind: "number", cell: (row) => formatNumber(row.position) },
+    { title: "Records behind", kind: "number", cell: (row) => formatNumber(row.records_behind) },
     { title: "Oldest record", kind: "number", cell: (row) => formatDuration(row.age_secs) },
   ];
 
   const streams = loaded.data?.streams ?? [];
-  const failing = streams.filter((stream): stream is FailingStream => !!stream.failure);
-  const others = streams.filter((stream) => !stream.failure);
+  // The server's order can change with each refresh, which would move another row's button under the pointer.
+  const failing = streams
+    .filter((row): row is FailingStream => !!row.failure)
+    .toSorted((a, b) => a.name.localeCompare(b.name));
+  const others = streams.filter((row) => !row.failure);
   return (
     <>
       {failing.length > 0 && (
@@ -165,6 +169,9 @@ function SkipDialog({ basin, consumer, revision, stream, close }: SkipProps) {
         The consumer will not process {record} of <Name name={stream.name} />, and continues with the next one. The
         record stays in the stream.
       </p>
+      <div>
+        <FailureText {...stream.failure} />
+      </div>
       {stream.failure.cause === "unreadable" ? (
         <Notice tone="warning">The stream cannot be read, so the record itself is probably not at fault.</Notice>
       ) : (
@@ -178,6 +185,14 @@ function SkipDialog({ basin, consumer, revision, stream, close }: SkipProps) {
   );
 }
 
-function nextRetry({ retry_in_ms }: Failure): string {
-  return retry_in_ms === 0 ? "Now" : `In ${formatDuration(Math.ceil(retry_in_ms / 1000))}`;
+function FailureText({ cause, attempts, retry_in_ms, reason }: Failure) {
+  const retry = retry_in_ms === 0 ? "now" : `in ${formatDuration(Math.ceil(retry_in_ms / 1000))}`;
+  return (
+    <>
+      {reason && <div class="reason mono">{printable(reason)}</div>}
+      <small>
+        {CAUSES[cause]}. {formatCount(attempts, "attempt")}, next retry {retry}.
+      </small>
+    </>
+  );
 }

@@ -79,13 +79,15 @@ export function ConsumersPage() {
 export function Consumers({ basin }: { basin: string }) {
   const page = useListPage<Consumer>({ path: ["consumers"], basin }, "consumers");
   const columns: Column<Consumer>[] = [
-    { title: "Consumer", cell: ({ name }) => <Name name={name} href={consumerLink(basin, name)} /> },
+    {
+      title: "Consumer",
+      cell: ({ name, lag }) => [<Name name={name} href={consumerLink(basin, name)} />, failingBadge(lag)],
+    },
     { title: "Streams", cell: ({ prefix }) => <Names set={{ prefix }} /> },
     { title: "Members", kind: "number", cell: ({ lag }) => formatNumber(lag?.member_count) },
     { title: "Streams behind", kind: "number", cell: ({ lag }) => behind(lag, "streams_behind") },
     { title: "Records behind", kind: "number", cell: ({ lag }) => behind(lag, "records_behind") },
     { title: "Oldest record", kind: "number", cell: ({ lag }) => oldestAge(lag) },
-    { title: "Failing streams", kind: "number", cell: ({ lag }) => behind(lag, "failing_streams") },
   ];
   const empty = (
     <Empty icon={ListChecks} title="No consumers yet" command={millrace("consumer", "create", `${basin}/indexer`)}>
@@ -194,9 +196,6 @@ function Details(props: Consumer & { basin: string }) {
 }
 
 function LagSummary({ lag }: { lag?: Lag }) {
-  const failingNote = lag && lag.failing_streams !== 0 && (
-    <Badge tone="warning">{behind(lag, "failing_streams")} failing</Badge>
-  );
   return (
     <>
       {lag?.partial && (
@@ -216,7 +215,7 @@ function LagSummary({ lag }: { lag?: Lag }) {
         <Stat label="Members" note="Sessions that share the streams">
           {formatNumber(lag?.member_count)}
         </Stat>
-        <Stat label="Streams behind" note={failingNote || "With uncommitted records"}>
+        <Stat label="Streams behind" note={failingBadge(lag) || "With uncommitted records"}>
           {behind(lag, "streams_behind")}
         </Stat>
         <Stat label="Records behind" note="After the committed positions">
@@ -247,7 +246,17 @@ function Members({ members }: { members: Member[] }) {
   );
 }
 
-function behind(lag: Lag | undefined, field: "streams_behind" | "failing_streams" | "records_behind"): string {
+function failingBadge(lag?: Lag) {
+  if (!lag || lag.failing_streams === 0) return null;
+  const count = (lag.partial ? "≥ " : "") + formatCount(lag.failing_streams, "failing stream");
+  return (
+    <div>
+      <Badge tone="warning">{count}</Badge>
+    </div>
+  );
+}
+
+function behind(lag: Lag | undefined, field: "streams_behind" | "records_behind"): string {
   return lag ? (lag.partial ? "≥ " : "") + formatNumber(lag[field]) : MISSING;
 }
 
