@@ -59,8 +59,6 @@ const NODE_COLUMNS: Column<ClusterNode>[] = [
 ];
 
 function Nodes({ status }: { status: ClusterStatus }) {
-  const tiers = status.nodes.flatMap((node) => node.tier ?? []);
-  const backlogBytes = tiers.reduce((sum, tier) => sum + tier.pending_bytes, 0);
   const isPartial = status.queried_count < status.nodes.length;
   const nodes = status.nodes.toSorted((a, b) => Number(a.is_up) - Number(b.is_up));
   return (
@@ -71,9 +69,7 @@ function Nodes({ status }: { status: ClusterStatus }) {
           {status.leaders_count} of {status.groups_count}
         </Stat>
         <LagStat status={status} />
-        <Stat label="Tier backlog" note={tiers.length > 0 ? "Not yet in object storage" : "No tier is configured"}>
-          {tiers.length > 0 ? formatBytes(backlogBytes) : MISSING}
-        </Stat>
+        <TierStat status={status} />
       </div>
       <Card title="Nodes" note={isPartial && `Details are from ${formatCount(status.queried_count, "node")}`}>
         <LongTable columns={NODE_COLUMNS} rows={nodes} limit={50} />
@@ -90,6 +86,7 @@ function NodeState(node: ClusterNode) {
     <>
       <div class="row">
         {is_up ? <Badge tone="good">Up</Badge> : <Badge tone="bad">Down</Badge>}
+        {is_up && not_ready && !is_drained && <Badge tone="warning">Not ready</Badge>}
         {is_leaving ? <Badge tone="warning">Leaving</Badge> : is_up && is_learner && <Badge>Learner</Badge>}
         {is_drained && <Badge tone="warning">Drained</Badge>}
         {Boolean(recovering_groups) && <Badge tone="warning">Recovering</Badge>}
@@ -136,6 +133,21 @@ function LagStat({ status }: { status: ClusterStatus }) {
       : [formatLag(largest("lag_ms")), `Slowest replica; entries behind: ${formatNumber(largest("lag_entries"))}`];
   return (
     <Stat label="Replication lag" note={note}>
+      {value}
+    </Stat>
+  );
+}
+
+/** The age comes first, because changes can be waiting for their upload while the size is zero. */
+function TierStat({ status }: { status: ClusterStatus }) {
+  const tiers = status.nodes.flatMap((node) => node.tier ?? []);
+  const lagSecs = Math.max(0, ...tiers.map((tier) => tier.lag_secs));
+  const [value, note] =
+    tiers.length > 0
+      ? [formatDuration(lagSecs), "Age of the oldest change that is not uploaded"]
+      : [MISSING, "No tier is configured"];
+  return (
+    <Stat label="Tier lag" note={note}>
       {value}
     </Stat>
   );
