@@ -27,6 +27,8 @@ var (
 // window, and the outcomes that are not committed yet. It is a state machine without I/O, locks or a clock.
 // docs/contributors/client-rules.md lists its rules. An unnamed subscription uses only its queue.
 type member struct {
+	// True once no further job starts. The reports then give up all streams but those of the running jobs.
+	isStopping bool
 	// The number of jobs that may run at the same time.
 	concurrency int
 	// The ID from the first heartbeat of the latest session. It is empty once the server has refused it.
@@ -305,6 +307,7 @@ func (m *member) commitRequest(batch commitBatch, now time.Time) *millracepb.Com
 	if m.id != "" {
 		request.Report = &millracepb.MemberReport{
 			SessionId: m.session.serverID, Finished: m.session.finished, LongJobs: m.longJobs(now),
+			Stopping: m.isStopping,
 		}
 	}
 	return request
@@ -314,7 +317,7 @@ func (m *member) longJobs(now time.Time) []*millracepb.LongJob {
 	var listed []*millracepb.LongJob
 	for running := range m.jobs {
 		event := running.event
-		isLong := now.Sub(running.startedAt) >= longJobTime && !running.isAbandoned()
+		isLong := (m.isStopping || now.Sub(running.startedAt) >= longJobTime) && !running.isAbandoned()
 		if !isLong || !event.hasCursor() || !m.owns(event.delivery.session) {
 			continue
 		}

@@ -73,6 +73,7 @@ func (c *Client) Run(ctx context.Context, basin, consumer string, handler Handle
 	}
 	ticks := time.Tick(supervisionInterval)
 	r.dispatch(ctx, ticks)
+	s.update(func(m *member) { m.isStopping = true })
 	r.awaitJobs(ticks)
 	if s.ctx.Err() != nil {
 		return s.err()

@@ -219,7 +219,7 @@ fn ops() -> Vec<Op> {
                 turns_max: 7,
                 slow_turns_max: 3,
                 notices_seen: 9,
-                extension: crate::event::Extension { long_jobs: Vec::new(), covers_all: true },
+                extension: crate::event::Extension { long_jobs: Vec::new(), covers_all: true, is_stopping: true },
             }),
         ),
         Op::AwaitApplied { group: GroupId(0), index: 6 },

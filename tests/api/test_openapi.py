@@ -421,6 +421,7 @@ PARAMETERS = {
     "member_id": ["", "x", "0" * 32],
     "member_name": ["", "a", "a" * 128, "a" * 129],
     "commit_timeout_secs": NUMBERS,
+    "concurrency": NUMBERS,
     "include_commands": ["true", "false", "yes", "", "1"],
     "token_id": NAMES,
     "principal": [*NAMES, "a" * 256, "a" * 257],

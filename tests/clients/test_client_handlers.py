@@ -156,6 +156,21 @@ def test_clean_stop_repeats_no_record_and_raises_no_attempt(start, basin):
 
 
 @pytest.mark.full
+@pytest.mark.rule("Clean stops")
+def test_stopping_member_keeps_only_the_stream_of_its_long_job(start, basin):
+    (long,) = fill(basin, "long", 1, "sleep:600000")
+    first = start("--commit-timeout-secs", "2")
+    wait_for_count(first, "start", 1)
+    names = fill(basin, "s", 10, "a")
+    first.process.send_signal(signal.SIGTERM)
+    second = start()
+    wait_for_count(second, "record", len(names))
+    assert sorted(lines_of(second, "start")) == [(name, 0, 1) for name in names]
+    assert lines_of(first, "start") == [(long, 0, 1)]
+    first.process.kill()
+
+
+@pytest.mark.full
 @pytest.mark.rule("Long jobs")
 def test_long_jobs_outlast_the_commit_timeout_and_a_joining_member(start, basin):
     """With this many streams, some of them belong to the second member."""

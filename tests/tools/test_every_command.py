@@ -16,10 +16,11 @@ pytestmark = pytest.mark.xdist_group("every_command")
 PATIENT = {"verify"}
 # Valid values for the required arguments of commands that connect to a server. Any other placeholder gets a name.
 VALUES = {"BASIN/STREAM": "some-basin/stream", "SEQ_NUM": "1", "CIDR": "10.0.0.0/8"}
-VALUES |= {"BASIN/CONSUMER": "some-basin/consumer", "TARGET": "now"}
+VALUES |= {"BASIN/CONSUMER": "some-basin/consumer"}
 VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "POSITION": "earliest"}
 # The arguments of the commands whose placeholders have other meanings elsewhere.
 ARGUMENTS = {
+    ("consumer", "seek"): ["some-basin/consumer", "--to", "now"],
     ("cluster", "set"): ["repair-delay", "1m"],
     ("cluster", "balance"): ["pause"],
     ("cluster", "move-leader"): ["1", "a:1"],

@@ -824,7 +824,10 @@ type MemberReport struct {
 	Finished uint64 `protobuf:"varint,2,opt,name=finished,proto3" json:"finished,omitempty"`
 	// At most 1,000 events whose handlers have been running for a second or more. These events do not time out. Their
 	// streams stay with the member, get no further events, and do not hold up other streams.
-	LongJobs      []*LongJob `protobuf:"bytes,3,rep,name=long_jobs,json=longJobs,proto3" json:"long_jobs,omitempty"`
+	LongJobs []*LongJob `protobuf:"bytes,3,rep,name=long_jobs,json=longJobs,proto3" json:"long_jobs,omitempty"`
+	// True if the member starts no further event. It then lists all running handlers as long jobs, and keeps only their
+	// streams. The others go to the remaining members after a few seconds, and do not count as failed.
+	Stopping      bool `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -878,6 +881,13 @@ func (x *MemberReport) GetLongJobs() []*LongJob {
 		return x.LongJobs
 	}
 	return nil
+}
+
+func (x *MemberReport) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
 }
 
 // An event whose handler is still running.
@@ -2502,12 +2512,13 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\tmember_id\x18\x04 \x01(\tR\bmemberId\x121\n" +
 	"\x06report\x18\x05 \x01(\v2\x19.millrace.v1.MemberReportR\x06report\x125\n" +
 	"\bfailures\x18\x06 \x03(\v2\x19.millrace.v1.EventFailureR\bfailures\x12\x14\n" +
-	"\x05leave\x18\a \x01(\bR\x05leave\"|\n" +
+	"\x05leave\x18\a \x01(\bR\x05leave\"\x98\x01\n" +
 	"\fMemberReport\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\x04R\tsessionId\x12\x1a\n" +
 	"\bfinished\x18\x02 \x01(\x04R\bfinished\x121\n" +
-	"\tlong_jobs\x18\x03 \x03(\v2\x14.millrace.v1.LongJobR\blongJobs\"9\n" +
+	"\tlong_jobs\x18\x03 \x03(\v2\x14.millrace.v1.LongJobR\blongJobs\x12\x1a\n" +
+	"\bstopping\x18\x04 \x01(\bR\bstopping\"9\n" +
 	"\aLongJob\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\x04R\x06weight\"k\n" +

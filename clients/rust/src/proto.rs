@@ -5988,6 +5988,10 @@ pub struct MemberReport {
     /// streams stay with the member, get no further events, and do not hold up other streams.
     #[prost(message, repeated, tag = "3")]
     pub long_jobs: ::prost::alloc::vec::Vec<LongJob>,
+    /// True if the member starts no further event. It then lists all running handlers as long jobs, and keeps only their
+    /// streams. The others go to the remaining members after a few seconds, and do not count as failed.
+    #[prost(bool, tag = "4")]
+    pub stopping: bool,
 }
 /// An event whose handler is still running.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -171,6 +171,8 @@ pub struct MemberReport {
     pub finished: Option<u64>,
     /// The events whose handlers had been running for long when it stated `finished`.
     pub long_jobs: Vec<LongJob>,
+    /// True once it only finishes those jobs.
+    pub is_stopping: bool,
     /// The highest [`EventOrigin::offset`] of the events that it has committed or failed.
     pub committed_offset: u64,
     /// The same for the probes among them.
@@ -201,6 +203,7 @@ impl MemberReport {
             self.finished = other.finished;
             self.long_jobs = other.long_jobs;
         }
+        self.is_stopping |= other.is_stopping;
         self.committed_offset = self.committed_offset.max(other.committed_offset);
         self.probed_offset = self.probed_offset.max(other.probed_offset);
     }
@@ -265,6 +268,8 @@ pub struct Extension {
     pub long_jobs: Vec<StreamPosition>,
     /// True if the member's other events are waiting for a handler, so that none of them may time out.
     pub covers_all: bool,
+    /// True if the member starts no further event, so that it must give up all other streams.
+    pub is_stopping: bool,
 }
 
 impl TurnPoll {

@@ -112,6 +112,11 @@ impl Jobs {
         has_marked
     }
 
+    /// Treats all running jobs as long ones.
+    pub(super) fn mark_all_long(&mut self) {
+        self.running.values_mut().for_each(|job| job.is_long = true);
+    }
+
     /// Returns the long jobs from `first_session` or later, with the unfinished weight of their streams in `session`.
     pub(super) fn long_jobs(&self, first_session: u64, session: u64) -> Vec<LongJob> {
         let describe = |job: &RunningJob| {

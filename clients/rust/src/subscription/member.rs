@@ -211,9 +211,12 @@ impl Member {
         }
     }
 
-    /// Starts no further job. The queued events stay unfinished, so that the server sends no more.
-    pub(super) const fn stop(&mut self) {
+    /// Starts no further job. The next report gives up all streams but those of the running jobs.
+    pub(super) fn stop(&mut self) {
         self.is_stopping = true;
+        if let Some(jobs) = &mut self.jobs {
+            jobs.mark_all_long();
+        }
     }
 
     pub(super) const fn is_stopping(&self) -> bool {
@@ -277,6 +280,7 @@ impl Member {
             session_id: self.session.id,
             finished: self.session.finished,
             long_jobs: long_jobs.unwrap_or_default(),
+            stopping: self.is_stopping,
         }
     }
 

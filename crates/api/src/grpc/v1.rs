@@ -748,6 +748,8 @@ pub struct MemberReport {
     pub finished: u64,
     #[prost(message, repeated, tag = "3")]
     pub long_jobs: ::prost::alloc::vec::Vec<LongJob>,
+    #[prost(bool, tag = "4")]
+    pub stopping: bool,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";

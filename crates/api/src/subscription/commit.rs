@@ -40,6 +40,8 @@ pub struct Report {
     pub finished: u64,
     /// The cursor of each long job, and the unfinished weight of its stream.
     pub long_jobs: Vec<(Cursor, u64)>,
+    /// True if the member only finishes its long jobs.
+    pub is_stopping: bool,
 }
 
 /// An event that a member has failed to handle.
@@ -161,7 +163,7 @@ fn decode_list<I, T>(
 fn decode_report(report: &v1::MemberReport) -> Result<Report, ApiError> {
     let with_weight = |cursor, job: &v1::LongJob| Ok((cursor, job.weight));
     let long_jobs = decode_list(CursorList::LongJobs, &report.long_jobs, |job| &job.cursor, with_weight)?;
-    Ok(Report { session: report.session_id, finished: report.finished, long_jobs })
+    Ok(Report { session: report.session_id, finished: report.finished, long_jobs, is_stopping: report.stopping })
 }
 
 fn decode_failure(cursor: Cursor, failure: &v1::EventFailure) -> Result<EventFailure, ApiError> {
@@ -210,6 +212,10 @@ struct ReportJson {
     #[schemars(length(max = 1000))]
     #[serde(default)]
     long_jobs: Vec<LongJobJson>,
+    /// True if the member starts no further event. It then lists all running handlers as long jobs, and keeps only
+    /// their streams. The others go to the remaining members after a few seconds, and do not count as failed.
+    #[serde(default)]
+    stopping: bool,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
@@ -251,6 +257,7 @@ impl From<CommitRequest> for v1::CommitRequest {
             session_id: report.session_id,
             finished: report.finished,
             long_jobs: report.long_jobs.iter().map(long_job).collect(),
+            stopping: report.stopping,
         });
         let failure = |failure: FailureJson| v1::EventFailure {
             cursor: bytes_of(&failure.cursor),

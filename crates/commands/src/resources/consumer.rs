@@ -353,7 +353,7 @@ fn failures_text(streams: &[Value], members: &[Value]) -> Option<String> {
 /// Prints the command that skips the record which blocks the first failing stream.
 fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
     // The cause of an unreadable stream is usually a key or an outage, and a skip would lose a good record.
-    let blocked = streams.iter().find(|stream| is_failing(stream) && stream["failure"]["cause"] != "unreadable");
+    let blocked = streams.iter().find(|stream| stream["failure"]["cause"] != "unreadable" && has_failed_alone(stream));
     let Some(stream) = blocked else { return };
     let position = stream["position"].as_u64().unwrap_or(0);
     let name = cell(&stream["name"]);
@@ -366,6 +366,14 @@ fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
         shell_word(&name, "NAME"),
         position.saturating_add(1),
     ));
+}
+
+/// Returns true if the record at a stream's position has failed in an event of its own. Until then, the cause may be
+/// a later record.
+fn has_failed_alone(stream: &Value) -> bool {
+    let failure = &stream["failure"];
+    let attempts_min = if failure["cause"] == "reported" { 2 } else { 3 };
+    failure["attempts"].as_u64().is_some_and(|attempts| attempts >= attempts_min)
 }
 
 /// Returns an untrusted name if it is safe to paste into a shell, and otherwise a placeholder.

@@ -210,7 +210,7 @@ impl Subscriptions {
         step.cx.work.add((poll.progress.len() + poll.extension.long_jobs.len()) as u64 * POSITION_COST);
         let streams = &step.groups[slot].applied.streams;
         let mut notices = Notices::default();
-        members.extend(step.now.mono_us, streams, member.id, &poll.extension);
+        members.extend(step.now.mono_us, streams, member.id, &poll.extension, &mut notices);
         members.end_turns(step.now.mono_us, streams, member.id, &poll.progress, &mut notices);
         let waiting = WaitingPoll {
             to,
@@ -248,10 +248,12 @@ impl Subscriptions {
 
     /// Follows an operation that a group has applied.
     pub(crate) fn on_control_applied(&mut self, group: &Group, op: &ControlOp, now_us: u64, effects: &mut Effects) {
-        if let ControlOp::DeleteStream { id, .. } | ControlOp::ConfigureStream { id, .. } = op
+        if let ControlOp::DeleteStream { id, .. }
+        | ControlOp::ConfigureStream { id, .. }
+        | ControlOp::TrimStream { id, .. } = op
             && let Some(stream) = group.applied.streams.get(*id)
         {
-            // The end of a stream's restore is a change of its configuration.
+            // The end of a stream's restore is a change of its configuration. A trim can end a delay.
             self.on_stream_changed(group, stream);
         } else if let ControlOp::DropBasin { basin } = *op {
             let first = ConsumerKey { basin, ..ConsumerKey::MIN };

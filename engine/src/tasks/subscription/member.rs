@@ -54,7 +54,7 @@ impl MemberFlow {
     pub(super) fn is_open(&self, lane: Lane) -> bool {
         // The lane waits for a short probe. That is cheaper than giving back the turns of all other suspects.
         let awaits_probe = self.probe.is_some_and(|probe| !self.paused.contains(&probe.stream));
-        self.window.room(lane) > 0 && (lane == Lane::Fast || !awaits_probe)
+        self.window.room(lane) > 0 && (lane == Lane::Fast || !awaits_probe) && !self.report.is_stopping
     }
 
     /// Reserves the window for a turn. Returns the most records that it may deliver, or `None` if its stream must wait.
@@ -123,8 +123,11 @@ impl MemberFlow {
         now_us: u64,
         report: MemberReport,
     ) -> Result<BTreeSet<GroupId>, SubscriptionEnd> {
+        if report.is_stopping && !self.report.is_stopping {
+            self.extend_at_us = now_us;
+        }
         self.report.merge(report);
-        let MemberReport { finished, long_jobs, committed_offset, probed_offset, session: _ } = &self.report;
+        let MemberReport { finished, long_jobs, committed_offset, probed_offset, .. } = &self.report;
         let finished = finished.unwrap_or(*committed_offset);
         if finished > self.window.sent() {
             return Err(SubscriptionEnd::FalseReport { finished, sent: self.window.sent() });
@@ -154,14 +157,15 @@ impl MemberFlow {
     /// The end of the session, if the member is stuck. Its streams must then go to the others.
     pub(super) fn tick(&mut self, now_us: u64) -> Result<bool, SubscriptionEnd> {
         self.window.end_round_if_due(now_us);
-        // The member may have dropped the probe, or its stream may be deleted.
-        self.probe.take_if(|it| now_us >= it.since_us + PROBE_US_MAX && !self.paused.contains(&it.stream));
+        // The probe may be a long job, the member may have dropped it, or its stream may be deleted.
+        self.probe.take_if(|it| now_us >= it.since_us + PROBE_US_MAX);
         if !self.window.is_full() || !self.paused.is_empty() {
             self.active_us = now_us;
         } else if now_us >= self.active_us + self.commit_timeout_us + STUCK_GRACE_US {
             return Err(SubscriptionEnd::Expired(Expiry::Stuck));
         }
-        let is_due = now_us >= self.extend_at_us && (!self.paused.is_empty() || self.window.is_congested());
+        let has_extension = !self.paused.is_empty() || self.window.is_congested() || self.report.is_stopping;
+        let is_due = has_extension && now_us >= self.extend_at_us;
         if is_due {
             self.extend_at_us = now_us + self.commit_timeout_us / 4;
         }
@@ -171,11 +175,11 @@ impl MemberFlow {
     /// Returns the events of a group that must not time out.
     pub(super) fn extension_for(&self, group: GroupId) -> Extension {
         let long_jobs = self.report.long_jobs.iter().filter(|job| job.group == group).map(|job| job.end).collect();
-        Extension { long_jobs, covers_all: self.window.is_congested() }
+        Extension { long_jobs, covers_all: self.window.is_congested(), is_stopping: self.report.is_stopping }
     }
 }
 
-/// The time after which the next probe starts without a commit of the last one, unless that is a long job.
+/// The time after which the next probe starts without a commit of the last one.
 const PROBE_US_MAX: u64 = 10_000_000;
 /// The time by which the session outlasts the commit timeout. The groups first record which events have timed out.
 const STUCK_GRACE_US: u64 = 5_000_000;

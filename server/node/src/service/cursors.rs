@@ -268,7 +268,13 @@ fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
                 weight: *weight,
             };
             let long_jobs = report.long_jobs.iter().map(long_job).collect();
-            MemberReport { finished: Some(report.finished), long_jobs, ..MemberReport::new(report.session) }
+            let is_stopping = report.is_stopping;
+            MemberReport {
+                finished: Some(report.finished),
+                long_jobs,
+                is_stopping,
+                ..MemberReport::new(report.session)
+            }
         }
         None => MemberReport::new(origins.clone().map(|origin| origin.session).max()?),
     };
@@ -278,11 +284,11 @@ fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
 
 fn commit_error(failure: Failure) -> ApiError {
     match failure {
+        Failure::Unavailable(Unavailable::Halted(_)) | Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
         Failure::Unavailable(_) | Failure::Redirect(_) => {
             let message = format!("cannot commit the cursors of some streams: {failure}; repeat the commit");
             ApiError::new(Code::Unavailable, message)
         }
-        Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
     }
 }
 

@@ -5,7 +5,7 @@
 //! can lose them. It must not hide a stream, or let its name be taken again.
 //!
 //! New names keep appearing, so that some claims exist only on the nodes that are lost. One client reads every stream
-//! after each recovery, and at the end. The checks of `--classes` apply to the whole history, without any exception for
+//! after each rewind, and at the end. The checks of `--classes` apply to the whole history, without any exception for
 //! a recovery.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,7 @@ pub(in crate::cluster) struct StandardStreams {
     sim: ClassSim,
     /// The requests that wait for a node's reply, by their token in the cluster.
     submitted: BTreeMap<u64, SubmittedRequest>,
-    had_lost_nodes: bool,
+    was_rewinding: bool,
     /// The names that the auditing client has yet to read.
     unread_names: VecDeque<usize>,
     /// The name and the first sequence number of its current read.
@@ -81,7 +81,7 @@ impl Cluster {
         self.standard = Some(Box::new(StandardStreams {
             sim,
             submitted: BTreeMap::new(),
-            had_lost_nodes: false,
+            was_rewinding: false,
             unread_names: VecDeque::new(),
             reading: None,
             found_names: BTreeSet::new(),
@@ -142,10 +142,11 @@ impl StandardStreams {
     fn tick(&mut self, cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         self.sim.has_faults = cluster.has_faults;
         self.sim.has_load = cluster.has_faults;
-        if self.had_lost_nodes && !cluster.has_lost_nodes() {
+        let is_rewinding = cluster.has_lost_nodes() || !cluster.are_copies_settled();
+        if self.was_rewinding && !is_rewinding {
             self.begin_audit();
         }
-        self.had_lost_nodes = cluster.has_lost_nodes();
+        self.was_rewinding = is_rewinding;
         self.collect_replies(cluster);
         self.sim.run_for(cluster.now_us.saturating_sub(self.sim.now_us))?;
         self.continue_audit();
@@ -167,7 +168,8 @@ impl StandardStreams {
 
     fn submit_requests(&mut self, cluster: &mut Cluster) {
         let running = cluster.running_nodes();
-        if running.is_empty() {
+        // Old copies cannot know the later claims before their operator has chosen a history.
+        if running.is_empty() || !cluster.are_copies_settled() {
             return;
         }
         for request in std::mem::take(&mut self.sim.link().requests) {

@@ -36,6 +36,8 @@ struct Candidate {
     tenure: Tenure,
     member: MemberId,
     holds_count: u64,
+    /// True if its member only finishes its long jobs, and gets no turns.
+    is_stopping: bool,
     end: Option<TenureEnd>,
 }
 
@@ -57,6 +59,8 @@ pub(super) struct HoldStatus {
     pub(super) end_seq_num: u64,
     /// The time since which the holder has had uncommitted records without progress, in microseconds.
     pub(super) since_us: u64,
+    /// True if a long job of the holder is not committed.
+    pub(super) has_long_job: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -70,6 +74,8 @@ struct Hold {
     is_open: bool,
     /// The committed position, and the time at which a check first saw it. Deliveries and commits need no clock.
     checked: Option<(u64, u64)>,
+    /// The end of the holder's latest long job in the stream, or 0.
+    job_end: u64,
 }
 
 impl Assignment {
@@ -85,7 +91,13 @@ impl Assignment {
     /// Lets a member get streams. The others start to hand those over.
     pub(super) fn add(&mut self, member: MemberId) -> Tenure {
         self.last_tenure.0 += 1;
-        self.candidates.push(Candidate { tenure: self.last_tenure, member, holds_count: 0, end: None });
+        self.candidates.push(Candidate {
+            tenure: self.last_tenure,
+            member,
+            holds_count: 0,
+            is_stopping: false,
+            end: None,
+        });
         self.last_tenure
     }
 
@@ -95,6 +107,12 @@ impl Assignment {
             candidate.end = Some(end);
         }
         self.candidates.retain(Candidate::is_needed);
+    }
+
+    pub(super) fn set_stopping(&mut self, tenure: Tenure, is_stopping: bool) {
+        if let Some(candidate) = self.candidate_mut(tenure) {
+            candidate.is_stopping = is_stopping;
+        }
     }
 
     pub(super) fn holds_count(&self, tenure: Tenure) -> u64 {
@@ -122,9 +140,10 @@ impl Assignment {
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);
+        let is_stopping = || self.candidate(tenure).is_some_and(|candidate| candidate.is_stopping);
         match planted!(self.holds.get(&stream), StreamHasTwoMembers => None::<&Hold>) {
             // A member that has reconnected must receive its records again, or it could never commit them.
-            Some(hold) if hold.tenure == tenure => seq_num < hold.end_seq_num || is_assignee(),
+            Some(hold) if hold.tenure == tenure => (seq_num < hold.end_seq_num && !is_stopping()) || is_assignee(),
             Some(_) => false,
             None => is_assignee(),
         }
@@ -152,6 +171,7 @@ impl Assignment {
         if let Some(hold) = self.holds.get_mut(&stream.id).filter(|hold| hold.tenure == tenure) {
             hold.end_seq_num = hold.end_seq_num.max(if is_pending { end.seq_num } else { 0 });
             hold.checked = None;
+            hold.job_end = end.seq_num;
         }
     }
 
@@ -180,6 +200,7 @@ impl Assignment {
     pub(super) fn rewind(&mut self, stream: StreamId) {
         if let Some(hold) = self.holds.get_mut(&stream) {
             hold.end_seq_num = 0;
+            hold.job_end = 0;
             hold.checked = None;
         }
     }
@@ -208,7 +229,13 @@ impl Assignment {
         let since_us = unchanged.map_or(now_us, |(_, since_us)| since_us);
         hold.checked = (committed < hold.end_seq_num).then_some((committed, since_us));
         let (hold, holder) = self.hold_of(stream)?;
-        Some(HoldStatus { member: holder.member, tenure_end: holder.end, end_seq_num: hold.end_seq_num, since_us })
+        Some(HoldStatus {
+            member: holder.member,
+            tenure_end: holder.end,
+            end_seq_num: hold.end_seq_num,
+            since_us,
+            has_long_job: committed < hold.job_end,
+        })
     }
 
     /// Returns the hold on a stream, which is created for `tenure` if there is none.
@@ -216,7 +243,14 @@ impl Assignment {
         if !self.holds.contains_key(&stream) {
             self.candidate_mut(tenure).expect("only a candidate gets streams").holds_count += 1;
         }
-        self.holds.entry(stream).or_insert(Hold { tenure, end_seq_num: 0, generation, is_open: false, checked: None })
+        self.holds.entry(stream).or_insert(Hold {
+            tenure,
+            end_seq_num: 0,
+            generation,
+            is_open: false,
+            checked: None,
+            job_end: 0,
+        })
     }
 
     fn hold_of(&self, stream: StreamId) -> Option<(Hold, &Candidate)> {
@@ -225,7 +259,7 @@ impl Assignment {
     }
 
     fn assignee(&self, stream: StreamId) -> Option<&Candidate> {
-        self.candidates.iter().filter(|it| it.end.is_none()).max_by_key(|it| self.rank(it, stream))
+        self.candidates.iter().filter(|it| it.end.is_none() && !it.is_stopping).max_by_key(|it| self.rank(it, stream))
     }
 
     /// Returns a candidate's rendezvous hash for a stream. The hashes of different members are never equal.

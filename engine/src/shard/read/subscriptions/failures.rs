@@ -60,6 +60,8 @@ struct Failure {
     fence: Option<u64>,
     /// The end of the delay in microseconds, while the stream waits.
     retry_at_us: Option<u64>,
+    /// True if the record `seq_num` had not been trimmed when it failed.
+    was_retained: bool,
 }
 
 impl Failures {
@@ -115,12 +117,16 @@ impl Failures {
         planted!(fence.is_some_and(|fence| position.seq_num > fence), FailedRecordSkipped => false)
     }
 
-    /// Follows a commit, a seek or the deletion of a stream.
+    /// Follows a commit, a seek, a trim or the deletion of a stream.
     pub(super) fn review(&mut self, stream: &Stream) {
         let Some(mut failure) = self.take(stream.id) else { return };
         let position = stream.position_of(self.consumer).filter(|_| stream.lifecycle == Lifecycle::Active);
         if let Some(position) = position.filter(|position| !position.invalidates(failure.generation)) {
             failure.advance_to(position.seq_num);
+            if failure.was_retained && failure.seq_num < stream.first_seq_num() {
+                failure.was_retained = false;
+                failure.retry_at_us = None;
+            }
             self.put(stream.id, failure);
         }
     }
@@ -222,6 +228,7 @@ impl Failures {
         let new = || Failure { generation: position.generation, seq_num: position.seq_num, ..Failure::default() };
         let mut failure = self.take(stream.id).unwrap_or_else(new);
         change(&mut failure);
+        failure.was_retained = failure.seq_num >= stream.first_seq_num();
         self.put(stream.id, failure);
     }
 

@@ -6,6 +6,7 @@
 //! | has a session on a node that fails | after [`TurnPoll::IDLE_US_MAX`], unless it reconnects |
 //! | sends no heartbeat | once its *home* group has ended the session, after [`MEMBER_SILENCE_SECS_MAX`] |
 //! | announces that it leaves | at once, and without a failure |
+//! | reports that it is stopping | after [`LAST_COMMIT_US`], apart from those of its long jobs |
 //!
 //! Only the home group receives heartbeats, so an idle member costs one request for each, not one for each group.
 //!
@@ -81,6 +82,8 @@ struct Member {
     extended_us: u64,
     /// The time at which the member announced that it leaves.
     left_us: u64,
+    /// The time since which it only finishes its long jobs.
+    stopping_us: Option<u64>,
 }
 
 impl Members {
@@ -173,6 +176,8 @@ impl Members {
             earlier.end_poll(ConsumerReply::Detached, notices);
             interrupted = earlier.attachment.abandon_turns(&group.applied.streams, &mut self.shared.assignment);
             member.succeed(&earlier);
+            // A session that is still stopping repeats that with its first poll.
+            earlier.attachment.tenure.into_iter().for_each(|tenure| self.shared.assignment.set_stopping(tenure, false));
         }
         let has_tenure = member.attachment.tenure.is_some();
         self.by_id.insert(id, member);
@@ -243,8 +248,15 @@ impl Members {
         }
     }
 
-    /// Restarts the timeouts of some events of a member.
-    pub(super) fn extend(&mut self, now_us: u64, streams: &StreamTable, id: MemberId, extension: &Extension) {
+    /// Restarts the timeouts of some events of a member. If it is stopping, the others get its remaining streams.
+    pub(super) fn extend(
+        &mut self,
+        now_us: u64,
+        streams: &StreamTable,
+        id: MemberId,
+        extension: &Extension,
+        notices: &mut Notices,
+    ) {
         let Some(member) = self.by_id.get_mut(&id) else { return };
         let Some(tenure) = member.attachment.tenure else { return };
         if extension.covers_all {
@@ -254,6 +266,12 @@ impl Members {
             if let Some(stream) = streams.get(end.stream) {
                 self.shared.assignment.extend(tenure, self.consumer.id, stream, *end);
             }
+        }
+        if extension.is_stopping && member.stopping_us.is_none() {
+            member.stopping_us = Some(now_us);
+            member.attachment.recall_turns();
+            self.shared.assignment.set_stopping(tenure, true);
+            self.search_backlogs(notices);
         }
     }
 
@@ -423,7 +441,7 @@ impl Members {
             return;
         };
         let committed = stream.committed_by(self.consumer.id);
-        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us }) =
+        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us, has_long_job }) =
             self.shared.assignment.check(now_us, id, committed)
         else {
             return;
@@ -434,6 +452,8 @@ impl Members {
                 self.shared.failures.on_member_lost(now_us, stream, end_seq_num);
             }
             notices.woken.extend(self.offer(stream));
+        } else if !has_long_job && self.by_id.get(&member).is_some_and(|holder| holder.has_stopped(now_us)) {
+            self.rewind(stream, member, notices);
         } else if let Some(holder) = self.by_id.get(&member).filter(|holder| holder.is_overdue(now_us, since_us)) {
             // After a reconnection or a seek, the stream may still be waiting for its turn.
             if holder.attachment.has_delivered(stream) {
@@ -481,6 +501,7 @@ impl Member {
             heartbeat_us: now_us,
             extended_us: 0,
             left_us: 0,
+            stopping_us: None,
         }
     }
 
@@ -523,6 +544,11 @@ impl Member {
         self.attachment.poll.is_some() && now_us >= self.heartbeat_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
     }
 
+    /// Returns true if the member is stopping, and has had time to commit what it has finished.
+    fn has_stopped(&self, now_us: u64) -> bool {
+        self.stopping_us.is_some_and(|since_us| now_us >= since_us + LAST_COMMIT_US)
+    }
+
     /// Returns true if the commit timeout has passed for a stream without progress since `since_us`.
     fn is_overdue(&self, now_us: u64, since_us: u64) -> bool {
         now_us >= since_us.max(self.extended_us) + WAITING_US + u64::from(self.session.commit_timeout_s) * 1_000_000
@@ -540,6 +566,8 @@ impl Notices {
 const CLOSED_US_MAX: u64 = 1_000_000;
 /// The time for which a member may keep its session after it has announced that it leaves.
 const LEAVING_US_MAX: u64 = 10_000_000;
+/// The time in which a stopping member commits the events that it has finished.
+const LAST_COMMIT_US: u64 = 1_500_000;
 /// The time for which an event may wait behind others in its member's window. The commit timeout starts after it.
 const WAITING_US: u64 = 2_000_000;
 /// The pause between two checks of all holds. It grows with their number, which limits the share of the shard's time.

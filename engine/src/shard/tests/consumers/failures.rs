@@ -174,7 +174,7 @@ fn a_long_job_keeps_its_stream_during_a_handover_until_it_is_no_longer_extended(
     let (mut rig, _holder, joiner) = during_handover();
     let long_jobs = vec![StreamPosition::new(row(&rig, "s0").id, 2)];
     for _ in 0..4 {
-        let extension = Extension { long_jobs: long_jobs.clone(), covers_all: false };
+        let extension = Extension { long_jobs: long_jobs.clone(), ..Extension::default() };
         Waiting::start(&mut rig, TurnPoll { extension, ..poll_of(1, 1, &[]) });
         rig.advance_time(40_000);
     }
@@ -184,11 +184,37 @@ fn a_long_job_keeps_its_stream_during_a_handover_until_it_is_no_longer_extended(
 }
 
 #[test]
+fn a_stopping_member_keeps_only_the_streams_of_its_long_jobs_and_raises_no_attempt() {
+    let (mut rig, mut session) = delivered();
+    append(&mut rig, "waiting", 2);
+    session.receive_all(&mut rig);
+    let long_jobs = vec![StreamPosition::new(row(&rig, "s").id, 1)];
+    let extension = Extension { long_jobs, covers_all: false, is_stopping: true };
+    Waiting::start(&mut rig, TurnPoll { extension, ..poll_of(1, 2, &[]) });
+    let mut other = Session::join(&mut rig, 2);
+    other.wait_for_turn(&mut rig);
+    assert_eq!(other.receive_all(&mut rig), [(0..2, 1)]);
+    rig.advance_time(20_000);
+    assert!(other.receive_all(&mut rig).is_empty());
+    commit(&mut rig, "s", 1);
+    other.wait_for_turn(&mut rig);
+    assert_eq!(other.receive_all(&mut rig), [(1..5, 1)]);
+}
+
+#[test]
+fn a_trim_of_the_failed_record_ends_its_delay() {
+    let (mut rig, mut session) = delivered();
+    fail(&mut rig, 1, "s", 0..1, 9);
+    appended(rig.request(Op::Append(append_op("s", command("trim", &1u64.to_be_bytes())))));
+    assert!(session.receive(&mut rig).is_some());
+}
+
+#[test]
 fn a_leader_that_knows_no_holds_learns_those_of_long_jobs() {
     let mut rig = with_consumer();
     append(&mut rig, "s0", 2);
     [1, JOINER].into_iter().for_each(|member| drop(rig.request(attach(member))));
-    let extension = Extension { long_jobs: vec![StreamPosition::new(row(&rig, "s0").id, 1)], covers_all: false };
+    let extension = Extension { long_jobs: vec![StreamPosition::new(row(&rig, "s0").id, 1)], ..Extension::default() };
     Waiting::start(&mut rig, TurnPoll { extension, turns_max: 0, ..poll_of(1, 0, &[]) });
     let joiner = Waiting::start(&mut rig, poll_of(JOINER, 0, &[]));
     assert!(joiner.turns(&mut rig).is_empty());

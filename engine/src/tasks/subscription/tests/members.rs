@@ -137,6 +137,17 @@ fn the_next_probe_waits_for_the_commit_of_the_last_one() {
 }
 
 #[test]
+fn a_probe_that_is_a_long_job_delays_the_next_one_by_ten_seconds() {
+    let probe = |number| Turn { lane: Lane::Slow, retry: Retry { is_probe: true, ..Retry::default() }, ..turn(number) };
+    let mut member = Member::start(100, [probe(0), probe(1)]);
+    member.receive();
+    let job = LongJob { group: FIRST, end: StreamPosition::new(StreamId(0), 11), weight: 1 };
+    member.report(MemberReport { long_jobs: vec![job], ..finished(0) });
+    member.run_until(11);
+    assert_eq!(member.receive().len(), 1);
+}
+
+#[test]
 fn a_retry_covers_nothing_beyond_the_failed_event_even_if_that_is_trimmed() {
     let retry = Retry { failures_count: 1, single_below: Some(15), is_probe: false };
     let mut member = Member::start(1, [Turn { retry, ..turn(0) }]);

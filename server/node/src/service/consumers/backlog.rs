@@ -85,7 +85,8 @@ impl Ranking {
 
     fn add(&mut self, streams: Vec<StreamLag>) {
         self.streams.extend(streams);
-        self.streams.sort_by_key(|stream| Reverse((stream.failure.is_some(), stream.records_behind, stream.age_s)));
+        let rank = |stream: &StreamLag| Reverse((stream.failure.is_some(), stream.records_behind, stream.age_s));
+        self.streams.sort_by(|left, right| rank(left).cmp(&rank(right)).then_with(|| left.name.cmp(&right.name)));
         self.streams.truncate(self.limit as usize);
     }
 }
