@@ -203,6 +203,7 @@ def test_failing_stream_is_shown_first_with_the_command_that_skips_its_record(cl
     create_consumer(cli, basin)
     basin.create_stream(name="bad").append("poison")
     with Subscription(basin, consumer="indexer", member_name="pod-1") as member:
+        assert member.fail(member.next(), delay_ms=1).status == 200
         failure = {"cursor": member.next()["cursor"], "delay_ms": 3_600_000, "reason": "no\x1b[2Jgood"}
         assert commit(basin, [], "indexer", member_id=member.member_id, failures=[failure]).status == 200
         basin.create_stream(name="busy").append("a", "b", "c")
@@ -213,7 +214,7 @@ def test_failing_stream_is_shown_first_with_the_command_that_skips_its_record(cl
         for command in ("describe", "lag"):
             done = cli.run("consumer", command, name)
             shown = " ".join(done.stdout.decode().split())
-            assert re.search(r"REASON bad 0 1 pod-1 1 in \d+[hm] \d+[ms] reported no \[2Jgood", shown), shown
+            assert re.search(r"REASON bad 0 1 pod-1 2 in \d+[hm] \d+[ms] reported no \[2Jgood", shown), shown
             assert f"`millrace {skip}`" in done.stderr.decode()
         assert shown.index("bad") < shown.index("busy")
         cli.run(*skip.split(), "--yes")
