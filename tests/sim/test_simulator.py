@@ -75,6 +75,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--kafka --nodes 3 --tier --seeds 2..3 --minutes 1", marks=pytest.mark.full),
         *split_seeds("--kafka --restore --minutes 1", 2, 3, 4),
         "--kafka --restore --seed 103 --minutes 1",
+        # A page of aborted ranges was written after a compaction that the catalog lacks.
+        "--kafka --restore --seed 1798758750004 --minutes 1",
         "--list crates/sim/seeds.txt",
     ],
 )

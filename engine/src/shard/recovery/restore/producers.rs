@@ -145,14 +145,13 @@ impl RecentBatches {
         }
         let mut batches = self.0.remove(&stream.id).unwrap_or_default();
         batches.sort_by_key(|recent| recent.frame.first_seq_num);
-        let mut has_loss = false;
         for RecentBatch { frame, mut event, location } in batches {
             if !is_adopted(rows, &frame, location) {
                 continue;
             }
-            has_loss |= frame.first_seq_num > next;
-            if has_loss && let Some(ProducerEvent::Marker(written)) = &mut event {
-                // The marker may release a page of aborted ranges that is lost.
+            if let Some(ProducerEvent::Marker(written)) = &mut event {
+                // A page of aborted ranges may be lost. It may also lack ranges that the row still needs, because a
+                // trim or a compaction after the catalog had dropped them. The restored leader writes new pages.
                 written.index_change = None;
             }
             if let Some(producers) = stream.producers.as_mut().filter(|_| frame.first_seq_num > next) {
