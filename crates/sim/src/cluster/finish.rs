@@ -278,6 +278,8 @@ impl Cluster {
                     let number = record.position.seq_num;
                     if let Some(expected) = next.replace(number + 1).filter(|expected| *expected != number) {
                         gaps.push(expected..number);
+                        // A restore takes the token from the catalog, which can be older or newer than the records.
+                        current_token = None;
                         let skips = &self.streams[stream].skips;
                         if !skips.explain(&gaps, SKIPPED_COUNT.into()) {
                             return Err(violation!("s{stream} has the gaps {gaps:?}, but its rewinds allow {skips:?}"));

@@ -34,7 +34,8 @@ pub(crate) struct PartitionHistory {
     /// The highest trim point that any client requested.
     trimmed: u64,
     known_ends: Marks<u64>,
-    /// The entries of `placed` that a rewind may have lost. No other record may get their offsets.
+    /// The offsets that a rewind may have lost, each with the number of records that were sent before that rewind. No
+    /// later record may get them. An earlier one may, because a survivor keeps entries that a new leader had replaced.
     retired: BTreeMap<u64, usize>,
     pub(crate) acks_count: u64,
     pub(crate) repeated_acks_count: u64,
@@ -242,7 +243,7 @@ impl PartitionHistory {
             // The partition may start at 0 in a new stream.
             self.retired.clear();
         } else if rewind.skips {
-            self.retired.extend(forgotten);
+            self.retired.extend(forgotten.into_keys().map(|offset| (offset, self.records.len())));
         }
     }
 
@@ -316,8 +317,8 @@ impl PartitionHistory {
 
     fn place(&mut self, number: usize, offset: u64) -> Result<(), ScenarioViolation> {
         let name = &self.target.stream;
-        if let Some(other) = self.retired.get(&offset).filter(|other| **other != number) {
-            return Err(violation!("a rewind reissues offset {offset} of {name}: record {number} replaces {other}"));
+        if self.retired.get(&offset).is_some_and(|earlier_count| number >= *earlier_count) {
+            return Err(violation!("a rewind reissues offset {offset} of {name} to record {number}"));
         }
         if let Some(first) = self.records[number].offset.replace(offset).filter(|first| *first != offset) {
             return Err(violation!("record {number} of {name} has both offset {first} and offset {offset}"));
