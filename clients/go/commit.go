@@ -96,7 +96,7 @@ func (s *Subscription) send(ctx context.Context, request *millracepb.CommitReque
 	return err
 }
 
-// leave commits, tells the server that the member stops on purpose, and then ends the session.
+// leave commits, reports that the member stops on purpose, and then ends the session.
 func (s *Subscription) leave(ctx context.Context) error {
 	s.update(func(m *member) {
 		m.hasLeft = true

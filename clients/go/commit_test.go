@@ -10,7 +10,7 @@ import (
 	"millrace.dev/clients/go/millracepb"
 )
 
-// unstarted returns a subscription that has no session, and commits only when it is told to.
+// unstarted returns a subscription that has no session, and commits only on request.
 func unstarted(client *Client) *Subscription {
 	return client.newSubscription(&millracepb.SubscribeRequest{}, SubscribeOptions{})
 }

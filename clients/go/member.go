@@ -46,8 +46,8 @@ type member struct {
 	queuedWeight uint64
 	queuedBytes  int
 	// The last event that next has returned, until it is finished.
-	lent delivery
-	jobs map[*job]struct{}
+	returned delivery
+	jobs     map[*job]struct{}
 
 	outcomes    outcomes
 	isCommitDue bool
@@ -158,13 +158,13 @@ func (m *member) canStart() bool { return len(m.ready) > 0 && len(m.jobs) < m.co
 
 // next finishes the event that it has returned last, and returns the oldest queued one.
 func (m *member) next() (Event, bool) {
-	m.finishLent(m.lent)
+	m.finishReturned(m.returned)
 	if !m.canStart() {
 		return Event{}, false
 	}
 	stream := m.ready[0]
 	event := m.startFirst(stream)
-	m.lent = event.delivery
+	m.returned = event.delivery
 	m.refresh(stream)
 	return event, true
 }
@@ -172,7 +172,7 @@ func (m *member) next() (Event, bool) {
 // ack records that an event and the earlier ones of its stream are processed, unless one of them has failed.
 func (m *member) ack(event Event) {
 	acked := event.delivery
-	m.finishLent(acked)
+	m.finishReturned(acked)
 	if !event.hasCursor() || acked.chain.hasFailedBy(acked.order) {
 		return
 	}
@@ -187,7 +187,7 @@ func (m *member) ack(event Event) {
 // fail records that an event has failed, unless it was acknowledged, and drops the rest of its chain.
 func (m *member) fail(event Event, cause error) {
 	failed := event.delivery
-	m.finishLent(failed)
+	m.finishReturned(failed)
 	if !event.hasCursor() || failed.chain.hasFailedBy(failed.order) || failed.order <= failed.chain.lastAcked {
 		return
 	}
@@ -379,10 +379,10 @@ func (m *member) refresh(stream *memberStream) {
 // finish frees an event's room in the window. It must be called once for each event.
 func (m *member) finish(event delivery) { m.session.finished += m.sessionWeight(event) }
 
-func (m *member) finishLent(event delivery) {
-	if event.order == m.lent.order {
-		m.finish(m.lent)
-		m.lent = delivery{}
+func (m *member) finishReturned(event delivery) {
+	if event.order == m.returned.order {
+		m.finish(m.returned)
+		m.returned = delivery{}
 	}
 }
 

@@ -63,7 +63,7 @@ pub enum SubscriptionSource {
 /// The reason why a session has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SubscriptionEnd {
-    /// A group has ended the session of a member.
+    /// The session of a member has expired.
     Expired(Expiry),
     /// The member has reported more finished work than its session has sent.
     FalseReport {
@@ -110,7 +110,7 @@ pub struct TurnRead {
 pub struct SessionEvent {
     /// Its content.
     pub event: Event,
-    /// For a member: what the event tells it, and what the event's cursor must bring back.
+    /// For a member: the fields that the event carries, and those that its cursor must bring back.
     pub delivery: Option<(Delivery, EventOrigin)>,
 }
 
@@ -461,7 +461,7 @@ impl Subscription {
         }
     }
 
-    /// Tells a group which of the member's events must not time out.
+    /// Sends a group the member's events that must not time out.
     fn extend(&mut self, now_us: u64, group: GroupId) {
         if let Some((flow, attachment)) = self.flow.as_ref().zip(self.groups.get_mut(&group)) {
             self.wakeups.extend(attachment.extend(flow.extension_for(group)).then_some((now_us, group)));

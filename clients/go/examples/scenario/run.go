@@ -29,7 +29,7 @@ var (
 	commandPattern = regexp.MustCompile(`^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$`)
 )
 
-// A command is a record that tells the handler what to do. docs/contributors/client-rules.md lists them.
+// A command is a record that controls the handler. docs/contributors/client-rules.md lists them.
 type command struct {
 	word            string
 	number, delayMs int

@@ -91,7 +91,7 @@ impl Committer {
         invalid.map_or(Ok(()), Err)
     }
 
-    /// Tells the server that the member stops on purpose. If that fails, the server only raises some attempts.
+    /// Reports that the member stops on purpose. If that fails, the server only raises some attempts.
     pub(super) async fn leave(&self) {
         let _ = timeout(LEAVE_TIME_MAX, self.report(true)).await;
     }

@@ -69,7 +69,7 @@ impl Event {
     }
 }
 
-/// What a member needs to finish, commit or fail one event.
+/// The data that a member needs to finish, commit or fail one event.
 #[derive(Debug, Clone)]
 pub(super) struct Receipt {
     pub(super) stream_id: u64,

@@ -138,7 +138,7 @@ impl Member {
         None
     }
 
-    /// Finishes the application's latest event, because it asks for the next one.
+    /// Finishes the application's latest event, because it requests the next one.
     pub(super) fn finish_current(&mut self) {
         if let Some(receipt) = self.current.take() {
             self.finish(&receipt);

@@ -24,7 +24,7 @@ pub(super) fn heartbeat(member_id: &str, session_id: u64) -> Heartbeat {
     Heartbeat { member_id: member_id.to_owned(), session_id }
 }
 
-/// Returns a batch whose weight is its number of records, and which asks for a report after 10.
+/// Returns a batch whose weight is its number of records, and which requests a report after 10.
 pub(super) fn batch(stream_id: u64, seq_nums: Range<u64>) -> SubscribeResponse {
     let end_seq_num = seq_nums.end;
     let records: Vec<_> = seq_nums.map(|seq_num| SequencedRecord { seq_num, ..SequencedRecord::default() }).collect();

@@ -172,7 +172,7 @@ impl SessionAttachment {
         matches!(self.phase, Phase::Attached | Phase::Unused)
     }
 
-    /// Returns true if the group's leader has the session, and answers it.
+    /// Returns true if the group's leader has the session, and replies to it.
     pub(super) fn is_reachable(&self) -> bool {
         self.phase == Phase::Attached && self.failures.is_none()
     }
@@ -417,7 +417,7 @@ impl SessionAttachment {
         }
     }
 
-    /// Records that the group has answered a poll.
+    /// Records that the group has replied to a poll.
     fn confirm(&mut self, request: RequestId) {
         self.failures = None;
         while self.confirmed_count < request.reports_count {

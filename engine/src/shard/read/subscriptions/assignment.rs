@@ -101,7 +101,7 @@ impl Assignment {
         self.last_tenure
     }
 
-    /// Ends a tenure. Nobody gets the streams that it holds until the caller has released them.
+    /// Ends a tenure. No member gets the streams that it holds until the caller has released them.
     pub(super) fn end(&mut self, tenure: Tenure, end: TenureEnd) {
         if let Some(candidate) = self.candidate_mut(tenure) {
             candidate.end = Some(end);
@@ -158,7 +158,7 @@ impl Assignment {
         self.hold_for(tenure, stream, generation).is_open = true;
     }
 
-    /// Restarts the timeout of a long job. If nobody holds its stream, as after an election, its member does.
+    /// Restarts the timeout of a long job. If its stream has no holder, as after an election, its member holds it.
     pub(super) fn extend(&mut self, tenure: Tenure, consumer: ConsumerId, stream: &Stream, end: StreamPosition) {
         let is_pending = stream.position_of(consumer).is_some_and(|position| {
             position.seq_num < end.seq_num

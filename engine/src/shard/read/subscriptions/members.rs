@@ -359,7 +359,7 @@ impl Members {
     pub(super) fn serve(&mut self, group: &Group, now_us: u64, id: MemberId, notices: &mut Notices) -> usize {
         let Some(member) = self.by_id.get_mut(&id) else { return 0 };
         if let Some(notice) = member.attachment.unseen_notice().cloned() {
-            member.answer_poll(now_us, ConsumerReply::Notice(notice), notices);
+            member.reply_to_poll(now_us, ConsumerReply::Notice(notice), notices);
             return 0;
         } else if !self.has_started {
             return 0;
@@ -369,7 +369,7 @@ impl Members {
             // The search continues in a later step if it has reached its limit.
             notices.woken.extend(member.wake().then_some(id));
         } else {
-            member.answer_poll(now_us, ConsumerReply::Turns(turns), notices);
+            member.reply_to_poll(now_us, ConsumerReply::Turns(turns), notices);
         }
         visited_count
     }
@@ -525,7 +525,7 @@ impl Member {
     }
 
     /// Replies to the waiting poll. The session must send the next one soon.
-    fn answer_poll(&mut self, now_us: u64, reply: ConsumerReply, notices: &mut Notices) {
+    fn reply_to_poll(&mut self, now_us: u64, reply: ConsumerReply, notices: &mut Notices) {
         self.end_poll(reply, notices);
         self.gone_at_us = now_us + TurnPoll::IDLE_US_MAX;
     }

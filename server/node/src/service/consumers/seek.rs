@@ -117,7 +117,7 @@ struct SeekRun<'a> {
     progress: Progress,
 }
 
-/// What the concurrent requests of one seek share.
+/// The state that the concurrent requests of one seek share.
 #[derive(Default)]
 struct Progress {
     claim: Cell<u64>,
