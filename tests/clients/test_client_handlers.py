@@ -165,8 +165,8 @@ def test_stopping_member_keeps_only_the_stream_of_its_long_job(start, basin):
     first.process.send_signal(signal.SIGTERM)
     second = start()
     wait_for_count(second, "record", len(names))
-    assert sorted(lines_of(second, "start")) == [(name, 0, 1) for name in names]
-    assert lines_of(first, "start") == [(long, 0, 1)]
+    assert sorted(lines_of(second, "record")) == [(name, 0, 1) for name in names]
+    assert lines_of(first, "start") == [(long, 0, 1)] and lines_of(second, "start") == []
     first.process.kill()
 
 
