@@ -81,7 +81,7 @@ fn report_is_due_when_finished_has_grown_by_the_latest_report_after() {
     member.finish_current();
     assert!(member.is_report_due());
     let message = member.take_report().unwrap().message;
-    assert_eq!(message.report, Some(MemberReport { session_id: 1, finished: 10, long_jobs: Vec::new() }));
+    assert_eq!(message.report, Some(MemberReport { session_id: 1, finished: 10, ..Default::default() }));
     assert!(!member.is_report_due());
     deliver(&mut member, with_delivery(batch(1, 10..11), |delivery| delivery.report_after = 1));
     member.finish_current();
