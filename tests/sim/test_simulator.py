@@ -98,7 +98,7 @@ def test_standard_streams_survive_recoveries():
 @pytest.mark.full
 def test_a_group_recovers_although_its_order_becomes_void():
     """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
-    assert re.search(r"^[1-9]\d* orders for a recovery were repeated", simulate("--swarm --seed 73 --minutes 1"), re.M)
+    assert re.search(r"^[1-9]\d* orders for a recovery were repeated", simulate("--swarm --seed 11 --minutes 1"), re.M)
 
 
 @pytest.mark.full
