@@ -78,6 +78,16 @@ def test_stream_keeps_its_cipher_when_the_basin_changes(encrypted_stream, cipher
     assert bodies(plaintext_stream.read(seq_num=0)) == ["open", "still open"]
 
 
+@pytest.mark.millrace_only
+def test_key_of_a_writer_is_refused_if_the_stream_has_no_cipher(stream):
+    stream_id = stream.send("POST", "/locate").json()["stream_id"]
+    writer = {"id": "1", "batch_num": 0, "known_tail": 0}
+    body = {"records": [{"body": SECRET}], "stream_id": stream_id, "writer": writer}
+    error = stream.send("POST", "/records", body, headers=with_key()).json()
+    assert error["code"] == "bad_header" and "no cipher" in error["message"]
+    assert stream.tail()["seq_num"] == 0
+
+
 @pytest.mark.parametrize("wire", ["application/json", "application/protobuf"])
 def test_encrypted_records_round_trip(encrypted_stream, wire):
     records = [

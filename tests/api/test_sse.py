@@ -3,7 +3,10 @@
 import json
 import threading
 
+import pytest
+
 import raw_http
+from millrace_process import wait_until
 
 
 class Events(raw_http.Conversation):
@@ -128,3 +131,40 @@ def test_deleting_a_followed_stream_ends_with_an_error_event_and_no_done(stream)
         assert event[0] == ("event", "error")
         assert json.loads(event[1][1])["code"] in ("stream_deletion_pending", "stream_not_found", "unavailable")
         assert events.read_event() is None
+
+
+@pytest.mark.millrace_only
+@pytest.mark.parametrize("is_subscription", [False, True])
+def test_keepalive_comments_fill_the_gaps_between_events(stream, is_subscription):
+    path = f"/subscription?prefix={stream.name}&" if is_subscription else f"{stream.path}/records?"
+    with Events(stream.target, 30) as events:
+        events.text = ""
+        headers = {"s2-basin": stream.basin.name, "accept": "text/event-stream"}
+        events.send_head("GET", f"/v1{path}keepalive_ms=100", headers)
+        assert events.read_head() == 200
+        for expected in (("", ""), ("event", "batch"), ("", ""), ("", "")):
+            while (first_field := events.read_event()[0]) != expected:
+                assert first_field in [("", ""), ("event", "ping"), ("event", "batch")]
+            if stream.tail()["seq_num"] == 0:
+                stream.append("record")
+
+
+@pytest.mark.millrace_only
+@pytest.mark.parametrize("keepalive_ms", [0, 99, 60_001, "soon"])
+def test_keepalive_interval_has_limits(stream, keepalive_ms):
+    assert stream.read(keepalive_ms=keepalive_ms).json()["code"] == "bad_query"
+
+
+@pytest.mark.millrace_only
+def test_read_with_a_stream_id_does_not_continue_in_a_later_stream(stream):
+    stream.append("old")
+    with Events.open(stream, seq_num=0) as events:
+        assert events.read_head() == 200
+        stream_id = events.headers["millrace-stream-id"]
+    assert stream_id == stream.send("POST", "/locate").json()["stream_id"]
+    assert stream.read(seq_num=0, stream_id=stream_id).headers["millrace-stream-id"] == stream_id
+    assert stream.send("DELETE").status == 202
+    wait_until(lambda: stream.basin.send("POST", "/streams", {"stream": stream.name}).status == 201)
+    stream.append("new")
+    with Events.open(stream, seq_num=0, stream_id=stream_id) as events:
+        assert events.read_head() == 404

@@ -23,6 +23,7 @@ pub mod proto;
 pub mod query;
 pub mod rate_limit;
 pub mod restore;
+pub mod resume;
 pub mod s2s;
 pub mod schema;
 pub mod sse;

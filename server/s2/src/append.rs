@@ -79,7 +79,7 @@ impl<'a> AppendRequestOptions<'a> {
     /// Refuses or reports a key for a stream without a cipher, whose client expects an encryption that does not happen.
     ///
     /// # Errors
-    /// 400 `bad_header`, only for gRPC.
+    /// 400 `bad_header`, only for gRPC or with a writer.
     fn check_key_is_used(
         &self,
         worker: &Worker,

@@ -8,6 +8,7 @@ mod compression;
 pub mod dispatch;
 pub mod grpc;
 pub mod http;
+mod keepalive;
 mod limits;
 pub mod operation;
 mod read;

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use api::ApiError;
+use api::proto::public_stream_id;
 use api::query::{self, ReadQuery};
 use engine::call;
 use engine::event::{BasinInfo, Follow, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Target};
@@ -50,6 +51,12 @@ impl OpenedRead {
     /// Returns the stream, with its ID and the group that holds its records.
     pub(crate) const fn target(&self) -> &Target {
         &self.first.target
+    }
+
+    /// Returns the ID by which clients know the stream.
+    pub(crate) fn public_stream_id(&self) -> u64 {
+        let target = self.target();
+        public_stream_id(target.group, target.stream_id.expect("an opened read has the ID of its stream"))
     }
 }
 

@@ -15,6 +15,7 @@ use node::offload::{JobQueue, offload_if};
 
 use crate::append::session::AppendSession;
 use crate::compression::{is_slow_to_compress, with_compressor};
+use crate::keepalive::Keepalive;
 use crate::read::session::ReadSession;
 use crate::subscription::SubscriptionSession;
 
@@ -25,6 +26,7 @@ pub struct ResponseBody {
     open_request: Option<OpenRequest>,
     /// The memory charge for a complete body.
     charge: Option<Charge>,
+    keepalive: Option<Box<Keepalive>>,
 }
 
 /// The content of a response body.
@@ -47,7 +49,12 @@ impl ResponseBody {
     /// Creates a body with this content.
     #[must_use]
     pub(crate) const fn new(content: ResponseContent) -> Self {
-        Self { content, open_request: None, charge: None }
+        Self { content, open_request: None, charge: None, keepalive: None }
+    }
+
+    /// Fills the gaps of a session of server-sent events with comments.
+    pub(crate) fn set_keepalive(&mut self, keepalive: Keepalive) {
+        self.keepalive = Some(Box::new(keepalive));
     }
 
     /// Holds `charge` until the bytes are sent. The bytes count as waiting for the client from now on.
@@ -116,7 +123,7 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<ResponseChunk>, Infallible>>> {
-        let Self { content, charge, .. } = &mut *self;
+        let Self { content, charge, keepalive, .. } = &mut *self;
         let polled = match content {
             ResponseContent::Empty => Poll::Ready(None),
             ResponseContent::Full(bytes) => {
@@ -129,6 +136,10 @@ impl Body for ResponseBody {
             ResponseContent::Read(session) => session.poll_chunk(cx),
             ResponseContent::Subscription(session) => session.poll_chunk(cx),
             ResponseContent::Framed(body) => return body.as_mut().poll_frame(cx),
+        };
+        let polled = match keepalive {
+            Some(keepalive) => keepalive.fill_gap(polled, cx),
+            None => polled,
         };
         polled.map(|polled| polled.map(|chunk| Ok(Frame::data(chunk))))
     }

@@ -4,13 +4,14 @@ use std::rc::Rc;
 
 use api::negotiate::{self, ReadKind};
 use api::query::ReadQuery;
+use api::resume::ResumeQuery;
 use api::s2s::Flags;
 use api::sse::EventId;
 use api::{ApiError, json};
 use bytes::{Bytes, BytesMut};
-use engine::event::{BasinInfo, ReadBatch};
-use http::StatusCode;
+use engine::event::{BasinInfo, ReadBatch, Target};
 use http::request::Parts;
+use http::{HeaderName, StatusCode};
 use model::stored::tail_field;
 use model::{Position, StreamName};
 use node::auth::Access;
@@ -24,10 +25,13 @@ use telemetry::metrics::routes::{READ_ROW, READ_SESSION_ROW};
 
 use super::append::S2_FORMAT;
 use crate::compression::INLINE_JSON_BYTES_MAX;
+use crate::keepalive::Keepalive;
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::response::{self, HttpResponse, header};
 use crate::response_body::ResponseContent;
+
+const STREAM_ID: HeaderName = HeaderName::from_static("millrace-stream-id");
 
 /// Handles GET `/streams/{stream}/records/tail`.
 ///
@@ -58,17 +62,21 @@ pub(crate) async fn read(
     let caller = Caller { services: &worker.services, access };
     // Parsed lazily, because `s2-format` applies only to JSON.
     let format = || negotiate::format(header(headers, &S2_FORMAT));
-    let query = ReadQuery::parse(parts.uri.query().unwrap_or_default())?;
+    let query_string = parts.uri.query().unwrap_or_default();
+    let query = ReadQuery::parse(query_string)?;
+    let resume = ResumeQuery::parse(query_string)?;
     let kind = negotiate::read_kind(header(headers, http::header::CONTENT_TYPE), header(headers, http::header::ACCEPT));
     let budget_client = connection.budget_client_for(access, Some(basin.id));
     let (wire, content_type, query) = match kind {
         ReadKind::Unary(wire) => {
             let format = format()?;
-            let target = worker.services.router.target(basin, stream);
+            let target = find_target(caller, basin, stream, resume.stream_id).await?;
             let opened =
                 open_read(caller, headers, basin, target, query.unary(), &budget_client, MemoryCategory::Reads).await?;
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::READ_UNARY, 1);
-            let response = unary_response(caller, opened, wire, format).await?;
+            let stream_id = opened.public_stream_id();
+            let mut response = unary_response(caller, opened, wire, format).await?;
+            response.headers_mut().insert(STREAM_ID, stream_id.into());
             // Check the token again, because the read may have waited for up to a minute.
             access.check()?;
             return Ok((READ_ROW, response));
@@ -86,10 +94,29 @@ pub(crate) async fn read(
     };
     let slot = worker.sessions.register(&worker.connections, connection, access)?;
     let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &stream)?);
-    let target = worker.services.router.target(basin, stream);
+    let target = find_target(caller, basin, stream, resume.stream_id).await?;
     let opened = open_read(caller, headers, basin, target, query, &budget_client, MemoryCategory::Sessions).await?;
+    let stream_id = opened.public_stream_id();
+    let keepalive = resume.keepalive.filter(|_| matches!(wire, ReadWire::Sse(..)));
     let session = start_session(worker, access, connection, basin, slot, opened, wire);
-    Ok((READ_SESSION_ROW, response::streaming(content_type, ResponseContent::Read(Box::new(session)))))
+    let mut response = response::streaming(content_type, ResponseContent::Read(Box::new(session)));
+    response.headers_mut().insert(STREAM_ID, stream_id.into());
+    if let Some(interval) = keepalive {
+        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client));
+    }
+    Ok((READ_SESSION_ROW, response))
+}
+
+/// Returns the address of a stream, which must have the public ID `stream_id` if that is given.
+async fn find_target(
+    caller: Caller<'_>,
+    basin: &BasinInfo,
+    stream: StreamName,
+    stream_id: Option<u64>,
+) -> Result<Target, ApiError> {
+    let target = caller.services.router.target(basin, stream);
+    let Some(stream_id) = stream_id else { return Ok(target) };
+    Ok(caller.shard_client().resolve_id(target, stream_id).await?.target)
 }
 
 async fn unary_response(

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use api::ApiError;
 use api::negotiate::{self, ReadKind};
+use api::resume::ResumeQuery;
 use api::subscription::{Commit, SubscribeQuery};
 use engine::event::BasinInfo;
 use http::StatusCode;
@@ -15,6 +16,7 @@ use node::worker::Worker;
 
 use super::append::S2_FORMAT;
 use super::control::ControlRequest;
+use crate::keepalive::Keepalive;
 use crate::response::{self, HttpResponse, header};
 use crate::response_body::ResponseContent;
 use crate::route::decode_segment;
@@ -32,18 +34,26 @@ pub(crate) async fn subscribe(
     access: &Access,
 ) -> Result<HttpResponse, ApiError> {
     let headers = &parts.headers;
-    let query = SubscribeQuery::parse(parts.uri.query().unwrap_or_default())?;
-    let (wire, content_type) = match negotiate::read_kind(header(headers, CONTENT_TYPE), header(headers, ACCEPT)) {
-        ReadKind::S2s => {
-            let compression = negotiate::session_compression(response::requested_encodings(headers));
-            (SubscriptionWire::S2s(compression), "s2s/proto")
-        }
-        ReadKind::Sse | ReadKind::Unary(_) => {
-            (SubscriptionWire::Sse(negotiate::format(header(headers, &S2_FORMAT))?), "text/event-stream")
-        }
-    };
+    let query_string = parts.uri.query().unwrap_or_default();
+    let query = SubscribeQuery::parse(query_string)?;
+    let (wire, content_type, keepalive) =
+        match negotiate::read_kind(header(headers, CONTENT_TYPE), header(headers, ACCEPT)) {
+            ReadKind::S2s => {
+                let compression = negotiate::session_compression(response::requested_encodings(headers));
+                (SubscriptionWire::S2s(compression), "s2s/proto", None)
+            }
+            ReadKind::Sse | ReadKind::Unary(_) => {
+                let wire = SubscriptionWire::Sse(negotiate::format(header(headers, &S2_FORMAT))?);
+                (wire, "text/event-stream", ResumeQuery::parse(query_string)?.keepalive)
+            }
+        };
     let session = subscription::open(worker, connection, access, headers, basin, query, wire).await?;
-    Ok(response::streaming(content_type, ResponseContent::Subscription(Box::new(session))))
+    let mut response = response::streaming(content_type, ResponseContent::Subscription(Box::new(session)));
+    if let Some(interval) = keepalive {
+        let budget_client = connection.budget_client_for(access, Some(basin.id));
+        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client));
+    }
+    Ok(response)
 }
 
 impl ControlRequest<'_> {

@@ -92,7 +92,7 @@ impl OperationSpec {
 
     /// Sets the query parameters, and adds the `bad_query` error.
     pub(super) fn query(mut self, parameters: Vec<Parameter>) -> Self {
-        self.query = parameters;
+        self.query.extend(parameters);
         self.errors(&[Code::BadQuery])
     }
 

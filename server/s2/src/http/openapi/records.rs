@@ -5,6 +5,7 @@ use api::Code::{
     StreamDeletionPending, StreamNotFound, TransactionConflict,
 };
 use api::query::ReadQuery;
+use api::resume::ResumeQuery;
 use api::schema::{self, Parameter, reference};
 use http::Method;
 use node::service::encryption;
@@ -113,6 +114,9 @@ pub(super) fn read() -> OperationSpec {
      instead. A unary response contains the available records up to the limits; with `wait`, it waits for at \
      least one record. Events and sessions continue until a limit is reached, and follow the stream \
      indefinitely if there is none.";
+    let mut headers = streaming_headers();
+    headers["millrace-stream-id"] =
+        json!({ "description": "The stream's ID. Not part of the S2 API.", "schema": { "type": "string" } });
     let batch = json!({
         "description": "The records, or the session is open.",
         "content": {
@@ -123,7 +127,7 @@ pub(super) fn read() -> OperationSpec {
              15 seconds." } },
             "s2s/proto": opaque("Frames, each with an `s2.v1.ReadBatch`. After a failure, the last frame has the status and error."),
         },
-        "headers": streaming_headers(),
+        "headers": headers,
     });
     let unwritten = json!({
         "description": "The start position is at or beyond the tail, and the read may not wait. The body has no `code`.",
@@ -133,6 +137,7 @@ pub(super) fn read() -> OperationSpec {
      already delivered count towards the limits.";
     record_operation("read", "Read records", description)
         .query(ReadQuery::parameters())
+        .query(vec![ResumeQuery::stream_id_parameter(), ResumeQuery::keepalive_parameter()])
         .header(format())
         .header(encryption_key())
         .header(stream_config())

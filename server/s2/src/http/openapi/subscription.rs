@@ -3,6 +3,7 @@
 use api::Code::{
     BadPath, BasinDeletionPending, ConsumerNotFound, Invalid, MemberNotFound, Other, SessionExpired, Unavailable,
 };
+use api::resume::ResumeQuery;
 use api::schema::reference;
 use api::subscription::SubscribeQuery;
 use serde_json::json;
@@ -34,6 +35,7 @@ pub(super) fn subscribe() -> OperationSpec {
     OperationSpec::new(SUBSCRIPTIONS, "subscribe", "Follow all streams under a prefix", description)
         .in_basin()
         .query(SubscribeQuery::parameters())
+        .query(vec![ResumeQuery::keepalive_parameter()])
         .header(format())
         .header(encryption_key())
         .raw_response(200, session)

@@ -1,0 +1,62 @@
+//! Keepalive comments in server-sent events.
+//!
+//! A frozen node closes no connection, and HTTP/1.1 has no ping. A client that wants to leave such a node quickly
+//! requests a comment at short intervals. Comments need no shard, so they continue while a read waits for the bucket.
+
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
+use node::memory::{BudgetClient, MemoryCategory};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+const COMMENT: Bytes = Bytes::from_static(b":\n\n");
+
+/// Limits the time between two chunks of a response.
+pub(crate) struct Keepalive {
+    interval: Duration,
+    due_at: Instant,
+    /// Fires at or before `due_at`. It is reset when it fires, and not for every chunk.
+    timer: Pin<Box<Sleep>>,
+    budget_client: Rc<BudgetClient>,
+}
+
+impl Keepalive {
+    pub(crate) fn new(interval: Duration, budget_client: Rc<BudgetClient>) -> Self {
+        let due_at = Instant::now() + interval;
+        Self { interval, due_at, timer: Box::pin(sleep_until(due_at)), budget_client }
+    }
+
+    /// Returns `polled`, or a comment if the session has been pending for the whole interval.
+    ///
+    /// A session is pending only between events, so a comment never splits one.
+    pub(crate) fn fill_gap(
+        &mut self,
+        polled: Poll<Option<ResponseChunk>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<ResponseChunk>> {
+        let chunk = match polled {
+            Poll::Ready(chunk) => chunk,
+            Poll::Pending => {
+                ready!(self.poll_due(cx));
+                let charge = self.budget_client.force_charge(MemoryCategory::Responses, CHUNK_OVERHEAD_BYTES);
+                Some(ResponseChunk::new(COMMENT, charge))
+            }
+        };
+        self.due_at = Instant::now() + self.interval;
+        Poll::Ready(chunk)
+    }
+
+    fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(self.timer.as_mut().poll(cx));
+            if self.timer.deadline() >= self.due_at {
+                return Poll::Ready(());
+            }
+            self.timer.as_mut().reset(self.due_at);
+        }
+    }
+}
