@@ -1,0 +1,169 @@
+"""Connects the client to standard input and output, for the fault tests that all of Millrace's clients share."""
+
+import argparse
+import asyncio
+import contextlib
+import logging
+import os
+import pathlib
+import re
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any
+
+import millrace
+
+COMMAND = re.compile(r"(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?")
+"""A record that controls the handler. docs/contributors/client-rules.md lists them."""
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("mode", choices=["produce", "append", "read", "subscribe", "run"])
+    for name in ("endpoints", "basin", "stream", "consumer", "token", "ca", "key", "name"):
+        parser.add_argument(f"--{name}")
+    parser.add_argument("--token-file", type=pathlib.Path)
+    parser.add_argument("--no-routing", action="store_true", help="ignored, because this client never routes")
+    parser.add_argument("--commit-timeout-secs", type=int)
+    numbers = {"retry-secs": 30, "silence-ms": 1000, "concurrency": 1, "record-ms": 0, "job-secs": 3600}
+    for name, default in numbers.items():
+        parser.add_argument(f"--{name}", type=int, default=default)
+    return parser.parse_args()
+
+
+def say(*words: object) -> None:
+    print(" ".join(map(str, words)), flush=True)
+
+
+async def input_lines() -> AsyncIterator[str]:
+    reader = asyncio.StreamReader(limit=4 << 20)
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
+    async for line in reader:
+        yield line.decode().removesuffix("\n")
+
+
+async def until_input_ends(work: Coroutine[Any, Any, None]) -> None:
+    """Cancels `work` when the input ends or SIGTERM arrives."""
+    task = asyncio.create_task(work)
+
+    async def watch_input() -> None:
+        async for _ in input_lines():
+            pass
+        task.cancel()
+
+    watcher = asyncio.create_task(watch_input())
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await task
+    watcher.cancel()
+
+
+async def produce(stream: millrace.Stream) -> None:
+    sent: asyncio.Queue[tuple[str, millrace.Ticket] | None] = asyncio.Queue()
+
+    async def send_lines() -> None:
+        try:
+            async with stream.producer() as producer:
+                async for line in input_lines():
+                    sent.put_nowait((line, await producer.send(line)))
+        finally:
+            sent.put_nowait(None)
+
+    sender = asyncio.create_task(send_lines())
+    while item := await sent.get():
+        say("ack", await item[1], item[0])
+    await sender
+
+
+async def append(stream: millrace.Stream) -> None:
+    async for line in input_lines():
+        say("ack", (await stream.append(line)).start, line)
+
+
+async def read(stream: millrace.Stream) -> None:
+    async for record in stream.read(follow=True):
+        say("record", stream.name, record.seq_num, record.text)
+
+
+async def print_batch(batch: millrace.Batch) -> None:
+    commands = [COMMAND.fullmatch(record.text) for record in batch.records]
+    if any(command and command[1] == "fail" and batch.attempt <= int(command[2]) for command in commands):
+        raise RuntimeError("scripted failure")
+    for record in batch.records:
+        say("record", batch.stream, record.seq_num, record.text)
+
+
+async def subscribe(basin: millrace.Basin, key: str | None) -> None:
+    async with basin.subscribe(encryption_key=key) as events:
+        say("ready")
+        async for event in events:
+            if isinstance(event, millrace.StreamError):
+                raise event.error
+            if isinstance(event, millrace.Batch):
+                await print_batch(event)
+
+
+async def obey(word: str, number: int, delay_ms: int, attempt: int) -> None:
+    if word == "sleep":
+        await asyncio.sleep(number / 1000)
+    elif attempt > number:
+        return
+    elif word == "crash":
+        os._exit(3)
+    elif word == "retry":
+        raise millrace.RetryLater(delay_ms / 1000, "scripted failure")
+    else:
+        raise RuntimeError("scripted panic" if word == "panic" else "scripted failure")
+
+
+async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> None:
+    async def handle(batch: millrace.Batch) -> None:
+        for record in batch.records:
+            place = (batch.stream, record.seq_num, batch.attempt)
+            if command := COMMAND.fullmatch(record.text):
+                say("start", *place, int(time.time() * 1000), record.text)
+            if arguments.record_ms:
+                await asyncio.sleep(arguments.record_ms / 1000)
+            if command:
+                await obey(command[1], int(command[2]), int(command[3] or 0), batch.attempt)
+            say("record", *place, int(time.time() * 1000), record.text)
+
+    say("ready")
+    await consumer.run(
+        handle if arguments.mode == "run" else print_batch,
+        concurrency=arguments.concurrency,
+        job_time_max=arguments.job_secs,
+        name=arguments.name,
+        commit_timeout=arguments.commit_timeout_secs,
+    )
+
+
+async def main(arguments: argparse.Namespace) -> None:
+    async with millrace.Client(
+        arguments.endpoints,
+        token=arguments.token_file.read_text if arguments.token_file else arguments.token,
+        ca_file=arguments.ca,
+        retry_time=arguments.retry_secs,
+        silence_time=arguments.silence_ms / 1000,
+    ) as client:
+        basin = client.basin(arguments.basin)
+        if arguments.mode in ("produce", "append"):
+            write = produce if arguments.mode == "produce" else append
+            await write(basin.stream(arguments.stream, encryption_key=arguments.key))
+        elif arguments.mode == "read":
+            await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
+        elif arguments.consumer:
+            await until_input_ends(run(basin.consumer(arguments.consumer, encryption_key=arguments.key), arguments))
+        else:
+            await until_input_ends(subscribe(basin, arguments.key))
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO)
+    try:
+        asyncio.run(main(parse_arguments()))
+    except millrace.Error as error:
+        say("error", error.outcome, error.code, error.message)
+        sys.exit(1)

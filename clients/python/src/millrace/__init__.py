@@ -1,0 +1,34 @@
+"""The Python client of Millrace, a durable stream store.
+
+Start with `Client` in an asyncio program, and with `millrace.blocking.Client` in any other.
+"""
+
+from .client import Basin, Client, Stream
+from .consumer import Consumer
+from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater
+from .producer import Producer, Ticket
+from .reader import Reader
+from .records import Ack, Batch, Record, StoredRecord, StreamError, Trimmed
+from .subscription import Subscription
+
+__all__ = [
+    "Ack",
+    "Basin",
+    "Batch",
+    "Client",
+    "ConditionFailed",
+    "Consumer",
+    "Error",
+    "Outcome",
+    "OutcomeUnknown",
+    "Producer",
+    "Reader",
+    "Record",
+    "RetryLater",
+    "StoredRecord",
+    "Stream",
+    "StreamError",
+    "Subscription",
+    "Ticket",
+    "Trimmed",
+]

@@ -1,0 +1,155 @@
+"""Idempotent requests, with retries and hedging (Dean and Barroso, "The Tail at Scale").
+
+A frozen node closes no connection, and looks like a slow one. A request without a response is therefore repeated at the
+next endpoint while its first attempt stays open, and the first success wins.
+"""
+
+import asyncio
+import dataclasses
+import json
+import time
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+from ._retry import TIMEOUT_MAX, Retrier, silence_error, wait_for_any
+from ._transport import Pool, Request, Transport, read_body
+from .errors import AttemptError, decoding
+
+T = TypeVar("T")
+
+_ONE_ROUND_TRIP_BYTES = 16 << 10
+"""A request of this size fits into TCP's initial congestion window."""
+_LINK_BYTES_PER_SECOND_MIN = 16 << 10
+_ATTEMPT_TIME_MIN = 3.0
+
+
+@dataclasses.dataclass(slots=True)
+class Pace:
+    """The last success of a writer. It keeps a slow cluster, link or storage class from causing repeats."""
+
+    latency: float = 0.0
+    request_bytes: int = 0
+
+    def expected_latency(self, request_bytes: int) -> float:
+        return self.latency * max(1, request_bytes / max(self.request_bytes, _ONE_ROUND_TRIP_BYTES))
+
+
+class Call(Generic[T]):
+    """One request and its attempts. `decode` converts the JSON of a successful response."""
+
+    def __init__(self, transport: Transport, request: Request, decode: Callable[[Any], T]) -> None:
+        self.may_have_effect = False
+        """True if an attempt has ended without a response, or with an error that leaves its outcome unknown."""
+        self.has_unanswered_attempt = False
+        """True if an attempt was still open when the call failed."""
+        self._transport = transport
+        self._request = request
+        self._request_bytes = len(request.body or b"")
+        self._decode = decode
+        self._result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        # At most two, oldest first.
+        self._open: dict[asyncio.Task[AttemptError | None], Pool] = {}
+
+    async def run(self, *, pace: Pace | None = None, retry_time: float | None = None) -> T:
+        """Returns the result of the first attempt that succeeds, or raises the last `AttemptError`."""
+        retry_time = self._transport.settings.retry_time if retry_time is None else retry_time
+        retrier = Retrier(self._transport, retry_time)
+        try:
+            error = await self._try_repeatedly(retrier, pace or Pace(), retry_time)
+            if error is not None:
+                await self._wait_for_open_attempts(error)
+        finally:
+            for attempt in self._open:
+                if attempt.cancel():
+                    self.may_have_effect = True
+                    self.has_unanswered_attempt = True
+        if error is not None and not self._result.done():
+            raise error
+        retrier.record_progress()
+        return self._result.result()
+
+    async def _try_repeatedly(self, retrier: Retrier, pace: Pace, retry_time: float) -> AttemptError | None:
+        """Returns None after a success, or the error after which no attempt may start."""
+        silence_time = self._transport.settings.silence_time
+        patience = max(silence_time, min(2 * pace.expected_latency(self._request_bytes), TIMEOUT_MAX))
+        upload_time_max = self._request_bytes / _LINK_BYTES_PER_SECOND_MIN
+        time_limit = max(retry_time, patience, _ATTEMPT_TIME_MIN) + upload_time_max
+        while not self._result.done():
+            attempt, pool = await self._start_attempt(pace, time_limit)
+            await wait_for_any([self._result, attempt], patience)
+            if self._result.done():
+                break
+            error = attempt.result() if attempt.done() else None
+            if error is None:
+                error = silence_error(pool.endpoint, patience)
+                patience = max(patience, min(2 * patience, TIMEOUT_MAX))
+            self._transport.report(pool, error)
+            if (delay := retrier.next_delay(error)) is None:
+                return error
+            await asyncio.wait([self._result], timeout=delay)
+        return None
+
+    async def _wait_for_open_attempts(self, error: AttemptError) -> None:
+        """After a rejection, the wait is short. After the retry time, a slow attempt may run up to its own limit."""
+        timeout = None if error.is_retryable else self._transport.settings.silence_time
+        for attempt in list(self._open):
+            either: list[asyncio.Future[Any]] = [self._result, attempt]
+            await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _start_attempt(self, pace: Pace, time_limit: float) -> tuple[asyncio.Task[AttemptError | None], Pool]:
+        self._open = {attempt: pool for attempt, pool in self._open.items() if not attempt.done()}
+        if len(self._open) == 2:
+            self._open.popitem()[0].cancel()
+            self.may_have_effect = True
+        # A repeat needs no slot, because the attempts at a frozen node could hold all of them.
+        slots = None if self._open else self._transport.request_slots
+        if slots:
+            await slots.acquire()
+        try:
+            pool = self._transport.choose(avoid=next(iter(self._open.values()), None))
+        except AttemptError:
+            if slots:
+                slots.release()
+            raise
+        attempt = asyncio.create_task(self._attempt(pool, pace, time_limit))
+        if slots:
+            attempt.add_done_callback(lambda _: slots.release())
+        self._open[attempt] = pool
+        return attempt, pool
+
+    async def _attempt(self, pool: Pool, pace: Pace, time_limit: float) -> AttemptError | None:
+        started_at = time.monotonic()
+        try:
+            async with asyncio.timeout(time_limit), self._transport.send(pool, self._request) as response:
+                body = await read_body(response)
+            with decoding():
+                result = self._decode(json.loads(body))
+        except TimeoutError:
+            self.may_have_effect = True
+            return silence_error(pool.endpoint, time_limit)
+        except AttemptError as error:
+            self.may_have_effect |= error.may_have_effect
+            return error
+        if not self._result.done():
+            pace.latency = time.monotonic() - started_at
+            pace.request_bytes = self._request_bytes
+            self._result.set_result(result)
+        return None
+
+
+async def query(transport: Transport, request: Request, decode: Callable[[Any], T], pace: Pace | None = None) -> T:
+    """Sends a request that stores no records, and whose errors therefore count as having no effect."""
+    try:
+        return await Call(transport, request, decode).run(pace=pace)
+    except AttemptError as error:
+        raise error.final() from error.__cause__
+
+
+async def create(transport: Transport, request: Request) -> None:
+    """Creates a resource, unless one of that name exists."""
+    call = Call(transport, request, lambda _: None)
+    try:
+        await call.run()
+    except AttemptError as error:
+        if error.code != "resource_already_exists":
+            raise error.final("unknown" if call.may_have_effect else "no_effect") from error.__cause__

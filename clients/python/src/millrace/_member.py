@@ -1,0 +1,299 @@
+"""The bookkeeping of a consumer's member: its queued events, its jobs, and its progress for the server's window.
+
+This is a state machine without I/O or a clock. docs/contributors/client-rules.md lists its rules.
+"""
+
+import collections
+import dataclasses
+import heapq
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
+
+from ._outcomes import EventOutcome, Outcomes
+from .records import Batch, StreamError, Trimmed
+
+_LONG_JOB_TIME = 1.0
+_QUEUE_WAIT_MAX = 10.0
+"""The window is about two seconds of work, so this wait means that the handler has become much slower."""
+_INITIAL_WINDOW = 4
+_CANCELLATION_TIME = 0.5
+"""A cancelled handler that has not returned after this many seconds is stuck."""
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Chain:
+    """Events of one stream in which each continues the previous one. An event at the position starts a new chain."""
+
+    has_failed: bool = False
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Delivery:
+    """An event that has a cursor. docs/reference/http-api.md describes the fields that the server sends."""
+
+    content: Batch | Trimmed | None
+    stream_id: int
+    cursor: str
+    end: int
+    size_bytes: int = 0
+    weight: int = 1
+    report_after: int = 1
+    generation: int = 0
+    at_position: bool = False
+    commit_now: bool = False
+    # `Member.receive` sets the remaining fields.
+    session: int = 0
+    order: int = 0
+    arrived_at: float = 0.0
+    chain: Chain = dataclasses.field(default_factory=Chain)
+
+    @classmethod
+    def decode(cls, content: Batch | Trimmed | StreamError | None, data: Mapping[str, Any], size_bytes: int) -> Self:
+        if isinstance(content, StreamError):
+            raise ValueError("an error has no cursor")
+        delivery = data["delivery"]
+        return cls(
+            content,
+            int(data["stream_id"]),
+            data["cursor"],
+            data["end_seq_num"],
+            size_bytes,
+            weight=delivery["weight"],
+            report_after=delivery["report_after"],
+            generation=delivery["generation"],
+            at_position=delivery.get("at_position", False),
+            commit_now=delivery.get("commit_now", False),
+        )
+
+    @property
+    def last_timestamp(self) -> int:
+        return self.content.records[-1].timestamp if isinstance(self.content, Batch) else 0
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Job:
+    """One call of the handler."""
+
+    event: Delivery
+    started_at: float
+    abandoned_at: float | None = None
+    """The time at which the job exceeded its limit, and its event failed."""
+
+
+@dataclasses.dataclass(slots=True)
+class MemberSession:
+    """The progress of the latest session. Its amounts are sums of weights."""
+
+    number: int = 0
+    server_id: int = 0
+    is_open: bool = False
+    finished: int = 0
+    reported: int = 0
+    report_after: int = 1
+    has_unreported_jobs: bool = False
+
+
+@dataclasses.dataclass(slots=True)
+class _Stream:
+    queue: collections.deque[Delivery] = dataclasses.field(default_factory=collections.deque)
+    chain: Chain = dataclasses.field(default_factory=Chain)
+    job: Job | None = None
+
+
+class Member:
+    """Times are seconds of a monotonic clock."""
+
+    def __init__(self, concurrency: int) -> None:
+        self.concurrency = concurrency
+        self.id: str | None = None
+        self.session = MemberSession()
+        self.jobs: set[Job] = set()
+        self.outcomes = Outcomes()
+        self.queued_bytes = 0
+        self.is_commit_due = False
+        self.is_stopping = False
+        """True once no further job starts. The reports then give up all streams but those of the running jobs."""
+        # The first session with this ID. The failures and long jobs of earlier ones are those of another member.
+        self._first_session = 0
+        # The streams that have queued events, a job or a failure.
+        self._streams: dict[int, _Stream] = {}
+        # A heap of the order and the stream ID of events that can start. `_oldest_ready` skips outdated entries.
+        self._ready: list[tuple[int, int]] = []
+        self._events_count = 0
+        self._queued_weight = 0
+
+    def start_session(self, member_id: str, server_id: int) -> None:
+        number = self.session.number + 1
+        self.session = MemberSession(number, server_id, is_open=True, has_unreported_jobs=bool(self.jobs))
+        if member_id != self.id:
+            self.id = member_id
+            self._first_session = number
+
+    def end_session(self) -> None:
+        """Drops the queued events and those that still arrive. Counting them as finished would only bring more."""
+        self.session.is_open = False
+        self._ready.clear()
+        self._queued_weight = 0
+        self.queued_bytes = 0
+        for stream_id, stream in list(self._streams.items()):
+            stream.queue.clear()
+            self._refresh(stream_id)
+
+    def receive(self, event: Delivery, now: float) -> None:
+        """Queues an event of the current session, unless it follows a failed one."""
+        if not self.session.is_open:
+            return
+        stream = self._streams.get(event.stream_id)
+        if stream is None:
+            stream = self._streams[event.stream_id] = _Stream()
+        elif event.at_position:
+            self._drop_queue(stream)
+            self.outcomes.remove_failure(event.stream_id)
+            stream.chain = Chain()
+        self._events_count += 1
+        event.session = self.session.number
+        event.order = self._events_count
+        event.arrived_at = now
+        event.chain = stream.chain
+        self.session.report_after = event.report_after
+        if stream.chain.has_failed:
+            self._finish(event, None)
+        elif stream.job and stream.job.abandoned_at is not None:
+            self._finish(event, TimeoutError("an earlier handler of this stream ignores its cancellation"))
+        else:
+            stream.queue.append(event)
+            self._queued_weight += event.weight
+            self.queued_bytes += event.size_bytes
+            if len(stream.queue) == 1:
+                self._refresh(event.stream_id)
+
+    def start_job(self, now: float) -> Job | None:
+        """Returns a job for the oldest event whose stream has none, if a job may start."""
+        if self.is_stopping or len(self.jobs) >= self.concurrency or not (stream := self._oldest_ready()):
+            return None
+        stream.job = Job(self._dequeue(stream), now)
+        self.jobs.add(stream.job)
+        return stream.job
+
+    def end_job(self, job: Job, error: BaseException | None) -> None:
+        """Applies the result of a handler. That of an abandoned job is ignored."""
+        stream = self._streams[job.event.stream_id]
+        if job.abandoned_at is None:
+            self._finish(job.event, error)
+            while error is None and stream.queue and self._is_repeat(stream.queue[0], job.event):
+                self._finish(self._dequeue(stream), None)
+        self.jobs.remove(job)
+        stream.job = None
+        self._refresh(job.event.stream_id)
+
+    def abandon_jobs(self, now: float, time_max: float) -> list[Job]:
+        """Fails and returns the jobs that have run for `time_max`. They keep their slots and streams until they end."""
+        overdue = [job for job in self.jobs if job.abandoned_at is None and now - job.started_at >= time_max]
+        error = TimeoutError("the handler did not finish within its time limit")
+        for job in overdue:
+            job.abandoned_at = now
+            self._finish(job.event, error)
+            # Events are left if the stream has started again meanwhile.
+            stream = self._streams[job.event.stream_id]
+            if stream.queue:
+                self._finish(self._dequeue(stream), error)
+        return overdue
+
+    def stuck_jobs_count(self, now: float) -> int:
+        return sum(job.abandoned_at is not None and now - job.abandoned_at >= _CANCELLATION_TIME for job in self.jobs)
+
+    def is_overloaded(self, now: float) -> bool:
+        """Returns true if the member holds much more work than a new session would send."""
+        if self._queued_weight <= self.concurrency + _INITIAL_WINDOW or not (stream := self._oldest_ready()):
+            return False
+        return now - stream.queue[0].arrived_at > _QUEUE_WAIT_MAX
+
+    def is_report_due(self) -> bool:
+        """Returns true if the server needs a report before the next periodic one."""
+        session = self.session
+        has_progress = session.finished - session.reported >= max(session.report_after, 1)
+        return session.is_open and (has_progress or session.has_unreported_jobs)
+
+    def start_report(self, now: float) -> dict[str, Any]:
+        """Returns the body of a commit with only a report, and notes that it is sent."""
+        self.session.reported = self.session.finished
+        self.session.has_unreported_jobs = False
+        return self.commit_body([], now)
+
+    def commit_body(self, outcomes: Sequence[EventOutcome], now: float) -> dict[str, Any]:
+        body: dict[str, Any] = {"cursors": [outcome.cursor for outcome in outcomes if not outcome.failure]}
+        if self.id:
+            body["member_id"] = self.id
+            body["failures"] = [each.failure for each in outcomes if each.failure and self._owns(each.session)]
+            body["report"] = {
+                "session_id": self.session.server_id,
+                "finished": self.session.finished,
+                "long_jobs": [self._long_job(job.event) for job in self.jobs if self._is_long(job, now)],
+                "stopping": self.is_stopping,
+            }
+        return body
+
+    def _finish(self, event: Delivery, error: BaseException | None) -> None:
+        """Frees the room of an event in the window, and records its outcome unless its chain has failed earlier."""
+        self.session.finished += self._session_weight(event)
+        if event.chain.has_failed:
+            return
+        if error is None:
+            self.outcomes.add_ack(event.session, event.stream_id, event.cursor, event.end)
+            self.is_commit_due |= event.commit_now
+            return
+        event.chain.has_failed = True
+        stream = self._streams[event.stream_id]
+        # If the stream has started again from its position, that is already the retry, or a seek has skipped the event.
+        if stream.chain is event.chain:
+            self._drop_queue(stream)
+            self.outcomes.add_failure(event.session, event.stream_id, event.cursor, error)
+            self.is_commit_due = True
+
+    def _is_repeat(self, queued: Delivery, handled: Delivery) -> bool:
+        """The timestamps count too, because a restore can give the same sequence numbers to newer records."""
+        is_covered = queued.end <= handled.end and queued.last_timestamp <= handled.last_timestamp
+        return is_covered and queued.generation == handled.generation and self._owns(handled.session)
+
+    def _is_long(self, job: Job, now: float) -> bool:
+        is_long = self.is_stopping or now - job.started_at >= _LONG_JOB_TIME
+        return is_long and job.abandoned_at is None and self._owns(job.event.session)
+
+    def _long_job(self, event: Delivery) -> dict[str, Any]:
+        queued_weight = sum(queued.weight for queued in self._streams[event.stream_id].queue)
+        return {"cursor": event.cursor, "weight": self._session_weight(event) + queued_weight}
+
+    def _owns(self, session: int) -> bool:
+        return self.id is not None and session >= self._first_session
+
+    def _session_weight(self, event: Delivery) -> int:
+        return event.weight if event.session == self.session.number else 0
+
+    def _oldest_ready(self) -> _Stream | None:
+        while self._ready:
+            order, stream_id = self._ready[0]
+            stream = self._streams.get(stream_id)
+            if stream and not stream.job and stream.queue and stream.queue[0].order == order:
+                return stream
+            heapq.heappop(self._ready)
+        return None
+
+    def _dequeue(self, stream: _Stream) -> Delivery:
+        event = stream.queue.popleft()
+        self._queued_weight -= event.weight
+        self.queued_bytes -= event.size_bytes
+        return event
+
+    def _drop_queue(self, stream: _Stream) -> None:
+        while stream.queue:
+            self.session.finished += self._session_weight(self._dequeue(stream))
+
+    def _refresh(self, stream_id: int) -> None:
+        """Lists a stream as ready, or removes it if there is nothing to remember."""
+        stream = self._streams[stream_id]
+        if stream.job:
+            return
+        if stream.queue:
+            heapq.heappush(self._ready, (stream.queue[0].order, stream_id))
+        elif not stream.chain.has_failed:
+            del self._streams[stream_id]

@@ -1,0 +1,130 @@
+"""Sessions of server-sent events, which end with an error when their node is silent."""
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import logging
+import time
+import urllib.parse
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from typing import Any, NamedTuple
+
+import aiohttp
+from ld_eventsource.async_client import AsyncSSEClient
+from ld_eventsource.config.async_connect_strategy import (
+    AsyncConnectionClient,
+    AsyncConnectionResult,
+    AsyncConnectStrategy,
+)
+
+from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, silence_error, wait_for_any
+from ._transport import Pool, Request, Transport
+from .errors import AttemptError, decoding
+
+_KEEPALIVE_MS_MAX = 60_000
+
+
+class Event(NamedTuple):
+    name: str
+    data: Any
+    size_bytes: int
+
+
+class Sessions:
+    """Opens one session after another for a reader or a subscription, and keeps their timeout and backoff."""
+
+    def __init__(self, transport: Transport, retry_time: float, timeout_min: float = 0.0) -> None:
+        self.retrier = Retrier(transport, retry_time)
+        self.stream_id: str | None = None
+        """The ID of the stream that the last session has read."""
+        self._transport = transport
+        self._timeout_min = max(timeout_min, transport.settings.silence_time)
+        self._timeout = self._timeout_min
+        self._timed_out_at = 0.0
+
+    async def events(
+        self, path: str, query: Mapping[str, Any], headers: Mapping[str, str]
+    ) -> AsyncGenerator[Event, None]:
+        """Yields the events of a new session until the server completes it. Raises `AttemptError` otherwise."""
+        keepalive_ms = min(int(self._timeout_min * 500), _KEEPALIVE_MS_MAX)
+        parameters = {name: value for name, value in query.items() if value is not None}
+        encoded = urllib.parse.urlencode(parameters | {"keepalive_ms": keepalive_ms}, quote_via=urllib.parse.quote)
+        request = Request("GET", f"{path}?{encoded}", {**headers, "accept": "text/event-stream"})
+        pool = self._transport.choose()
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                response = await self._open(stack, pool, request)
+                parser = await stack.enter_async_context(AsyncSSEClient(_Body(self._chunks(pool, response))))
+                async for event in parser.events:
+                    if event.data == "[DONE]":
+                        return
+                    if event.event == "error":
+                        raise AttemptError.parse(event.data)
+                    with decoding():
+                        data = json.loads(event.data)
+                    self._record_progress()
+                    yield Event(event.event, data, len(event.data))
+                raise AttemptError("transport", f"{pool.endpoint} has closed the session")
+        except UnicodeDecodeError as error:
+            raise AttemptError("invalid_response", f"{pool.endpoint} has sent an event that is not UTF-8") from error
+        except AttemptError as error:
+            if error.code == "timeout":
+                self._timeout = max(self._timeout, min(2 * self._timeout, TIMEOUT_MAX))
+                self._timed_out_at = time.monotonic()
+            self._transport.report(pool, error)
+            raise
+
+    async def back_off(self, error: AttemptError) -> None:
+        """Waits before the next session. Raises the final error if there must be none."""
+        delay = self.retrier.next_delay(error)
+        if delay is None:
+            raise error.final() from error.__cause__
+        await asyncio.sleep(delay)
+
+    async def _open(self, stack: contextlib.AsyncExitStack, pool: Pool, request: Request) -> aiohttp.ClientResponse:
+        opening = asyncio.create_task(stack.enter_async_context(self._transport.send(pool, request)))
+        try:
+            await wait_for_any([opening], self._timeout)
+            if not opening.done():
+                raise silence_error(pool.endpoint, self._timeout)
+        finally:
+            if not opening.cancel():
+                opening.exception()
+        response = opening.result()
+        if response.content_type != "text/event-stream":
+            raise AttemptError("invalid_response", f"{pool.endpoint} is not a Millrace server; check the endpoint")
+        self.stream_id = response.headers.get("millrace-stream-id", self.stream_id)
+        return response
+
+    async def _chunks(self, pool: Pool, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+        """The timeout runs only while the caller waits, and any byte restarts it."""
+        while True:
+            for share in TIMEOUT_STEPS:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(share * self._timeout):
+                        chunk = await response.content.readany()
+                    break
+            else:
+                raise silence_error(pool.endpoint, self._timeout)
+            if not chunk:
+                return
+            yield chunk
+
+    def _record_progress(self) -> None:
+        self.retrier.record_progress()
+        if self._timeout > self._timeout_min and time.monotonic() - self._timed_out_at > TIMEOUT_MAX:
+            self._timeout = self._timeout_min
+
+
+@dataclasses.dataclass
+class _Body(AsyncConnectStrategy, AsyncConnectionClient):
+    """Passes an open response to the library's parser, which would otherwise make its own requests."""
+
+    chunks: AsyncIterator[bytes]
+
+    def create_client(self, logger: logging.Logger) -> AsyncConnectionClient:
+        return self
+
+    async def connect(self, last_event_id: str | None) -> AsyncConnectionResult:
+        return AsyncConnectionResult(self.chunks, None)

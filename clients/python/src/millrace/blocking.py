@@ -1,0 +1,181 @@
+"""The client for programs without asyncio. Each method is that of the async class with the same name.
+
+A background thread performs the I/O. All objects may be used from several threads, except readers and subscriptions.
+A client and its streams also work after a fork.
+"""
+
+import concurrent.futures
+import functools
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+
+from . import client, consumer, producer, subscription
+from ._loop_thread import Call, run
+from .reader import Reader
+from .records import Batch, Record, StoredRecord, StreamError, Trimmed
+
+__all__ = ["Basin", "Client", "Consumer", "Producer", "Stream", "Subscription", "Ticket"]
+
+A = TypeVar("A")
+P = ParamSpec("P")
+T = TypeVar("T")
+U = TypeVar("U")
+
+
+class _Wrapper(Generic[A]):
+    def __init__(self, wrapped: A) -> None:
+        self._wrapped = wrapped
+
+
+def _blocking(method: Callable[Concatenate[A, P], Awaitable[T]]) -> Callable[Concatenate[_Wrapper[A], P], T]:
+    """Returns a method that waits for an async one, and has its parameters and documentation."""
+
+    @functools.wraps(method)
+    def call(self: _Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run(lambda: method(self._wrapped, *args, **kwargs))
+
+    return call
+
+
+def _wrapping(
+    method: Callable[Concatenate[A, P], T], wrap: Callable[[T], U]
+) -> Callable[Concatenate[_Wrapper[A], P], U]:
+    """Returns a method that wraps the result of one that is not async."""
+
+    @functools.wraps(method)
+    async def call_in_loop(wrapped: A, /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return wrap(method(wrapped, *args, **kwargs))
+
+    return _blocking(call_in_loop)
+
+
+class Ticket(_Wrapper[producer.Ticket]):
+    def result(self) -> int:
+        """Returns the record's sequence number once it is durable, or raises `Error`."""
+        return run(lambda: self._wrapped)
+
+
+class Producer(_Wrapper[producer.Producer]):
+    """See `millrace.Producer`. Use it in `with`."""
+
+    flush = _blocking(producer.Producer.flush)
+    close = _blocking(producer.Producer.close)
+
+    def send(self, record: Record | str | bytes) -> Ticket:
+        """Queues a record, and then waits while the buffer is full."""
+        ticket = self._wrapped.send_nowait(record)
+        if self._wrapped.is_full:
+            run(self._wrapped.wait_for_room)
+        return Ticket(ticket)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, exception: BaseException | None, traceback: object) -> None:
+        # `sys.exit` is an orderly end, which must not drop the queued records.
+        failure = None if isinstance(exception, SystemExit) else exception
+        run(lambda: self._wrapped.__aexit__(kind, failure, traceback))
+
+
+class Subscription(_Wrapper[subscription.Subscription]):
+    """See `millrace.Subscription`. Use it in `with`."""
+
+    def __enter__(self) -> Self:
+        run(self._wrapped.__aenter__)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        run(self._wrapped.__aexit__)
+
+    def __iter__(self) -> Iterator[Batch | Trimmed | StreamError]:
+        return self
+
+    def __next__(self) -> Batch | Trimmed | StreamError:
+        return run(self._wrapped.__anext__)
+
+
+def _running(method: Callable[Concatenate[A, P], Awaitable[None]]) -> Callable[Concatenate["Consumer", P], None]:
+    def call(self: "Consumer", /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Like `millrace.Consumer.run`, but it ends after `stop` or Ctrl-C, once the running handlers have finished."""
+        wrapped: Any = self._wrapped
+        running = Call(lambda: method(wrapped, *args, **kwargs))
+        try:
+            while not self._is_stopped and not running.done():
+                concurrent.futures.wait([running], timeout=0.1)
+        finally:
+            running.interrupt()
+            try:
+                concurrent.futures.wait([running])
+            finally:
+                running.interrupt()
+        if not running.cancelled():
+            running.result()
+
+    return call
+
+
+class Consumer(_Wrapper[consumer.Consumer]):
+    """See `millrace.Consumer`."""
+
+    _is_stopped = False
+
+    ensure = _blocking(consumer.Consumer.ensure)
+    run = _running(consumer.Consumer.run)
+
+    def stop(self) -> None:
+        """Makes `run` return, now and in later calls. A signal handler or another thread may call this."""
+        self._is_stopped = True
+
+
+def _iterate(reader: Reader) -> Generator[StoredRecord, None, None]:
+    while records := run(reader.next_batch):
+        yield from records
+
+
+class Stream(_Wrapper[client.Stream]):
+    """See `millrace.Stream`."""
+
+    ensure = _blocking(client.Stream.ensure)
+    tail = _blocking(client.Stream.tail)
+    append = _blocking(client.Stream.append)
+    fence = _blocking(client.Stream.fence)
+    producer = _wrapping(client.Stream.producer, Producer)
+    read = _wrapping(client.Stream.read, _iterate)
+
+    @property
+    def name(self) -> str:
+        return self._wrapped.name
+
+
+class Basin(_Wrapper[client.Basin]):
+    """See `millrace.Basin`."""
+
+    ensure = _blocking(client.Basin.ensure)
+    stream = _wrapping(client.Basin.stream, Stream)
+    consumer = _wrapping(client.Basin.consumer, Consumer)
+    subscribe = _wrapping(client.Basin.subscribe, Subscription)
+
+    @property
+    def name(self) -> str:
+        return self._wrapped.name
+
+
+def _constructing(construct: Callable[P, A]) -> Callable[Concatenate[_Wrapper[A], P], None]:
+    def initialize(self: _Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        self._wrapped = construct(*args, **kwargs)
+
+    return initialize
+
+
+class Client(_Wrapper[client.Client]):
+    """See `millrace.Client`, which describes the arguments. Use it in `with`, or call `close`."""
+
+    __init__ = _constructing(client.Client)
+    basin = _wrapping(client.Client.basin, Basin)
+    close = _blocking(client.Client.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

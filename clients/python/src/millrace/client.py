@@ -1,0 +1,207 @@
+"""The client, and its handles of basins and streams. Creating a handle sends no request."""
+
+import base64
+import json
+import os
+import ssl
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
+
+from ._call import create, query
+from ._settings import Settings, Token, load_tls, parse_endpoints
+from ._transport import Request, Transports, quote
+from ._writer import Conditions, Writer
+from .consumer import Consumer
+from .errors import Error
+from .producer import BUFFER_BYTES, Producer
+from .reader import Cursor, Reader
+from .records import Ack, Record, check_batch, encode_record
+from .subscription import Subscription
+
+
+class Client:
+    """A client of a Millrace server or cluster. Use it in `async with`, or call `close`.
+
+    Args:
+        endpoints: The URL of a node or load balancer, or several, in a list or separated by commas. The client uses
+            one until that fails. The default is `S2_ACCOUNT_ENDPOINT`, or else `http://127.0.0.1:8080`.
+        token: An access token or JWT, or a function that returns one. The function runs in a thread, at first and
+            whenever the server rejects its token. The default is `S2_ACCESS_TOKEN`.
+        ca_file: A PEM file with the certificate of a private authority.
+        tls: Other TLS settings, such as a client certificate.
+        retry_time: The seconds for which a failing call is retried. `math.inf` never gives up.
+        silence_time: The seconds without a response after which the client tries the next endpoint.
+        requests_max: The number of requests that are sent at the same time. Others wait. Readers do not count.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        token: Token = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        tls: ssl.SSLContext | None = None,
+        retry_time: float = 30.0,
+        silence_time: float = 1.0,
+        requests_max: int = 256,
+    ) -> None:
+        token = token or os.environ.get("S2_ACCESS_TOKEN")
+        tls = load_tls(tls, ca_file)
+        settings = Settings(parse_endpoints(endpoints), token, tls, retry_time, silence_time, requests_max)
+        self._transports = Transports(settings)
+
+    def basin(self, name: str) -> "Basin":
+        return Basin(self._transports, name)
+
+    async def close(self) -> None:
+        """Closes the connections. Calls in progress fail, so close the producers first."""
+        await self._transports.current().close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class Basin:
+    """A namespace of streams. Get one with `Client.basin`.
+
+    An `encryption_key` has 32 bytes, or is their base64 text. The basin must have a `stream_cipher`.
+    """
+
+    def __init__(self, transports: Transports, name: str) -> None:
+        if not (name.isascii() and name.isprintable()):
+            raise Error("invalid", f"a basin's name has lowercase letters, digits and hyphens, unlike {name!r}")
+        self.name = name
+        self._transports = transports
+
+    async def ensure(self, config: Mapping[str, Any] | None = None) -> None:
+        """Creates the basin, unless it exists. An existing basin keeps its configuration.
+
+        `config` has the fields of the HTTP API, such as `{"create_stream_on_append": True}`.
+        """
+        body = json.dumps({"basin": self.name, "config": dict(config or {})}).encode()
+        await create(self._transports.current(), Request("POST", "/basins", {}, body))
+
+    def stream(self, name: str, *, encryption_key: bytes | str | None = None) -> "Stream":
+        """Returns a handle. Keep it for further appends, which then need one request instead of two."""
+        return Stream(self._transports, name, self._headers(encryption_key))
+
+    def consumer(self, name: str, *, encryption_key: bytes | str | None = None) -> Consumer:
+        return Consumer(self._transports, name, self._headers(encryption_key))
+
+    def subscribe(
+        self, prefix: str = "", *, encryption_key: bytes | str | None = None, include_commands: bool = False
+    ) -> Subscription:
+        """Returns a subscription to the new records of all streams under `prefix`. Use it in `async with`."""
+        parameters = {"prefix": prefix, "include_commands": "true" if include_commands else None}
+        return Subscription(self._transports, parameters, self._headers(encryption_key))
+
+    def _headers(self, key: bytes | str | None) -> dict[str, str]:
+        if key is None:
+            return {"s2-basin": self.name}
+        try:
+            raw = base64.b64decode(key.strip(), validate=True) if isinstance(key, str) else key
+        except ValueError:
+            raw = b""
+        if len(raw) != 32:
+            raise Error("invalid", "an encryption key must have 32 bytes, or be their base64 text")
+        return {"s2-basin": self.name, "s2-encryption-key": base64.b64encode(raw).decode()}
+
+
+class Stream:
+    """An append-only sequence of records. Get one with `Basin.stream`."""
+
+    def __init__(self, transports: Transports, name: str, headers: Mapping[str, str]) -> None:
+        if name in ("", ".", ".."):
+            raise Error("invalid", f"a stream cannot have the name {name!r}")
+        self.name = name
+        self._transports = transports
+        self._path = f"/streams/{quote(name)}"
+        self._headers = headers
+        self._writer: Writer | None = None
+
+    async def ensure(self, config: Mapping[str, Any] | None = None) -> None:
+        """Creates the stream, unless it exists. An existing stream keeps its configuration.
+
+        `config` has the fields of the HTTP API, such as `{"retention_policy": {"age": 3600}}`.
+        """
+        body = json.dumps({"stream": self.name, "config": dict(config or {})}).encode()
+        await create(self._transports.current(), Request("POST", "/streams", self._headers, body))
+
+    async def tail(self) -> int:
+        """Returns the sequence number that the next record will get."""
+        request = Request("GET", f"{self._path}/records/tail", self._headers)
+        return await query(self._transports.current(), request, lambda body: int(body["tail"]["seq_num"]))
+
+    async def append(
+        self, *records: Record | str | bytes, match_seq_num: int | None = None, fencing_token: str | None = None
+    ) -> Ack:
+        """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
+
+        The appends of one handle run one at a time, in the order of the calls. If a call is cancelled after its append
+        has started, that append continues in the background, and later ones follow it.
+
+        Raises:
+            ConditionFailed: The tail differs from `match_seq_num`, or the stream's token from `fencing_token`.
+            OutcomeUnknown: The records may or may not be stored.
+            Error: Nothing was stored.
+        """
+        encoded = [encode_record(record) for record in records]
+        check_batch(len(encoded), sum(record.metered_bytes for record in encoded))
+        writer = self._writer
+        if writer is None or writer.transport is not self._transports.current():
+            writer = self._writer = self._new_writer()
+        conditions = Conditions(match_seq_num, fencing_token)
+        return await writer.append_in_turn([record.json for record in encoded], conditions)
+
+    async def fence(self, token: str, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
+        """Sets the stream's fencing token, so that appends with another one fail. Those without a token still succeed.
+
+        The token has at most 36 bytes. Never set one that the stream has had before. The errors are those of `append`.
+        """
+        command = Record(token, headers=[("", "fence")])
+        return await self.append(command, match_seq_num=match_seq_num, fencing_token=fencing_token)
+
+    def producer(
+        self, *, match_seq_num: int | None = None, fencing_token: str | None = None, buffer_bytes: int = BUFFER_BYTES
+    ) -> Producer:
+        """Returns a producer, which batches records.
+
+        With `match_seq_num`, the first record must get that number, and no other writer may append in between.
+        `Producer.send` waits while more than `buffer_bytes` are unacknowledged.
+        """
+        return Producer(self._new_writer(), Conditions(match_seq_num, fencing_token), buffer_bytes)
+
+    def read(
+        self,
+        *,
+        seq_num: int | None = None,
+        timestamp: int | None = None,
+        tail_offset: int | None = None,
+        follow: bool = False,
+        wait_for_stream: bool = False,
+        include_commands: bool = False,
+    ) -> Reader:
+        """Returns an async iterator over the records. By default, it reads from the first retained one to the tail.
+
+        Args:
+            seq_num: Start at this record, or at the next retained one. A number beyond the tail fails with `unwritten`.
+            timestamp: Start at the first record of this time or later, in Unix milliseconds, or else at the tail.
+            tail_offset: Start this many records before the tail.
+            follow: At the tail, wait for new records instead of ending.
+            wait_for_stream: If the stream does not exist yet, wait for it instead of failing.
+            include_commands: Also return the records that fence or trim the stream.
+        """
+        starts = {"seq_num": seq_num, "timestamp": timestamp, "tail_offset": tail_offset}
+        start: dict[str, Any] = {name: value for name, value in starts.items() if value is not None} or {"seq_num": 0}
+        if len(start) > 1:
+            raise Error("invalid", "give only one of seq_num, timestamp and tail_offset")
+        if timestamp is not None:
+            start["clamp"] = "true"
+        cursor = Cursor(self._transports, self._path, self._headers, start, follow, wait_for_stream, include_commands)
+        return Reader(cursor)
+
+    def _new_writer(self) -> Writer:
+        return Writer(self._transports.current(), self._path, self._headers)

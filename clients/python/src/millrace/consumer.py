@@ -1,0 +1,87 @@
+"""Named consumers (docs/concepts/subscriptions.md)."""
+
+import asyncio
+import json
+import math
+import os
+import socket
+from collections.abc import Mapping
+from typing import Literal
+
+from ._call import create
+from ._handlers import Handler, Handlers
+from ._runner import MemberThread, RunOptions
+from ._transport import Request, Transports
+from .errors import Error
+
+JOB_TIME_MAX = 3600.0
+
+
+class Consumer:
+    """A named consumer, whose positions the server stores. Get one with `Basin.consumer`."""
+
+    def __init__(self, transports: Transports, name: str, headers: Mapping[str, str]) -> None:
+        self.name = name
+        self._transports = transports
+        self._headers = headers
+
+    async def ensure(self, *, prefix: str = "", start: Literal["earliest", "now"] = "now") -> None:
+        """Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its settings.
+
+        With the default `start`, the consumer skips the records that exist when it is created.
+        """
+        body = json.dumps({"consumer": self.name, "prefix": prefix, "start": start}).encode()
+        await create(self._transports.current(), Request("POST", "/consumers", self._headers, body))
+
+    async def run(
+        self,
+        handler: Handler,
+        *,
+        concurrency: int = 1,
+        job_time_max: float = JOB_TIME_MAX,
+        name: str | None = None,
+        commit_timeout: float | None = None,
+        include_commands: bool = False,
+    ) -> None:
+        """Joins the consumer as a member, and calls `handler` for its batches until the task is cancelled.
+
+        Each record is handled at least once, and the records of each stream in order. A batch is committed when the
+        handler returns. If it raises an exception, only that stream is retried, after a growing delay or that of a
+        `RetryLater`. No record is ever skipped: to give up on one, store it elsewhere once `Batch.attempt` is high.
+
+        A cancellation lets the running handlers finish, commits, and leaves the consumer. A second one cancels them.
+
+        Args:
+            handler: An async function runs in the caller's event loop, and any other function in a thread.
+            concurrency: The number of streams that are handled at the same time, at most 1,000.
+            job_time_max: The seconds after which a handler is cancelled, and its batch fails.
+            name: The name that operators see. The default is the host name and the process ID.
+            commit_timeout: The seconds after which the server fails a batch that is neither committed nor running.
+            include_commands: If true, batches include the records that fence or trim a stream.
+
+        Raises:
+            Error: No retry can help, for example after `consumer_not_found`. Outages are retried without a limit.
+        """
+        if not 1 <= concurrency <= 1000 or not job_time_max > 0:
+            raise Error("invalid", "concurrency must be from 1 to 1,000, and job_time_max must be positive")
+        if self._transports.current().is_closed:
+            raise Error("closed", "the client is closed")
+        query = {
+            "consumer": self.name,
+            "concurrency": concurrency,
+            "member_name": name or f"{socket.gethostname()[:100]}:{os.getpid()}",
+            "commit_timeout_secs": None if commit_timeout is None else math.ceil(commit_timeout),
+            "include_commands": "true" if include_commands else None,
+        }
+        options = RunOptions(self.name, self._headers, query, concurrency, job_time_max)
+        handlers = Handlers(handler, concurrency, asyncio.get_running_loop())
+        member = MemberThread(self._transports.settings, options, handlers)
+        result = asyncio.wrap_future(member.result)
+        try:
+            await asyncio.shield(result)
+        except asyncio.CancelledError:
+            member.stop.set()
+            await result
+            raise
+        finally:
+            member.abort.set()

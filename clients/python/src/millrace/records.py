@@ -1,0 +1,160 @@
+"""Records and the events that carry them, and their encoding in JSON."""
+
+import dataclasses
+import json
+import threading
+from binascii import a2b_base64, b2a_base64
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from .errors import Error
+
+BATCH_RECORDS_MAX = 1000
+BATCH_BYTES_MAX = 1 << 20
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Record:
+    """A record to append. Text is stored as UTF-8. A plain `str` or `bytes` is a record without headers."""
+
+    body: str | bytes = b""
+    headers: Mapping[str, str | bytes] | Sequence[tuple[str | bytes, str | bytes]] = ()
+    timestamp: int | None = None
+    """Unix milliseconds. By default, the server uses the time of arrival."""
+
+
+@dataclasses.dataclass(slots=True)
+class StoredRecord:
+    """A record that was read."""
+
+    seq_num: int
+    timestamp: int
+    """Unix milliseconds."""
+    body: bytes
+    headers: Sequence[tuple[bytes, bytes]]
+
+    @property
+    def text(self) -> str:
+        """The body, decoded as UTF-8."""
+        return self.body.decode()
+
+    @property
+    def is_command(self) -> bool:
+        """True for a record that has fenced or trimmed the stream."""
+        return len(self.headers) == 1 and not self.headers[0][0]
+
+    def header(self, name: str) -> str | None:
+        """Returns the first header with this name, decoded as UTF-8."""
+        encoded = name.encode()
+        return next((value.decode() for key, value in self.headers if key == encoded), None)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Ack:
+    """The sequence numbers of a durable batch."""
+
+    start: int
+    """That of the first record."""
+    end: int
+    """One more than that of the last record."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Batch:
+    """The next records of one stream, from a subscription or for the handler of a consumer."""
+
+    stream: str
+    stream_id: int
+    """Changes if the stream is deleted and created again. Its sequence numbers then start at 0."""
+    records: Sequence[StoredRecord]
+    """At least one record. After a handler has failed, the records of that batch return one at a time."""
+    attempt: int = 1
+    """1, plus the number of times that the first record has failed. It starts again when the leader changes."""
+    cancelled: threading.Event = dataclasses.field(default_factory=threading.Event, repr=False, compare=False)
+    """Set when the handler must stop. Python cannot cancel a thread, so a long handler that is not async checks it."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Trimmed:
+    """Records from `start` up to `end`, exclusive, were trimmed before they were delivered."""
+
+    stream: str
+    stream_id: int
+    start: int
+    end: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class StreamError:
+    """A stream cannot be read. The subscription continues without it."""
+
+    stream: str
+    stream_id: int
+    error: Error
+
+
+class EncodedRecord(NamedTuple):
+    json: bytes
+    metered_bytes: int
+
+
+def encode_record(record: Record | str | bytes) -> EncodedRecord:
+    if not isinstance(record, Record):
+        body = _to_bytes(record)
+        return EncodedRecord(b'{"body":"%s"}' % b2a_base64(body, newline=False), 8 + len(body))
+    body = _to_bytes(record.body)
+    pairs = record.headers.items() if isinstance(record.headers, Mapping) else record.headers
+    headers = [(_to_bytes(name), _to_bytes(value)) for name, value in pairs]
+    fields: dict[str, Any] = {
+        "body": _base64(body),
+        "headers": [(_base64(name), _base64(value)) for name, value in headers],
+    }
+    if record.timestamp is not None:
+        fields["timestamp"] = record.timestamp
+    metered_bytes = 8 + len(body) + sum(2 + len(name) + len(value) for name, value in headers)
+    return EncodedRecord(json.dumps(fields).encode(), metered_bytes)
+
+
+def check_batch(records_count: int, metered_bytes: int) -> None:
+    if not 1 <= records_count <= BATCH_RECORDS_MAX:
+        raise Error("invalid", f"an append must have 1 to 1,000 records, not {records_count}; a producer splits more")
+    if metered_bytes > BATCH_BYTES_MAX:
+        raise Error("invalid", f"a record or an append can have at most 1 MiB, not {metered_bytes:,} bytes")
+
+
+def decode_records(records: Sequence[Mapping[str, Any]]) -> list[StoredRecord]:
+    return [
+        StoredRecord(
+            record["seq_num"],
+            record["timestamp"],
+            a2b_base64(record.get("body", "")),
+            [(a2b_base64(name), a2b_base64(value)) for name, value in record["headers"]] if "headers" in record else (),
+        )
+        for record in records
+    ]
+
+
+def decode_event(name: str, data: Mapping[str, Any]) -> Batch | Trimmed | StreamError | None:
+    """Decodes an event of a subscription. Returns None if it has nothing for the application."""
+    if name == "batch" and data.get("records"):
+        attempt = data["delivery"]["attempt"] if "delivery" in data else 1
+        return Batch(data["stream"], int(data["stream_id"]), decode_records(data["records"]), attempt)
+    if name == "trimmed":
+        return Trimmed(data["stream"], int(data["stream_id"]), data["start_seq_num"], data["end_seq_num"])
+    if name == "stream_error":
+        return StreamError(data["stream"], int(data["stream_id"]), Error(data["code"], data["message"]))
+    return None
+
+
+def _to_bytes(value: str | bytes) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
+    if isinstance(value, bytes | bytearray):
+        return value
+    raise TypeError(
+        f"a body or header must be str or bytes, not {type(value).__name__}; encode it, for example as JSON"
+    )
+
+
+def _base64(value: bytes) -> str:
+    return b2a_base64(value, newline=False).decode()

@@ -1,0 +1,335 @@
+"""The parts of the Python client's async API that the suite for all clients does not reach."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+import threading
+
+import millrace
+import pytest
+from aiohttp import web
+
+import raw_http
+from client_workload import stored_bodies
+from holding_proxy import HoldingProxy
+from millrace_process import ROOT, wait_until
+from raw_subscription import lag, members_of
+
+pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone]
+
+NEVER = 3600
+
+
+@contextlib.asynccontextmanager
+async def connect(stream, endpoint=None, **settings):
+    """Yields the client's handle of a stream of the tests."""
+    async with millrace.Client(endpoint or stream.target, **settings) as client:
+        yield client.basin(stream.basin.name).stream(stream.name)
+
+
+async def texts(reader):
+    return [record.text async for record in reader]
+
+
+async def recreate(stream):
+    assert stream.send("DELETE").status == 202
+    await asyncio.to_thread(
+        wait_until, lambda: stream.basin.send("POST", "/streams", {"stream": stream.name}).status == 201
+    )
+
+
+def test_type_hints_pass_a_strict_check(tmp_path):
+    command = [sys.executable, "-m", "mypy", "--cache-dir", tmp_path]
+    result = subprocess.run(command, cwd=ROOT / "clients/python", capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout
+
+
+@pytest.mark.smoke
+async def test_records_travel_from_a_producer_to_a_reader_and_a_handler(target):
+    async with millrace.Client(target) as client:
+        basin = client.basin(raw_http.unique("python"))
+        await basin.ensure({"create_stream_on_append": True})
+        stream = basin.stream("runs/ä 1?")
+        async with stream.producer() as producer:
+            tickets = [await producer.send(f"word {number}") for number in range(2500)]
+        assert [await ticket for ticket in tickets] == list(range(2500))
+        assert await texts(stream.read()) == [f"word {number}" for number in range(2500)]
+
+        handled = asyncio.Queue()
+        consumer = basin.consumer("workers")
+        await consumer.ensure(start="earliest")
+        member = asyncio.create_task(consumer.run(handled.put))
+        seq_nums = []
+        while len(seq_nums) < 2500:
+            seq_nums += [record.seq_num for record in (await handled.get()).records]
+        assert seq_nums == list(range(2500))
+        member.cancel()
+        await asyncio.wait([member])
+        assert member.cancelled() and lag(raw_http.Basin(target, basin.name), "workers")["records_behind"] == 0
+
+
+async def test_ensure_leaves_what_exists_unchanged(account):
+    existing = account.create_basin({"create_stream_on_append": True})
+    stream = existing.create_stream({"retention_policy": {"infinite": {}}})
+    async with millrace.Client(account.target) as client:
+        basin = client.basin(existing.name)
+        await basin.ensure()
+        await basin.stream(stream.name).ensure({"retention_policy": {"age": 1}})
+        for prefix in ("first/", "second/"):
+            await basin.consumer("c").ensure(prefix=prefix)
+    assert account.send("GET", f"/basins/{existing.name}").json()["create_stream_on_append"]
+    assert stream.send("GET").json()["retention_policy"] == {"infinite": {}}
+    assert existing.send("GET", "/consumers/c").json()["prefix"] == "first/"
+
+
+async def test_binary_bodies_headers_and_timestamps_are_kept(stream):
+    async with connect(stream) as handle:
+        record = millrace.Record(bytes(range(256)), headers={"type": "é", "raw": b"\xff"}, timestamp=5)
+        assert await handle.append(record, b"") == millrace.Ack(0, 2)
+        first, second = [record async for record in handle.read()]
+    assert (first.body, first.timestamp, first.header("type")) == (bytes(range(256)), 5, "é")
+    assert first.headers[1] == (b"raw", b"\xff")
+    assert (second.body, second.header("type")) == (b"", None)
+
+
+async def test_failed_conditions_have_the_current_values(stream):
+    async with connect(stream) as handle:
+        await handle.fence("new")
+        with pytest.raises(millrace.ConditionFailed) as fenced:
+            await handle.append("late", fencing_token="old")
+        with pytest.raises(millrace.ConditionFailed) as mismatched:
+            await handle.append("late", match_seq_num=0)
+        await handle.append("fine", match_seq_num=1, fencing_token="new")
+        assert (fenced.value.fencing_token, fenced.value.outcome, mismatched.value.seq_num) == ("new", "no_effect", 1)
+        assert await texts(handle.read()) == ["fine"]
+        assert await texts(handle.read(include_commands=True)) == ["new", "fine"]
+
+
+async def test_concurrent_appends_keep_the_order_of_the_calls(stream):
+    bodies = [str(number) for number in range(50)]
+    async with connect(stream) as handle:
+        await asyncio.gather(*map(handle.append, bodies))
+    assert stored_bodies(stream) == bodies
+
+
+async def test_cancelled_append_stays_before_later_ones_or_is_never_sent(stream):
+    async with (
+        HoldingProxy(stream.target, held=[0]) as proxy,
+        connect(stream, proxy.target, silence_time=NEVER) as handle,
+    ):
+        started, waiting, later = [asyncio.create_task(handle.append(body)) for body in ("started", "waiting", "later")]
+        await proxy.wait_for_appends(1)
+        started.cancel()
+        waiting.cancel()
+        assert not (await asyncio.wait([later], timeout=0.2))[0]
+        proxy.release.set()
+        assert (await later).start == 1
+    assert stored_bodies(stream) == ["started", "later"]
+
+
+async def test_unanswered_append_is_repeated_unchanged_and_stored_once(stream):
+    async with (
+        HoldingProxy(stream.target, held=[0]) as proxy,
+        connect(stream, proxy.target, silence_time=0.2) as handle,
+    ):
+        await handle.append("first")
+        await handle.append("second")
+        await proxy.release_and_wait()
+    assert proxy.appends[0] == proxy.appends[1]
+    assert stored_bodies(stream) == ["first", "second"]
+
+
+async def test_rejection_beside_an_unanswered_attempt_is_unknown_and_changes_the_writer(stream):
+    async with (
+        HoldingProxy(stream.target, held=[0]) as proxy,
+        connect(stream, proxy.target, silence_time=0.2) as handle,
+    ):
+        with pytest.raises(millrace.OutcomeUnknown, match="seq_num_mismatch"):
+            await handle.append("held", match_seq_num=1)
+        await handle.append("next")
+        await proxy.release_and_wait()
+    assert proxy.appends[0]["writer"]["id"] != proxy.appends[-1]["writer"]["id"]
+    assert stored_bodies(stream) == ["next", "held"]
+
+
+async def test_producer_stores_nothing_after_its_first_error(stream):
+    async with (
+        HoldingProxy(stream.target, held=[1]) as proxy,
+        connect(stream, proxy.target, silence_time=NEVER) as handle,
+    ):
+        producer = handle.producer(match_seq_num=0)
+        assert await (await producer.send("stored")) == 0
+        rejected = await producer.send("rejected")
+        await proxy.wait_for_appends(2)
+        unsent = await producer.send("unsent")
+        stream.append("another writer")
+        proxy.release.set()
+        for awaitable in (rejected, producer.flush(), producer.send("refused"), producer.close()):
+            with pytest.raises(millrace.ConditionFailed):
+                await awaitable
+        with pytest.raises(millrace.Error, match="an earlier record has failed") as error:
+            await unsent
+        assert error.value.outcome == "no_effect" and len(proxy.appends) == 2
+
+
+async def test_producer_waits_while_its_buffer_is_full(stream):
+    async with (
+        HoldingProxy(stream.target, held=[0]) as proxy,
+        connect(stream, proxy.target, silence_time=NEVER) as handle,
+    ):
+        async with handle.producer(buffer_bytes=2000) as producer:
+            await producer.send("a" * 1000)
+            sending = asyncio.create_task(producer.send("b" * 1000))
+            await proxy.wait_for_appends(1)
+            assert not sending.done()
+            # A cancelled wait must not leave a hole before later records.
+            sending.cancel()
+            proxy.release.set()
+            await producer.send("c")
+    assert [body[0] for body in stored_bodies(stream)] == ["a", "b", "c"]
+
+
+async def test_producer_splits_records_at_the_size_of_a_batch(stream):
+    async with connect(stream) as handle, handle.producer() as producer:
+        for _ in range(5):
+            await producer.send(b"x" * 400_000)
+    assert stream.tail()["seq_num"] == 5
+
+
+async def test_closing_the_client_fails_an_append_in_progress(stream):
+    async with HoldingProxy(stream.target, held=[0]) as proxy:
+        async with connect(stream, proxy.target, silence_time=NEVER) as handle:
+            appending = asyncio.create_task(handle.append("held"))
+            await proxy.wait_for_appends(1)
+        with pytest.raises(millrace.OutcomeUnknown):
+            await appending
+        with pytest.raises(millrace.Error, match="the client is closed"):
+            await handle.append("late")
+
+
+async def test_only_an_append_continues_in_a_later_stream_of_the_same_name(stream):
+    async with connect(stream) as handle:
+        producer, reader = handle.producer(), handle.read(follow=True, wait_for_stream=True)
+        await handle.append("old")
+        await (await producer.send("old"))
+        assert [(await anext(reader)).text for _ in range(2)] == ["old", "old"]
+        await recreate(stream)
+        assert await handle.append("new", "new", "new") == millrace.Ack(0, 3)
+        # The second wait opens a new session.
+        for awaitable in (await producer.send("lost"), anext(reader), anext(reader)):
+            with pytest.raises(millrace.Error, match="^stream_"):
+                await awaitable
+
+
+async def test_read_starts_where_it_is_asked_to(stream):
+    async with connect(stream) as handle:
+        assert await texts(handle.read()) == []
+        await handle.append(*(millrace.Record(str(number), timestamp=10 * number) for number in range(4)))
+        assert await handle.tail() == 4
+        assert await texts(handle.read(seq_num=3)) == await texts(handle.read(tail_offset=1)) == ["3"]
+        assert await texts(handle.read(timestamp=15)) == ["2", "3"]
+        assert await texts(handle.read(seq_num=4)) == await texts(handle.read(timestamp=99)) == []
+        with pytest.raises(millrace.Error, match="^unwritten"):
+            await texts(handle.read(seq_num=5))
+
+
+async def test_reader_waits_for_its_stream_and_outlasts_cancelled_waits(basin):
+    stream = basin.stream(raw_http.unique("later"))
+    async with connect(stream) as handle:
+        with pytest.raises(millrace.Error, match="^stream_not_found"):
+            await texts(handle.read(follow=True))
+        reader = handle.read(follow=True, wait_for_stream=True)
+        for body in ("first", "second"):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(reader), 0.2)
+            await handle.ensure()
+            await handle.append(body)
+            assert (await anext(reader)).text == body
+
+
+async def test_subscription_loses_nothing_to_cancelled_waits(basin):
+    prefix = raw_http.unique("rooms")
+    async with millrace.Client(basin.target) as client, client.basin(basin.name).subscribe(prefix) as events:
+        for name in ("a", "b"):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(events), 0.1)
+            basin.create_stream(name=f"{prefix}/{name}").append(name)
+            batch = await anext(events)
+            assert (batch.stream, batch.records[0].text) == (f"{prefix}/{name}", name)
+
+
+async def test_encrypted_records_need_their_key(account):
+    key = os.urandom(32)
+    name = account.create_basin({"stream_cipher": "aegis-256", "create_stream_on_append": True}).name
+    async with millrace.Client(account.target) as client:
+        basin = client.basin(name)
+        await basin.stream("s", encryption_key=key).append("secret")
+        assert await texts(basin.stream("s", encryption_key=key).read()) == ["secret"]
+        with pytest.raises(millrace.Error, match="^decryption_failed"):
+            await texts(basin.stream("s", encryption_key=bytes(32)).read())
+
+
+@pytest.mark.parametrize("body", [b"<html>", b"{}", b"[1]", b"\xff"])
+async def test_responses_of_another_server_are_errors(body):
+    async def respond(_):
+        return web.Response(body=body)
+
+    runner = web.ServerRunner(web.Server(respond))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    async with millrace.Client(f"http://127.0.0.1:{runner.addresses[0][1]}") as client:
+        stream = client.basin("any-basin").stream("s")
+        for awaitable in (stream.append("record"), stream.tail(), texts(stream.read())):
+            with pytest.raises(millrace.Error, match="^invalid_response.*check the endpoint"):
+                await awaitable
+    await runner.cleanup()
+
+
+async def test_handler_behind_a_lambda_is_awaited_before_its_commit(account):
+    basin = account.create_basin()
+    basin.create_stream().append("record")
+    attempts = asyncio.Queue()
+
+    async def handle(batch):
+        attempts.put_nowait((batch.attempt, threading.current_thread()))
+        if batch.attempt == 1:
+            raise millrace.RetryLater(0)
+
+    async with millrace.Client(basin.target) as client:
+        consumer = client.basin(basin.name).consumer("c")
+        await consumer.ensure(start="earliest")
+        member = asyncio.create_task(consumer.run(lambda batch: handle(batch)))
+        assert [await attempts.get() for _ in range(2)] == [(n, threading.current_thread()) for n in (1, 2)]
+        member.cancel()
+        await asyncio.wait([member])
+
+
+async def test_handler_that_blocks_the_event_loop_does_not_stop_the_heartbeats(account):
+    basin = account.create_basin()
+    basin.create_stream().append("record")
+    commits = threading.Semaphore(0)
+    is_done = asyncio.Event()
+
+    async def handle(_):
+        while commits.acquire(blocking=False):
+            pass
+        assert commits.acquire(timeout=30) and commits.acquire(timeout=30) and members_of(basin)
+        is_done.set()
+
+    async with millrace.Client(basin.target) as client:
+        consumer = client.basin(basin.name).consumer("c")
+        await consumer.ensure(start="earliest")
+        with pytest.MonkeyPatch.context() as patch:
+            send = millrace._committer.Committer._send
+
+            async def send_and_count(self, body):
+                await send(self, body)
+                commits.release()
+
+            patch.setattr(millrace._committer.Committer, "_send", send_and_count)
+            member = asyncio.create_task(consumer.run(handle))
+            await is_done.wait()
+            member.cancel()
+            await asyncio.wait([member])
