@@ -46,7 +46,7 @@ use peers::steering::{SteeredListener, Steering, WorkerId};
 use s2::dispatch::Dispatcher;
 use s2::grpc::tonic_services::TonicServices;
 use s2::server::HttpServer;
-use telemetry::clock::{self, now_ms};
+use telemetry::clock;
 use telemetry::metrics::WorkerMetrics;
 use telemetry::metrics::history::MetricHistory;
 use telemetry::metrics::page::Exporter;
@@ -203,7 +203,7 @@ async fn serve(
         spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
         cluster::tasks::start_peer_tasks(&worker, cluster_context, peer_connections, &admin.history)?;
     }
-    let _disk_monitor = is_first.then(|| start_sampling(&worker, Arc::clone(&admin.history)));
+    let _health_monitor = is_first.then(|| start_sampling(&worker, Arc::clone(&admin.history)));
     let scan_worker = Rc::clone(&worker);
     spawn_essential("timeout scan", async move {
         let sessions = Rc::clone(&scan_worker.sessions);
@@ -211,7 +211,7 @@ async fn serve(
         let tick_worker = Rc::clone(&scan_worker);
         let every_second = move |now: u32| {
             tick_worker.services.meters.tick(now);
-            sessions.wake_expired(now_ms());
+            sessions.wake_expired(clock::latest_ms());
             if now.is_multiple_of(SESSION_SCAN_INTERVAL_SECS) {
                 sessions.close_stalled(&monitor, now);
             }
@@ -362,11 +362,11 @@ fn start_accepting(worker: &Rc<Worker>, api: PortApi, socket: Socket, settings: 
 
 /// Starts the tasks that sample the statistics of the shards and workers.
 ///
-/// The disk monitor runs until the result is dropped. The runtime waits for it, so it cannot outlive the worker.
+/// The health monitor runs until the result is dropped. The runtime waits for it, so it cannot outlive the worker.
 fn start_sampling(worker: &Worker, history: Arc<MetricHistory>) -> mpsc::Sender<()> {
     let health = worker.health.clone();
     let (keep_running, stop) = mpsc::channel();
-    tokio::task::spawn_blocking(move || health.watch_disks(&stop));
+    tokio::task::spawn_blocking(move || health.watch(&stop));
     let health = worker.health.clone();
     let shards = move || (health.shards(), health.classes().into_iter().map(|(_, stats)| stats).collect());
     spawn_essential("metric history", async move { history.record_periodically(&shards).await });

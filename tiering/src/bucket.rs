@@ -310,14 +310,19 @@ impl Bucket {
         }
     }
 
-    /// Lists the chunks of a group that are at least `age` old, according to the bucket's modification times.
+    /// Lists the chunks of a group that are at least `age` old at `now_ms`, by the bucket's modification times.
     ///
     /// # Errors
     ///
     /// Fails if the bucket is unavailable.
-    pub async fn list_chunks_older_than(&self, group: GroupId, age: Duration) -> Result<Vec<ChunkId>, TierError> {
+    pub async fn list_chunks_older_than(
+        &self,
+        group: GroupId,
+        age: Duration,
+        now_ms: u64,
+    ) -> Result<Vec<ChunkId>, TierError> {
         let objects = self.list_folder(&format!("{:08x}", group.0)).await?.objects;
-        let before = SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
+        let before = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms).saturating_sub(age);
         let old = objects.iter().filter(|object| SystemTime::from(object.last_modified) <= before);
         Ok(old.filter_map(|object| parse_chunk_name(object.location.filename()?)).collect())
     }
@@ -396,8 +401,21 @@ impl Bucket {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
+        self.list_catalogs_at(group, SystemTime::now()).await
+    }
+
+    /// Like [`Bucket::list_catalogs`], with the ages that the objects have at `now`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn list_catalogs_at(
+        &self,
+        group: GroupId,
+        now: SystemTime,
+    ) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
         let folder = format!("{CATALOGS}/{:08x}", group.0);
-        let age = |object: &ObjectMeta| SystemTime::now().duration_since(object.last_modified.into());
+        let age = |object: &ObjectMeta| now.duration_since(object.last_modified.into());
         let objects = self.list_folder(&folder).await?.objects;
         let files = objects.iter().filter_map(|it| Some((it.location.filename()?, age(it).unwrap_or_default())));
         Ok(split_catalogs_and_notes(group, files))

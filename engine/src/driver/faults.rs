@@ -12,6 +12,7 @@
 //!         checkpoint rename        writing part of a checkpoint; renaming a finished file into place
 //!         peers                    peer connections, in both directions
 //!         clock                    the system wall clock
+//!         step                     the delay of a large step of that clock
 //!         watchdog                 the detection of stalled drives
 //!         protocol level           the peer protocol version, and the highest feature level, that the node supports
 //! KIND    eio enospc emfile enfile enomem
@@ -24,6 +25,7 @@
 //!         cut                      for `peers`: all traffic is silently dropped
 //!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
 //!         limit=MS                 for `watchdog`: an operation fails its drive after MS milliseconds, not 30 s
+//!                                  for `step`: a step takes effect after MS milliseconds, not ten minutes
 //!         is=N                     for `protocol` and `level`: the node pretends to be a version that has N
 //! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
 //!         after=N                  every operation after the N-th
@@ -62,6 +64,7 @@ pub(super) enum FaultPoint {
     Rename,
     Peers,
     Clock,
+    Step,
     Watchdog,
     Protocol,
     Level,
@@ -73,7 +76,7 @@ enum FaultKind {
     Short,
     Cut,
     Stall,
-    /// The delay of a completion, the offset of the clock, or the limit of the watchdog.
+    /// The delay of a completion, the offset of the clock, or a limit.
     Slow(Duration),
     /// Limits the operations to this many bytes per second.
     Rate(NonZeroU64),
@@ -161,6 +164,11 @@ fn version(point: FaultPoint) -> Option<u16> {
 /// Returns the injected offset of the wall clock.
 pub(super) fn clock_offset() -> Duration {
     delay(FaultPoint::Clock, Path::new(""), 0)
+}
+
+/// Returns the injected time after which a step of the wall clock takes effect.
+pub(super) fn step_delay() -> Option<Duration> {
+    Some(delay(FaultPoint::Step, Path::new(""), 0)).filter(|limit| !limit.is_zero())
 }
 
 /// Returns the injected time after which an unfinished operation fails its drive.
@@ -333,6 +341,7 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         "rename" => FaultPoint::Rename,
         "peers" => FaultPoint::Peers,
         "clock" => FaultPoint::Clock,
+        "step" => FaultPoint::Step,
         "watchdog" => FaultPoint::Watchdog,
         "protocol" => FaultPoint::Protocol,
         "level" => FaultPoint::Level,

@@ -26,7 +26,7 @@ use node::auth::jwt::error::JWT_BYTES_MAX;
 use node::auth::jwt::provider::FETCH_INTERVAL_MIN;
 use node::auth::scram::ScramHash;
 use node::settings::kafka_listeners::AuthMechanism;
-use telemetry::clock::now_ms;
+use telemetry::clock::latest_ms;
 
 use self::credentials::{Credentials, SaslError};
 use self::scram::{ClientFirst, ScramExchange};
@@ -310,7 +310,7 @@ impl SaslSession {
         let Some(expires_at_ms) = self.identity().and_then(|identity| identity.access.expires_at_ms()) else {
             return 0;
         };
-        expires_at_ms.saturating_sub(now_ms()).clamp(1, SESSION_LIFETIME_MS_MAX).cast_signed()
+        expires_at_ms.saturating_sub(latest_ms()).clamp(1, SESSION_LIFETIME_MS_MAX).cast_signed()
     }
 }
 

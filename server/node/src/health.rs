@@ -80,15 +80,18 @@ impl Health {
         }
     }
 
-    /// Reports the outages, stalls and log usage of the drives, and measures their free space, until the sender of
-    /// `stop` is dropped.
+    /// Reports the outages, stalls and log usage of the drives, measures their free space, and follows the system
+    /// clock, until the sender of `stop` is dropped.
     ///
     /// This needs a thread of its own, because a stalled write can block a worker.
-    pub fn watch_disks(&self, stop: &Receiver<()>) {
+    pub fn watch(&self, stop: &Receiver<()>) {
+        let mut clock_monitor = clock::ClockMonitor::default();
+        clock_monitor.update();
         let mut monitors: Vec<_> = self.sample_drives().iter().map(|_| DriveMonitor::default()).collect();
         let started_at = Instant::now();
         let mut measured_at: Option<Instant> = None;
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            clock_monitor.update();
             if measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 measured_at = Some(Instant::now());
                 self.free_space.measure();
@@ -191,6 +194,7 @@ impl Health {
         lines.extend(unavailable.map(|class| {
             format!("storage class {class} is unavailable: appends to its streams fail. Check its buckets")
         }));
+        lines.extend(clock::step_condition());
         lines.extend(clock::skew_condition());
         lines.extend(self.certificates.conditions());
         lines.extend(self.jwt.iter().flat_map(|verifier| verifier.conditions()));

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use engine::driver::cluster_clock::{self, SKEW_MS_MAX};
+use engine::driver::cluster_clock::{self, SKEW_MS_MAX, WallClock};
 use model::{GroupId, NodeId};
 use replication::control::ClusterMap;
 use serde::{Deserialize, Serialize};
@@ -22,16 +22,20 @@ pub struct PeerClocks {
     samples: Mutex<BTreeMap<NodeId, ClockSample>>,
 }
 
-/// A node's system time and cluster time, in milliseconds since the Unix epoch.
+/// A node's own reading and its cluster's reading of each [`WallClock`], in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ClockReading {
     machine_ms: u64,
     agreed_ms: Option<u64>,
+    /// Optional, so that the handshake of another version can be decoded and refused.
+    steady_ms: Option<u64>,
+    agreed_steady_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct ClockSample {
-    origin_ms: i64,
+    /// The origin of each [`WallClock`].
+    origins_ms: [i64; 2],
     round_trip: Duration,
 }
 
@@ -39,7 +43,7 @@ struct ClockSample {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the clocks of the peer and this node differ by {seconds} s, and no majority confirms either. A wrong clock could \
-     expire records early: correct the clock, or start the other nodes"
+     expire records early: correct the clock and restart its node, or start the other nodes"
 )]
 pub(crate) struct ClockSkew {
     seconds: u64,
@@ -49,7 +53,26 @@ impl ClockReading {
     /// Returns this node's current time.
     #[must_use]
     pub fn now() -> Self {
-        Self { machine_ms: cluster_clock::system_ms(), agreed_ms: cluster_clock::cluster_ms() }
+        Self {
+            machine_ms: WallClock::System.local_ms(),
+            agreed_ms: WallClock::System.cluster_ms(),
+            steady_ms: Some(WallClock::Steady.local_ms()),
+            agreed_steady_ms: WallClock::Steady.cluster_ms(),
+        }
+    }
+
+    fn local_ms(self, clock: WallClock) -> u64 {
+        match clock {
+            WallClock::System => self.machine_ms,
+            WallClock::Steady => self.steady_ms.unwrap_or(self.machine_ms),
+        }
+    }
+
+    const fn cluster_ms(self, clock: WallClock) -> Option<u64> {
+        match clock {
+            WallClock::System => self.agreed_ms,
+            WallClock::Steady => self.agreed_steady_ms,
+        }
     }
 }
 
@@ -75,12 +98,14 @@ impl PeerClocks {
         if self.record_sample(node, time, round_trip) {
             self.agree(map);
             // A node that has no cluster time yet adopts that of a peer, which has sampled more nodes.
-            if let (None, Some(agreed_ms)) = (cluster_clock::cluster_ms(), time.agreed_ms) {
-                cluster_clock::set_cluster_origin(cluster_clock::origin_ms(agreed_ms));
+            for clock in WallClock::ALL {
+                if let (None, Some(agreed_ms)) = (clock.cluster_ms(), time.cluster_ms(clock)) {
+                    clock.set_cluster_origin(cluster_clock::origin_ms(agreed_ms));
+                }
             }
         }
-        let skew_ms = time.machine_ms.abs_diff(cluster_clock::system_ms());
-        if cluster_clock::cluster_ms().is_some() || skew_ms <= UNCONFIRMED_SKEW_MS_MAX {
+        let skew_ms = time.local_ms(WallClock::Steady).abs_diff(WallClock::Steady.local_ms());
+        if WallClock::Steady.cluster_ms().is_some() || skew_ms <= UNCONFIRMED_SKEW_MS_MAX {
             return Ok(());
         }
         Err(ClockSkew { seconds: skew_ms / 1000 })
@@ -90,9 +115,14 @@ impl PeerClocks {
     pub(crate) fn agree(&self, map: &ClusterMap) {
         let samples = self.lock();
         let voters = metadata_voters(map);
-        let sampled = |voter: &NodeId| samples.get(voter).map(|sample| sample.origin_ms);
-        let origins = voters.iter().filter_map(|id| if *id == self.me { Some(own_origin_ms()) } else { sampled(id) });
-        majority_origin(origins.collect(), voters.len()).into_iter().for_each(cluster_clock::set_cluster_origin);
+        for clock in WallClock::ALL {
+            let own_ms = own_origin_ms(clock);
+            let sampled = |voter: &NodeId| samples.get(voter).map(|sample| sample.origins_ms[clock as usize]);
+            let origins = voters.iter().filter_map(|id| if *id == self.me { Some(own_ms) } else { sampled(id) });
+            if let Some(origin_ms) = majority_origin(origins.collect(), voters.len()) {
+                clock.set_cluster_origin(origin_ms);
+            }
+        }
     }
 
     /// Forgets the samples of all peers but those that `keep` accepts.
@@ -105,7 +135,8 @@ impl PeerClocks {
         let mut samples = self.lock();
         let is_used = round_trip <= ROUND_TRIP_MAX || !samples.contains_key(&node);
         if is_used {
-            samples.insert(node, ClockSample { origin_ms: cluster_clock::origin_ms(time.machine_ms), round_trip });
+            let origins_ms = WallClock::ALL.map(|clock| cluster_clock::origin_ms(time.local_ms(clock)));
+            samples.insert(node, ClockSample { origins_ms, round_trip });
         }
         is_used
     }
@@ -119,7 +150,9 @@ impl PeerClocks {
         let samples = self.lock();
         let round_trips = samples.iter().map(|(node, sample)| ([node], sample.round_trip.as_secs_f64()));
         page.family(&catalog::PEER_ROUND_TRIP_SECONDS, round_trips)?;
-        let offset_secs = |sample: &ClockSample| sample.origin_ms.saturating_sub(own_origin_ms()) as f64 / 1000.0;
+        let own_ms = own_origin_ms(WallClock::System);
+        let offset_secs =
+            |sample: &ClockSample| sample.origins_ms[WallClock::System as usize].saturating_sub(own_ms) as f64 / 1000.0;
         page.family(
             &catalog::PEER_CLOCK_OFFSET_SECONDS,
             samples.iter().map(|(node, sample)| ([node], offset_secs(sample))),
@@ -133,8 +166,8 @@ pub fn metadata_voters(map: &ClusterMap) -> Vec<NodeId> {
     map.group(GroupId::METADATA).map(|group| group.configuration().voters().collect()).unwrap_or_default()
 }
 
-fn own_origin_ms() -> i64 {
-    cluster_clock::origin_ms(cluster_clock::system_ms())
+fn own_origin_ms(clock: WallClock) -> i64 {
+    cluster_clock::origin_ms(clock.local_ms())
 }
 
 /// Returns the clock origin on which a majority of the nodes agree, if there is one.

@@ -1,15 +1,56 @@
 //! The wall clock, for timestamps that clients and operators see. Intervals use a monotonic clock instead.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use engine::driver::cluster_clock;
-pub use engine::driver::cluster_clock::now_ms;
+use engine::driver::cluster_clock::{self, STEP_DELAY, StepGuard, WallClock};
+pub use engine::driver::cluster_clock::{latest_ms, now_ms};
+
+/// Follows the system clock, and logs its large steps.
+#[derive(Debug, Default)]
+pub struct ClockMonitor {
+    guard: StepGuard,
+    is_step_logged: bool,
+}
+
+impl ClockMonitor {
+    /// Reads the system clock. A server calls this several times per second.
+    pub fn update(&mut self) {
+        cluster_clock::follow_system_clock(&mut self.guard);
+        let condition = step_condition();
+        match &condition {
+            Some(detail) if !self.is_step_logged => tracing::warn!(%detail, "clock step detected"),
+            None if self.is_step_logged => tracing::info!("clock step ended; using the system clock again"),
+            Some(_) | None => {}
+        }
+        self.is_step_logged = condition.is_some();
+    }
+}
+
+/// Returns the same time as [`now_ms`].
+#[must_use]
+pub fn now() -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(now_ms())
+}
+
+/// Returns a health condition while a large step of the system clock is being delayed.
+#[must_use]
+pub fn step_condition() -> Option<String> {
+    let step_ms = cluster_clock::delayed_step_ms()?;
+    Some(format!(
+        "the system clock has jumped {} s {}. Timestamps and retention follow a jump once it has lasted for {} \
+         minutes. If the new time is wrong, correct it before then, and do not restart the server. If it is right, \
+         restart the server now, or most nodes of a cluster",
+        step_ms.unsigned_abs() / 1000,
+        if step_ms > 0 { "ahead" } else { "back" },
+        STEP_DELAY.as_secs() / 60,
+    ))
+}
 
 /// Returns a health condition if the system clock is skewed from the cluster clock.
 #[must_use]
 pub fn skew_condition() -> Option<String> {
-    let cluster_ms = cluster_clock::cluster_ms()?;
-    let machine_ms = cluster_clock::system_ms();
+    let cluster_ms = WallClock::System.cluster_ms()?;
+    let machine_ms = WallClock::System.local_ms();
     let skew_ms = Some(machine_ms.abs_diff(cluster_ms)).filter(|skew_ms| *skew_ms > cluster_clock::SKEW_MS_MAX)?;
     let seconds = skew_ms / 1000;
     let direction = if machine_ms > cluster_ms { "ahead of" } else { "behind" };
@@ -31,8 +72,6 @@ pub fn pre_epoch_warning(now: SystemTime) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

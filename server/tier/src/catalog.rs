@@ -52,7 +52,7 @@ impl TierContext {
         let mut upload = match in_progress.filter(|upload| !is_first && upload.term == term) {
             Some(upload) => upload,
             None if is_first => {
-                let earlier = bucket.list_catalogs(group).await?;
+                let earlier = bucket.list_catalogs_at(group, telemetry::clock::now()).await?;
                 part.check_order(&earlier.0)?;
                 CatalogWriter { term, writer: bucket.write_catalog(group, index, term), earlier }
             }
@@ -88,7 +88,7 @@ impl TierContext {
         self.delete_superseded(self.read_cache.bucket(), group, index, term, folder).await?;
         for zone in self.express.buckets() {
             // Skip a zone that is unreachable.
-            let Ok(folder) = zone.list_catalogs(group).await else { continue };
+            let Ok(folder) = zone.list_catalogs_at(group, telemetry::clock::now()).await else { continue };
             self.delete_superseded(zone, group, index, term, folder).await?;
         }
         Ok(())

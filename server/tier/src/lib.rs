@@ -27,6 +27,7 @@ use engine::event::{CatalogNote, ChunkMergeJob, ChunkStreams, Listing, TierDone,
 use model::{GroupId, StreamId};
 use node::settings::Settings;
 use rustix::fs::{FallocateFlags, fallocate};
+use telemetry::clock::now_ms;
 use telemetry::tier_health::{TierHealth, TierOperation};
 use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::disk_cache::DiskCache;
@@ -381,11 +382,11 @@ impl TierContext {
     }
 
     async fn list(self: Arc<Self>, group: GroupId, request: TierRequest) {
-        let mut listed = self.read_cache.bucket().list_chunks_older_than(group, self.orphan_age).await;
+        let mut listed = self.read_cache.bucket().list_chunks_older_than(group, self.orphan_age, now_ms()).await;
         if let Ok(chunks) = &mut listed {
             for zone in self.express.buckets() {
                 // The chunks of an unreachable zone are found by a later listing.
-                chunks.extend(zone.list_chunks_older_than(group, self.orphan_age).await.unwrap_or_default());
+                chunks.extend(zone.list_chunks_older_than(group, self.orphan_age, now_ms()).await.unwrap_or_default());
             }
             chunks.sort_unstable();
             chunks.dedup();

@@ -91,7 +91,8 @@ pub(super) async fn list_orphans(bucket: &Bucket) -> anyhow::Result<Report> {
         let Some((catalog, summary)) = group.catalog else { continue };
         let listed: BTreeSet<_> = summary.chunks.iter().map(|chunk| chunk.id).collect();
         let confirmed_term = bucket.confirmed_term(id).await?;
-        let old: BTreeSet<_> = bucket.list_chunks_older_than(id, ORPHAN_AGE).await?.into_iter().collect();
+        let old: BTreeSet<_> =
+            bucket.list_chunks_older_than(id, ORPHAN_AGE, telemetry::clock::now_ms()).await?.into_iter().collect();
         for (chunk, _) in group.objects.into_iter().filter(|(chunk, _)| !listed.contains(chunk)) {
             if awaits_confirmation(chunk.term, catalog.term, confirmed_term) {
                 held.push(chunk_name(id, chunk));

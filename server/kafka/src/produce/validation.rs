@@ -5,7 +5,7 @@
 //! meanwhile, which keeps the order.
 
 use bytes::Bytes;
-use engine::driver::cluster_clock;
+use engine::driver::cluster_clock::{self, WallClock};
 use model::kafka::{BatchHeader, Compression, KafkaBatch};
 use node::offload::{JobQueue, offload};
 use records::{InvalidBatch, Rules, Timestamping, validate, validate_within};
@@ -19,7 +19,7 @@ pub(super) async fn validate_batch(
     config: &TopicConfig,
     bytes: Bytes,
 ) -> Result<KafkaBatch, InvalidBatch> {
-    let rules = rules(config, cx.version, cluster_clock::now_ms().cast_signed());
+    let rules = rules(config, cx.version);
     let mut budget = INLINE_WORK_MAX;
     if !is_probably_expensive(&bytes)
         && let Some(result) = validate_within(&bytes, &rules, &mut budget)
@@ -29,14 +29,20 @@ pub(super) async fn validate_batch(
     offload(JobQueue::KafkaBatches(cx.budget.holder()), move || validate(bytes, &rules)).await
 }
 
-fn rules(config: &TopicConfig, version: i16, now_ms: i64) -> Rules {
+fn rules(config: &TopicConfig, version: i16) -> Rules {
+    let now_ms = cluster_clock::now_ms().cast_signed();
+    // During a step of the system clock, a producer may agree with either time.
+    let system_ms = WallClock::System.now_ms().cast_signed();
+    let latest_ms = now_ms.max(system_ms).saturating_add(config.timestamp_after_max_ms);
     // The default limit is the largest number, which also allows negative timestamps.
-    let earliest_ms =
-        now_ms.checked_sub(config.timestamp_before_max_ms).filter(|_| config.timestamp_before_max_ms < i64::MAX);
+    let earliest_ms = now_ms
+        .min(system_ms)
+        .checked_sub(config.timestamp_before_max_ms)
+        .filter(|_| config.timestamp_before_max_ms < i64::MAX);
     let timestamping = if config.is_log_append_time {
         Timestamping::LogAppendTime(now_ms)
     } else {
-        Timestamping::CreateTime(earliest_ms.unwrap_or(i64::MIN)..=now_ms.saturating_add(config.timestamp_after_max_ms))
+        Timestamping::CreateTime(earliest_ms.unwrap_or(i64::MIN)..=latest_ms)
     };
     Rules {
         batch_bytes_max: config.max_message_bytes as usize,

@@ -16,7 +16,7 @@ use model::{
     Principal, Rejected, SecretHash, StreamName, TokenId, Unavailable,
 };
 use registry::PrincipalGrants;
-use telemetry::clock::now_ms;
+use telemetry::clock::latest_ms;
 
 use super::ROOT_ID;
 use crate::audit::{self, Denial};
@@ -207,7 +207,7 @@ impl Access {
             Credential::Token { token, .. } => token.is_revoked(),
             Credential::External(external, _) => external.is_revoked.load(Ordering::Acquire),
         });
-        is_revoked || self.expires_at_ms().is_some_and(|at| at <= now_ms())
+        is_revoked || self.expires_at_ms().is_some_and(|at| at <= latest_ms())
     }
 
     /// Returns true if this node is current enough to know of a revocation or a removed grant on another node.

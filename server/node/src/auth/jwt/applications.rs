@@ -16,7 +16,7 @@ use model::token::ResourceSet;
 use model::{Grant, Scope};
 use serde::Deserialize;
 use serde_json::Value;
-use telemetry::clock::now_ms;
+use telemetry::clock::latest_ms;
 
 use super::error::JwtError;
 use super::keys::{
@@ -117,7 +117,7 @@ impl Applications {
 impl Application {
     fn check_lifetime(&self, claims: &Claims) -> Result<(), JwtError> {
         let issued_at_ms = time_ms(&claims.all, "iat")?;
-        if issued_at_ms > now_ms() + CLOCK_SKEW_SECS_MAX * 1000 {
+        if issued_at_ms > latest_ms() + CLOCK_SKEW_SECS_MAX * 1000 {
             Err(JwtError::NotYetValid)
         } else if claims.expires_at_ms.saturating_sub(issued_at_ms) > self.lifetime_secs_max * 1000 {
             Err(JwtError::Lifetime(self.lifetime_secs_max))

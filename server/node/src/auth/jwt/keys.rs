@@ -9,7 +9,7 @@ use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, P
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation};
 use model::{Grant, Principal};
 use serde_json::{Map, Value};
-use telemetry::clock::now_ms;
+use telemetry::clock::latest_ms;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{SubjectPublicKeyInfoDer, alg_id};
 
@@ -143,7 +143,7 @@ impl PublicKey {
         validation.set_audience(audiences);
         let all = Value::Object(jsonwebtoken::decode::<Map<String, Value>>(token, &self.key, &validation)?.claims);
         let expires_at_ms = time_ms(&all, "exp")?;
-        if expires_at_ms <= now_ms() { Err(JwtError::Expired) } else { Ok(Claims { all, expires_at_ms }) }
+        if expires_at_ms <= latest_ms() { Err(JwtError::Expired) } else { Ok(Claims { all, expires_at_ms }) }
     }
 }
 
