@@ -438,6 +438,7 @@ choices!(Unavailable {
     13 TooManyChanges { retry_after_ms };
     14 Halted(halt);
     15 Rewinding;
+    16 EarlyBatch;
 });
 choices!(Halt {
     1 Superseded;

@@ -286,6 +286,7 @@ fn replies() -> Vec<Reply> {
         Unavailable::Busy { retry_after_ms: 5 },
         Unavailable::NotLeader,
         Unavailable::LeaderUnreachable,
+        Unavailable::EarlyBatch,
         Unavailable::Halted(Halt::Diverged),
     ];
     let failures = failures.into_iter().map(Failure::from).chain(unavailable.into_iter().map(Failure::from));

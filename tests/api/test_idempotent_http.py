@@ -14,8 +14,8 @@ def stream_id(stream):
     return stream.send("POST", "/locate").json()["stream_id"]
 
 
-def append(stream, body, batch_num=0, **fields):
-    writer = {"id": str(WRITER_ID), "batch_num": batch_num, "known_tail": 0}
+def append(stream, body, batch_num=0, unacknowledged=0, **fields):
+    writer = {"id": str(WRITER_ID), "batch_num": batch_num, "unacknowledged": unacknowledged, "known_tail": 0}
     return stream.append(body, **{"stream_id": stream_id(stream), "writer": writer} | fields)
 
 
@@ -27,6 +27,14 @@ def test_a_retry_returns_the_original_positions(stream):
     assert append(stream, "b", 1).json()["start"]["seq_num"] == 2
     assert append(stream, "other records", 1).code == "writer_conflict"
     assert stream.send("POST", "/locate").json()["tail"] == stream.tail()
+
+
+def test_a_batch_that_overtakes_its_predecessor_is_retryable(stream):
+    early = append(stream, "b", 1, unacknowledged=1)
+    assert (early.status, early.code) == (429, "rate_limited") and "overtaken" in early.json()["message"]
+    assert append(stream, "a").json()["start"]["seq_num"] == 0
+    assert append(stream, "d", 3, unacknowledged=1).code == "writer_conflict", "batch 1 was never acknowledged"
+    assert append(stream, "b", 1, unacknowledged=1).json()["start"]["seq_num"] == 1
 
 
 def test_protobuf_is_idempotent_and_a_session_refuses_a_writer(stream):

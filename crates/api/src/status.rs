@@ -304,6 +304,7 @@ impl From<Unavailable> for ApiError {
             Unavailable::Busy { retry_after_ms } | Unavailable::TooManyChanges { retry_after_ms } => {
                 (Code::RateLimited, Some(retry_after_ms))
             }
+            Unavailable::EarlyBatch => (Code::RateLimited, Some(EARLY_BATCH_RETRY_MS)),
             Unavailable::LogFull => (Code::HotServer, None),
             Unavailable::TierBehind | Unavailable::TierUnreachable | Unavailable::Halted(_) => {
                 (Code::HotServer, Some(TIER_RETRY_MS))
@@ -322,6 +323,8 @@ impl From<Unavailable> for ApiError {
     }
 }
 
+/// Retry delay of a batch whose predecessor is probably on its way.
+const EARLY_BATCH_RETRY_MS: u32 = 10;
 /// Retry delay without a leader: roughly the duration of an election.
 const ELECTION_RETRY_MS: u32 = 100;
 /// Retry delay while the tier is behind: roughly the time to upload a chunk.

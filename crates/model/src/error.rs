@@ -130,6 +130,8 @@ pub enum Unavailable {
     Halted(Halt),
     /// The Raft group is completing a restore or a recovery: 502 `hot_server`, not applied.
     Rewinding,
+    /// The batch has arrived before an earlier one of its writer or Kafka producer: 429 `rate_limited`, not applied.
+    EarlyBatch,
 }
 
 /// The reason why a server or cluster has stopped writing, both to its streams and to its tier. It still serves reads.
@@ -175,6 +177,7 @@ impl Unavailable {
             | Self::Conflict
             | Self::Halted(_)
             | Self::Rewinding
+            | Self::EarlyBatch
             | Self::NotLeader => Outcome::NotApplied,
             Self::Storage | Self::TierTimeout | Self::LeaderUnreachable => Outcome::Unknown,
         }
@@ -292,6 +295,10 @@ impl fmt::Display for Unavailable {
             }
             Self::Halted(halt) => halt.message(),
             Self::Rewinding => "a restore or recovery is still completing, and needs the tier if there is one; retry",
+            Self::EarlyBatch => {
+                "the batch has overtaken an earlier one, and was not stored; send the unacknowledged batches again, \
+                 in order"
+            }
             Self::Draining => "the server is draining, connect again",
             Self::Storage => {
                 "the log failed while the request was in flight; the request may or may not have been applied"

@@ -19,6 +19,8 @@ impl ErrorCode {
                 Self::for_rejection(rejected, Self::TopicAuthorizationFailed, Self::NotLeaderOrFollower)
             }
             Failure::Unavailable(Unavailable::TierTimeout) => Self::RequestTimedOut,
+            // After this code, producers know that nothing was stored, and retry on the same broker.
+            Failure::Unavailable(Unavailable::EarlyBatch) => Self::NotEnoughReplicas,
             Failure::Unavailable(unavailable) if needs_another_node(unavailable) => Self::NotLeaderOrFollower,
             // The stream is not where this node's copy of the topic places it.
             Failure::Redirect(Redirect::Vacant | Redirect::Claimed(_) | Redirect::Pending) => {
@@ -111,6 +113,7 @@ const fn needs_another_node(unavailable: &Unavailable) -> bool {
         | Unavailable::Storage
         | Unavailable::SessionPoisoned
         | Unavailable::Conflict
+        | Unavailable::EarlyBatch
         | Unavailable::TierTimeout => false,
     }
 }

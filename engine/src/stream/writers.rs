@@ -119,6 +119,26 @@ impl Writers {
         }
     }
 
+    /// Returns true if a batch is new, and only batches that it reports as unacknowledged are missing before it. The
+    /// arguments are those of [`Self::check`].
+    pub(crate) fn is_early(
+        &self,
+        mut staged: impl Iterator<Item = StagedBatch>,
+        tail: u64,
+        writer: &AppendWriter,
+    ) -> bool {
+        let tag = writer.tag;
+        let last_staged = staged.find(|batch| batch.tag.id() == tag.id()).map(|batch| batch.tag.batch_num());
+        let next_num = match last_staged.or_else(|| self.find(tag.id()).map(|known| known.last_num)) {
+            Some(last_num) => last_num.saturating_add(1),
+            None if self.forgotten_below == 0 => 0,
+            // An evicted writer continues at any number.
+            None if self.forgotten_below <= writer.known_tail => tag.first_unacknowledged(),
+            None => return false,
+        };
+        writer.known_tail <= tail && (tag.first_unacknowledged()..tag.batch_num()).contains(&next_num)
+    }
+
     /// Checks that the batch of an unlisted writer was never stored, and need not follow another batch.
     fn check_unlisted(&self, tail: u64, writer: &AppendWriter) -> Result<(), Rejected> {
         let has_predecessors = writer.tag.first_unacknowledged() < writer.tag.batch_num();

@@ -84,6 +84,7 @@ impl SingleNodeSim {
             | Unavailable::TokensStale
             | Unavailable::Halted(_)
             | Unavailable::Rewinding
+            | Unavailable::EarlyBatch
             | Unavailable::TooManyChanges { .. }
             | Unavailable::TierTimeout
             | Unavailable::NotLeader

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use model::Unavailable;
 use model::planted_bugs::planted;
 use model::writer::AppendWriter;
 
@@ -31,10 +32,15 @@ impl Dispatcher {
             return Ok(None);
         }
         let tail = stream.next().seq_num;
-        match stream.applied.writers().check(stream.staged_batches(), tail, writer) {
+        let writers = stream.applied.writers();
+        match writers.check(stream.staged_batches(), tail, writer) {
             Ok(original) => Ok(planted!(original, ConditionsBeforeRetry =>
                 original.filter(|_| append.match_seq_num.is_none_or(|expected| expected == tail)))
             .map(|original| (stream_ref, original))),
+            // Only a session keeps its batches in order.
+            Err(_) if append.session.is_none() && writers.is_early(stream.staged_batches(), tail, writer) => {
+                Err((Unavailable::EarlyBatch.into(), step.groups.apply_point(stream_ref)))
+            }
             Err(rejected) => Err((rejected.into(), step.groups.apply_point(stream_ref))),
         }
     }

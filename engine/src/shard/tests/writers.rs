@@ -1,7 +1,7 @@
 //! Idempotent appends: retries, conflicts, eviction, and the survival of the writers' state.
 
 use model::writer::{AppendWriter, WriterTag};
-use model::{Batch, Rejected};
+use model::{Batch, Failure, Rejected, Unavailable};
 
 use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
@@ -40,6 +40,20 @@ fn rejection(rig: &mut Rig, append: Append) -> Rejected {
     rejected(rig.request(Op::Append(append)))
 }
 
+pub(super) const fn is_early(reply: &Reply) -> bool {
+    matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::EarlyBatch)))
+}
+
+#[test]
+fn a_batch_that_overtakes_an_unacknowledged_one_can_be_retried() {
+    let mut rig = with_stream(Rig::new());
+    let tokens = [1, 0, 2].map(|batch_num| rig.send(Op::Append(numbered(batch_num))));
+    rig.settle();
+    assert_eq!(tokens.map(|token| is_early(&rig.replies[&token])), [true, false, true]);
+    assert!(is_early(&rig.request(Op::Append(numbered(2)))));
+    assert_eq!([1, 2].map(|batch_num| start(&mut rig, numbered(batch_num))), [2, 3]);
+}
+
 #[test]
 fn a_retry_returns_the_original_positions_although_its_conditions_no_longer_hold() {
     let mut rig = with_stream(Rig::new());
@@ -70,12 +84,14 @@ fn a_retry_of_a_pending_batch_is_acknowledged_only_when_that_batch_is_durable() 
 fn a_batch_that_neither_continues_nor_repeats_its_writer_is_a_conflict() {
     let mut rig = with_stream(Rig::new());
     let record = || batch(&[b"x"]);
-    assert!(matches!(rejection(&mut rig, tagged(record(), 1, 1)), Rejected::WriterConflict(_)));
+    assert!(matches!(rejection(&mut rig, tagged(record(), 2, 1)), Rejected::WriterConflict(_)));
     assert_eq!([0, 1].map(|batch_num| start(&mut rig, tagged(record(), batch_num, 0))), [1, 2]);
     for (append, reason) in [
         (tagged(batch(&[b"y"]), 1, 0), "other records"),
         (tagged(record(), 0, 0), "acknowledged"),
         (tagged(record(), 3, 0), "skips"),
+        (tagged(record(), 4, 1), "skips"),
+        (Append { session: Some(SessionId { worker: 0, number: 1 }), ..tagged(record(), 3, 1) }, "skips"),
     ] {
         assert!(matches!(rejection(&mut rig, append), Rejected::WriterConflict(text) if text.contains(reason)));
     }
@@ -124,7 +140,8 @@ fn after_an_eviction_a_retry_has_an_unknown_outcome_and_the_writer_continues() {
     assert_eq!((start(&mut rig, numbered(0)), rig.shard.stats().writers_count), (1, 1));
     rig.advance_time(2 * MINUTE_MS);
     assert_eq!((rejection(&mut rig, numbered(0)), rig.shard.stats().writers_count), (Rejected::OutcomeUnknown, 0));
-    assert_eq!(rejection(&mut rig, with_known_tail(numbered(1), 2)), Rejected::OutcomeUnknown, "it has a predecessor");
+    assert_eq!(rejection(&mut rig, numbered(1)), Rejected::OutcomeUnknown, "it may be among the forgotten batches");
+    assert!(is_early(&rig.request(Op::Append(with_known_tail(numbered(1), 2)))), "it has a predecessor");
     let next = || tagged(batch(&[b"x"]), 1, 0);
     assert_eq!(rejection(&mut rig, with_known_tail(next(), 3)), Rejected::OutcomeUnknown, "that is beyond the tail");
     assert_eq!(start(&mut rig, with_known_tail(next(), 2)), 2);
