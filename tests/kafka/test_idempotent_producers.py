@@ -28,9 +28,13 @@ from test_produce import (
     producer_id,
     serving_connection,
     stored,
+    wait_until_gaps_are_final,
 )
 
+NOT_ENOUGH_REPLICAS = 19
 KAFKA_STORAGE_ERROR = 56
+# The time for which a new leader responds to a gap with a retriable code.
+GAP_GRACE_SECONDS = 5
 PARTITIONS = 4
 
 
@@ -153,9 +157,34 @@ def test_a_new_leader_repeats_the_refusal_that_it_sent_as_a_follower(start_clust
     assert pipeline(connection, topic, producer, [1]) == [NOT_LEADER_OR_FOLLOWER]
 
     cluster.move_all_leaders_to(follower)
-    wait_until(lambda: connection.list_offset(topic, -1).error_code == 0, "the new leader serves the partition")
+    wait_until_gaps_are_final(connection, topic)
     assert pipeline(connection, topic, producer, [2, 3]) == [NOT_LEADER_OR_FOLLOWER] * 2
     assert pipeline(connection, topic, producer, [1, 2, 3]) == [0, 0, 0]
+
+
+@pytest.mark.parametrize("storage_class", ["native", pytest.param("standard", marks=pytest.mark.full)])
+def test_a_batch_that_overtakes_another_at_a_new_leader_gets_a_retriable_code(start_cluster, storage_class):
+    def send(*sequences):
+        """Returns the codes from the leader, which may change at any time."""
+
+        def attempt():
+            codes = set(pipeline(serving_connection(cluster, topic), topic, producer, sequences))
+            return NOT_LEADER_OR_FOLLOWER not in codes and codes
+
+        return wait_until(attempt, "the leader responds")
+
+    cluster = start_cluster("--groups", 2, "--storage-class", storage_class, tier=storage_class != "native")
+    topic, connection = new_topic(cluster)
+    producer = producer_id(connection)
+    assert send(0) == {0}
+    wait_until(lambda: send(2) == {OUT_OF_ORDER_SEQUENCE_NUMBER}, "a lasting gap is reported", interval=0.5)
+
+    started, leader = time.monotonic(), cluster.leader(topic)
+    cluster.move_all_leaders_to(next(node for node in cluster.nodes if node is not leader))
+    codes = send(2, 3)
+    assert codes <= {NOT_ENOUGH_REPLICAS, OUT_OF_ORDER_SEQUENCE_NUMBER}
+    assert codes == {NOT_ENOUGH_REPLICAS} or time.monotonic() - started > GAP_GRACE_SECONDS
+    assert send(1, 2, 3) == {0}
 
 
 def disturb(cluster, generator, producers):

@@ -1,5 +1,6 @@
 """The Produce and InitProducerId APIs: validation, acknowledgements, pipelining and idempotent producers."""
 
+import os
 import random
 import time
 
@@ -43,6 +44,13 @@ def producer_id(connection):
         return response.error_code == 0 and response
 
     return wait_until(request, "the broker allocates a producer ID").producer_id
+
+
+def wait_until_gaps_are_final(connection, topic):
+    """A new leader responds to a gap with a retriable code for a few seconds."""
+    producer = producer_id(connection)
+    is_final = lambda: connection.produce(topic, numbered(producer, 1)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER
+    wait_until(is_final, "a gap gets its own code", interval=0.2)
 
 
 def numbered(producer, sequence, epoch=0):
@@ -120,6 +128,8 @@ def test_pipelined_batches_keep_their_order_although_some_take_long_to_validate(
 
 def test_a_retry_gets_its_first_offset_and_a_gap_or_an_old_epoch_is_refused(broker):
     topic, connection = new_topic(broker)
+    if "KAFKA_TARGET" not in os.environ:
+        wait_until_gaps_are_final(connection, topic)
     producer = producer_id(connection)
     assert producer_id(connection) != producer
     sent = [connection.send_produce(topic, numbered(producer, sequence)) for sequence in [0, 1, 0, 2, 4, 1]]
@@ -195,6 +205,7 @@ def test_a_follower_names_the_leader_and_a_new_leader_recognizes_a_retry(start_c
 
 def test_a_producer_that_predates_the_data_directory_continues_in_order(broker):
     topic, connection = new_topic(broker)
+    wait_until_gaps_are_final(connection, topic)
     old_producer = 1_000
     corrupt = numbered(old_producer, 57)[:-1] + b"?"
     assert connection.produce(topic, corrupt).error_code != 0
@@ -205,4 +216,5 @@ def test_a_producer_that_predates_the_data_directory_continues_in_order(broker):
 
 def test_a_new_producer_must_start_at_zero(broker):
     topic, connection = new_topic(broker)
-    assert connection.produce(topic, numbered(producer_id(connection), 1)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER
+    wait_until_gaps_are_final(connection, topic)
+    assert connection.list_offset(topic, -1).offset == 0

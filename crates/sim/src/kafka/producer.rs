@@ -9,7 +9,7 @@ use std::ops::Range;
 use coordinators::CoordinatorResponse;
 use engine::event::{Op, Reply};
 use model::kafka::{ErrorCode, ProducerSequence};
-use model::{Failure, Rejected};
+use model::{Failure, Rejected, Unavailable};
 use registry::{RegistryRequest, RegistryResponse};
 
 use super::partition::PartitionHistory;
@@ -94,6 +94,11 @@ impl Producer {
         rng: &mut Rng,
     ) -> Result<(), ScenarioViolation> {
         match (call, reply) {
+            // A retry would hide a new leader that has lost the producer's state.
+            (
+                ProducerCall::Produce { records, is_oldest },
+                Reply::Failed(Failure::Unavailable(Unavailable::EarlyBatch)),
+            ) => self.on_refused(&records, is_oldest, ErrorCode::OutOfOrderSequenceNumber),
             (_, Reply::Failed(Failure::Unavailable(_))) => Ok(()),
             (ProducerCall::AllocateId, Reply::Coordinator(response)) => self.on_allocated(*response, producer_ids),
             (ProducerCall::Produce { records, .. }, Reply::Appended(appended)) => {

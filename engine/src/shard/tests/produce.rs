@@ -9,7 +9,9 @@ use model::{Position, Rejected};
 use records::{NewRecord, Rules, build_batch, validate};
 use registry::{PartitionAction, StreamChange};
 
+use super::replication::Pair;
 use super::tier::{request_and_wait, restored, rig, tiered};
+use super::writers::is_early;
 use super::{appended, rejected};
 use crate::event::{Event, Op, Produce, Reply, StreamSpec};
 use crate::shard::test_harness::{MemoryDisk, Rig, find_body, target};
@@ -129,6 +131,17 @@ fn a_retry_of_a_pending_batch_is_acknowledged_only_when_that_batch_is_durable() 
     let [first, second, retry, gap] = tokens.map(|token| rig.replies.remove(&token).expect("a reply"));
     assert_eq!([first, second, retry].map(|reply| appended(reply).start.seq_num), [0, 1, 0]);
     assert_eq!((rejected(gap), tail(&mut rig)), (OUT_OF_ORDER, 2));
+}
+
+#[test]
+fn a_gap_is_retriable_only_while_the_leader_is_new() {
+    let mut pair = Pair::new();
+    pair.request(create_op("p"));
+    let replies = [1, 0, 2, 1, 2].map(|sequence| pair.request(numbered(sequence)).expect("a reply"));
+    assert_eq!(replies.each_ref().map(is_early), [true, false, true, false, false]);
+    pair.advance_time(50);
+    assert_eq!(rejected(pair.request(numbered(4)).expect("a reply")), OUT_OF_ORDER);
+    assert_eq!(appended(pair.request(numbered(3)).expect("a reply")).start.seq_num, 3);
 }
 
 #[test]

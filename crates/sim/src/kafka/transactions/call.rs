@@ -6,7 +6,7 @@ use coordinators::producers::Guard;
 use coordinators::transactions::{TransactionResponse, TransactionVersion};
 use engine::event::Reply;
 use model::kafka::{ErrorCode, ProducerEpoch};
-use model::{Failure, Rejected};
+use model::{Failure, Rejected, Unavailable};
 use registry::RegistryResponse;
 
 use super::histories::Histories;
@@ -53,6 +53,10 @@ impl TransactionCall {
     /// Returns the effect of a reply on the step.
     pub(super) fn interpret(&self, reply: Reply, version: TransactionVersion) -> Result<StepResult, ScenarioViolation> {
         Ok(match (&self.step, reply) {
+            // A gap needs the same justification, whether or not the leader is new.
+            (_, Reply::Failed(Failure::Unavailable(Unavailable::EarlyBatch))) => {
+                StepResult::Refused(ErrorCode::OutOfOrderSequenceNumber)
+            }
             (_, reply) if transient_failure(&reply).is_some() => StepResult::Retry,
             (_, Reply::Coordinator(response)) => self.interpret_response(*response)?,
             (Step::Check(write), Reply::Done) => StepResult::Continue(Step::Produce(write.clone())),
