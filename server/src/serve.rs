@@ -392,14 +392,7 @@ fn log_recovery(node: &Node, elapsed: Duration, is_cluster_member: bool) {
     let shards = recovered.len();
     let milliseconds = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     tracing::info!(shards, streams, extents, replayed_bytes, milliseconds, "recovered");
-    let native_fallbacks: u64 = recovered.iter().map(|shard| shard.native_fallbacks_count).sum();
-    if native_fallbacks > 0 {
-        tracing::warn!(
-            streams = native_fallbacks,
-            "streams that request the class Standard or Express are stored as Native, so their appends do not wait for \
-             a bucket; copy them into new streams on a server with buckets, or set their storage class to `native`"
-        );
-    }
+    node::health::warn_of_native_fallbacks(recovered.iter().map(|shard| shard.native_fallbacks_count).sum());
     for (shard, lost) in recovered
         .iter()
         .enumerate()

@@ -119,12 +119,24 @@ def test_row_08_info_has_the_keys_that_clients_require(account, basin, stream):
     assert info["state"] == "active"
 
 
-def test_row_09_any_storage_class_is_stored_and_returned_only_if_set(basin):
-    for storage_class in ["native", "express", "standard", "anything-else"]:
+def test_row_09_a_storage_class_is_stored_and_returned_only_if_set(basin):
+    for storage_class in ["native", "express", "standard"]:
         stream = basin.create_stream({"storage_class": storage_class})
         assert stream.send("GET").json()["storage_class"] == storage_class
     unset = basin.create_stream()
     assert unset.send("GET").json().get("storage_class") in (None, "express", "standard"), "never invent `native`"
+
+
+@pytest.mark.millrace_only
+def test_an_unknown_storage_class_is_refused(account, basin, stream):
+    config = {"storage_class": "glacier"}
+    for response in (
+        basin.send("POST", "/streams", {"stream": "unknown-class", "config": config}),
+        stream.send("PUT", "", config),
+        stream.send("PATCH", "", config),
+        account.send("PATCH", f"/basins/{basin.name}", {"default_stream_config": config}),
+    ):
+        assert response.code == "invalid" and "`standard`" in response.json()["message"], response
 
 
 def test_row_10_provision_result_is_on_every_create_and_ensure(account, basin):

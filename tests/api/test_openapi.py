@@ -436,6 +436,7 @@ PARAMETERS = {
     "last-event-id": ["1,2,3", "1,2", "a,b,c", "", "1,2,3,4", "-1,2,3"],
     "s2-stream-config": [
         "{}",
+        '{"storage_class":"native"}',
         '{"storage_class":"x"}',
         '{"retention_policy":{"age":0}}',
         '{"storage_class":5}',

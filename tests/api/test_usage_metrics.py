@@ -87,7 +87,7 @@ def test_metered_usage_matches_the_operations(server):
 def test_throughput_is_reported_per_storage_class(server):
     account = raw_http.Account(server.target)
     basin = account.create_basin()
-    for name in ["express", "standard", "native", "something-else"]:
+    for name in ["express", "standard", "native", None]:
         stream = basin.create_stream({"storage_class": name})
         assert stream.send("POST", "/records", {"records": RECORDS}).status == 200
     expected = {"express": METERED, "standard": METERED, "native": 2 * METERED}

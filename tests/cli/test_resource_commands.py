@@ -215,3 +215,25 @@ def test_tls_needs_a_trusted_certificate(tmp_path, driver):
         assert "--ca" in Cli(url).error("basin", "list", status=3)
     finally:
         server.kill()
+
+
+def test_a_storage_class_without_buckets_causes_warnings_at_once(tmp_path, driver):
+    def warns(*command):
+        return "no buckets for the class" in cli.error(*command, status=0)
+
+    with Millrace(tmp_path / "data", driver, ["--shards", "1", "--tier", f"file:{tmp_path}/tier"]) as server:
+        cli = Cli(server.target)
+        assert warns("basin", "create", "class-basin", "--storage-class", "express")
+        for name in ("native", "standard"):
+            assert not warns("stream", "create", f"class-basin/{name}", "--storage-class", name)
+        assert "are stored as Native" not in server.log()
+        basin = raw_http.Basin(server.target, "class-basin")
+        assert basin.send("POST", "/streams/created-by-append/records", {"records": [{"body": "x"}]}).status == 200
+        wait_until(lambda: "are stored as Native" in server.log(), "the server logs a warning")
+        assert warns("stream", "create", "class-basin/express", "--storage-class", "express")
+        assert warns("stream", "configure", "class-basin/native", "--storage-class", "express")
+
+
+def test_a_rejected_grant_names_the_flag_to_use(cli):
+    assert "pass '*' for all names" in cli.error("grant", "add", "someone", "--allow", "read")
+    assert "--role team-lead" in cli.error("grant", "add", "someone", "--allow", "all", status=2)

@@ -2,9 +2,9 @@
 //! [`components`](crate::components()) assembles them.
 
 use model::Operation;
+use model::config::MeteredClass;
 use model::limits::{
-    BASIN_NAME_BYTES, FENCING_TOKEN_BYTES_MAX, LOCATION_BYTES_MAX, STORAGE_CLASS_BYTES_MAX, STREAM_NAME_BYTES_MAX,
-    TOKEN_ID_BYTES_MAX,
+    BASIN_NAME_BYTES, FENCING_TOKEN_BYTES_MAX, LOCATION_BYTES_MAX, STREAM_NAME_BYTES_MAX, TOKEN_ID_BYTES_MAX,
 };
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -299,9 +299,8 @@ pub(crate) fn location_field(_: &mut SchemaGenerator) -> Schema {
 }
 
 pub(crate) fn storage_class_field(_: &mut SchemaGenerator) -> Schema {
-    let description =
-        "Any text of up to 64 bytes, stored and returned unchanged. Null or absent leaves the storage class unset.";
-    schema(nullable(json!({ "type": "string", "maxLength": STORAGE_CLASS_BYTES_MAX, "description": description })))
+    let description = "The storage class. A class without buckets is stored as Native. Null or absent leaves it unset.";
+    schema(nullable(one_of(description, MeteredClass::NAMES)))
 }
 
 pub(crate) fn expires_at_field(_: &mut SchemaGenerator) -> Schema {

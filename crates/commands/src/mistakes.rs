@@ -50,6 +50,21 @@ pub(crate) async fn check_tokens_required(connection: &ConnectionArgs) {
     }
 }
 
+/// Warns if a stream configuration requests a storage class for which the server has no buckets.
+pub(crate) async fn check_storage_class(connection: &ConnectionArgs, config: &Value) {
+    let Some(class) = config["storage_class"].as_str().filter(|class| *class != "native") else { return };
+    let is_offered = async {
+        let mut client = connection.client().ok()?;
+        let identity: Value = client.json(&Request::get(IDENTITY_PATH)).await.ok()?;
+        identity["operations"].as_array()?.iter().find(|name| *name == Operation::ListLocations.as_str())?;
+        let locations: Value = client.json(&Request::get("/v1/locations")).await.ok()?;
+        Some(locations[0]["storage_classes"].as_array()?.iter().any(|name| name == class))
+    };
+    if timeout(CHECK_TIME_MAX, is_offered).await == Ok(Some(false)) {
+        warn(&format!("the server has no buckets for the class `{}`, and stores its streams as Native", escape(class)));
+    }
+}
+
 /// Warns if the stream has the name of a topic, whose consumers will not receive its records.
 pub(crate) async fn check_append(connection: &ConnectionArgs, address: &StreamAddress) {
     let name = address.stream.as_str();

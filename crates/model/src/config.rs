@@ -46,6 +46,9 @@ pub enum MeteredClass {
 }
 
 impl MeteredClass {
+    /// The names of all classes.
+    pub const NAMES: [&str; 3] = ["native", "standard", "express"];
+
     /// Returns the class with this name.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
@@ -139,7 +142,7 @@ pub struct PartitionBinding {
 /// Explicit settings of a stream, or a basin's defaults for new streams. `None` means not set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StreamConfig {
-    /// Storage class. Any name is stored and returned unchanged. If unset, the location's default, `native`, applies.
+    /// Storage class. If unset, the server's default applies. Versions up to 0.6.0 stored any name, which means Native.
     pub storage_class: Option<Arc<str>>,
     /// Retention policy.
     pub retention: Option<RetentionPolicy>,

@@ -197,6 +197,11 @@ impl ShardConfig {
         let class = config.storage_class.as_deref();
         class.map_or(self.default_class, MeteredClass::from_name)
     }
+
+    /// Returns true if this shard stores a stream as Native, although it requests another class.
+    pub(crate) fn is_native_fallback(&self, config: &ResolvedStreamConfig) -> bool {
+        self.class_group().is_none() && self.class_of(config) != MeteredClass::Native
+    }
 }
 
 /// Returns the header fields that all segments of this log share.

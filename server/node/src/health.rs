@@ -81,7 +81,7 @@ impl Health {
     }
 
     /// Reports the outages, stalls and log usage of the drives, measures their free space, and follows the system
-    /// clock, until the sender of `stop` is dropped.
+    /// clock, until the sender of `stop` is dropped. It also reports new streams whose storage class has no buckets.
     ///
     /// This needs a thread of its own, because a stalled write can block a worker.
     pub fn watch(&self, stop: &Receiver<()>) {
@@ -90,8 +90,17 @@ impl Health {
         let mut monitors: Vec<_> = self.sample_drives().iter().map(|_| DriveMonitor::default()).collect();
         let started_at = Instant::now();
         let mut measured_at: Option<Instant> = None;
+        let mut reported_fallbacks_count = 0;
+        let mut warned_at: Option<Instant> = None;
         while stop.recv_timeout(disk_stall::SAMPLE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             clock_monitor.update();
+            let fallbacks_count: u64 = self.shards().iter().map(|stats| stats.native_fallbacks_total).sum();
+            if warned_at.is_none_or(|at| at.elapsed() >= FALLBACK_WARNING_INTERVAL) {
+                let new_count = fallbacks_count.saturating_sub(reported_fallbacks_count);
+                warn_of_native_fallbacks(new_count);
+                warned_at = (new_count > 0).then(Instant::now);
+                reported_fallbacks_count = fallbacks_count;
+            }
             if measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL) {
                 measured_at = Some(Instant::now());
                 self.free_space.measure();
@@ -202,5 +211,18 @@ impl Health {
     }
 }
 
+/// Logs a warning about this many streams that do not have the storage class that they request, unless there are none.
+pub fn warn_of_native_fallbacks(streams_count: u64) {
+    if streams_count > 0 {
+        tracing::warn!(
+            streams = streams_count,
+            "streams that request the class Standard or Express are stored as Native, so their appends do not wait for \
+             a bucket; copy them into new streams on a server with buckets, or set their storage class to `native`"
+        );
+    }
+}
+
+/// The minimum time between two warnings about new streams whose storage class has no buckets.
+const FALLBACK_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between two measurements of the free space of a drive.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);

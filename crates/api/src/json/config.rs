@@ -3,8 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use model::config::{Cipher, CompactionConfig};
-use model::limits::STORAGE_CLASS_BYTES_MAX;
+use model::config::{Cipher, CompactionConfig, MeteredClass};
 use model::{BasinConfig, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -231,8 +230,8 @@ pub(super) fn validate_compaction(Object(input): Object<CompactionInput>) -> Res
 }
 
 pub(super) fn validate_storage_class(class: String) -> Result<Arc<str>, OutOfRange> {
-    if class.len() > STORAGE_CLASS_BYTES_MAX {
-        return Err(OutOfRange("storage class must not exceed 64 bytes in length"));
+    if !MeteredClass::NAMES.contains(&class.as_str()) {
+        return Err(OutOfRange("storage class must be `native`, `standard` or `express`"));
     }
     Ok(class.into())
 }

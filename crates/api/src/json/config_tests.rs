@@ -41,7 +41,7 @@ fn any_stream_config() -> impl Strategy<Value = StreamConfig> {
     let retention = prop_oneof![(1..u64::MAX).prop_map(RetentionPolicy::AgeSecs), Just(RetentionPolicy::Infinite)];
     let modes = [TimestampingMode::ClientPrefer, TimestampingMode::ClientRequire, TimestampingMode::Arrival];
     (
-        prop::option::of("\\PC{0,9}"),
+        prop::option::of("native|standard|express"),
         prop::option::of(retention),
         prop::option::of(prop::sample::select(modes.to_vec())),
         any::<Option<bool>>(),
@@ -142,14 +142,13 @@ fn zero_retention_age_is_rejected_in_bodies_and_headers() {
 
 #[test]
 fn invalid_configurations_have_the_expected_code() {
-    let long = format!(r#"{{"storage_class":"{}"}}"#, "x".repeat(65));
     for (body, code) in [
         ("x", Code::BadJson),
         (r#"{"retention_policy":{"age":-1}}"#, Code::BadJson),
         (r#"{"retention_policy":{"never":{}}}"#, Code::BadJson),
         (r#"{"timestamping":{"mode":"now"}}"#, Code::BadJson),
         (r#"{"storage_class":1}"#, Code::BadJson),
-        (&long, Code::Invalid),
+        (r#"{"storage_class":"glacier"}"#, Code::Invalid),
     ] {
         assert_eq!(stream(body).map_err(|e| e.code()), Err(Some(code)), "{body}");
         assert_eq!(parse_stream_reconfiguration(body.as_bytes()).map_err(|e| e.code()), Err(Some(code)), "{body}");

@@ -356,11 +356,7 @@ mod tests {
                 "fraction",
             ),
             (stream(r#"{"timestamping":{"mode":"never"}}"#), &format!("{at}.timestamping.mode: "), "`client-prefer`"),
-            (
-                stream(&format!(r#"{{"storage_class":"{}"}}"#, "x".repeat(65))),
-                &format!("{at}.storage_class: "),
-                "64 bytes",
-            ),
+            (stream(r#"{"storage_class":"glacier"}"#), &format!("{at}.storage_class: "), "`standard`"),
             (stream(r#"{"retention":"1d"}"#), &format!("{at}.retention: "), "`retention_policy`"),
         ] {
             let error = error_of(&file);

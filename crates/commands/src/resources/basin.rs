@@ -8,6 +8,7 @@ use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::parse_basin;
 use crate::http::Request;
+use crate::mistakes::check_storage_class;
 use crate::output;
 
 /// The arguments of `basin`.
@@ -70,8 +71,10 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
         BasinCommand::Create { basin, if_not_exists, config } => {
             let mut config = config.into_json();
             config.entry("create_stream_on_append").or_insert(true.into());
-            let request = Request::post("/v1/basins").json(&json!({ "basin": basin.as_str(), "config": config }));
+            let body = json!({ "basin": basin.as_str(), "config": config });
+            let request = Request::post("/v1/basins").json(&body);
             manager.create(&format!("basin {basin}"), &request, if_not_exists).await?;
+            check_storage_class(&args.manager.connection, &body["config"]["default_stream_config"]).await;
             print_retention(&mut manager, &Request::get(path(&basin))).await
         }
         BasinCommand::List { prefix, page } => {
@@ -82,8 +85,10 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
             manager.output.print(&config, || basin_text(&config))
         }
         BasinCommand::Configure { basin, config } => {
-            let request = Request::patch(path(&basin)).json(&config.into_json().into());
+            let changes = json!(config.into_json());
+            let request = Request::patch(path(&basin)).json(&changes);
             let config = manager.call(&format!("configure basin {basin}"), &request).await?;
+            check_storage_class(&args.manager.connection, &changes["default_stream_config"]).await;
             manager.output.print(&config, || basin_text(&config))
         }
         BasinCommand::Delete { basin, confirm } => {

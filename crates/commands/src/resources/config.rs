@@ -23,7 +23,7 @@ pub(super) struct StreamConfigArgs {
     #[arg(long, value_name = "SIZE")]
     retention_bytes: Option<ByteSize>,
     /// Storage class
-    #[arg(long, value_name = "CLASS", value_parser = ["native", "standard", "express"])]
+    #[arg(long, value_name = "CLASS", value_parser = model::config::MeteredClass::NAMES)]
     storage_class: Option<String>,
     /// Source of the timestamps of records
     #[arg(long, value_name = "MODE", value_parser = ["client-prefer", "client-require", "arrival"])]

@@ -1,7 +1,7 @@
 //! `millrace stream`: manages streams.
 
 use model::BasinName;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 use super::config::{StreamConfigArgs, stream_text};
 use super::description;
@@ -9,6 +9,7 @@ use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::{StreamAddress, parse_basin_and_prefix};
 use crate::http::Request;
+use crate::mistakes::check_storage_class;
 
 /// The arguments of `stream`.
 #[derive(Debug, clap::Args)]
@@ -70,14 +71,21 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
         StreamCommand::Create { stream, if_not_exists, config } => {
             let body = json!({ "stream": stream.stream.as_str(), "config": config.into_json() });
             let request = Request::post("/v1/streams").basin(stream.basin.as_str()).json(&body);
-            manager.create(&format!("stream {stream}"), &request, if_not_exists).await
+            manager.create(&format!("stream {stream}"), &request, if_not_exists).await?;
+            check_storage_class(&args.manager.connection, &body["config"]).await;
+            Ok(())
         }
         StreamCommand::List { selection: (basin, prefix), page } => {
             let request = Request::get("/v1/streams").basin(basin.as_str()).query("prefix", prefix);
             LISTING.print(&mut manager, request, page).await
         }
         StreamCommand::Describe { stream } => describe(&mut manager, &stream).await,
-        StreamCommand::Configure { stream, config } => configure(&mut manager, &stream, config).await,
+        StreamCommand::Configure { stream, config } => {
+            let changes = config.into_json();
+            configure(&mut manager, &stream, changes.clone()).await?;
+            check_storage_class(&args.manager.connection, &changes.into()).await;
+            Ok(())
+        }
         StreamCommand::Delete { stream, confirm } => {
             let request = stream.request(Request::delete, "");
             manager.delete(&format!("stream {stream}"), " with all its records", &request, confirm).await
@@ -91,8 +99,7 @@ async fn describe(manager: &mut Manager, stream: &StreamAddress) -> anyhow::Resu
     manager.output.print(&response, || description::text(&response))
 }
 
-async fn configure(manager: &mut Manager, stream: &StreamAddress, config: StreamConfigArgs) -> anyhow::Result<()> {
-    let changes = config.into_json();
+async fn configure(manager: &mut Manager, stream: &StreamAddress, changes: Map<String, Value>) -> anyhow::Result<()> {
     let request = if changes.is_empty() {
         stream.request(Request::get, "")
     } else {

@@ -243,6 +243,7 @@ impl Dispatcher {
                           another stream name";
             return Err((Rejected::Invalid(reason.to_owned()).into(), ApplyPoint::Immediate));
         };
+        step.cx.stats.native_fallbacks_total += u64::from(step.cx.config.is_native_fallback(&spec.config));
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);
         stream.cipher = spec.cipher;
         stream.request_key = request_key;

@@ -52,6 +52,9 @@ impl Step<'_> {
         reply: Option<(ReplyTo, Reply)>,
     ) {
         let index = self.groups[slot].next_index();
+        let is_new_fallback = self.cx.config.is_native_fallback(&config)
+            && self.groups[slot].view(id).is_some_and(|stream| !self.cx.config.is_native_fallback(stream.config()));
+        self.cx.stats.native_fallbacks_total += u64::from(is_new_fallback);
         // New appends use the new configuration immediately.
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.configure(&applied.streams, id, Arc::clone(&config), index);

@@ -14,6 +14,7 @@ use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::ReceivedFrames;
 use model::config::{Cipher, PartitionBinding};
 use model::kafka::{TopicId, TopicName};
+use model::limits::STORAGE_CLASS_BYTES_MAX;
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
 use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
@@ -213,7 +214,14 @@ async fn validate_frames(
 
 /// Parses the settings of the original stream. The defaults of the new basin do not apply.
 fn parse_config(config: &Value) -> Result<ResolvedStreamConfig, ApiError> {
-    Ok(json::parse_ensure_stream(config.to_string().as_bytes())?.resolve(&StreamConfig::default()))
+    // Versions up to 0.6.0 accepted any short name as a storage class.
+    let class = config["storage_class"].as_str().filter(|class| class.len() <= STORAGE_CLASS_BYTES_MAX);
+    let mut others = config.clone();
+    if class.is_some() {
+        others["storage_class"] = Value::Null;
+    }
+    let others = json::parse_ensure_stream(others.to_string().as_bytes())?;
+    Ok(StreamConfig { storage_class: class.map(Into::into), ..others }.resolve(&StreamConfig::default()))
 }
 
 fn progress_of(topic: &Topic) -> TopicProgress {
@@ -235,3 +243,15 @@ fn invalid(message: impl Into<String>) -> ApiError {
 
 /// The time for which one request waits for a published topic to become visible.
 const PUBLISH_WAIT: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_configuration_keeps_an_unknown_storage_class() {
+        let parse = |class: &str| parse_config(&serde_json::json!({ "storage_class": class }));
+        assert_eq!(parse("glacier").expect("0.6.0 accepted it").storage_class.as_deref(), Some("glacier"));
+        assert!(parse(&"x".repeat(STORAGE_CLASS_BYTES_MAX + 1)).is_err(), "a longer name could imitate a claim");
+    }
+}
