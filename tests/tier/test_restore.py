@@ -356,6 +356,23 @@ def test_a_superseded_server_halts_and_restarts_until_it_gets_the_tier_back(guid
 
 
 @pytest.mark.full
+def test_the_first_standard_append_after_a_hand_back_succeeds(lab):
+    with lab.server("old") as old:
+        stream = raw_http.Account(old.target).create_basin().create_stream({"storage_class": "standard"})
+        assert stream.append("old").status == 200
+        assert lab.take_over("restored").returncode == 0
+        wait_until(old.is_halted, "the idle server sees its successor", 90)
+        with lab.server("restored") as restored:
+            assert reopen(restored, stream).append("fences the journal").status == 200
+        assert lab.run("tier", "hand-back", Bucket.URL).returncode == 0
+        wait_until(lambda: "a history that its log lacks" in old.log(), "the server finds the other history", 90)
+        assert lab.run("tier", "abandon", Bucket.URL, "--accept-data-loss").returncode == 0
+        wait_until(old.healthy, "the server resumes", 90)
+        resumed = stream.append("resumed")
+        assert resumed.status == 200, resumed
+
+
+@pytest.mark.full
 def test_a_takeover_keeps_every_chunk_while_the_old_server_merges_and_deletes(lab):
     def write_until_rejected():
         while stream.append(str(len(acknowledged))).status == 200:

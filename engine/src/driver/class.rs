@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, TryRecvError, bounded};
-use model::{BasinId, GroupId, Unavailable};
+use model::{BasinId, GroupId, Halt, Unavailable};
 
 use self::runner::{ClassRunner, RunnerOutput};
 use super::abort::ExitOnPanic;
@@ -84,6 +84,8 @@ struct ClassShardOwner {
     failure_logged_us: Option<u64>,
     /// Times of the first and the last failure in the current series.
     failed_us: Option<(u64, u64)>,
+    /// True if another deployment owned the tier during the last burst.
+    was_superseded: bool,
 }
 
 enum ClassShardState {
@@ -110,6 +112,7 @@ impl ClassShardOwner {
             stats_published_us: 0,
             failure_logged_us: None,
             failed_us: None,
+            was_superseded: false,
         }
     }
 
@@ -165,6 +168,7 @@ impl ClassShardOwner {
             }
         }
         self.poll_open_result(now);
+        self.close_after_hand_back();
         self.serve(now, term == self.term);
         // Let accepted writes finish first. Each either becomes durable or is rejected by the journal.
         if term != self.term && !self.in_flight.is_busy() {
@@ -175,6 +179,21 @@ impl ClassShardOwner {
         self.open_if_due(now);
         self.reject_unservable(now, term);
         self.send_responses();
+    }
+
+    /// Closes the shard when this deployment gets its tier back, so that it reopens at once. The other deployment may
+    /// have fenced the journal, which the next append would discover by failing.
+    fn close_after_hand_back(&mut self) {
+        let is_superseded = self.halt() == Some(Halt::Superseded);
+        let is_handed_back = std::mem::replace(&mut self.was_superseded, is_superseded) && !is_superseded;
+        if is_handed_back && !matches!(self.state, ClassShardState::Opening(_)) {
+            self.in_flight.fail_all(&Unavailable::TierUnreachable, &Unavailable::TierTimeout);
+            self.state = ClassShardState::Closed { until_us: 0 };
+        }
+    }
+
+    fn halt(&self) -> Option<Halt> {
+        self.setup.context.shared.tier.as_ref().and_then(TierHandle::halt)
     }
 
     fn send_responses(&mut self) {
@@ -308,7 +327,7 @@ impl ClassShardOwner {
         }
         match self.state {
             ClassShardState::Closed { .. } => {
-                let halt = self.setup.context.shared.tier.as_ref().and_then(TierHandle::halt);
+                let halt = self.halt();
                 self.reject_waiting(|_| true, &halt.map_or(Unavailable::TierUnreachable, Unavailable::Halted));
             }
             ClassShardState::Unused => {
