@@ -472,11 +472,8 @@ impl Bucket {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn recovery_point(&self) -> Result<Option<u64>, TierError> {
-        match self.get_object(RECOVERY_POINT).await {
-            Ok(text) => Ok(str::from_utf8(&text).ok().and_then(|text| text.strip_suffix('\n')?.parse().ok())),
-            Err(TierError::Lost(_)) => Ok(None),
-            Err(error @ TierError::Unavailable(_)) => Err(error),
-        }
+        let text = TierError::unless_lost(self.get_object(RECOVERY_POINT).await)?;
+        Ok(text.and_then(|text| str::from_utf8(&text).ok()?.strip_suffix('\n')?.parse().ok()))
     }
 
     /// Replaces the value of [`Bucket::recovery_point`].
@@ -578,11 +575,7 @@ impl Bucket {
     ///
     /// Fails if the bucket is unavailable.
     pub async fn owner_of(&self, number: u32) -> Result<Option<String>, TierError> {
-        match self.read_owner(number).await {
-            Ok(owner) => Ok(Some(owner)),
-            Err(TierError::Lost(_)) => Ok(None),
-            Err(error @ TierError::Unavailable(_)) => Err(error),
-        }
+        TierError::unless_lost(self.read_owner(number).await)
     }
 
     async fn read_owner(&self, number: u32) -> Result<String, TierError> {

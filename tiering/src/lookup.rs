@@ -206,6 +206,21 @@ pub enum TierError {
     Lost(String),
 }
 
+impl TierError {
+    /// Converts the result of reading an object that need not exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket was unavailable.
+    pub fn unless_lost<T>(result: Result<T, Self>) -> Result<Option<T>, Self> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(Self::Lost(_)) => Ok(None),
+            Err(error @ Self::Unavailable(_)) => Err(error),
+        }
+    }
+}
+
 impl From<AddRowError> for TierError {
     /// Frames that do not form a valid chunk fail in the same way on every attempt.
     fn from(error: AddRowError) -> Self {

@@ -22,7 +22,7 @@ use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::lineage_work::{SeenOrder, TierCheck};
 use crate::shard::groups::step::Step;
-use crate::shard::recovery::restore::GENERATIONS_SKIPPED;
+use crate::shard::recovery::restore::generation_after_rewinds;
 use crate::shard::step_budget::StepKind;
 use crate::stream::op::ControlOp;
 
@@ -311,12 +311,8 @@ fn resolve_conflict(step: &mut Step<'_>, slot: GroupSlot, conflict: Conflict) ->
 fn queue_abandonment(step: &mut Step<'_>, slot: GroupSlot, order: Abandonment) {
     let group = &mut step.groups[slot];
     let term = order.term.max(group.replica.term() + RESTORE_TERM_STEP);
-    // The other history has created streams too, and clients and chunks may have their IDs.
-    let generation = group
-        .applied
-        .streams
-        .generation()
-        .saturating_add(GENERATIONS_SKIPPED * rewinds_between(group.replica.term(), term));
+    let rewinds_count = rewinds_between(group.replica.term(), term);
+    let generation = generation_after_rewinds(group.applied.streams.generation(), rewinds_count);
     let applied_index = group.applied_index;
     group.leader_state().lineage.try_queue(applied_index, LineageOp::Abandon { order, term, generation });
 }

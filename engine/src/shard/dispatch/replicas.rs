@@ -26,7 +26,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, outcome_unknown};
 use crate::shard::groups::step::Step;
 use crate::shard::groups::tiered::TieredState;
-use crate::shard::recovery::restore::GENERATIONS_SKIPPED;
+use crate::shard::recovery::restore::generation_after_rewinds;
 use crate::shard::replica_changes::Change;
 
 impl Dispatcher {
@@ -142,9 +142,8 @@ impl Dispatcher {
         let rewind = Rewind { term: recovery.term, skipped_count, kept, stage: RewindStage::Skipping(0) };
         group.applied.lineage.begin_rewind(rewind);
         group.force(recovery, step.log.applied_end());
-        // As after a restore, clients and chunks may have IDs that only the lost replicas knew.
         let streams = &mut group.applied.streams;
-        streams.skip_generations(streams.generation().saturating_add(GENERATIONS_SKIPPED * rewinds_count));
+        streams.skip_generations(generation_after_rewinds(streams.generation(), rewinds_count));
         streams.doubt_open_transactions(recovery.index);
         Change::Saving
     }

@@ -412,6 +412,12 @@ fn rows_by_stream(
     found
 }
 
+/// Returns the stream generation from which a group continues after `rewinds_count` rewinds. The lost histories have
+/// created streams too, and clients and chunks may have their IDs.
+pub(crate) const fn generation_after_rewinds(generation: u32, rewinds_count: u32) -> u32 {
+    generation.saturating_add(GENERATIONS_SKIPPED * rewinds_count)
+}
+
 /// The number of stream generations skipped. It exceeds the streams that a group can have created since its last
 /// catalog.
 pub(crate) const GENERATIONS_SKIPPED: u32 = 1 << 21;

@@ -164,11 +164,7 @@ impl BackupLocation {
     }
 
     pub(super) async fn read_if_exists(&self, folder: &str, object: &str) -> anyhow::Result<Option<Bytes>> {
-        match self.read(folder, object).await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(TierError::Lost(_)) => Ok(None),
-            Err(error @ TierError::Unavailable(_)) => Err(error.into()),
-        }
+        Ok(TierError::unless_lost(self.read(folder, object).await)?)
     }
 
     /// Lists the catalogs, indexes and chunks in `folder`, with their names in the location and their sizes in bytes.

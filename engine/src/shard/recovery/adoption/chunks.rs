@@ -1,4 +1,6 @@
 //! Replaces the chunks that the lost history has dropped from a group's list.
+//!
+//! A lost chunk is not an error, because it must not keep all streams of its group unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -116,7 +118,7 @@ where
                     let copy = |frames: Bytes| {
                         copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)
                     };
-                    let Some(copy) = unless_lost(frames.and_then(copy))? else {
+                    let Some(copy) = TierError::unless_lost(frames.and_then(copy))? else {
                         has_found_all = false;
                         continue;
                     };
@@ -180,7 +182,7 @@ where
                 };
                 let copy =
                     |frames: Bytes| copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select);
-                let Some(copy) = unless_lost(frames.and_then(copy))? else { continue };
+                let Some(copy) = TierError::unless_lost(frames.and_then(copy))? else { continue };
                 copies.extend(self.store_copy(copy).await?);
                 for row in &rows {
                     targets_of(row.key.stream).for_each(|id| self.holes.fill(id, &seq_nums_of(row)));
@@ -247,15 +249,6 @@ where
         (self.upload)(chunk.id, object).await?;
         self.next_id.number += 1;
         Ok(Some(chunk))
-    }
-}
-
-/// Turns the loss of a chunk into `None`. One corrupt chunk must not keep all streams of its group unavailable.
-fn unless_lost<T>(result: Result<T, TierError>) -> Result<Option<T>, TierError> {
-    match result {
-        Ok(value) => Ok(Some(value)),
-        Err(TierError::Lost(_)) => Ok(None),
-        Err(error @ TierError::Unavailable(_)) => Err(error),
     }
 }
 
