@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::bail;
 use api::Code;
@@ -17,7 +17,7 @@ use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
 use reqwest::Url;
 
-use crate::node_address::{UNAVAILABLE_RETRY_INTERVAL, UNAVAILABLE_WAIT_MAX, retry_while_unavailable};
+use crate::node_address::{retry_while, retry_while_unavailable};
 use crate::operator::OperatorRequest;
 
 /// The advice for a command that has failed because the cluster is unavailable.
@@ -49,20 +49,15 @@ impl EndpointClient {
     /// because it cannot confirm an issued token during an election.
     pub(super) async fn fetch_first_status(&self) -> anyhow::Result<NodeStatus> {
         let request = OperatorRequest::Map(ClusterMap::default().digest());
-        let started = Instant::now();
-        loop {
-            let error = match self.fetch_status(&request).await {
-                Err(error) if is_unavailable(&error) => error,
-                Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::PermissionDenied) => {
-                    let hint = "use the root token, or a token from `millrace token issue ID --allow all`";
-                    return Err(error.context(CommandError::new("cannot change the cluster").hint(hint)));
-                }
-                result => return result,
-            };
-            if started.elapsed() >= UNAVAILABLE_WAIT_MAX {
-                return Err(error.context(CommandError::new("the cluster is unavailable").hint(NO_QUORUM_HINT)));
+        match retry_while(is_unavailable, async || self.fetch_status(&request).await).await {
+            Err(error) if is_unavailable(&error) => {
+                Err(error.context(CommandError::new("the cluster is unavailable").hint(NO_QUORUM_HINT)))
             }
-            tokio::time::sleep(UNAVAILABLE_RETRY_INTERVAL).await;
+            Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::PermissionDenied) => {
+                let hint = "use the root token, or a token from `millrace token issue ID --allow all`";
+                Err(error.context(CommandError::new("cannot change the cluster").hint(hint)))
+            }
+            result => result,
         }
     }
 
