@@ -8,6 +8,7 @@ use api::admin::{
 use client::Client;
 use model::BasinName;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use crate::address::parse_basin;
 use crate::endpoint::Endpoint;
@@ -34,17 +35,31 @@ pub(super) struct Session {
     /// The client for the streams of partitions.
     pub(super) client: Client,
     pub(super) basin: String,
+    /// The client's identity, if it was fetched to find the default basin.
+    identity: Option<Value>,
 }
 
 impl Session {
     pub(super) async fn open(args: &SessionArgs) -> anyhow::Result<Self> {
         let mut manager = Manager::new(&args.manager)?;
+        let mut identity = None;
         let basin = match &args.basin {
             Some(basin) => basin.to_string(),
-            None => default_basin(&mut manager).await?,
+            None => {
+                let request = Request::get(IDENTITY_PATH);
+                default_basin(identity.insert(manager.call("look up the basin of Kafka clients", &request).await?))?
+            }
         };
         let endpoint = args.manager.connection.endpoint()?;
-        Ok(Self { manager, client: endpoint.client(), endpoint, basin })
+        Ok(Self { manager, client: endpoint.client(), endpoint, basin, identity })
+    }
+
+    /// Returns the client's identity, with its permissions.
+    pub(super) async fn identity(&mut self) -> anyhow::Result<Value> {
+        match &self.identity {
+            Some(identity) => Ok(identity.clone()),
+            None => self.manager.call("look up the client's permissions", &Request::get(IDENTITY_PATH)).await,
+        }
     }
 
     /// Creates a request with `method` for a path below `/v1/admin/kafka/`.
@@ -135,12 +150,11 @@ pub(super) fn check_no_members(id: &str, preview: &ResetOffsetsResponse) -> anyh
         .into())
 }
 
-async fn default_basin(manager: &mut Manager) -> anyhow::Result<String> {
-    let identity = manager.call("look up the basin of Kafka clients", &Request::get(IDENTITY_PATH)).await?;
+fn default_basin(identity: &Value) -> anyhow::Result<String> {
     if let Some(basin) = identity["kafka_basin"].as_str() {
         return Ok(basin.to_owned());
     }
-    check_authenticated(&identity)?;
+    check_authenticated(identity)?;
     let error = CommandError::new("the server has no Kafka listener, or the client may not use its default basin");
     Err(error.hint("select a basin with --basin").status(EXIT_USAGE).into())
 }

@@ -1,9 +1,7 @@
 //! `millrace topic`: manages Kafka topics.
 
 use api::Code;
-use api::admin::{
-    CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, IDENTITY_PATH, TopicPartition, TopicSettings,
-};
+use api::admin::{CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, TopicPartition, TopicSettings};
 use model::Operation;
 use serde_json::{Value, json};
 
@@ -136,7 +134,7 @@ async fn add_partitions(session: &mut Session, name: &str, total: u32) -> anyhow
 async fn describe(session: &mut Session, name: &str) -> anyhow::Result<()> {
     let mut topic = session.topic(name, true).await?;
     // Skip the requests that are certain to be denied, because the audit log would record them.
-    let identity: Value = session.call("look up the client's permissions", &Request::get(IDENTITY_PATH)).await?;
+    let identity = session.identity().await?;
     let has = |operation: Operation| {
         identity["operations"].as_array().into_iter().flatten().any(|name| name == operation.as_str())
     };

@@ -84,7 +84,7 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
             if let Some(name) = add.principal.strip_prefix("User:").map(escape) {
                 output::warn(&format!("only Kafka ACLs use the prefix `User:`; this grant does not apply to `{name}`"));
             }
-            mistakes::check_permissions(&args.manager.connection, &add.to_json()["grant"]).await;
+            mistakes::check_grant(&args.manager.connection, &add.to_json()["grant"]).await;
             manager.output.print(&added, || escape(&cell(&added["id"])))
         }
         GrantCommand::List { principal, page } => {

@@ -98,8 +98,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
             let token = issue.to_json()?;
             let request = Request::post("/v1/access-tokens").json(&token);
             let issued = manager.call(&format!("issue access token {id}"), &request).await.map_err(hint_at_scope)?;
-            mistakes::check_permissions(&args.manager.connection, &token["scope"]).await;
-            mistakes::check_tokens_required(&args.manager.connection).await;
+            mistakes::check_token(&args.manager.connection, &token["scope"]).await;
             output::note(&format!("issued access token {id}; store its secret now, because it cannot be shown again"));
             manager.output.print(&issued, || escape(&cell(&issued["access_token"])))
         }
