@@ -141,6 +141,15 @@ impl Grant {
         if self.operations.is_empty() {
             return Err("a grant must have at least one operation".to_owned());
         }
+        self.check_resources()
+    }
+
+    /// Checks that each operation has resources on which it takes effect.
+    ///
+    /// # Errors
+    ///
+    /// The reason for the client.
+    pub fn check_resources(&self) -> Result<(), String> {
         for (operation, on) in self.permissions() {
             let lacks_basins = on.basins.is_none() && !OUTSIDE_BASINS.has(operation);
             let lacking_kind = kind_of(operation).filter(|_| on.names.is_none());

@@ -1,6 +1,7 @@
 //! `millrace grant`: manages the permissions that are stored for principals.
 
-use api::grant::PATH;
+use api::Code;
+use api::grant::{PATH, parse_add};
 use model::{Operation, Operations};
 use serde_json::{Value, json};
 
@@ -8,7 +9,7 @@ use super::listing::{Listing, PageArgs};
 use super::manager::{Manager, ManagerArgs, cell};
 use super::role::{Permissions, Role};
 use super::token::{pattern, resource_set};
-use crate::http::{Request, encode};
+use crate::http::{HttpError, Request, encode};
 use crate::mistakes;
 use crate::output::{self, CommandError, escape};
 
@@ -79,12 +80,13 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
     match args.command {
         GrantCommand::Add(add) => {
             let action = format!("add a grant for {}", escape(&add.principal));
-            let added =
-                manager.call(&action, &Request::post(PATH).json(&add.to_json())).await.map_err(hint_at_names)?;
+            let body = add.to_json();
+            let added = manager.call(&action, &Request::post(PATH).json(&body)).await;
+            let added = added.map_err(|error| hint_at_names(error, &body))?;
             if let Some(name) = add.principal.strip_prefix("User:").map(escape) {
                 output::warn(&format!("only Kafka ACLs use the prefix `User:`; this grant does not apply to `{name}`"));
             }
-            mistakes::check_grant(&args.manager.connection, &add.to_json()["grant"]).await;
+            mistakes::check_grant(&args.manager.connection, &body["grant"]).await;
             manager.output.print(&added, || escape(&cell(&added["id"])))
         }
         GrantCommand::List { principal, page } => {
@@ -99,14 +101,14 @@ pub(crate) async fn run(args: GrantArgs) -> anyhow::Result<()> {
     }
 }
 
-/// Names the flags that are missing if the server finds an operation without any resource.
-fn hint_at_names(error: anyhow::Error) -> anyhow::Error {
-    let message = format!("{error:#}");
-    if !message.contains("the grant includes no") {
+/// Names the flags that are missing if the server has rejected a `body` that has an operation without any resource.
+fn hint_at_names(error: anyhow::Error, body: &Value) -> anyhow::Error {
+    let lacks_names = parse_add(body.to_string().as_bytes()).is_ok_and(|added| added.grant.check_resources().is_err());
+    if !lacks_names || error.downcast_ref().and_then(HttpError::code) != Some(Code::Invalid) {
         return error;
     }
     let hint = "a grant covers only the names in flags such as --basins and --streams; pass '*' for all names";
-    CommandError::new(message).hint(hint).into()
+    CommandError::new(format!("{error:#}")).hint(hint).into()
 }
 
 impl AddArgs {
@@ -139,6 +141,9 @@ pub(super) fn resources(grant: &Value) -> String {
 }
 
 fn parse_operation(text: &str) -> Result<Operation, String> {
+    if text == "all" {
+        return Err("a grant names its operations; for all that a team needs, use `--role team-lead`".to_owned());
+    }
     let known = || Operation::ALL.map(Operation::as_str).join(", ");
     Operation::parse(text).ok_or_else(|| format!("expected one of {}", known()))
 }
