@@ -1,11 +1,13 @@
 """The server's interface to supervisors: systemd notifications, `millrace health` and the check of one node."""
 
 import contextlib
+import http.server
 import json
 import os
 import shutil
 import socket
 import subprocess
+import threading
 
 import pytest
 
@@ -138,3 +140,15 @@ def test_node_check_waits_for_its_own_replicas_only(tmp_path, driver):
         assert status(slow, "node") == 503
         stall.unlink()
         wait_until(lambda: status(slow, "node") == 200, "the node catches up again")
+
+
+def test_health_works_through_a_proxy_that_routes_by_host():
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200 if self.headers["host"] == host else 404)
+            self.end_headers()
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        host = f"127.0.0.1:{proxy.server_port}"
+        threading.Thread(target=proxy.handle_request, daemon=True).start()
+        assert health("--endpoint", f"http://{host}").returncode == 0

@@ -148,20 +148,21 @@ async fn run_check(address: &str, check: Check) -> Outcome {
 /// Sends the request in plain text, and then over TLS if the port responds with status 400 or closes the connection.
 async fn request(address: &str, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
     let stream = TcpStream::connect(address).await.context("cannot connect")?;
-    match get(Box::new(stream), path).await {
+    match get(Box::new(stream), address.strip_suffix(":80").unwrap_or(address), path).await {
         Ok((StatusCode::BAD_REQUEST, _)) | Err(_) => {
-            get(channel::open_unverified(address).await.context("neither HTTP nor HTTPS works")?, path).await
+            let stream = channel::open_unverified(address).await.context("neither HTTP nor HTTPS works")?;
+            get(stream, address.strip_suffix(":443").unwrap_or(address), path).await
         }
         response @ Ok(_) => response,
     }
 }
 
-async fn get(stream: Channel, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
+async fn get(stream: Channel, host: &str, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     // The task ends when `sender` is dropped.
     tokio::spawn(connection);
-    // Every server accepts this host, whatever its protection against DNS rebinding.
-    let request = Request::get(path).header(HOST, "localhost").body(Empty::<Bytes>::new())?;
+    // A proxy may route by this name. The protection against DNS rebinding exempts the health checks.
+    let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
     Ok((head.status, body.to_bytes()))
