@@ -82,8 +82,9 @@ pub struct BenchArgs {
     /// Number of the --streams that receive appends in `subscription` [default: 1000, with --quick 100].
     #[arg(long, value_parser = parse_count)]
     pub active_streams: Option<usize>,
-    /// Appends per second in an open loop, with latency measured from the scheduled send time [default: 10000
-    /// for `open-loop`; most other scenarios use a closed loop].
+    /// Appends per second in an open loop, with latency measured from the scheduled send time. In a run with
+    /// `open-loop`, it applies to no other scenario [default: 10000 for `open-loop`; most other scenarios use a closed
+    /// loop].
     #[arg(long, value_parser = parse_rate)]
     pub rate: Option<f64>,
     /// Number of load generator threads, each with its own runtime [default: half of the CPUs, and at most 32].

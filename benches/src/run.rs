@@ -259,7 +259,7 @@ impl BenchRun {
 
     /// Runs one repetition, measuring the baseline before and after it.
     fn run_repetition(&self, scenario: Scenario, run_repetition: u32, basin: &str, label: &str) -> Vec<Measurement> {
-        let settings = &self.settings;
+        let settings = &self.settings.of_scenario(scenario);
         let kind = scenario.baseline_kind(settings);
         let before = self.measure_baseline(kind, label);
         self.progress.set_label(label);

@@ -95,6 +95,11 @@ impl Settings {
         })
     }
 
+    /// Returns the settings of one scenario of the run.
+    pub(crate) fn of_scenario(&self, scenario: Scenario) -> Self {
+        Self { rate: self.rate.filter(|_| uses_rate(scenario, &self.scenarios)), ..self.clone() }
+    }
+
     /// Returns `--record-bytes` if it was given, and the scenario's `default` otherwise.
     pub(crate) fn record_bytes_or(&self, default: usize) -> usize {
         self.record_bytes.unwrap_or(default)
@@ -128,6 +133,25 @@ pub(crate) fn select_scenarios(args: &BenchArgs) -> anyhow::Result<Vec<Scenario>
     } else {
         Scenario::DEFAULT.to_vec()
     })
+}
+
+/// Returns true if `--rate` is meant for `scenario` in a run of `all`.
+///
+/// The rate of `open-loop` would cap the results of other scenarios. The rate of any concurrent load would overload a
+/// scenario that sends one append at a time, which would then measure its own queue.
+fn uses_rate(scenario: Scenario, all: &[Scenario]) -> bool {
+    const SEQUENTIAL: [Scenario; 6] = [
+        Scenario::UnaryLatency,
+        Scenario::TailLatency,
+        Scenario::BusyReaders,
+        Scenario::OpenSessions,
+        Scenario::KafkaProduceLatency,
+        Scenario::KafkaEndToEnd,
+    ];
+    if all.contains(&Scenario::OpenLoop) {
+        return scenario == Scenario::OpenLoop;
+    }
+    !SEQUENTIAL.contains(&scenario) || all.iter().all(|other| SEQUENTIAL.contains(other))
 }
 
 /// Returns the number of threads on a machine with `cpus_count` CPUs. The other half is for a server on that machine,
@@ -170,6 +194,14 @@ const THREADS_PER_DEFAULT_LOAD: usize = 4;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rate_does_not_overload_or_cap_the_other_scenarios_of_a_run() {
+        let paced = |all: &[Scenario]| all.iter().copied().filter(|it| uses_rate(*it, all)).collect::<Vec<_>>();
+        assert_eq!(paced(&Scenario::DEFAULT), [Scenario::OpenLoop]);
+        assert_eq!(paced(&[Scenario::KafkaProduceLatency, Scenario::KafkaProduce]), [Scenario::KafkaProduce]);
+        assert_eq!(paced(&[Scenario::UnaryLatency]), [Scenario::UnaryLatency]);
+    }
 
     #[test]
     fn the_generator_takes_half_of_the_cpus() {

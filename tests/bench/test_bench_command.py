@@ -124,6 +124,11 @@ def test_each_protocol_works_with_the_server_and_with_the_no_op_server(server, f
     assert len(results["rows"]) == 4
 
 
+def test_the_rate_of_the_open_loop_does_not_pace_sequential_appends(server):
+    rows = quick_rows(server, "--scenario", "open-loop,unary-latency", "--rate", "200")
+    assert [name for name, row in rows.items() if "timeline" in row["repetitions"][0]] == ["open-loop"]
+
+
 def test_the_load_grows_with_the_threads(server):
     rows = quick_rows(server, "--scenario", "open-loop", "--rate", "200", "--threads", "8")
     assert rows["open-loop"]["repetitions"][0]["extra"]["sessions"] == 8
@@ -216,7 +221,7 @@ def test_the_report_renders_in_a_browser_without_the_network(tmp_path, disk):
     result = bench(*options, "--rate", "1000", "--dir", disk, "--report", page, "--", *SMALL_SERVER)
     assert result.returncode == 0, result.stderr
     shown = json.loads(run("node", pathlib.Path(__file__).with_name("open_report.mjs"), page))
-    assert (shown["problems"], shown["charts"]) == ([], 5)
+    assert (shown["problems"], shown["charts"]) == ([], 3)
     for text in ["Offered per second", "Loopback TCP round trip", "--scenario open-loop,sweep", "durability: "]:
         assert text in shown["text"]
     assert "online, 1 shard" in shown["text"] and "segment-bytes" in shown["text"]
