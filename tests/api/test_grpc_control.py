@@ -175,6 +175,8 @@ OPERATION_IDS = {"GetBasin": "get_basin_config", "GetStream": "get_stream_config
 OPERATION_IDS |= {f"Get{kind}Metrics": f"{kind.lower()}_metrics" for kind in ("Account", "Basin", "Stream")}
 # Keys that have no effect, must be null or have another name in gRPC.
 KEYS_WITHOUT_FIELD = {"scope", "private_net", "aws", "extended_ops", "groups_count"}
+# Keys of token activity that are constant or repeat another, for S2's command.
+KEYS_WITHOUT_FIELD |= {"token_id", "outcome", "ip_address"}
 
 
 def keys_of(document, value):

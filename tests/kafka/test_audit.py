@@ -286,7 +286,9 @@ def test_token_activity_lists_only_tokens_that_were_used(server):
     assert server.connect().authenticate(kafka_id, kafka_secret).error_code == 0
     wait_until(lambda: len(activity(server, http_id, kafka_id)) == 2, "both uses are stored")
     used = activity(server, http_id, kafka_id, unused_id, "unknown")
-    assert used.keys() == {http_id, kafka_id} and used[http_id]["fields"] == {"source_ip": "127.0.0.1"}
+    assert used.keys() == {http_id, kafka_id}
+    addresses = {"ip_address": "127.0.0.1", "source_ip": "127.0.0.1"}
+    assert used[http_id]["fields"] == {"token_id": http_id, "outcome": "accepted", **addresses}
 
     assert server.basin().send("DELETE", f"/access-tokens/{http_id}").status == 204
     assert server.basin().send("POST", "/access-tokens", {"id": http_id, "scope": EVERYTHING}).status == 201

@@ -338,7 +338,10 @@ pub fn response(metrics: &[Metric]) -> String {
                 let _ = write!(out, "{{\"label\":{{\"name\":\"{name}\",\"values\":{values}}}}}");
             }
             Metric::TokenUse { id, used_at_s, address } => {
-                let record = json!({ "name": id.as_str(), "timestamp": used_at_s, "fields": { "source_ip": address } });
+                let id = id.as_str();
+                let fields =
+                    json!({ "token_id": id, "outcome": "accepted", "ip_address": address, "source_ip": address });
+                let record = json!({ "name": id, "timestamp": used_at_s, "fields": fields });
                 let _ = write!(out, "{{\"record\":{record}}}");
             }
         }
@@ -374,7 +377,15 @@ pub(crate) fn response_schema() -> Value {
         [name(), unit(), ("values", points("Pairs of time (Unix seconds) and the value at that time."))],
     );
     let label = object("A list of names.", [name(), ("values", list_of("The names, in order.", text("A name.")))]);
-    let fields = object("Details of the use.", [("source_ip", text("The client's IP address. Empty if unknown."))]);
+    let fields = object(
+        "Details of the use.",
+        [
+            ("token_id", text("The token's ID.")),
+            ("outcome", text("Always `accepted`, because a request that fails authentication is not a use.")),
+            ("ip_address", text("The client's IP address. Empty if unknown.")),
+            ("source_ip", text("The same as `ip_address`.")),
+        ],
+    );
     let record = object(
         "The latest use of an access token.",
         [
