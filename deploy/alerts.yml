@@ -86,6 +86,16 @@ groups:
             Appends are rejected when the index reaches its memory limit, even if the disk has space. Trim or delete
             streams, or restart with a larger index-bytes-max.
 
+      - alert: MillraceStreamsNearLimit
+        expr: millrace_streams_used{job="millrace"} / millrace_streams_max{job="millrace"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of streams-max"
+          description: >-
+            Near the limit, new streams, topics and consumers fail with 403 quota_exhausted. Delete unused ones, add a
+            node, or restart with a larger streams-max. See docs/concepts/resource-limits.md.
+
       - alert: MillraceCapacityLimitReached
         expr: rate(millrace_shard_rejected_full_total{job="millrace"}[5m]) > 0
         for: 2m

@@ -507,13 +507,7 @@ fn start_workers(
     let contexts = contexts.transpose()?.unwrap_or_default();
     let peers = contexts.first().map(|context| context.peers.clone());
     let jwt = shared.authenticator.jwt_verifier().cloned();
-    let health = Health::new(
-        node,
-        Arc::clone(&shared.tier_health),
-        shared.certificates.clone(),
-        jwt,
-        settings.default_retention.to_string(),
-    );
+    let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone(), jwt, settings);
     let exporter = Arc::new(exporter(health.clone(), metrics.clone(), peers, recovery_time));
     let admin = Arc::new(AdminState::new(
         ports.client.address,

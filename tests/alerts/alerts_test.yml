@@ -16,6 +16,8 @@ tests:
       - {series: 'millrace_shard_rejected_full_total{job="millrace",instance="a",shard="0"}', values: "7x400"}
       - {series: 'millrace_shard_extent_bytes_total{job="millrace",instance="a",shard="0"}', values: "0+50000000x400"}
       - {series: 'millrace_shard_checkpoints_total{job="millrace",instance="a",shard="0"}', values: "0+0.2x400"}
+      - {series: 'millrace_streams_used{job="millrace",instance="a"}', values: "80x400"}
+      - {series: 'millrace_streams_max{job="millrace",instance="a"}', values: "100x400"}
       - {series: 'millrace_panics_total{job="millrace",instance="a"}', values: "0x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="200"}', values: "0+6000x400"}
       - {series: 'millrace_requests_total{job="millrace",instance="a",route="append",status="503"}', values: "0+600x400"}

@@ -8,6 +8,8 @@ use crate::shard::step_budget::LongestSteps;
 pub struct ShardStats {
     /// The number of streams.
     pub streams_count: u64,
+    /// The usage of `streams-max`, which includes the reserved positions of consumers.
+    pub pooled_streams_count: u64,
     /// Streams that this node created or reconfigured with the class Standard or Express, but stores as Native.
     pub native_fallbacks_total: u64,
     /// Approximate bytes of memory used by keyed rows.

@@ -32,6 +32,7 @@ use self::event_log::EventLog;
 use self::free_space::{FreeSpace, FreeSpaceMonitor};
 use self::readiness::Readiness;
 use crate::auth::jwt::JwtVerifier;
+use crate::settings::Settings;
 
 /// A handle to the health state of the shards, the tier and the certificates.
 #[derive(Clone)]
@@ -46,6 +47,8 @@ pub struct Health {
     jwt: Option<Arc<JwtVerifier>>,
     /// The value of `default-retention`, which `cluster status` compares with that of the other nodes.
     pub default_retention: String,
+    /// The value of `streams-max`.
+    streams_max: u64,
     /// The latest events of this node.
     pub events: Arc<EventLog>,
     /// The latest result of the monitor of each drive.
@@ -60,7 +63,7 @@ impl Health {
         tier: Arc<TierHealth>,
         certificates: CertificateWatcher,
         jwt: Option<Arc<JwtVerifier>>,
-        default_retention: String,
+        settings: &Settings,
     ) -> Self {
         let events = Arc::new(EventLog::new(NodeId(node.group_leaders().local_id().0)));
         events.info("started", format!("started with version {}", version::VERSION));
@@ -73,7 +76,8 @@ impl Health {
             tier,
             certificates,
             jwt,
-            default_retention,
+            default_retention: settings.default_retention.to_string(),
+            streams_max: settings.streams_max as u64,
             events,
             writes,
             free_space,
@@ -180,6 +184,8 @@ impl Health {
     /// Writes the health metrics.
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
+        page.single(&catalog::STREAMS_USED, self.shards().iter().map(|stats| stats.pooled_streams_count).sum::<u64>())?;
+        page.single(&catalog::STREAMS_MAX, self.streams_max)?;
         page.single(&catalog::HALTED, self.tier.halt().is_some())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;

@@ -47,6 +47,7 @@ impl Shard {
             oldest_transaction_s: led.filter_map(StreamTable::oldest_transaction_s).min(),
             writers_count: self.groups.iter().map(|group| group.applied.streams.writers_count() as u64).sum(),
             streams_count: self.groups.streams_count() as u64,
+            pooled_streams_count: self.groups.pooled_streams_count() as u64,
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,
             readers_count: reader.waiting_count() as u64,
             groups: replicator.groups_status(&self.cx.config, &self.groups),

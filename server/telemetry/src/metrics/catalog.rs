@@ -40,6 +40,10 @@ catalog! {
         "Always 1. The labels give the version and commit of the running binary.";
     READY: Gauge "millrace_ready" []
         "1 while requests for Native streams succeed through this node, else 0.";
+    STREAMS_USED: Gauge "millrace_streams_used" []
+        "Streams that count towards `streams-max` on this node. Four reserved positions of consumers count as one.";
+    STREAMS_MAX: Gauge "millrace_streams_max" []
+        "The setting `streams-max`: the number of streams at which this node refuses new ones.";
     RECOVERY_SECONDS: Gauge "millrace_recovery_seconds" []
         "Time that the last start-up took to recover the logs of all shards, in seconds.";
     LAST_BACKUP_TIMESTAMP_SECONDS: Gauge "millrace_last_backup_timestamp_seconds" []
