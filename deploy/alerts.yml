@@ -353,19 +353,22 @@ groups:
         annotations:
           summary: "The cluster has no controller"
           description: >-
-            Nothing is repaired or moved, and the other placement alerts cannot fire. Raft group 0 probably has no
-            quorum.
+            Nothing is repaired or moved, and most placement alerts cannot fire. Raft group 0 probably has no quorum.
             See "Respond to a placement alert" in docs/guides/monitor.md.
 
+      # Without a quorum of Raft group 0, no node is ready, and there is no controller to count the groups.
       - alert: MillraceQuorumLost
-        expr: max by (job) (millrace_cluster_groups_without_quorum{job="millrace"}) > 0
+        expr: >-
+          max by (job) (millrace_cluster_groups_without_quorum{job="millrace"}) > 0
+          or max by (job) (millrace_controller_active{job="millrace"}) == 0
+          and max by (job) (millrace_ready{job="millrace"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} Raft groups have no quorum"
+          summary: "{{ if $value }}{{ $value }} Raft groups have{{ else }}Raft group 0 has{{ end }} no quorum"
           description: >-
-            The streams of these groups are unavailable. Start the nodes that are down. If they are lost for good, see
-            "Respond to a placement alert" in docs/guides/monitor.md.
+            The streams of these groups are unavailable, and every node needs Raft group 0. Start the nodes that are
+            down. If they are lost for good, see "Respond to a placement alert" in docs/guides/monitor.md.
 
       # A repair starts after ten minutes by default. This rule leaves it another twenty.
       - alert: MillraceUnderReplicated

@@ -7,9 +7,10 @@ import shutil
 import pytest
 
 import backups
+from alert_rules import Prometheus
 from kafka_servers import KafkaCluster
 from markers import full_except_first
-from millrace_process import wait_until
+from millrace_process import faults_binary, wait_until
 from raw_routing import Code
 from raw_transactions import READ_UNCOMMITTED, PartitionReader, TransactionClient, stable_offset
 from test_kafka_durability import CLASSES, STORAGE_CLASS, RestoreTrials, express_buckets, restore
@@ -274,3 +275,14 @@ def test_transactions_end_in_a_full_log(start_node):
     assert [node.values(topic, partition) for partition in range(3)] == [[b"value"], [], []]
     assert [stable_offset(node, GROUP, topic, partition) for partition in range(3)] == [7, -1, -1]
     assert node.metric("millrace_shard_log_full") == 1
+
+
+@pytest.mark.full
+def test_a_transaction_that_is_open_for_half_an_hour_raises_an_alert(start_node):
+    node = start_node("--kafka-transaction-timeout-ms-max", 3_600_000)
+    TransactionClient(node, timeout_ms=3_600_000).start().write(node.create_topic(), [b"open"])
+    prometheus = Prometheus(node)
+    node.binary = faults_binary()
+    node.environment["MILLRACE_FAULTS"] = "clock:ahead=1800"
+    node.restart()
+    prometheus.expect("MillraceLastStableOffsetStuck")
