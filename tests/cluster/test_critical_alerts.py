@@ -104,7 +104,7 @@ def test_a_server_runs_out_of_streams_and_log_space(tmp_path, driver):
 
 @pytest.mark.full
 def test_a_bucket_fails_and_records_are_corrupted_before_their_upload(tmp_path, driver):
-    arguments = [*ARGUMENTS, "--cache-bytes-max", "16MiB", "--tier", Bucket.URL, "--tier-flush-secs", "2"]
+    arguments = [*ARGUMENTS, "--tier", Bucket.URL, "--tier-flush-secs", "2"]
     server = Millrace(tmp_path / "data", driver, arguments)
     with Bucket().endpoint() as endpoint:
         server.environment = endpoint.environment
@@ -115,17 +115,19 @@ def test_a_bucket_fails_and_records_are_corrupted_before_their_upload(tmp_path, 
             assert standard.append("x").status >= 500
             prometheus.expect("MillraceTierFailing", "MillraceStorageClassUnavailable")
 
-            # The first record leaves the cache.
-            for _ in range(40):
+            for _ in range(20):
                 wait_until(lambda: append_megabyte(native) == 200, "an append")
             for path in server.data.rglob("*.seg"):
                 if (start := path.read_bytes().find(b"x" * 1000)) >= 0:
                     with open(path, "r+b") as segment:
                         os.pwrite(segment.fileno(), b"corrupt", start)
                         os.fsync(segment.fileno())
-            assert native.read(seq_num=0, count=1).status == 500
-            prometheus.expect("MillraceCorruptRecords")
             endpoint.intercept = lambda request: False
+            # No client reads the records, so only their upload finds the corruption.
+            prometheus.expect("MillraceCorruptRecords")
+            # The upload gives them up when the log needs the space.
+            for _ in range(64):
+                wait_until(lambda: append_megabyte(native) == 200, "an append")
             prometheus.expect("MillraceTierLostRecords")
 
 

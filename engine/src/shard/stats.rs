@@ -104,6 +104,8 @@ pub struct ShardStats {
     pub snapshots_installed_total: u64,
     /// Reads that encountered corrupt or unreadable records.
     pub corrupt_reads_total: u64,
+    /// Reads of the log cleaner and of uploads to the tier that found corrupt records.
+    pub corrupt_rewrites_total: u64,
     /// Reads of corrupt records that another replica served.
     pub peer_served_reads_total: u64,
     /// Corrupt index rows whose records were rewritten from another replica.

@@ -42,6 +42,7 @@ impl Dispatcher {
 
     /// Fetches the records of an index row that cannot be rewritten because they are corrupt locally.
     pub(super) fn fetch_row_from_peer(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) {
+        step.cx.stats.corrupt_rewrites_total += 1;
         let fetched = self.replicator.fetch_row(step, row, writer);
         self.deliver_fetched_row(step, fetched);
     }

@@ -400,7 +400,7 @@ const REPLICATION: &[ShardMetric] = &[
         |s| s.snapshots_installed_total,
     ),
     metric("millrace_shard_corrupt_reads_total", Counter, "Reads that found corrupt records on the local disk.", |s| {
-        s.corrupt_reads_total
+        s.corrupt_reads_total + s.corrupt_rewrites_total
     }),
     metric(
         "millrace_shard_peer_served_reads_total",
