@@ -229,7 +229,9 @@ def test_a_storage_class_without_buckets_causes_warnings_at_once(tmp_path, drive
         assert "are stored as Native" not in server.log()
         basin = raw_http.Basin(server.target, "class-basin")
         assert basin.send("POST", "/streams/created-by-append/records", {"records": [{"body": "x"}]}).status == 200
-        wait_for_warnings(3)
+        wait_until(lambda: "are stored as Native" in server.log(), "the server logs a warning")
+        assert warns("stream", "create", "class-basin/express", "--storage-class", "express")
+        assert warns("stream", "configure", "class-basin/native", "--storage-class", "express")
 
 
 def test_a_rejected_grant_names_the_flag_to_use(cli):
