@@ -1,18 +1,49 @@
-"""Proxies between a client and a server: one that disturbs TCP connections, and one that fails gRPC calls."""
+"""Proxies between a client and a server: one that disturbs TCP connections, and two that fail single calls."""
 
 import collections
 import concurrent.futures
 import contextlib
+import http.client
+import http.server
+import itertools
+import json
 import socket
+import struct
 import threading
 import time
 
 import grpc
 
 from grpc_client import plain
-from raw_http import number, proto_bytes_field
+from official_clients import GRPC_LANGUAGES
+from raw_http import host_and_port, number, proto_bytes_field
 
 Call = collections.namedtuple("Call", "method metadata time")
+
+# The gRPC method that corresponds to an HTTP method and the last segment of its path.
+HTTP_CALLS = {
+    "POST records": "Append",
+    "POST locate": "Locate",
+    "POST commit": "Commit",
+    "GET records": "ReadSession",
+    "GET subscription": "Subscribe",
+}
+# By the server's error code, or by the gRPC status of a proxy.
+HTTP_STATUSES = {
+    "authn": 401,
+    "permission_denied": 403,
+    "outcome_unknown": 409,
+    "session_expired": 409,
+    "fencing_token_mismatch": 412,
+    "rate_limited": 429,
+    "hot_server": 502,
+    grpc.StatusCode.CANCELLED: 408,
+    grpc.StatusCode.RESOURCE_EXHAUSTED: 429,
+    grpc.StatusCode.INTERNAL: 500,
+    grpc.StatusCode.UNKNOWN: 502,
+    grpc.StatusCode.UNAVAILABLE: 503,
+    grpc.StatusCode.DEADLINE_EXCEEDED: 504,
+}
 
 
 class Relay:
@@ -32,6 +63,7 @@ class Relay:
         # Connections are numbered. Those below these numbers have the fault.
         self._accepted = self._dropping_below = self._silent_below = 0
         self._drops_next = False
+        self._clients = []
 
     @property
     def connections_count(self):
@@ -45,6 +77,15 @@ class Relay:
     def drop_next_response(self):
         """Closes the connection of the next response, even if it is not open yet."""
         self._drops_next = True
+
+    def reset_connections(self):
+        """Sends a TCP reset to the client of each open connection."""
+        while self._clients:
+            with contextlib.suppress(OSError):
+                client = self._clients.pop()
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                # This wakes the socket's reader, which closes it.
+                client.shutdown(socket.SHUT_RD)
 
     def silence_connections(self):
         """Discards the data of each open connection without closing it, like a NAT gateway that has lost its flows."""
@@ -62,7 +103,12 @@ class Relay:
         with contextlib.suppress(OSError):
             while True:
                 client = self._listener.accept()[0]
-                upstream = socket.create_connection(self._upstream)
+                try:
+                    upstream = socket.create_connection(self._upstream)
+                except ConnectionError:
+                    client.close()
+                    continue
+                self._clients.append(client)
                 index = self._accepted
                 self._accepted += 1
                 for arguments in ((index, client, upstream, False), (index, upstream, client, True)):
@@ -83,28 +129,38 @@ class Relay:
             receiver.shutdown(socket.SHUT_RDWR)
 
 
-class ScriptedProxy(grpc.GenericRpcHandler):
-    """A gRPC proxy for the server at `target`, for failures that are hard to cause in a real server.
+class _Scripts:
+    """The calls of a scripted proxy, which causes failures that are hard to cause in a real server.
 
-    Each keyword names a method, and has the steps for its first calls. Later calls are forwarded. A step gets the
+    Each key names a gRPC method, and has the steps for its first calls. Later calls are forwarded. A step gets the
     call's context and a function that forwards the call, and returns the responses. `AppendSession` counts as `Append`.
     """
 
-    def __init__(self, target, **scripts):
+    def __init__(self, scripts):
         self.calls = []
         self._scripts = {method: iter(steps) for method, steps in scripts.items()}
+
+    def calls_of(self, method):
+        return [call for call in self.calls if call.method == method]
+
+    def next_step(self, method, metadata):
+        self.calls.append(Call(method, metadata, time.monotonic()))
+        return next(self._scripts.get(method, iter(())), lambda _, forward: forward())
+
+
+class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
+    """A gRPC proxy for the server at `target`."""
+
+    def __init__(self, target, **scripts):
+        super().__init__(scripts)
         self._channel = plain(target)
         self._server = grpc.server(concurrent.futures.ThreadPoolExecutor(16), handlers=[self])
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
         self.target = f"http://{self.address}"
 
-    def calls_of(self, method):
-        return [call for call in self.calls if call.method == method]
-
     def service(self, details):
         method = details.method.rpartition("/")[2].replace("AppendSession", "Append")
-        self.calls.append(Call(method, dict(details.invocation_metadata), time.monotonic()))
-        step = next(self._scripts.get(method, iter(())), lambda _, forward: forward())
+        step = self.next_step(method, dict(details.invocation_metadata))
 
         def handle(requests, context):
             def forward():
@@ -129,6 +185,93 @@ class ScriptedProxy(grpc.GenericRpcHandler):
         self._channel.close()
 
 
+class ScriptedHttpProxy(_Scripts):
+    """An HTTP proxy for the server at `target`. A step's response is a whole body, or one server-sent event."""
+
+    def __init__(self, target, **scripts):
+        super().__init__(scripts)
+        self.upstream = host_and_port(target)
+        self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _HttpCall)
+        self._server.proxy = self
+        self.target = f"http://127.0.0.1:{self._server.server_port}"
+
+    def __enter__(self):
+        threading.Thread(target=self._server.serve_forever, args=[0.02], daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self._server.shutdown()
+        self._server.server_close()
+
+
+class _HttpCall(http.server.BaseHTTPRequestHandler):
+    """The context of a step. Each call has its own connection."""
+
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    _has_started = False
+
+    def abort(self, status, text):
+        """Fails like a proxy. Once the response has started, that can only cut it off."""
+        if not self._has_started:
+            self._head = (HTTP_STATUSES[status], {"content-type": "text/plain"})
+            self._send(text.encode(), b"")
+        raise ConnectionAbortedError
+
+    def refuse(self, code, retry_after_ms):
+        """Fails like the server."""
+        fields = {code: "scripted"} if code == "fencing_token_mismatch" else {"code": code, "message": "scripted"}
+        body = json.dumps(fields).encode()
+        delay = {"retry-after-ms": retry_after_ms} if retry_after_ms else {}
+        self._head = (HTTP_STATUSES[code], {"content-type": "application/json", **delay})
+        self._send(b"event: error\ndata: %s\n\n" % body if self._has_started else body, b"")
+        raise ConnectionAbortedError
+
+    def do_POST(self):
+        self.close_connection = True
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "host"}
+        resource = self.path.partition("?")[0].rpartition("/")[2]
+        step = self.server.proxy.next_step(HTTP_CALLS.get(f"{self.command} {resource}"), headers)
+        with contextlib.suppress(OSError, http.client.HTTPException):
+            for response in step(self, lambda: self._forward(body, headers)):
+                if response:
+                    self._send(response)
+            self._send(b"")
+
+    do_GET = do_POST
+
+    def _forward(self, body, headers):
+        with contextlib.closing(http.client.HTTPConnection(*self.server.proxy.upstream)) as connection:
+            connection.request(self.command, self.path, body, headers | {"accept-encoding": "identity"})
+            response = connection.getresponse()
+            names = ("content-type", "millrace-stream-id", "retry-after-ms")
+            self._head = (response.status, {name: value for name, value in response.getheaders() if name in names})
+            if response.headers.get_content_type() != "text/event-stream":
+                yield response.read()
+                return
+            while event := b"".join(itertools.takewhile(bytes.strip, response)):
+                # A keepalive comment does not count as the first response.
+                if self._has_started or not event.startswith(b":"):
+                    yield event + b"\n"
+
+    def _send(self, *chunks):
+        """An empty chunk ends the response."""
+        if not self._has_started:
+            self._has_started = True
+            status, headers = self._head
+            self.send_response_only(status)
+            for name, value in (headers | {"transfer-encoding": "chunked", "connection": "close"}).items():
+                self.send_header(name, value)
+            self.end_headers()
+        self.wfile.write(b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in chunks))
+
+
+def scripted_proxy(language, target, **scripts):
+    """Returns a proxy for the protocol of this language's client."""
+    return (ScriptedProxy if language in GRPC_LANGUAGES else ScriptedHttpProxy)(target, **scripts)
+
+
 def refusal(code, retryable=False, retry_after_ms=0):
     """Returns a step that fails like the server, without any effect."""
     detail = proto_bytes_field(1, code.encode()) + number(2, 1) + number(3, retryable) + number(4, retry_after_ms)
@@ -137,6 +280,8 @@ def refusal(code, retryable=False, retry_after_ms=0):
     encoded = number(1, status.value[0]) + proto_bytes_field(2, b"scripted") + proto_bytes_field(3, packed)
 
     def step(context, _):
+        if isinstance(context, _HttpCall):
+            context.refuse(code, retry_after_ms)
         context.set_trailing_metadata([("grpc-status-details-bin", encoded)])
         context.abort(status, "scripted")
 

@@ -1,4 +1,4 @@
-"""Runs writers and readers of the Rust and Go clients, and checks that each record is stored once and is read."""
+"""Runs writers and readers of Millrace's clients, and checks that each record is stored once and is read."""
 
 import contextlib
 

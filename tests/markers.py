@@ -3,6 +3,10 @@
 import pytest
 
 from millrace_process import has_io_uring
+from official_clients import GRPC_LANGUAGES, HTTP_LANGUAGES
+
+grpc_clients = pytest.mark.parametrize("language", GRPC_LANGUAGES)
+http_clients = pytest.mark.parametrize("language", HTTP_LANGUAGES)
 
 
 def full_except_first(values):

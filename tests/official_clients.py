@@ -1,4 +1,4 @@
-"""Builds and runs the `scenario` example of the Rust and Go clients, which connects a client to two pipes."""
+"""Builds and runs the `scenario` example of each of Millrace's clients, which connects that client to two pipes."""
 
 import os
 import subprocess
@@ -12,9 +12,16 @@ from millrace_process import ROOT, wait_until
 
 # No other toolchain is downloaded, and a dependency that is not pinned is an error.
 GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build"), "GOFLAGS": "-mod=readonly"}
-LANGUAGES = ["rust", "go"]
+PYTHON_ENVIRONMENT = {"PYTHONPATH": str(ROOT / "clients/python/src")}
+LANGUAGES = os.environ.get("CLIENT_LANGUAGES", "rust,go,python,typescript").split(",")
+# Only these clients route to leaders and hold leases. See "Differences" in docs/contributors/client-rules.md.
+GRPC_LANGUAGES = [language for language in LANGUAGES if language in ("rust", "go")]
+HTTP_LANGUAGES = [language for language in LANGUAGES if language not in GRPC_LANGUAGES]
+PYTHON_SCENARIO = [sys.executable, ROOT / "clients/python/examples/scenario.py"]
 # In a cluster with one data group, this stream has the same leader as every other.
 ANY_STREAM = "any-basin/any-stream"
+# With these flags, a client does not take a busy machine for a silent node, so a test can count its attempts.
+PATIENT = ["--silence-ms", "30000"]
 # It nearly fills a batch.
 LARGE_BODY = "x" * 1_000_000
 
@@ -32,19 +39,24 @@ def rust_example(name):
 
 
 def build_scenario(language, folder):
+    """Returns the command of a `Scenario`, as a list."""
     if language == "rust":
-        return rust_example("scenario")
+        return [rust_example("scenario")]
+    if language == "python":
+        return PYTHON_SCENARIO
+    if language == "typescript":
+        return ["node", ROOT / "clients/typescript/examples/scenario.mjs"]
     run("go", "build", "-o", folder, "./examples/scenario", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
-    return folder / "scenario"
+    return [folder / "scenario"]
 
 
 class Scenario:
     """One client process. `lines` has its output so far, split into words, and `log` the lines of its log."""
 
     def __init__(self, program, mode, endpoint, *arguments):
-        command = [program, mode, "--endpoints", endpoint, *arguments]
+        command = [*program, mode, "--endpoints", endpoint, *arguments]
         pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-        self.process = subprocess.Popen(command, text=True, **pipes)
+        self.process = subprocess.Popen(command, env=os.environ | PYTHON_ENVIRONMENT, text=True, **pipes)
         self.lines = []
         self.log = []
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -100,6 +112,18 @@ class Scenario:
     def __exit__(self, *_):
         self.process.kill()
         self.process.wait()
+
+
+def python_member(basin, consumer="c", endpoint=None):
+    """Starts a member for a test of the server. `finish` makes it leave."""
+    flags = ["--basin", basin.name, "--consumer", consumer]
+    # On a busy machine, a reconnection would repeat records.
+    return Scenario(PYTHON_SCENARIO, "subscribe", endpoint or basin.target, *flags, *PATIENT)
+
+
+def deliveries(members):
+    """Returns the stream and sequence number of each record that the members have printed, including repetitions."""
+    return [(line[1], int(line[2])) for member in members for line in member.lines if line[0] == "record"]
 
 
 class Feeder(threading.Thread):

@@ -1,4 +1,6 @@
-"""Fixtures for the tests of the Rust and Go clients."""
+"""Fixtures for the tests of Millrace's clients."""
+
+import functools
 
 import pytest
 
@@ -7,13 +9,25 @@ from official_clients import LANGUAGES, build_scenario, one_group_cluster
 
 
 @pytest.fixture(scope="session")
-def programs(tmp_path_factory):
-    return {language: build_scenario(language, tmp_path_factory.mktemp(language)) for language in LANGUAGES}
+def build(tmp_path_factory):
+    """A function that returns the `scenario` program of a language, and builds it only once."""
+    return functools.cache(lambda language: build_scenario(language, tmp_path_factory.mktemp(language)))
+
+
+@pytest.fixture
+def programs(build):
+    return {language: build(language) for language in LANGUAGES}
 
 
 @pytest.fixture(params=LANGUAGES)
-def program(request, programs):
-    return programs[request.param]
+def language(request):
+    """The markers `grpc_clients` and `http_clients` select fewer languages."""
+    return request.param
+
+
+@pytest.fixture
+def program(build, language):
+    return build(language)
 
 
 @pytest.fixture

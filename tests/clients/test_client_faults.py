@@ -1,4 +1,4 @@
-"""The Rust and Go clients store each record once and in order, and read all records, whatever fails.
+"""Millrace's clients store each record once and in order, and read all records, whatever fails.
 
 The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
@@ -13,11 +13,13 @@ import pytest
 from client_proxies import Relay
 from client_workload import cluster_workloads, stored_bodies, workloads
 from command import run
+from markers import grpc_clients, http_clients
 from millrace_cluster import RetryingBasin
 from millrace_process import ROOT, Millrace, free_port, wait_until
 from official_clients import (
     ANY_STREAM,
     GO_ENVIRONMENT,
+    GRPC_LANGUAGES,
     LARGE_BODY,
     Feeder,
     Scenario,
@@ -47,6 +49,7 @@ def test_leader_is_killed(programs, cluster):
         leader.kill_running()
 
 
+@grpc_clients
 @pytest.mark.rule("Routing")
 def test_producer_with_one_endpoint_finds_the_leader_and_outlives_that_endpoint(program, cluster):
     seed, leader, _ = cluster.nodes
@@ -111,12 +114,12 @@ def test_advertised_addresses_are_unreachable(programs, tmp_path, driver):
 
 @pytest.mark.full
 @pytest.mark.rule("Discovery")
-def test_idle_clients_follow_the_exchange_of_all_nodes(programs, tmp_path, driver):
+def test_idle_clients_follow_the_exchange_of_all_nodes(build, tmp_path, driver):
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(one_group_cluster(tmp_path, driver, "--shards", "1", "--workers", "1"))
         old = list(cluster.nodes)
         clients = {}
-        for program in programs.values():
+        for program in map(build, GRPC_LANGUAGES):
             basin = RetryingBasin.create(old[0].target)
             basin.create_stream(name="s")
             create_consumer(basin)
@@ -138,6 +141,7 @@ def test_idle_clients_follow_the_exchange_of_all_nodes(programs, tmp_path, drive
                 client.wait_for(lambda lines: ["record", "s", "1", "after"] in lines, "the new record")
 
 
+@grpc_clients
 @pytest.mark.rule("Routing")
 def test_reader_moves_to_the_leader(program, cluster):
     seed, leader, _ = cluster.nodes
@@ -222,6 +226,50 @@ def test_responses_are_dropped(programs, server):
                 wait_for_progress()
 
 
+@http_clients
+@pytest.mark.rule("Appends")
+def test_producers_of_many_streams_outlast_resets_freezes_and_kills(program, cluster, rounds):
+    """The producers share one client, so each fault finds them at different points of their batches."""
+    basin = RetryingBasin.create(cluster.nodes[0].target)
+    streams = [basin.create_stream(name=f"s-{number}") for number in range(20)]
+    with contextlib.ExitStack() as stack:
+        relays = [stack.enter_context(Relay(node.target)) for node in cluster.nodes]
+        flags = ["--basin", basin.name, "--stream", "s", "--streams", str(len(streams)), "--retry-secs", "90"]
+        writer = stack.enter_context(Scenario(program, "produce", ",".join(each.target for each in relays), *flags))
+        feeder = Feeder(writer, 10)
+
+        def wait_for_progress():
+            writer.wait_for_lines(feeder.count + 20)
+
+        def lead_at_the_writers_node():
+            wait_for_progress()
+            before = {node: node.metric("millrace_append_seconds_count") for node in cluster.nodes}
+            wait_for_progress()
+            busiest = max(before, key=lambda node: node.metric("millrace_append_seconds_count") - before[node])
+            cluster.move_leader(ANY_STREAM, busiest)
+            return busiest
+
+        for _ in range(rounds(default=1, full=4)):
+            for fault in [Relay.reset_connections, Relay.drop_responses] * 3:
+                wait_for_progress()
+                for relay in relays:
+                    fault(relay)
+            frozen = lead_at_the_writers_node()
+            frozen.process.send_signal(signal.SIGSTOP)
+            wait_for_progress()
+            frozen.process.send_signal(signal.SIGCONT)
+            cluster.wait()
+            killed = lead_at_the_writers_node()
+            killed.kill_running()
+            wait_for_progress()
+            killed.spawn()
+            cluster.wait()
+        numbers = [str(number) for number in range(feeder.stop())]
+        assert writer.finish() == 0, writer.lines[-1]
+    assert writer.lines == [["ack", *[number] * len(streams), number] for number in numbers]
+    assert [stored_bodies(stream) for stream in streams] == [numbers] * len(streams)
+
+
 @pytest.mark.rule("Consumers")
 def test_single_server_is_killed(programs, server):
     with workloads(programs, server.target, lambda: server.target):
@@ -242,6 +290,7 @@ def test_append_to_a_deleted_stream_has_no_effect(program, basin, stream, mode):
         assert writer.lines[1][:2] == ["error", "no_effect"] and writer.lines[1][2].startswith("stream_")
 
 
+@grpc_clients
 @pytest.mark.rule("Leases")
 def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin):
     def is_renewed_and_then_lost():
@@ -261,6 +310,7 @@ def test_lease_is_renewed_until_another_process_fences_the_stream(program, basin
     wait_until(is_renewed_and_then_lost, "a renewal")
 
 
+@grpc_clients
 @pytest.mark.rule("Leases")
 @pytest.mark.standalone
 def test_lease_outlasts_a_silent_connection(program, basin):

@@ -1,4 +1,4 @@
-"""Members on the Rust and Go clients treat slow and failing records alike.
+"""Members on Millrace's clients treat slow and failing records alike.
 
 The marker `rule` names the row of docs/contributors/client-rules.md that a test checks. That page also lists the record
 bodies that make the handler fail or wait.
@@ -11,10 +11,10 @@ import time
 
 import pytest
 
-from client_proxies import Relay, ScriptedProxy
+from client_proxies import Relay, scripted_proxy
 from millrace_cluster import RetryingBasin
 from millrace_process import wait_until
-from official_clients import Scenario
+from official_clients import GRPC_LANGUAGES, PATIENT, Scenario
 from raw_subscription import create_consumer, lag, members_of, wait_for_members
 
 # In a cluster, a change of the leader would repeat records and restart their attempts.
@@ -36,12 +36,13 @@ def basin(account):
 
 
 @pytest.fixture
-def start(program, basin):
+def start(language, program, basin):
     """A function that starts a member."""
+    patient = [] if language in GRPC_LANGUAGES else PATIENT
     with contextlib.ExitStack() as stack:
 
         def start_member(*flags, mode="run", endpoint=basin.target):
-            member = Scenario(program, mode, endpoint, "--basin", basin.name, "--consumer", "c", *flags)
+            member = Scenario(program, mode, endpoint, "--basin", basin.name, "--consumer", "c", *patient, *flags)
             return stack.enter_context(member)
 
         yield start_member
@@ -214,9 +215,9 @@ def test_handler_continues_across_a_reconnection_and_runs_once(start, basin):
 
 @pytest.mark.full
 @pytest.mark.rule("Slow handlers")
-def test_member_restarts_its_window_when_its_handler_becomes_slow(start, basin):
+def test_member_restarts_its_window_when_its_handler_becomes_slow(language, start, basin):
     streams = [basin.create_stream(name=f"s-{number}") for number in range(60)]
-    with ScriptedProxy(basin.target) as proxy:
+    with scripted_proxy(language, basin.target) as proxy:
         member = start("--no-routing", endpoint=proxy.target)
         fill(basin, "fast", 5, *["record"] * 1000)
         wait_for_count(member, "record", 5000)

@@ -1,8 +1,9 @@
-"""The Rust and Go clients decide alike whether to retry, and what to report.
+"""Millrace's clients decide alike whether to retry, and what to report.
 
 The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
 
+import base64
 import contextlib
 import itertools
 import re
@@ -13,11 +14,12 @@ from grpc import StatusCode
 
 import raw_http
 from certificate_authority import Authority
-from client_proxies import ScriptedProxy, after_first_response, end_of_call, lost_response, proxy_error, refusal
+from client_proxies import after_first_response, end_of_call, lost_response, proxy_error, refusal, scripted_proxy
 from client_workload import stored_bodies
 from identity_provider import Provider
+from markers import grpc_clients, http_clients
 from millrace_process import ROOT, Millrace, free_port, wait_until
-from official_clients import LARGE_BODY, Scenario
+from official_clients import GRPC_LANGUAGES, LARGE_BODY, PATIENT, Scenario
 from raw_http import proto_bytes_field
 from raw_subscription import create_consumer, members_of
 
@@ -34,18 +36,18 @@ def mode(request):
 
 
 @pytest.fixture
-def start(program, stream):
+def start(language, program, stream):
     """A function that starts a client of `stream`."""
-    flags = ["--basin", stream.basin.name, "--stream", stream.name]
+    flags = ["--basin", stream.basin.name, "--stream", stream.name, *([] if language in GRPC_LANGUAGES else PATIENT)]
     with contextlib.ExitStack() as stack:
         yield lambda mode, endpoint, *more: stack.enter_context(Scenario(program, mode, endpoint, *flags, *more))
 
 
 @pytest.fixture
-def scripted(target):
-    """A function that starts a `ScriptedProxy` for the shared server."""
+def scripted(language, target):
+    """A function that starts a scripted proxy for the shared server."""
     with contextlib.ExitStack() as stack:
-        yield lambda **scripts: stack.enter_context(ScriptedProxy(target, **scripts))
+        yield lambda **scripts: stack.enter_context(scripted_proxy(language, target, **scripts))
 
 
 def test_each_rule_has_a_test():
@@ -54,6 +56,7 @@ def test_each_rule_has_a_test():
     assert set(documented) == set(re.findall(r'^@pytest.mark.rule\("(.+)"\)$', sources, re.M))
 
 
+@grpc_clients
 @pytest.mark.rule("Hints")
 def test_address_in_another_cluster_gets_no_credentials(start, scripted, mode):
     foreign = scripted()
@@ -71,15 +74,17 @@ def test_address_in_another_cluster_gets_no_credentials(start, scripted, mode):
 
 
 @pytest.mark.full
+@grpc_clients
 @pytest.mark.rule("Discovery")
-def test_consumer_without_events_learns_a_node_that_joins_later(start, scripted, basin, stream):
+def test_consumer_without_events_learns_a_node_that_joins_later(language, start, scripted, basin, stream):
     def pong(*nodes):
         listed = b"".join(proto_bytes_field(2, node.address.encode()) for node in nodes)
         return lambda *_: [proto_bytes_field(1, b"ours") + listed]
 
     create_consumer(basin, stream.name, prefix=stream.name)
     new = scripted(Ping=itertools.repeat(pong()))
-    with ScriptedProxy(basin.target, Ping=itertools.chain([pong()], itertools.repeat(pong(new)))) as old:
+    pongs = itertools.chain([pong()], itertools.repeat(pong(new)))
+    with scripted_proxy(language, basin.target, Ping=pongs) as old:
         consumer = start("subscribe", old.target, "--consumer", stream.name)
         # The third request shows that the client has received the second response.
         wait_until(lambda: len(old.calls_of("Ping")) >= 3, "the client requests the nodes", 60)
@@ -123,6 +128,7 @@ def test_delay_grows_if_sessions_fail_as_soon_as_they_start(start, scripted, bas
     assert calls[10].time - calls[5].time >= 5 * 0.05
 
 
+@grpc_clients
 @pytest.mark.rule("Other changes")
 def test_lease_request_is_repeated_only_while_it_had_no_effect(start, scripted):
     proxy = scripted(AcquireLease=[refusal("hot_server", retryable=True), lost_response])
@@ -163,6 +169,14 @@ def test_oversized_record_is_not_sent(start, scripted, mode):
     writer.send(2 * LARGE_BODY)
     assert writer.error() == ("no_effect", "invalid")
     assert not proxy.calls_of("Append")
+
+
+@http_clients
+def test_key_is_refused_if_the_stream_has_no_cipher(start, target, stream, mode):
+    writer = start(mode, target, "--key", base64.b64encode(bytes(32)))
+    writer.send("secret")
+    assert writer.error() == ("no_effect", "bad_header")
+    assert stored_bodies(stream) == []
 
 
 @pytest.mark.rule("Readers")
@@ -255,8 +269,10 @@ def test_sessions_continue_when_their_jwts_expire(programs, tmp_path, driver):
                 client = Scenario(program, mode, server.target, *flags, "--consumer", f"{language}-{mode}")
                 clients[-1].append(stack.enter_context(client))
             clients[-1][0].send("before")
+        # Over HTTP, a producer has no session.
+        count = 3 * len(programs) + len(GRPC_LANGUAGES)
         # On a slow machine, some sessions open with the second token. The test then checks less, but passes.
-        wait_until(lambda: server.metric("millrace_sessions ") == 8 or time.time() > expires_at - JWT_SECONDS / 2)
+        wait_until(lambda: server.metric("millrace_sessions ") == count or time.time() > expires_at - JWT_SECONDS / 2)
         renew(600)
         time.sleep(max(0, expires_at + 1 - time.time()))
         for producer, *readers in clients:

@@ -9,6 +9,7 @@ import pytest
 
 from client_proxies import Relay
 from client_workload import stored_bodies
+from markers import grpc_clients
 from millrace_cluster import RetryingBasin
 from millrace_process import Millrace, wait_until
 from official_clients import ANY_STREAM, Scenario, one_group_cluster
@@ -55,6 +56,7 @@ def assert_stored_once(writer, stream):
     assert stored_bodies(stream) == [str(number) for number in range(len(writer.lines))]
 
 
+@grpc_clients
 @pytest.mark.rule("Workers")
 def test_appends_move_to_the_worker_of_their_shard(start, server):
     hints = server.metric(HINTS)
@@ -66,6 +68,7 @@ def test_appends_move_to_the_worker_of_their_shard(start, server):
         assert_stored_once(writer, stream)
 
 
+@grpc_clients
 @pytest.mark.rule("Workers")
 def test_address_translation_costs_at_most_one_more_connection(start, server):
     stream = RetryingBasin.create(server.target).create_stream()
@@ -78,6 +81,7 @@ def test_address_translation_costs_at_most_one_more_connection(start, server):
 
 
 @pytest.mark.full
+@grpc_clients
 @pytest.mark.rule("Workers")
 def test_appends_follow_a_leader_with_another_number_of_workers(start, tmp_path):
     cluster = one_group_cluster(tmp_path, "inline")

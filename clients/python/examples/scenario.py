@@ -27,6 +27,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--token-file", type=pathlib.Path)
     parser.add_argument("--no-routing", action="store_true", help="ignored, because this client never routes")
     parser.add_argument("--commit-timeout-secs", type=int)
+    parser.add_argument("--streams", type=int, default=0, help="produce each line to STREAM-0, STREAM-1 and so on")
     numbers = {"retry-secs": 30, "silence-ms": 1000, "concurrency": 1, "record-ms": 0, "job-secs": 3600}
     for name, default in numbers.items():
         parser.add_argument(f"--{name}", type=int, default=default)
@@ -60,20 +61,22 @@ async def until_input_ends(work: Coroutine[Any, Any, None]) -> None:
     watcher.cancel()
 
 
-async def produce(stream: millrace.Stream) -> None:
-    sent: asyncio.Queue[tuple[str, millrace.Ticket] | None] = asyncio.Queue()
+async def produce(streams: list[millrace.Stream]) -> None:
+    """Prints `ack`, the line's sequence number in each stream, and the line."""
+    sent: asyncio.Queue[tuple[str, list[millrace.Ticket]] | None] = asyncio.Queue()
 
     async def send_lines() -> None:
         try:
-            async with stream.producer() as producer:
+            async with contextlib.AsyncExitStack() as stack:
+                producers = [await stack.enter_async_context(stream.producer()) for stream in streams]
                 async for line in input_lines():
-                    sent.put_nowait((line, await producer.send(line)))
+                    sent.put_nowait((line, [await producer.send(line) for producer in producers]))
         finally:
             sent.put_nowait(None)
 
     sender = asyncio.create_task(send_lines())
     while item := await sent.get():
-        say("ack", await item[1], item[0])
+        say("ack", *[await ticket for ticket in item[1]], item[0])
     await sender
 
 
@@ -149,9 +152,11 @@ async def main(arguments: argparse.Namespace) -> None:
         silence_time=arguments.silence_ms / 1000,
     ) as client:
         basin = client.basin(arguments.basin)
-        if arguments.mode in ("produce", "append"):
-            write = produce if arguments.mode == "produce" else append
-            await write(basin.stream(arguments.stream, encryption_key=arguments.key))
+        if arguments.mode == "produce":
+            names = [f"{arguments.stream}-{number}" for number in range(arguments.streams)] or [arguments.stream]
+            await produce([basin.stream(name, encryption_key=arguments.key) for name in names])
+        elif arguments.mode == "append":
+            await append(basin.stream(arguments.stream, encryption_key=arguments.key))
         elif arguments.mode == "read":
             await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
         elif arguments.consumer:
