@@ -1,0 +1,136 @@
+// Connects the client to standard input and output, for the fault tests that all of Millrace's clients share.
+
+import { readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import { parseArgs } from "node:util";
+import { Client, MillraceError, RetryLater } from "@millrace/client";
+
+/** A record that controls the handler. docs/contributors/client-rules.md lists them. */
+const COMMAND = /^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$/;
+const TEXT_FLAGS = ["endpoints", "basin", "stream", "consumer", "token", "token-file", "ca", "key", "name"];
+const NUMBER_FLAGS = [
+  "streams",
+  "retry-secs",
+  "silence-ms",
+  "concurrency",
+  "record-ms",
+  "job-secs",
+  "commit-timeout-secs",
+];
+
+const options = Object.fromEntries([...TEXT_FLAGS, ...NUMBER_FLAGS].map((name) => [name, { type: "string" }]));
+// It is ignored, because this client never routes.
+options["no-routing"] = { type: "boolean" };
+const { values: flags, positionals } = parseArgs({ options, allowPositionals: true });
+const number = (name, factor = 1) => flags[name] && Number(flags[name]) * factor;
+const say = (...words) => console.log(words.join(" "));
+const inputLines = () => createInterface({ input: process.stdin });
+
+const client = new Client({
+  endpoints: flags.endpoints,
+  token: flags["token-file"] ? () => readFileSync(flags["token-file"], "utf8") : flags.token,
+  tls: flags.ca && { ca: readFileSync(flags.ca, "utf8") },
+  retryTimeMs: number("retry-secs", 1000),
+  silenceTimeMs: number("silence-ms"),
+  logger: { warn: (message) => console.error("WARN", message), info: (message) => console.error("INFO", message) },
+});
+const basin = client.basin(flags.basin);
+const key = { encryptionKey: flags.key };
+
+/** Returns a signal that is aborted when the input ends or SIGTERM arrives. */
+function stopSignal() {
+  const stop = new AbortController();
+  process.stdin.resume().on("end", () => stop.abort());
+  process.on("SIGTERM", () => stop.abort());
+  return stop.signal;
+}
+
+/** With `--streams`, each line goes to STREAM-0, STREAM-1 and so on, and its `ack` has a sequence number for each. */
+async function produce() {
+  const names = Array.from({ length: number("streams") }, (_, index) => `${flags.stream}-${index}`);
+  const producers = (names.length > 0 ? names : [flags.stream]).map((name) => basin.stream(name, key).producer());
+  const lines = inputLines();
+  let printed = Promise.resolve();
+  try {
+    for await (const line of lines) {
+      const tickets = await Promise.all(producers.map((producer) => producer.send(line)));
+      printed = printed.then(async () =>
+        say("ack", ...(await Promise.all(tickets.map((each) => each.seqNum()))), line),
+      );
+      printed.catch(() => lines.close());
+    }
+  } finally {
+    await printed;
+  }
+}
+
+async function append() {
+  const stream = basin.stream(flags.stream, key);
+  for await (const line of inputLines()) say("ack", (await stream.append(line)).start, line);
+}
+
+async function read() {
+  for await (const record of basin.stream(flags.stream, key).read({ follow: true, signal: stopSignal() })) {
+    say("record", flags.stream, record.seqNum, record.text);
+  }
+}
+
+function printBatch({ stream, records, attempt }) {
+  const commands = records.map((record) => COMMAND.exec(record.text));
+  if (commands.some((each) => each?.[1] === "fail" && attempt <= Number(each[2]))) throw new Error("scripted failure");
+  for (const record of records) say("record", stream, record.seqNum, record.text);
+}
+
+async function subscribe() {
+  if (flags.consumer) return run(printBatch);
+  const events = await basin.subscribe({ ...key, signal: stopSignal() });
+  say("ready");
+  for await (const event of events) {
+    if (event.type === "error") throw event.error;
+    if (event.type === "batch") printBatch(event);
+  }
+}
+
+async function obey([, word, amount, delayMs], attempt, signal) {
+  if (word === "sleep") return sleep(Number(amount), undefined, { signal });
+  if (attempt > Number(amount)) return;
+  if (word === "crash") process.exit(3);
+  if (word === "retry") throw new RetryLater(Number(delayMs), "scripted failure");
+  throw word === "panic" ? "scripted panic" : new Error("scripted failure");
+}
+
+async function handle({ stream, records, attempt }, signal) {
+  for (const { seqNum, text } of records) {
+    const command = COMMAND.exec(text);
+    if (command) say("start", stream, seqNum, attempt, Date.now(), text);
+    if (number("record-ms")) await sleep(number("record-ms"), undefined, { signal });
+    if (command) await obey(command, attempt, signal);
+    say("record", stream, seqNum, attempt, Date.now(), text);
+  }
+}
+
+async function run(handler = handle) {
+  const signal = stopSignal();
+  say("ready");
+  await basin.consumer(flags.consumer, key).run(handler, {
+    signal,
+    concurrency: number("concurrency"),
+    jobTimeMaxMs: number("job-secs", 1000),
+    name: flags.name,
+    commitTimeoutMs: number("commit-timeout-secs", 1000),
+  });
+}
+
+// The process exits by itself, which shows that the client has left no timer or request behind.
+try {
+  await { produce, append, read, subscribe, run }[positionals[0]]();
+} catch (error) {
+  if (!(error instanceof MillraceError)) throw error;
+  if (error.code !== "aborted") {
+    say("error", error.outcome, error.code, error.message);
+    process.exitCode = 1;
+  }
+} finally {
+  process.stdin.destroy();
+}

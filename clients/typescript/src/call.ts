@@ -1,0 +1,188 @@
+// Idempotent requests, with retries and hedging (Dean and Barroso, "The Tail at Scale"; ADR 0101).
+//
+// A frozen node closes no connection, and looks like a slow one. A request without a response is therefore repeated at
+// the next endpoint while its first attempt stays open, and the first success wins.
+
+import { AttemptError, decoding } from "./errors.js";
+import { readBody, type Request } from "./http.js";
+import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
+import type { Route, Transport } from "./transport.js";
+import { deferred, Scope, throwIfAborted, within } from "./waiting.js";
+
+/** A request of this size fits into TCP's initial congestion window. */
+const ONE_ROUND_TRIP_BYTES = 16 << 10;
+const LINK_BYTES_PER_MS_MIN = 16;
+const ATTEMPT_MS_MIN = 3000;
+
+/** The last success of a series of calls. It keeps a slow cluster, link or storage class from causing repeats. */
+export class Pace {
+  latencyMs = 0;
+  requestBytes = 0;
+
+  expectedMs(requestBytes: number): number {
+    return this.latencyMs * Math.max(1, requestBytes / Math.max(this.requestBytes, ONE_ROUND_TRIP_BYTES));
+  }
+}
+
+export interface CallPlan<Body, Result> extends Request {
+  /** Converts the JSON of a successful response. */
+  decode: (body: Body) => Result;
+  signal?: AbortSignal;
+  pace?: Pace;
+  retryTimeMs?: number;
+  /** If true, the call does not wait for the client's other requests. */
+  isUrgent?: boolean;
+}
+
+interface Attempt {
+  route: Route;
+  scope: Scope;
+  startedAt: number;
+}
+
+/** One request and its attempts. */
+export class Call<Body, Result> {
+  /** True if an attempt has ended without a response, or with an error that leaves its outcome unknown. */
+  mayHaveEffect = false;
+  /** True if an attempt was abandoned while it was still open. */
+  hasUnansweredAttempt = false;
+  /** A success ends this scope, and thereby every wait and attempt. */
+  readonly #scope: Scope;
+  readonly #retrier: Retrier;
+  readonly #requestBytes: number;
+  /** At most two, oldest first. */
+  readonly #open = new Map<Attempt, Promise<unknown>>();
+  #patienceMs: number;
+  #success?: { result: Result };
+  /** An error of any attempt that a further one would only repeat. */
+  #rejection?: AttemptError;
+  #onRejection?: (error: AttemptError) => void;
+
+  constructor(
+    private readonly transport: Transport,
+    private readonly plan: CallPlan<Body, Result>,
+  ) {
+    this.#scope = new Scope(transport.closed, plan.signal);
+    this.#retrier = new Retrier(transport, plan.retryTimeMs);
+    this.#requestBytes = plan.body?.length ?? 0;
+    const expectedMs = plan.pace?.expectedMs(this.#requestBytes) ?? 0;
+    this.#patienceMs = Math.max(transport.settings.silenceTimeMs, Math.min(2 * expectedMs, TIMEOUT_MS_MAX));
+  }
+
+  /** Returns the result of the first attempt that succeeds, or throws the last `AttemptError`. */
+  async run(): Promise<Result> {
+    const error = await this.#tryRepeatedly().catch((caught: unknown) => caught);
+    for (const attempt of this.#open.keys()) this.#abandon(attempt);
+    this.#scope.end();
+    if (!this.#success) throw error;
+    this.#retrier.recordProgress();
+    return this.#success.result;
+  }
+
+  get #uploadMsMax(): number {
+    return this.#requestBytes / LINK_BYTES_PER_MS_MIN;
+  }
+
+  async #tryRepeatedly(): Promise<AttemptError> {
+    const { signal } = this.#scope;
+    let error: AttemptError;
+    do {
+      error = this.#rejection ?? (await this.#tryOnce().catch(AttemptError.from));
+      throwIfAborted(signal);
+    } while (await this.#retrier.retry(error, signal));
+    const [oldest] = this.#open.keys();
+    if (oldest) {
+      // After a rejection, the wait is short. After the retry time, a slow upload may still finish.
+      const limitMs = Math.max(this.#retrier.retryTimeMs, ATTEMPT_MS_MIN) + this.#uploadMsMax;
+      const waitMs = error.isRetryable ? oldest.startedAt + limitMs - performance.now() : this.#patienceMs;
+      await within(Promise.all(this.#open.values()), Math.max(0, waitMs), signal);
+    }
+    return this.#rejection ?? error;
+  }
+
+  /** Starts an attempt, and waits until it fails or is overdue. */
+  async #tryOnce(): Promise<AttemptError> {
+    const { signal } = this.#scope;
+    const [oldest, second] = this.#open.keys();
+    if (second) this.#abandon(second);
+    const failure = deferred<AttemptError>();
+    this.#onRejection = failure.resolve;
+    // A repeat needs no slot, because the attempts at a frozen node could hold all of them.
+    const slots = oldest || this.plan.isUrgent ? undefined : this.transport.requestSlots;
+    await slots?.acquire(signal);
+    const route = await this.transport.route(signal).catch((caught: unknown) => {
+      slots?.release();
+      throw caught;
+    });
+    const attempt = { route, scope: new Scope(), startedAt: performance.now() };
+    const ended = this.#send(attempt).catch((caught: unknown) => failure.resolve(this.#recordFailure(attempt, caught)));
+    this.#open.set(
+      attempt,
+      ended.finally(() => slots?.release()),
+    );
+    return (await within(failure.promise, this.#patienceMs, signal)) ?? this.#recordSilence(route);
+  }
+
+  async #send(attempt: Attempt): Promise<void> {
+    const { method, path, headers, body, decode, pace } = this.plan;
+    const response = await this.transport.send(attempt.route, { method, path, headers, body }, attempt.scope.signal);
+    const text = await readBody(response);
+    this.#success ??= { result: decoding(() => decode(JSON.parse(text))) };
+    if (pace) {
+      pace.latencyMs = performance.now() - attempt.startedAt;
+      pace.requestBytes = this.#requestBytes;
+    }
+    // This node may have been slow only because the other one was its leader, and has frozen.
+    if (this.#open.size > 1) this.transport.preferred = attempt.route.endpoint;
+    this.#open.delete(attempt);
+    this.#scope.end();
+  }
+
+  #recordFailure(attempt: Attempt, caught: unknown): AttemptError {
+    const error = caught instanceof AttemptError ? caught : new AttemptError("transport", String(caught), caught);
+    const wasAbandoned = !this.#open.delete(attempt);
+    if (wasAbandoned) return error;
+    attempt.scope.end();
+    this.mayHaveEffect ||= error.mayHaveEffect;
+    this.transport.report(attempt.route, error);
+    if (!error.isRetryable && error.code !== "authn") {
+      this.#rejection = error;
+      this.#onRejection?.(error);
+    }
+    return error;
+  }
+
+  #recordSilence(route: Route): AttemptError {
+    const error = silenceError(route, this.#patienceMs);
+    this.transport.report(route, error);
+    this.#patienceMs = doubled(this.#patienceMs, TIMEOUT_MS_MAX + this.#uploadMsMax);
+    return error;
+  }
+
+  #abandon(attempt: Attempt): void {
+    this.#open.delete(attempt);
+    attempt.scope.end();
+    this.mayHaveEffect = true;
+    this.hasUnansweredAttempt = true;
+  }
+}
+
+/** Sends a request that stores no records, and whose errors therefore count as having no effect. */
+export async function query<Body, Result>(transport: Transport, plan: CallPlan<Body, Result>): Promise<Result> {
+  try {
+    return await new Call(transport, plan).run();
+  } catch (caught) {
+    throw AttemptError.from(caught).final();
+  }
+}
+
+/** Creates a resource, unless one of that name exists. */
+export async function create(
+  transport: Transport,
+  request: Omit<Request, "method">,
+  signal?: AbortSignal,
+): Promise<void> {
+  const call = new Call(transport, { ...request, method: "POST", signal, decode: () => {} });
+  const error = await call.run().catch(AttemptError.from);
+  if (error && error.code !== "resource_already_exists") throw error.final(call.mayHaveEffect);
+}

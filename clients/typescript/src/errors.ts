@@ -1,0 +1,175 @@
+// The errors of the client. docs/reference/errors.md lists the server's codes.
+
+/** A call has failed, after any retries. */
+export class MillraceError extends Error {
+  override name = "MillraceError";
+  /** `no_effect` if no attempt can have changed anything. Otherwise the error is an {@link OutcomeUnknown}. */
+  readonly outcome: "no_effect" | "unknown" = "no_effect";
+  /**
+   * The server's error code, such as `stream_not_found`. The client adds `connect`, `transport`, `timeout`,
+   * `certificate`, `token_source`, `invalid_response`, `unwritten`, `aborted` and `closed`.
+   */
+  readonly code: string;
+
+  constructor(code: string, message: string, cause?: unknown) {
+    super(message, cause === undefined ? {} : { cause });
+    this.code = code;
+  }
+}
+
+/** The call may or may not have taken effect. Sending its records again could store them twice. */
+export class OutcomeUnknown extends MillraceError {
+  override name = "OutcomeUnknown";
+  override readonly outcome = "unknown";
+}
+
+/** An append has stored nothing, because its `matchSeqNum` or `fencingToken` differs from the stream's. */
+export class ConditionFailed extends MillraceError {
+  override name = "ConditionFailed";
+  /** The stream's next sequence number, if the code is `seq_num_mismatch`. */
+  seqNum?: number;
+  /** The stream's token, if the code is `fencing_token_mismatch`. */
+  fencingToken?: string;
+}
+
+/** A handler throws this to receive its batch again after `delayMs` milliseconds, at most one hour. */
+export class RetryLater extends Error {
+  override name = "RetryLater";
+
+  constructor(
+    readonly delayMs: number,
+    reason = "the handler has requested a retry",
+  ) {
+    super(reason);
+  }
+}
+
+const RETRYABLE_WITHOUT_EFFECT = new Set([
+  "connect",
+  "token_source",
+  "rate_limited",
+  "hot_server",
+  "transaction_conflict",
+  "server_draining",
+]);
+const RETRYABLE_WITH_UNKNOWN_EFFECT = new Set([
+  "transport",
+  "timeout",
+  "unavailable",
+  "storage",
+  "other",
+  "request_timeout",
+  "upstream_timeout",
+  "client_hangup",
+]);
+
+interface ErrorBody {
+  code?: string;
+  message?: string;
+  seq_num_mismatch?: number;
+  fencing_token_mismatch?: string;
+  tail?: { seq_num: number };
+}
+
+/** The failure of one attempt. The application sees only its `final` form. */
+export class AttemptError extends Error {
+  body: ErrorBody = {};
+  retryAfterMs = 0;
+  /** False if the attempt was rejected or never sent. */
+  mayHaveEffect: boolean;
+
+  constructor(
+    readonly code: string,
+    message: string,
+    cause?: unknown,
+  ) {
+    super(message, { cause });
+    this.mayHaveEffect = RETRYABLE_WITH_UNKNOWN_EFFECT.has(code) || code === "invalid_response";
+  }
+
+  /** Decodes an error response, or an `error` event. */
+  static parse(text: string, status = 200): AttemptError {
+    let body: ErrorBody = {};
+    try {
+      body = JSON.parse(text) ?? {};
+    } catch {
+      // Proxies respond with HTML.
+    }
+    const error = serverError(body) ?? foreignError(text, status);
+    error.body = body;
+    error.mayHaveEffect ||= status >= 500 && !error.isRetryable;
+    return error;
+  }
+
+  /** Narrows a caught value. Anything else is thrown again. */
+  static from(caught: unknown): AttemptError {
+    if (caught instanceof AttemptError) return caught;
+    throw caught;
+  }
+
+  get isRetryable(): boolean {
+    return RETRYABLE_WITHOUT_EFFECT.has(this.code) || RETRYABLE_WITH_UNKNOWN_EFFECT.has(this.code);
+  }
+
+  get isFailedCondition(): boolean {
+    return this.code === "seq_num_mismatch" || this.code === "fencing_token_mismatch";
+  }
+
+  final(isOutcomeUnknown = false): MillraceError {
+    if (isOutcomeUnknown) return new OutcomeUnknown(this.code, this.message, this.cause);
+    if (!this.isFailedCondition) return new MillraceError(this.code, this.message, this.cause);
+    const error = new ConditionFailed(this.code, this.message);
+    error.seqNum = this.body.seq_num_mismatch;
+    error.fencingToken = this.body.fencing_token_mismatch;
+    return error;
+  }
+}
+
+/** Throws `invalid` unless an argument meets its requirement. */
+export function check(isValid: unknown, requirement: string): asserts isValid {
+  if (!isValid) throw new MillraceError("invalid", requirement);
+}
+
+/** JSON would turn `NaN` into `null`, and the server would then ignore the field. */
+export function checkInteger(name: string, value: number | undefined): void {
+  if (value === undefined) return;
+  check(Number.isSafeInteger(value) && value >= 0, `${name} must be an integer of at least 0, not ${value}`);
+}
+
+/** Reports a response that lacks the expected form as `invalid_response`. */
+export function decoding<T>(decode: () => T): T {
+  try {
+    return decode();
+  } catch (cause) {
+    throw new AttemptError("invalid_response", `cannot decode the response (${cause}); check the endpoint`, cause);
+  }
+}
+
+/** Returns the text of any thrown value. */
+export function describe(thrown: unknown): string {
+  try {
+    return String(thrown instanceof Error ? thrown.message || thrown.name : thrown);
+  } catch {
+    return "an error without text";
+  }
+}
+
+function serverError(body: ErrorBody): AttemptError | undefined {
+  if (typeof body.code === "string" && typeof body.message === "string") {
+    return new AttemptError(body.code, body.message);
+  }
+  if (body.seq_num_mismatch !== undefined) {
+    return new AttemptError("seq_num_mismatch", `the stream's next sequence number is ${body.seq_num_mismatch}`);
+  }
+  if (body.fencing_token_mismatch !== undefined) {
+    return new AttemptError("fencing_token_mismatch", `the stream's fencing token is "${body.fencing_token_mismatch}"`);
+  }
+  return body.tail && new AttemptError("unwritten", `the read starts beyond the tail, which is ${body.tail.seq_num}`);
+}
+
+function foreignError(text: string, status: number): AttemptError {
+  const isTemporary = status === 408 || status === 429 || status >= 500;
+  const excerpt = JSON.stringify(text.slice(0, 200));
+  const message = `a proxy or another server has responded with status ${status}: ${excerpt}`;
+  return new AttemptError(isTemporary ? "transport" : "invalid_response", message);
+}

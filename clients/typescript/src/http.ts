@@ -1,0 +1,133 @@
+// The HTTP library of the platform: `fetch` in browsers, and `node:http` in Node.
+//
+// Node's `fetch` can neither trust a private authority nor drop its idle connections without a further package.
+
+import type { Agent, ClientRequest } from "node:http";
+import type { TLSSocket } from "node:tls";
+import { AttemptError, check, describe } from "./errors.js";
+import type { TlsOptions } from "./settings.js";
+import { onAbort } from "./waiting.js";
+
+export const IS_NODE = typeof globalThis.process?.getBuiltinModule === "function";
+
+const IDLE_CONNECTION_MS = 15_000;
+
+export type Headers = Readonly<Record<string, string>>;
+
+export interface Request {
+  method: "GET" | "POST";
+  /** Follows `/v1`, with the query. It is already percent-encoded. */
+  path: string;
+  headers: Headers;
+  body?: string;
+}
+
+export interface Response {
+  status: number;
+  header(name: string): string | undefined;
+  /** Returns the next part of the body. */
+  read(): Promise<{ done?: boolean; value?: string }>;
+}
+
+/** A node or load balancer. Its requests and responses fail only with `AttemptError`. */
+export interface Endpoint {
+  readonly url: string;
+  send(request: Request, signal: AbortSignal): Promise<Response>;
+  closeIdleConnections?(): void;
+}
+
+export function createEndpoint(url: string, tls?: TlsOptions): Endpoint {
+  check(IS_NODE || !tls, "the option tls needs Node 20.16 or newer");
+  return IS_NODE ? new NodeEndpoint(url, tls) : new FetchEndpoint(url);
+}
+
+/** Reads a response without records. More than 1 MiB is cut off, because no Millrace server sends that. */
+export async function readBody(response: Response): Promise<string> {
+  let body = "";
+  while (body.length < 1 << 20) {
+    const { done, value } = await response.read();
+    if (done) break;
+    body += value;
+  }
+  return body;
+}
+
+/** Encodes a name as one segment of a path. */
+export function segment(name: string): string {
+  check(name && name !== "." && name !== "..", `a stream or consumer cannot have the name "${name}"`);
+  return encodeURIComponent(name);
+}
+
+class FetchEndpoint implements Endpoint {
+  constructor(readonly url: string) {}
+
+  async send({ path, ...request }: Request, signal: AbortSignal): Promise<Response> {
+    const fail = (cause: unknown) => Promise.reject(transportError(this.url, cause));
+    // The cache would make a read wait for an identical one in another tab.
+    const cache = request.method === "GET" ? "no-store" : "default";
+    const response = await fetch(`${this.url}/v1${path}`, { ...request, signal, cache, redirect: "manual" }).catch(
+      fail,
+    );
+    const body = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+    return {
+      status: response.status,
+      header: (name) => response.headers.get(name) ?? undefined,
+      read: async () => body?.read().catch(fail) ?? { done: true },
+    };
+  }
+}
+
+class NodeEndpoint implements Endpoint {
+  readonly #library;
+  readonly #agent: Agent;
+
+  constructor(
+    readonly url: string,
+    tls?: TlsOptions,
+  ) {
+    // Unlike an import, this is invisible to bundlers for browsers.
+    this.#library = process.getBuiltinModule(url.startsWith("https:") ? "node:https" : "node:http");
+    const secureContext = tls && process.getBuiltinModule("node:tls").createSecureContext(tls);
+    const options = { keepAlive: true, timeout: IDLE_CONNECTION_MS, secureContext };
+    this.#agent = new this.#library.Agent(options);
+  }
+
+  send({ method, path, headers, body }: Request, signal: AbortSignal): Promise<Response> {
+    return new Promise((resolve, reject) => {
+      const request = this.#library.request(`${this.url}/v1${path}`, { method, headers, agent: this.#agent });
+      request.on("error", (error) => reject(this.#classify(request, error)));
+      request.on("response", (response) => {
+        const parts = response.setEncoding("utf8")[Symbol.asyncIterator]();
+        resolve({
+          status: response.statusCode ?? 0,
+          header: (name) => response.headers[name]?.toString(),
+          read: () => parts.next().catch((cause) => Promise.reject(transportError(this.url, cause))),
+        });
+      });
+      request.end(body);
+      const unlink = onAbort(signal, () => request.destroy());
+      request.on("close", unlink);
+    });
+  }
+
+  closeIdleConnections(): void {
+    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
+  }
+
+  #classify(request: ClientRequest, error: Error): AttemptError {
+    if ((request.socket as TLSSocket | null)?.authorizationError) {
+      const advice = "for a private authority, give its certificate as tls.ca";
+      return new AttemptError("certificate", `cannot trust ${this.url}: ${error.message}; ${advice}`, error);
+    }
+    // A name with several addresses has an error for each.
+    const first: NodeJS.ErrnoException = error instanceof AggregateError ? error.errors[0] : error;
+    if (first.syscall === "connect" || first.syscall === "getaddrinfo") {
+      return new AttemptError("connect", `cannot connect to ${this.url}: ${first.message}`, error);
+    }
+    return transportError(this.url, error);
+  }
+}
+
+function transportError(url: string, cause: unknown): AttemptError {
+  return new AttemptError("transport", `the connection to ${url} has failed: ${describe(cause)}`, cause);
+}

@@ -1,0 +1,17 @@
+// The public interface of the package.
+
+export { Basin, Client } from "./client.js";
+export type { KeyOptions } from "./client.js";
+export { Consumer } from "./consumer.js";
+export type { ConsumerConfig } from "./consumer.js";
+export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater } from "./errors.js";
+export { Producer } from "./producer.js";
+export type { ProducerOptions, Ticket } from "./producer.js";
+export type { ReadOptions } from "./reader.js";
+export { StoredRecord } from "./records.js";
+export type { Ack, Batch, Bytes, NewRecord, StreamError, SubscriptionEvent, Trimmed } from "./records.js";
+export type { Handler, RunOptions } from "./runner.js";
+export type { CallOptions, ClientOptions, Logger, TlsOptions } from "./settings.js";
+export { Stream } from "./stream.js";
+export type { SubscribeOptions, Subscription } from "./subscription.js";
+export type { Conditions } from "./writer.js";

@@ -1,0 +1,138 @@
+// A producer, which batches the records of one stream.
+
+import { AttemptError, check, checkInteger, describe, MillraceError, OutcomeUnknown } from "./errors.js";
+import { type Ack, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, encodeRecord, type NewRecord } from "./records.js";
+import type { CallOptions } from "./settings.js";
+import { abortable, deferred } from "./waiting.js";
+import type { Conditions, Writer } from "./writer.js";
+
+/** The memory that a buffered record needs, besides its JSON. */
+const RECORD_OVERHEAD_BYTES = 32;
+
+/** With `matchSeqNum`, the producer also fails if another writer appends between its batches. */
+export interface ProducerOptions extends Conditions {
+  /** `send` waits while more than this many bytes are unacknowledged. The default is 16 MiB. */
+  bufferBytes?: number;
+}
+
+/** A ticket can be ignored, because `flush` and `close` report a failure too. */
+export interface Ticket {
+  /** Returns the record's sequence number once it is durable, or throws the error with its own outcome. */
+  seqNum(): Promise<number>;
+}
+
+class PendingBatch {
+  records: string[] = [];
+  meteredBytes = 0;
+  memoryBytes = 0;
+  isStarted = false;
+  /** An error is a value here, because Node exits after a rejection that nobody awaits. */
+  readonly result = deferred<Ack | MillraceError>();
+
+  hasRoom(meteredBytes: number): boolean {
+    const fits = this.records.length < BATCH_RECORDS_MAX && this.meteredBytes + meteredBytes <= BATCH_BYTES_MAX;
+    return fits && !this.isStarted;
+  }
+
+  async seqNum(index: number): Promise<number> {
+    const result = await this.result.promise;
+    if (result instanceof MillraceError) throw result;
+    return result.start + index;
+  }
+}
+
+/**
+ * Stores records once and in order. Those that arrive while a batch is in flight form the next batch.
+ *
+ * After its first failed batch, a producer stores nothing more, so the stream has a prefix of the records and no hole.
+ * A signal ends only the wait of a method: the records stay queued.
+ */
+export class Producer {
+  readonly #writer: Writer;
+  readonly #conditions: Conditions;
+  readonly #batches: PendingBatch[] = [];
+  #freeBytes: number;
+  #error?: MillraceError;
+  #isClosed = false;
+
+  /** @internal */
+  constructor(writer: Writer, { bufferBytes = 16 << 20, ...conditions }: ProducerOptions) {
+    checkInteger("matchSeqNum", conditions.matchSeqNum);
+    check(bufferBytes >= 0, "bufferBytes must not be negative");
+    this.#writer = writer;
+    this.#conditions = conditions;
+    this.#freeBytes = bufferBytes;
+  }
+
+  /**
+   * Queues a record, and then waits while the buffer is full. It does not wait until the record is durable.
+   *
+   * @throws {MillraceError} The record is invalid, or the producer is closed. If it has failed, this is that error.
+   */
+  async send(record: NewRecord, { signal }: CallOptions = {}): Promise<Ticket> {
+    if (this.#error) throw this.#error;
+    if (this.#isClosed) throw new MillraceError("closed", "the producer is closed");
+    if (signal?.aborted) throw new MillraceError("aborted", "the call was aborted", signal.reason);
+    const ticket = this.#queue(record);
+    while (this.#freeBytes < 0 && this.#batches[0]) await waitFor(this.#batches[0], signal);
+    return ticket;
+  }
+
+  /**
+   * Waits until all records so far are durable.
+   *
+   * @throws {MillraceError} The error of the first batch that has failed. The later ones were not sent.
+   */
+  async flush({ signal }: CallOptions = {}): Promise<void> {
+    const last = this.#batches.at(-1);
+    if (last) await waitFor(last, signal);
+    if (this.#error) throw this.#error;
+  }
+
+  /** Refuses further records, and then calls `flush`. */
+  close(options?: CallOptions): Promise<void> {
+    this.#isClosed = true;
+    return this.flush(options);
+  }
+
+  #queue(record: NewRecord): Ticket {
+    const { json, meteredBytes } = encodeRecord(record);
+    const last = this.#batches.at(-1);
+    if (!last) queueMicrotask(() => void this.#sendBatches());
+    const batch = last?.hasRoom(meteredBytes) ? last : new PendingBatch();
+    if (batch !== last) this.#batches.push(batch);
+    const memoryBytes = json.length + RECORD_OVERHEAD_BYTES;
+    const index = batch.records.push(json) - 1;
+    batch.meteredBytes += meteredBytes;
+    batch.memoryBytes += memoryBytes;
+    this.#freeBytes -= memoryBytes;
+    return { seqNum: () => batch.seqNum(index) };
+  }
+
+  /** One such call runs while there are batches. */
+  async #sendBatches(): Promise<void> {
+    try {
+      for (let batch = this.#batches[0]; batch; batch = this.#batches[0]) {
+        batch.isStarted = true;
+        const ack = await this.#writer.append(batch.records.splice(0), this.#conditions);
+        if (this.#conditions.matchSeqNum !== undefined) this.#conditions.matchSeqNum = ack.end;
+        this.#freeBytes += batch.memoryBytes;
+        this.#batches.shift();
+        batch.result.resolve(ack);
+      }
+    } catch (caught) {
+      this.#error = caught instanceof MillraceError ? caught : new OutcomeUnknown("closed", describe(caught), caught);
+      this.#batches.shift()?.result.resolve(this.#error);
+      const unsent = new MillraceError("closed", `an earlier record has failed with ${this.#error.code}`, this.#error);
+      for (const batch of this.#batches.splice(0)) batch.result.resolve(unsent);
+    }
+  }
+}
+
+async function waitFor(batch: PendingBatch, signal?: AbortSignal): Promise<void> {
+  try {
+    await abortable(batch.result.promise, signal);
+  } catch (caught) {
+    throw AttemptError.from(caught).final(true);
+  }
+}

@@ -1,0 +1,130 @@
+// Records and the events that carry them, and their encoding in JSON.
+
+import { fromBase64, toBase64, toBytes, toText } from "./bytes.js";
+import { check, checkInteger, MillraceError } from "./errors.js";
+import type { ServerEvent } from "./session.js";
+import type { SubscriptionEvents, WireRecord } from "./wire.js";
+
+export const BATCH_RECORDS_MAX = 1000;
+export const BATCH_BYTES_MAX = 1 << 20;
+
+/** Text is stored as UTF-8. */
+export type Bytes = string | Uint8Array;
+
+/** A record to append, or only its body. */
+export type NewRecord = Bytes | RecordFields;
+
+interface RecordFields {
+  body: Bytes;
+  headers?: Readonly<Record<string, Bytes>> | Iterable<readonly [Bytes, Bytes]>;
+  /** Unix milliseconds. By default, the server uses the time of arrival. */
+  timestamp?: number;
+}
+
+/** A record that was read. */
+export class StoredRecord {
+  /** Changes if the stream is deleted and created again. Its sequence numbers then start at 0. */
+  readonly streamId: string;
+  readonly seqNum: number;
+  /** Unix milliseconds. */
+  readonly timestamp: number;
+  readonly body: Uint8Array;
+  readonly headers: readonly (readonly [Uint8Array, Uint8Array])[];
+
+  /** @internal */
+  constructor(streamId: string, { seq_num, timestamp, body = "", headers = [] }: WireRecord) {
+    this.streamId = streamId;
+    this.seqNum = seq_num;
+    this.timestamp = timestamp;
+    this.body = fromBase64(body);
+    this.headers = headers.map(([name, value]) => [fromBase64(name), fromBase64(value)]);
+  }
+
+  /** The body, decoded as UTF-8. */
+  get text(): string {
+    return toText(this.body);
+  }
+
+  /** True for a record that has fenced or trimmed the stream. */
+  get isCommand(): boolean {
+    return this.headers.length === 1 && this.headers[0]?.[0].length === 0;
+  }
+
+  /** Returns the first header with this name, decoded as UTF-8. */
+  header(name: string): string | undefined {
+    const found = this.headers.find(([each]) => toText(each) === name);
+    return found && toText(found[1]);
+  }
+}
+
+/** The sequence numbers of a durable batch. */
+export interface Ack {
+  /** That of the first record. */
+  start: number;
+  /** One more than that of the last record. */
+  end: number;
+}
+
+export type SubscriptionEvent = Batch | Trimmed | StreamError;
+
+/** The next records of one stream, from a subscription or for the handler of a consumer. */
+export interface Batch {
+  type: "batch";
+  stream: string;
+  streamId: string;
+  /** At least one record. After a handler has failed, the records of that batch return one at a time. */
+  records: StoredRecord[];
+  /** 1, plus the number of times that the first record has failed. It starts again when the leader changes. */
+  attempt: number;
+}
+
+/** Records from `start` up to `end`, exclusive, were trimmed before they were delivered. */
+export interface Trimmed {
+  type: "trimmed";
+  stream: string;
+  streamId: string;
+  start: number;
+  end: number;
+}
+
+/** A stream cannot be read. The subscription continues without it. */
+export interface StreamError {
+  type: "error";
+  stream: string;
+  streamId: string;
+  error: MillraceError;
+}
+
+export function encodeRecord(record: NewRecord): { json: string; meteredBytes: number } {
+  const fields: RecordFields = typeof record === "string" || ArrayBuffer.isView(record) ? { body: record } : record;
+  const { body, headers = [], timestamp } = fields;
+  checkInteger("timestamp", timestamp);
+  const pairs = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
+  let meteredBytes = 8 + 2 * pairs.length;
+  const encode = (value: Bytes) => {
+    const bytes = toBytes(value);
+    meteredBytes += bytes.length;
+    check(meteredBytes <= BATCH_BYTES_MAX, "a record can have at most 1 MiB");
+    return toBase64(bytes);
+  };
+  const encodedHeaders = pairs.length > 0 ? pairs.map((pair) => pair.map(encode)) : undefined;
+  const json = JSON.stringify({ body: encode(body), headers: encodedHeaders, timestamp });
+  return { json, meteredBytes };
+}
+
+/** Returns `undefined` if the event has nothing for the application. */
+export function decodeEvent({ name, data }: ServerEvent<SubscriptionEvents>): SubscriptionEvent | undefined {
+  if (name === "ping") return undefined;
+  const { stream, stream_id: streamId } = data;
+  switch (name) {
+    case "batch": {
+      if (!data.records?.length) return undefined;
+      const records = data.records.map((record) => new StoredRecord(streamId, record));
+      return { type: "batch", stream, streamId, records, attempt: data.delivery?.attempt ?? 1 };
+    }
+    case "trimmed":
+      return { type: "trimmed", stream, streamId, start: data.start_seq_num, end: data.end_seq_num };
+    case "stream_error":
+      return { type: "error", stream, streamId, error: new MillraceError(data.code, data.message) };
+  }
+}

@@ -1,0 +1,113 @@
+// Sessions of server-sent events, which end with an error when their node is silent.
+
+import { createParser, type EventSourceMessage } from "eventsource-parser";
+import { AttemptError, decoding } from "./errors.js";
+import type { Headers, Response } from "./http.js";
+import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
+import type { Route, Transport } from "./transport.js";
+import { Scope, throwIfAborted, within } from "./waiting.js";
+
+const KEEPALIVE_MS_MAX = 60_000;
+/** Far more than the JSON of the largest batch. */
+const EVENT_BYTES_MAX = 64 << 20;
+
+export type Query = Record<string, string | number | boolean | undefined>;
+
+/** An event whose name selects the type of its data in `Types`. */
+export type ServerEvent<Types> = {
+  [Name in keyof Types]: { name: Name; data: Types[Name]; bytes: number };
+}[keyof Types];
+
+interface SessionPlan {
+  path: string;
+  headers: Headers;
+  retryTimeMs?: number;
+  /** The shortest timeout of a session that has opened. */
+  idleTimeoutMsMin?: number;
+}
+
+/** Opens one session after another for a reader or a subscription, and keeps their timeout and backoff. */
+export class Sessions<Types> {
+  readonly retrier: Retrier;
+  /** The ID of the stream that the last session has read. */
+  streamId?: string;
+  readonly #idleTimeoutMsMin: number;
+  #timeoutMs: number;
+  #timedOutAt = 0;
+
+  constructor(
+    private readonly transport: Transport,
+    private readonly plan: SessionPlan,
+  ) {
+    this.retrier = new Retrier(transport, plan.retryTimeMs);
+    this.#idleTimeoutMsMin = Math.max(plan.idleTimeoutMsMin ?? 0, transport.settings.silenceTimeMs);
+    this.#timeoutMs = transport.settings.silenceTimeMs;
+  }
+
+  /** Yields the events of a new session until the server completes it. Throws `AttemptError` otherwise. */
+  async *events(query: Query, signal: AbortSignal): AsyncGenerator<ServerEvent<Types>, void> {
+    const route = await this.transport.route(signal);
+    const scope = new Scope(signal);
+    try {
+      const response = await this.#watch(route, this.#open(route, query, scope.signal), signal);
+      for await (const { event, data } of this.#parse(route, response, signal)) {
+        throwIfAborted(signal);
+        if (data === "[DONE]") return;
+        if (event === "error") throw AttemptError.parse(data);
+        this.retrier.recordProgress();
+        if (performance.now() - this.#timedOutAt > TIMEOUT_MS_MAX) {
+          this.#timeoutMs = this.transport.settings.silenceTimeMs;
+        }
+        yield { name: event, data: decoding(() => JSON.parse(data)), bytes: data.length } as ServerEvent<Types>;
+      }
+      throw new AttemptError("transport", `${route.endpoint.url} has closed the session`);
+    } catch (caught) {
+      this.transport.report(route, AttemptError.from(caught));
+      throw caught;
+    } finally {
+      scope.end();
+    }
+  }
+
+  async #open(route: Route, query: Query, signal: AbortSignal): Promise<Response> {
+    const keepaliveMs = Math.min(Math.floor(this.#idleTimeoutMsMin / 2), KEEPALIVE_MS_MAX);
+    let path = `${this.plan.path}?keepalive_ms=${keepaliveMs}`;
+    for (const [name, value] of Object.entries(query)) {
+      if (value !== undefined) path += `&${name}=${encodeURIComponent(value)}`;
+    }
+    const headers = { ...this.plan.headers, accept: "text/event-stream" };
+    const response = await this.transport.send(route, { method: "GET", path, headers }, signal);
+    if (!response.header("content-type")?.startsWith("text/event-stream")) {
+      throw new AttemptError("invalid_response", `${route.endpoint.url} is not a Millrace server; check the endpoint`);
+    }
+    this.streamId = response.header("millrace-stream-id");
+    return response;
+  }
+
+  async *#parse(route: Route, response: Response, signal: AbortSignal): AsyncGenerator<EventSourceMessage, void> {
+    const messages: EventSourceMessage[] = [];
+    const parser = createParser({
+      maxBufferSize: EVENT_BYTES_MAX,
+      onEvent: (message) => messages.push(message),
+      onError: (error) => {
+        if (error.type === "max-buffer-size-exceeded") throw error;
+      },
+    });
+    for (;;) {
+      const { done, value = "" } = await this.#watch(route, response.read(), signal, this.#idleTimeoutMsMin);
+      if (done) return;
+      decoding(() => parser.feed(value));
+      yield* messages.splice(0);
+    }
+  }
+
+  /** The timeout runs only while the caller waits, and any byte restarts it. */
+  async #watch<T extends object>(route: Route, input: Promise<T>, signal: AbortSignal, timeoutMsMin = 0): Promise<T> {
+    const timeoutMs = Math.max(this.#timeoutMs, timeoutMsMin);
+    const result = await within(input, timeoutMs, signal);
+    if (result) return result;
+    this.#timeoutMs = doubled(timeoutMs);
+    this.#timedOutAt = performance.now();
+    throw silenceError(route, timeoutMs);
+  }
+}

@@ -1,0 +1,79 @@
+// The options of a client, and their defaults.
+
+import { check } from "./errors.js";
+
+export interface ClientOptions {
+  /**
+   * The URL of a node or load balancer, or several, in an array or separated by commas. The client uses one until that
+   * fails. The default is `S2_ACCOUNT_ENDPOINT`, or else `http://127.0.0.1:8080`.
+   */
+  endpoints?: string | readonly string[];
+  /**
+   * An access token or JWT, or a function that returns one. The function is called at first, and whenever the server
+   * rejects its token. The default is `S2_ACCESS_TOKEN`.
+   */
+  token?: string | (() => string | Promise<string>);
+  /** Only for Node. A browser uses its own certificates. */
+  tls?: TlsOptions;
+  /** The milliseconds for which a failing call is retried. `Infinity` never gives up. The default is 30,000. */
+  retryTimeMs?: number;
+  /** The milliseconds without a response after which the client tries the next endpoint. The default is 1,000. */
+  silenceTimeMs?: number;
+  /** By default, warnings and recoveries go to `console.warn`. */
+  logger?: Logger;
+}
+
+/** Each value is the text of a PEM file. */
+export interface TlsOptions {
+  /** The certificate of a private authority. It replaces the default authorities. */
+  ca?: string;
+  /** A client certificate. */
+  cert?: string;
+  /** The private key of the client certificate. */
+  key?: string;
+}
+
+/** `console` is a logger. */
+export interface Logger {
+  warn(message: string): void;
+  info(message: string): void;
+  debug?(message: string): void;
+}
+
+export interface CallOptions {
+  /** Makes the call fail with the code `aborted`. The error's `cause` is the signal's reason. */
+  signal?: AbortSignal;
+}
+
+export interface Settings extends ClientOptions {
+  endpoints: string[];
+  retryTimeMs: number;
+  silenceTimeMs: number;
+  logger: Logger;
+}
+
+export function parseOptions(options: ClientOptions): Settings {
+  const { tls, retryTimeMs = 30_000, silenceTimeMs = 1000, logger = { warn: log, info: log } } = options;
+  const environment = globalThis.process?.env ?? {};
+  const listed = options.endpoints ?? (environment.S2_ACCOUNT_ENDPOINT || "http://127.0.0.1:8080");
+  const endpoints = (typeof listed === "string" ? listed.split(",") : listed).map(parseEndpoint);
+  check(endpoints.length > 0, "the list of endpoints is empty");
+  const isSecure = endpoints.every((endpoint) => endpoint.startsWith("https:"));
+  check(isSecure || !tls, "TLS is configured, but an endpoint does not start with https://");
+  const isPem = Object.values(tls ?? {}).every((text) => text === undefined || text.includes("-----BEGIN"));
+  check(isPem, "each TLS option must be the text of a PEM file, not its path");
+  check(retryTimeMs >= 0, "retryTimeMs must not be negative");
+  check(silenceTimeMs >= 200 && Number.isFinite(silenceTimeMs), "silenceTimeMs must be at least 200, and finite");
+  return { endpoints, token: options.token ?? environment.S2_ACCESS_TOKEN, tls, retryTimeMs, silenceTimeMs, logger };
+}
+
+function parseEndpoint(text: string): string {
+  const url = text.trim().replace(/\/+$/, "");
+  const isValid = /^https?:\/\/[^?#@]+$/.test(url) && URL.canParse(url);
+  check(isValid, `an endpoint must be a URL such as http://127.0.0.1:8080, not "${text}"`);
+  return url;
+}
+
+function log(message: string): void {
+  console.warn(`millrace: ${message}`);
+}

@@ -1,0 +1,113 @@
+// The handle of a stream.
+
+import { create, query } from "./call.js";
+import { AttemptError, check, checkInteger } from "./errors.js";
+import { type Headers, segment } from "./http.js";
+import { Producer, type ProducerOptions } from "./producer.js";
+import { Reader, type ReadOptions } from "./reader.js";
+import {
+  type Ack,
+  BATCH_BYTES_MAX,
+  BATCH_RECORDS_MAX,
+  encodeRecord,
+  type NewRecord,
+  type StoredRecord,
+} from "./records.js";
+import type { CallOptions } from "./settings.js";
+import type { Transport } from "./transport.js";
+import { abortable, Semaphore } from "./waiting.js";
+import type { Position } from "./wire.js";
+import { type Conditions, Writer } from "./writer.js";
+
+/** An append-only sequence of records. Get one with `Basin.stream`. */
+export class Stream {
+  readonly name: string;
+  readonly #transport: Transport;
+  readonly #path: string;
+  readonly #headers: Headers;
+  readonly #writer: Writer;
+  readonly #turn = new Semaphore(1);
+
+  /** @internal */
+  constructor(transport: Transport, name: string, headers: Headers) {
+    this.name = name;
+    this.#transport = transport;
+    this.#path = `/streams/${segment(name)}`;
+    this.#headers = headers;
+    this.#writer = new Writer(transport, this.#path, headers);
+  }
+
+  /**
+   * Creates the stream, unless it exists. An existing stream keeps its configuration.
+   *
+   * @param config The fields of the HTTP API, such as `{ retention_policy: { age: 3600 } }`.
+   */
+  ensure(config: object = {}, { signal }: CallOptions = {}): Promise<void> {
+    const body = JSON.stringify({ stream: this.name, config });
+    return create(this.#transport, { path: "/streams", headers: this.#headers, body }, signal);
+  }
+
+  /** Returns the sequence number that the next record will get. */
+  tail({ signal }: CallOptions = {}): Promise<number> {
+    const path = `${this.#path}/records/tail`;
+    const decode = (body: { tail: Position }) => body.tail.seq_num;
+    return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode });
+  }
+
+  /**
+   * Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
+   *
+   * The appends of one handle run one at a time, in the order of the calls. If a call is aborted after its append has
+   * started, that append continues in the background, and later ones follow it.
+   *
+   * @throws {ConditionFailed} The tail differs from `matchSeqNum`, or the stream's token from `fencingToken`.
+   * @throws {OutcomeUnknown} The records may or may not be stored.
+   * @throws {MillraceError} Nothing was stored.
+   */
+  async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
+    const { signal, ...conditions } = options;
+    checkInteger("matchSeqNum", conditions.matchSeqNum);
+    const batch = encodeBatch([records].flat());
+    let started: Promise<Ack> | undefined;
+    try {
+      await this.#turn.acquire(signal);
+      started = this.#writer.appendByName(batch, conditions).finally(() => this.#turn.release());
+      return await abortable(started, signal);
+    } catch (caught) {
+      throw AttemptError.from(caught).final(started !== undefined);
+    }
+  }
+
+  /**
+   * Sets the stream's fencing token, so that appends with another one fail. Those without a token still succeed.
+   *
+   * The token has at most 36 bytes. Never set one that the stream has had before. The errors are those of `append`.
+   */
+  fence(token: string, options?: Conditions & CallOptions): Promise<Ack> {
+    return this.append({ body: token, headers: { "": "fence" } }, options);
+  }
+
+  /** Returns a producer, which batches records. */
+  producer(options: ProducerOptions = {}): Producer {
+    return new Producer(new Writer(this.#transport, this.#path, this.#headers), options);
+  }
+
+  /**
+   * Iterates over the records, by default from the first retained one to the tail. After a failure, it continues behind
+   * its last record. Leaving a `for await` loop closes the connection.
+   *
+   * @throws {MillraceError} The server has rejected the read, the stream was deleted, or the retry time has passed.
+   */
+  read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
+    return new Reader(this.#transport, this.#path, this.#headers, options).records();
+  }
+}
+
+function encodeBatch(records: NewRecord[]): string[] {
+  const count = records.length;
+  check(count >= 1 && count <= BATCH_RECORDS_MAX, `an append must have 1 to 1,000 records, not ${count}`);
+  const encoded = records.map(encodeRecord);
+  const bytes = encoded.reduce((sum, record) => sum + record.meteredBytes, 0);
+  check(bytes <= BATCH_BYTES_MAX, `an append can have at most 1 MiB, not ${bytes} bytes; a producer splits more`);
+  return encoded.map((record) => record.json);
+}

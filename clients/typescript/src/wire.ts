@@ -1,0 +1,58 @@
+// The JSON of the HTTP API, as far as the client uses it. docs/reference/http-api.md describes the fields.
+
+export interface Position {
+  seq_num: number;
+}
+
+export interface WireRecord extends Position {
+  timestamp: number;
+  body?: string;
+  headers?: [string, string][];
+}
+
+export interface ReadEvents {
+  batch: { records: WireRecord[] };
+  ping: { tail: Position };
+}
+
+export interface SubscriptionEvents {
+  batch: StreamEvent & { records?: WireRecord[] };
+  trimmed: StreamEvent & { start_seq_num: number };
+  stream_error: { stream: string; stream_id: string; code: string; message: string };
+  ping: { member_id?: string; session_id: number };
+}
+
+/** An unnamed subscription has neither `cursor` nor `delivery`. */
+export interface StreamEvent {
+  stream: string;
+  stream_id: string;
+  end_seq_num: number;
+  cursor: string;
+  delivery: {
+    attempt: number;
+    weight: number;
+    report_after: number;
+    generation: number;
+    at_position?: boolean;
+    commit_now?: boolean;
+  };
+}
+
+export interface Failure {
+  cursor: string;
+  reason: string;
+  delay_ms?: number;
+}
+
+export interface LongJob {
+  cursor: string;
+  weight: number;
+}
+
+export interface Commit {
+  cursors: string[];
+  member_id?: string;
+  failures?: Failure[];
+  report?: { session_id: number; finished: number; long_jobs: LongJob[]; stopping: boolean };
+  leave?: boolean;
+}

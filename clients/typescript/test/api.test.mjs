@@ -1,0 +1,288 @@
+// What the suite of all four clients cannot reach. tests/clients/test_typescript.py runs this against a server.
+
+import assert from "node:assert/strict";
+import { getEventListeners, once } from "node:events";
+import http from "node:http";
+import { text } from "node:stream/consumers";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Client } from "@millrace/client";
+
+const target = process.env.S2_ACCOUNT_ENDPOINT;
+const logger = { warn() {}, info() {} };
+// A busy machine must not cause repeats.
+const connect = (options) => new Client({ silenceTimeMs: 30_000, logger, ...options });
+const isAppend = (request) => request.method === "POST" && request.url.endsWith("/records");
+const refuse = (response, status, body) => response.writeHead(status).end(JSON.stringify(body));
+
+async function newBasin(client = connect(), config = {}) {
+  const basin = client.basin(crypto.randomUUID());
+  await basin.ensure({ create_stream_on_append: true, ...config });
+  return basin;
+}
+
+async function texts(stream, options) {
+  const found = [];
+  for await (const record of stream.read(options)) found.push(record.text);
+  return found;
+}
+
+async function until(condition) {
+  while (!(await condition())) await sleep(10);
+}
+
+function raw(basin, method, path) {
+  return fetch(`${target}/v1${path}`, { method, headers: { "s2-basin": basin.name } });
+}
+
+/** Starts a proxy that holds the selected requests, and returns a client of it. `held(n)` waits for request `n`. */
+async function proxied(t, isHeld, options) {
+  const requests = [];
+  const server = http.createServer(async (request, response) => {
+    const body = await text(request);
+    const forward = () => {
+      const upstream = http.request(target + request.url, { method: request.method, headers: request.headers });
+      upstream.on("response", (reply) => reply.pipe(response.writeHead(reply.statusCode, reply.headers)));
+      upstream.on("error", () => response.destroy()).end(body);
+      response.on("close", () => upstream.destroy());
+    };
+    if (isHeld(request)) requests.push({ body, response, forward });
+    else forward();
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const client = connect({ endpoints: `http://127.0.0.1:${server.address().port}`, ...options });
+  t.after(() => {
+    client.close();
+    server.close().closeAllConnections();
+  });
+  const held = (index) => until(() => requests[index]).then(() => requests[index]);
+  return { client, basin: await newBasin(client), requests, held };
+}
+
+test("records keep their bytes, headers and timestamps", async () => {
+  const stream = (await newBasin()).stream("a/b ?#%2e+é");
+  const bytes = Uint8Array.from({ length: 256 }, (_, index) => index).subarray(1);
+  const headers = new Map([["näme", "välue"]]).set(bytes, bytes);
+  assert.deepEqual(await stream.append([{ body: bytes, headers, timestamp: 5 }, "\ufeff😀", ""]), { start: 0, end: 3 });
+  for await (const record of stream.read()) {
+    assert.deepEqual([record.body, ...record.headers[1]], [bytes, bytes, bytes]);
+    assert.deepEqual([record.timestamp, record.header("näme")], [5, "välue"]);
+    break;
+  }
+  assert.deepEqual(await texts(stream, { timestamp: 6 }), ["\ufeff😀", ""]);
+});
+
+test("a read ends at the tail, and fails beyond it", async () => {
+  const stream = (await newBasin()).stream("s");
+  await assert.rejects(texts(stream), { code: "stream_not_found" });
+  await stream.ensure();
+  assert.deepEqual(await texts(stream), []);
+  await stream.append(["a", "b"]);
+  assert.deepEqual(await texts(stream, { tailOffset: 1 }), ["b"]);
+  assert.deepEqual(await texts(stream, { seqNum: await stream.tail() }), []);
+  assert.deepEqual(await texts(stream, { timestamp: 2 * Date.now() }), []);
+  await assert.rejects(texts(stream, { seqNum: 3 }), { code: "unwritten" });
+});
+
+test("ensure leaves what exists unchanged", async () => {
+  const basin = await newBasin();
+  await basin.ensure({ create_stream_on_append: false });
+  for (const age of [1000, 1]) await basin.stream("s").ensure({ retention_policy: { age } });
+  for (const prefix of ["first", "second"]) await basin.consumer("c").ensure({ prefix });
+  await basin.stream("new").append("creates its stream");
+  assert.equal((await (await raw(basin, "GET", "/streams/s")).json()).retention_policy.age, 1000);
+  assert.match(await (await raw(basin, "GET", "/consumers/c")).text(), /"first"/);
+});
+
+test("a failed condition has the stream's value, and later appends work", async () => {
+  const stream = (await newBasin()).stream("s");
+  await stream.fence("new");
+  await assert.rejects(stream.append("x", { matchSeqNum: 0 }), { name: "ConditionFailed", seqNum: 1 });
+  await assert.rejects(stream.append("x", { fencingToken: "" }), { outcome: "no_effect", fencingToken: "new" });
+  await stream.append("a", { matchSeqNum: 1, fencingToken: "new" });
+  assert.deepEqual(await texts(stream), ["a"]);
+  assert.deepEqual(await texts(stream, { includeCommands: true }), ["new", "a"]);
+});
+
+test("invalid arguments are refused", async () => {
+  const basin = await newBasin();
+  const stream = basin.stream("s");
+  for (const call of [
+    () => connect({ endpoints: "localhost:8080" }),
+    () => connect({ tls: { ca: "-----BEGIN" } }),
+    () => connect({ endpoints: "https://localhost", tls: { ca: "ca.crt" } }),
+    () => basin.stream(".."),
+    () => basin.stream("s", { encryptionKey: "" }),
+    () => basin.consumer("c").run(() => {}, { concurrency: 0 }),
+    () => stream.append({ text: "not a body" }),
+    () => stream.append("x", { matchSeqNum: NaN }),
+    () => stream.read({ seqNum: 0, tailOffset: 0 }),
+  ]) {
+    await assert.rejects(async () => call(), { name: "MillraceError", code: "invalid" }, String(call));
+  }
+});
+
+test("a key encrypts, and is refused without a cipher", async () => {
+  const key = (byte) => ({ encryptionKey: new Uint8Array(32).fill(byte) });
+  const basin = await newBasin(connect(), { stream_cipher: "aegis-256" });
+  await basin.stream("s", key(1)).append("secret");
+  assert.deepEqual(await texts(basin.stream("s", key(1))), ["secret"]);
+  await assert.rejects(texts(basin.stream("s", key(2))), { code: "decryption_failed" });
+  await assert.rejects((await newBasin()).stream("s", key(1)).append("secret"), { code: "bad_header" });
+});
+
+test("an aborted append stays ahead of later ones, and one that has not started is dropped", async (t) => {
+  const { basin, held } = await proxied(t, isAppend);
+  const stream = basin.stream("s");
+  const stop = new AbortController();
+  const started = assert.rejects(stream.append("a", stop), { code: "aborted", outcome: "unknown", cause: "why" });
+  const waiting = assert.rejects(stream.append("b", stop), { code: "aborted", outcome: "no_effect" });
+  await held(0);
+  stop.abort("why");
+  await Promise.all([started, waiting]);
+  const later = stream.append("c");
+  for (const index of [0, 1]) (await held(index)).forward();
+  await later;
+  assert.deepEqual(await texts(stream), ["a", "c"]);
+});
+
+test("a rejection beside an unanswered attempt is an unknown outcome, and retires the writer", async (t) => {
+  const { basin, held, requests } = await proxied(t, isAppend, { silenceTimeMs: 200 });
+  const stream = basin.stream("s");
+  const rejected = assert.rejects(stream.append("a"), { code: "fencing_token_mismatch", outcome: "unknown" });
+  assert.equal((await held(1)).body, requests[0].body);
+  refuse(requests[0].response, 412, { fencing_token_mismatch: "other" });
+  await rejected;
+  const next = held(requests.length);
+  const later = stream.append("b");
+  (await next).forward();
+  await later;
+  assert.notEqual(JSON.parse((await next).body).writer.id, JSON.parse(requests[0].body).writer.id);
+});
+
+test("a producer splits its records by count and size, and advances its condition", async () => {
+  const stream = (await newBasin()).stream("s");
+  const producer = stream.producer({ matchSeqNum: 0 });
+  const bodies = [...Array(1500).keys(), "x".repeat(600_000), "y".repeat(600_000)].map(String);
+  const tickets = await Promise.all(bodies.map((body) => producer.send(body)));
+  await producer.close();
+  assert.deepEqual(await Promise.all(tickets.map((ticket) => ticket.seqNum())), [...bodies.keys()]);
+  assert.deepEqual(await texts(stream), bodies);
+  await assert.rejects(producer.send("late"), { code: "closed" });
+});
+
+test("a full producer waits, and a failed one sends nothing more", async (t) => {
+  const { basin, held, requests } = await proxied(t, isAppend);
+  const producer = basin.stream("s").producer({ bufferBytes: 100 });
+  const first = await producer.send("a");
+  const { response } = await held(0);
+  const second = producer.send("b".repeat(100));
+  assert.equal(await Promise.race([second, sleep(50, "waiting")]), "waiting");
+  refuse(response, 403, { code: "permission_denied", message: "scripted" });
+  await assert.rejects((await second).seqNum(), { code: "closed", outcome: "no_effect" });
+  for (const call of [first.seqNum, () => producer.send("c"), () => producer.close()]) {
+    await assert.rejects(call, { code: "permission_denied" });
+  }
+  assert.equal(requests.length, 1);
+});
+
+test("only a plain append continues in a new stream of the same name", async () => {
+  const basin = await newBasin();
+  const stream = basin.stream("s");
+  const producer = stream.producer();
+  await stream.append("old");
+  await (await producer.send("old")).seqNum();
+  let streamId;
+  for await (const record of stream.read()) streamId = record.streamId;
+  await raw(basin, "DELETE", "/streams/s");
+  await until(async () => (await raw(basin, "PUT", "/streams/s")).ok);
+  await stream.append("new");
+  await assert.rejects((await producer.send("x")).seqNum(), { code: "stream_not_found" });
+  await assert.rejects(texts(stream, { streamId, waitForStream: true }), { code: "stream_not_found" });
+  assert.deepEqual(await texts(stream), ["new"]);
+});
+
+test("many readers share one listener of their signal, which ends them", async () => {
+  const stream = (await newBasin()).stream("s");
+  const stop = new AbortController();
+  const readers = Array.from({ length: 12 }, () =>
+    stream.read({ follow: true, waitForStream: true, signal: stop.signal }),
+  );
+  await Promise.all([...readers.map((reader) => reader.next()), stream.append("a")]);
+  assert.equal(getEventListeners(stop.signal, "abort").length, 1);
+  const aborted = readers.map((reader) => assert.rejects(reader.next(), { code: "aborted" }));
+  stop.abort();
+  await Promise.all(aborted);
+});
+
+test("a subscription delivers the new records under its prefix until it is closed", async () => {
+  const basin = await newBasin();
+  await basin.stream("a b/1").append("old");
+  const events = await basin.subscribe({ prefix: "a b/" });
+  for (const name of ["other", "a b/1"]) await basin.stream(name).append("new");
+  const { value } = await events.next();
+  assert.deepEqual([value.stream, value.records.map((record) => record.text)], ["a b/1", ["new"]]);
+  const next = events.next();
+  events.close();
+  assert.equal((await next).done, true);
+});
+
+test("more calls than request slots share one token, and outlast a failure of its source", async () => {
+  const basin = await newBasin();
+  await basin.stream("s").ensure();
+  let callsCount = 0;
+  const token = async () => (++callsCount === 1 ? Promise.reject(new Error("down")) : "any");
+  const stream = connect({ token }).basin(basin.name).stream("s");
+  await Promise.all(Array.from({ length: 300 }, () => stream.tail()));
+  assert.equal(callsCount, 2);
+});
+
+test("closing the client fails its calls, and cancels its handlers", async (t) => {
+  const { client, basin, held } = await proxied(t, isAppend);
+  await basin.consumer("c").ensure();
+  await connect().basin(basin.name).stream("s").append("a");
+  let cancelled;
+  const handler = (_, signal) => (cancelled = once(signal, "abort"));
+  const calls = [
+    assert.rejects(basin.stream("s").append("b"), { code: "closed", outcome: "unknown" }),
+    assert.rejects(texts(basin.stream("s"), { follow: true }), { code: "closed" }),
+    assert.rejects(basin.consumer("c").run(handler), { code: "closed" }),
+  ];
+  await Promise.all([held(0), until(() => cancelled !== undefined)]);
+  client.close();
+  await Promise.all([...calls, cancelled]);
+  await assert.rejects(basin.stream("s").append("c"), { code: "closed", outcome: "no_effect" });
+});
+
+test("a rejection without a value fails its batch", async () => {
+  const basin = await newBasin();
+  await basin.consumer("c").ensure();
+  await basin.stream("s").append("a");
+  const stop = new AbortController();
+  await basin.consumer("c").run(({ attempt }) => (attempt === 1 ? Promise.reject() : stop.abort()), stop);
+});
+
+test("the event loop runs between handlers that block it", async () => {
+  const basin = await newBasin();
+  await basin.consumer("c").ensure();
+  for (const name of "abcdef") await basin.stream(name).append("x");
+  const stop = new AbortController();
+  const steps = [];
+  const handler = () => {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 30);
+    setImmediate(() => steps.push("loop"));
+    if (steps.push("handler") > 6) stop.abort();
+  };
+  await basin.consumer("c").run(handler, stop);
+  assert.doesNotMatch(steps.join(), /handler,handler/);
+});
+
+test("a member leaves while its only handler ignores the cancellation, and then returns", async () => {
+  const basin = await newBasin();
+  await basin.consumer("c").ensure();
+  await basin.stream("s").append("a");
+  const stop = new AbortController();
+  const hasLeft = async () => (await (await raw(basin, "GET", "/consumers/c")).json()).members?.length === 0;
+  const handler = ({ attempt }) => (attempt === 1 ? until(hasLeft) : stop.abort());
+  await basin.consumer("c").run(handler, { signal: stop.signal, jobTimeMaxMs: 100 });
+});
