@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -12,9 +14,10 @@ import pytest
 from aiohttp import web
 
 import raw_http
+from client_proxies import ScriptedHttpProxy, refusal
 from client_workload import stored_bodies
 from holding_proxy import HoldingProxy
-from millrace_process import ROOT, wait_until
+from millrace_process import ROOT, free_port, wait_until
 from raw_subscription import lag, members_of
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone]
@@ -24,7 +27,8 @@ NEVER = 3600
 
 @contextlib.asynccontextmanager
 async def connect(stream, endpoint=None, **settings):
-    """Yields the client's handle of a stream of the tests."""
+    """Yields the client's handle of a stream of the tests. By default, it never hedges."""
+    settings.setdefault("silence_time", NEVER)
     async with millrace.Client(endpoint or stream.target, **settings) as client:
         yield client.basin(stream.basin.name).stream(stream.name)
 
@@ -48,7 +52,7 @@ def test_type_hints_pass_a_strict_check(tmp_path):
 
 @pytest.mark.smoke
 async def test_records_travel_from_a_producer_to_a_reader_and_a_handler(target):
-    async with millrace.Client(target) as client:
+    async with millrace.Client(target, silence_time=NEVER) as client:
         basin = client.basin(raw_http.unique("python"))
         await basin.ensure({"create_stream_on_append": True})
         stream = basin.stream("runs/ä 1?")
@@ -117,7 +121,7 @@ async def test_concurrent_appends_keep_the_order_of_the_calls(stream):
 async def test_cancelled_append_stays_before_later_ones_or_is_never_sent(stream):
     async with (
         HoldingProxy(stream.target, held=[0]) as proxy,
-        connect(stream, proxy.target, silence_time=NEVER) as handle,
+        connect(stream, proxy.target) as handle,
     ):
         started, waiting, later = [asyncio.create_task(handle.append(body)) for body in ("started", "waiting", "later")]
         await proxy.wait_for_appends(1)
@@ -154,10 +158,49 @@ async def test_rejection_beside_an_unanswered_attempt_is_unknown_and_changes_the
     assert stored_bodies(stream) == ["next", "held"]
 
 
+async def test_append_reaches_the_last_endpoint_again_while_the_first_is_silent_and_the_second_is_down(stream):
+    with ScriptedHttpProxy(stream.target, Locate=[refusal("hot_server")] * 3) as last:
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            endpoints = [f"http://127.0.0.1:{port}" for port in (silent.getsockname()[1], free_port())]
+            async with connect(stream, [*endpoints, last.target], silence_time=0.2, retry_time=NEVER) as handle:
+                await handle.append("record")
+    assert stored_bodies(stream) == ["record"]
+
+
+async def test_append_replaces_a_silent_connection_while_the_other_endpoint_is_down(stream):
+    async with HoldingProxy(stream.target, held=[0]) as proxy:
+        endpoints = [proxy.target, f"http://127.0.0.1:{free_port()}"]
+        async with connect(stream, endpoints, silence_time=0.2, retry_time=NEVER) as handle:
+            await handle.append("record")
+        assert stored_bodies(stream) == ["record"]
+
+
+async def test_client_stays_with_a_slow_endpoint_whose_attempt_has_won(stream):
+    async with (
+        HoldingProxy(stream.target, held=range(99)) as one,
+        HoldingProxy(stream.target, held=range(99)) as other,
+        connect(stream, [one.target, other.target], silence_time=0.5) as handle,
+    ):
+        appending = asyncio.create_task(handle.append("record"))
+        await one.wait_for_appends(1)
+        await other.wait_for_appends(1)
+        one.release.set()
+        await appending
+        assert handle._transports.current().choose().endpoint == one.target
+
+
+async def test_expired_token_is_renewed_even_after_the_retry_time(stream):
+    tokens = map(str, itertools.count())
+    with ScriptedHttpProxy(stream.target, Append=[refusal("authn")]) as proxy:
+        async with connect(stream, proxy.target, token=tokens.__next__, retry_time=0) as handle:
+            await handle.append("record")
+    assert [call.metadata["authorization"] for call in proxy.calls] == ["Bearer 0", "Bearer 0", "Bearer 1"]
+
+
 async def test_producer_stores_nothing_after_its_first_error(stream):
     async with (
         HoldingProxy(stream.target, held=[1]) as proxy,
-        connect(stream, proxy.target, silence_time=NEVER) as handle,
+        connect(stream, proxy.target) as handle,
     ):
         producer = handle.producer(match_seq_num=0)
         assert await (await producer.send("stored")) == 0
@@ -177,7 +220,7 @@ async def test_producer_stores_nothing_after_its_first_error(stream):
 async def test_producer_waits_while_its_buffer_is_full(stream):
     async with (
         HoldingProxy(stream.target, held=[0]) as proxy,
-        connect(stream, proxy.target, silence_time=NEVER) as handle,
+        connect(stream, proxy.target) as handle,
     ):
         async with handle.producer(buffer_bytes=2000) as producer:
             await producer.send("a" * 1000)
@@ -200,13 +243,27 @@ async def test_producer_splits_records_at_the_size_of_a_batch(stream):
 
 async def test_closing_the_client_fails_an_append_in_progress(stream):
     async with HoldingProxy(stream.target, held=[0]) as proxy:
-        async with connect(stream, proxy.target, silence_time=NEVER) as handle:
+        async with connect(stream, proxy.target) as handle:
             appending = asyncio.create_task(handle.append("held"))
             await proxy.wait_for_appends(1)
         with pytest.raises(millrace.OutcomeUnknown):
             await appending
         with pytest.raises(millrace.Error, match="the client is closed"):
             await handle.append("late")
+
+
+async def test_closing_the_client_ends_its_members(account):
+    basin = account.create_basin()
+    basin.create_stream().append("record")
+    handled = asyncio.Queue()
+    async with millrace.Client(basin.target) as client:
+        consumer = client.basin(basin.name).consumer("c")
+        await consumer.ensure(start="earliest")
+        member = asyncio.create_task(consumer.run(handled.put))
+        await handled.get()
+    with pytest.raises(millrace.Error, match="the client is closed"):
+        await member
+    assert lag(basin)["records_behind"] == 0
 
 
 async def test_only_an_append_continues_in_a_later_stream_of_the_same_name(stream):

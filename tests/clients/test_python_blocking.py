@@ -11,7 +11,8 @@ import millrace.blocking
 import pytest
 
 from client_workload import stored_bodies
-from millrace_process import ROOT, wait_until
+from millrace_process import wait_until
+from official_clients import PYTHON_ENVIRONMENT
 from raw_subscription import create_consumer, lag, members_of
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone]
@@ -57,7 +58,7 @@ except KeyboardInterrupt:
 
 
 def python(program, *arguments):
-    environment = os.environ | {"PYTHONPATH": str(ROOT / "clients/python/src")}
+    environment = os.environ | PYTHON_ENVIRONMENT
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     return subprocess.Popen([sys.executable, "-c", program, *arguments], env=environment, text=True, **pipes)
 

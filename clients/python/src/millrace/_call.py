@@ -41,14 +41,14 @@ class Call(Generic[T]):
         self.may_have_effect = False
         """True if an attempt has ended without a response, or with an error that leaves its outcome unknown."""
         self.has_unanswered_attempt = False
-        """True if an attempt was still open when the call failed."""
+        """True if an attempt was abandoned while it was still open."""
         self._transport = transport
         self._request = request
         self._request_bytes = len(request.body or b"")
         self._decode = decode
         self._result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         # At most two, oldest first.
-        self._open: dict[asyncio.Task[AttemptError | None], Pool] = {}
+        self._open: list[asyncio.Task[AttemptError | None]] = []
 
     async def run(self, *, pace: Pace | None = None, retry_time: float | None = None) -> T:
         """Returns the result of the first attempt that succeeds, or raises the last `AttemptError`."""
@@ -61,8 +61,7 @@ class Call(Generic[T]):
         finally:
             for attempt in self._open:
                 if attempt.cancel():
-                    self.may_have_effect = True
-                    self.has_unanswered_attempt = True
+                    self._record_unanswered_attempt()
         if error is not None and not self._result.done():
             raise error
         retrier.record_progress()
@@ -92,21 +91,21 @@ class Call(Generic[T]):
     async def _wait_for_open_attempts(self, error: AttemptError) -> None:
         """After a rejection, the wait is short. After the retry time, a slow attempt may run up to its own limit."""
         timeout = None if error.is_retryable else self._transport.settings.silence_time
-        for attempt in list(self._open):
+        for attempt in self._open:
             either: list[asyncio.Future[Any]] = [self._result, attempt]
             await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
     async def _start_attempt(self, pace: Pace, time_limit: float) -> tuple[asyncio.Task[AttemptError | None], Pool]:
-        self._open = {attempt: pool for attempt, pool in self._open.items() if not attempt.done()}
+        self._open = [attempt for attempt in self._open if not attempt.done()]
         if len(self._open) == 2:
-            self._open.popitem()[0].cancel()
-            self.may_have_effect = True
+            self._open.pop().cancel()
+            self._record_unanswered_attempt()
         # A repeat needs no slot, because the attempts at a frozen node could hold all of them.
         slots = None if self._open else self._transport.request_slots
         if slots:
             await slots.acquire()
         try:
-            pool = self._transport.choose(avoid=next(iter(self._open.values()), None))
+            pool = self._transport.choose()
         except AttemptError:
             if slots:
                 slots.release()
@@ -114,7 +113,7 @@ class Call(Generic[T]):
         attempt = asyncio.create_task(self._attempt(pool, pace, time_limit))
         if slots:
             attempt.add_done_callback(lambda _: slots.release())
-        self._open[attempt] = pool
+        self._open.append(attempt)
         return attempt, pool
 
     async def _attempt(self, pool: Pool, pace: Pace, time_limit: float) -> AttemptError | None:
@@ -125,7 +124,7 @@ class Call(Generic[T]):
             with decoding():
                 result = self._decode(json.loads(body))
         except TimeoutError:
-            self.may_have_effect = True
+            self._record_unanswered_attempt()
             return silence_error(pool.endpoint, time_limit)
         except AttemptError as error:
             self.may_have_effect |= error.may_have_effect
@@ -134,7 +133,14 @@ class Call(Generic[T]):
             pace.latency = time.monotonic() - started_at
             pace.request_bytes = self._request_bytes
             self._result.set_result(result)
+            if len(self._open) > 1:
+                # This node may have been slow only because the next one was its leader, and has frozen.
+                self._transport.prefer(pool)
         return None
+
+    def _record_unanswered_attempt(self) -> None:
+        self.may_have_effect = True
+        self.has_unanswered_attempt = True
 
 
 async def query(transport: Transport, request: Request, decode: Callable[[Any], T], pace: Pace | None = None) -> T:

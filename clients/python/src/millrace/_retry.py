@@ -48,9 +48,12 @@ class Retrier:
         """Returns the seconds until the next attempt, or None if there must be none."""
         may_renew_token = callable(self._transport.settings.token) and not self._was_token_rejected
         self._was_token_rejected = error.code == "authn"
-        if self._transport.is_closed or not (error.is_retryable or self._was_token_rejected and may_renew_token):
+        if self._transport.is_closed:
             return None
-        return self.back_off(error)
+        if self._was_token_rejected and may_renew_token:
+            # Even after the retry time, because a token that has expired during an outage must not end a member.
+            return self.back_off(error) or 0.0
+        return self.back_off(error) if error.is_retryable else None
 
     def back_off(self, error: AttemptError) -> float | None:
         """Like `next_delay`, for an error that the caller knows to be temporary."""

@@ -32,14 +32,18 @@ class Event(NamedTuple):
 
 
 class Sessions:
-    """Opens one session after another for a reader or a subscription, and keeps their timeout and backoff."""
+    """Opens one session after another for a reader or a subscription, and keeps their timeout and backoff.
 
-    def __init__(self, transport: Transport, retry_time: float, timeout_min: float = 0.0) -> None:
+    Once a session is open, its timeout is at least `idle_timeout_min` seconds.
+    """
+
+    def __init__(self, transport: Transport, retry_time: float, idle_timeout_min: float = 0.0) -> None:
         self.retrier = Retrier(transport, retry_time)
         self.stream_id: str | None = None
         """The ID of the stream that the last session has read."""
         self._transport = transport
-        self._timeout_min = max(timeout_min, transport.settings.silence_time)
+        self._idle_timeout_min = idle_timeout_min
+        self._timeout_min = transport.settings.silence_time
         self._timeout = self._timeout_min
         self._timed_out_at = 0.0
 
@@ -47,7 +51,7 @@ class Sessions:
         self, path: str, query: Mapping[str, Any], headers: Mapping[str, str]
     ) -> AsyncGenerator[Event, None]:
         """Yields the events of a new session until the server completes it. Raises `AttemptError` otherwise."""
-        keepalive_ms = min(int(self._timeout_min * 500), _KEEPALIVE_MS_MAX)
+        keepalive_ms = min(int(max(self._timeout_min, self._idle_timeout_min) * 500), _KEEPALIVE_MS_MAX)
         parameters = {name: value for name, value in query.items() if value is not None}
         encoded = urllib.parse.urlencode(parameters | {"keepalive_ms": keepalive_ms}, quote_via=urllib.parse.quote)
         request = Request("GET", f"{path}?{encoded}", {**headers, "accept": "text/event-stream"})
@@ -100,13 +104,14 @@ class Sessions:
     async def _chunks(self, pool: Pool, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         """The timeout runs only while the caller waits, and any byte restarts it."""
         while True:
+            timeout = max(self._timeout, self._idle_timeout_min)
             for share in TIMEOUT_STEPS:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(share * self._timeout):
+                    async with asyncio.timeout(share * timeout):
                         chunk = await response.content.readany()
                     break
             else:
-                raise silence_error(pool.endpoint, self._timeout)
+                raise silence_error(pool.endpoint, timeout)
             if not chunk:
                 return
             yield chunk

@@ -6,6 +6,7 @@ import ctypes
 import dataclasses
 import math
 import os
+import time
 import urllib.parse
 import weakref
 from collections.abc import AsyncIterator, Coroutine, Mapping
@@ -20,6 +21,8 @@ from .errors import AttemptError
 T = TypeVar("T")
 
 _BATCH_STARTS_MAX = 4
+_AVOIDANCE_TIME = 5.0
+"""The seconds for which a silent endpoint is the last choice. The errors of an election would lead back to it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -57,18 +60,23 @@ class Transport:
         self.settings = settings
         self.process_id = os.getpid()
         self.loop = asyncio.get_running_loop()
-        self.is_closed = False
+        self.closed: asyncio.Future[None] = self.loop.create_future()
         self.request_slots = asyncio.Semaphore(settings.requests_max)
         self.batch_starts = asyncio.Semaphore(_BATCH_STARTS_MAX)
         self.producer_yielded_at = -math.inf
         self.warned_at = -math.inf
-        self._preferred = 0
+        self._preferred = settings.endpoints[0]
+        self._avoided_until = dict.fromkeys(settings.endpoints, -math.inf)
         self._pools: dict[str, Pool] = {}
         # They are closed when their last request ends.
         self._retired_pools: set[Pool] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._token_fetch: asyncio.Task[str | Exception] | None = None
         _TRANSPORTS.add(self)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.closed.done()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that outlives its caller, but not the transport."""
@@ -77,25 +85,26 @@ class Transport:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def choose(self, avoid: Pool | None = None) -> Pool:
-        """Returns the pool of the preferred endpoint, or of the next one if that is the endpoint of `avoid`."""
+    def choose(self) -> Pool:
+        """Returns the pool of the preferred endpoint."""
         if self.is_closed:
             raise AttemptError("closed", "the client is closed")
-        endpoints = self.settings.endpoints
-        endpoint = endpoints[self._preferred]
-        if avoid and avoid.endpoint == endpoint:
-            endpoint = endpoints[(self._preferred + 1) % len(endpoints)]
-        if endpoint not in self._pools:
-            self._pools[endpoint] = Pool(endpoint, self.settings)
-        return self._pools[endpoint]
+        if self._preferred not in self._pools:
+            self._pools[self._preferred] = Pool(self._preferred, self.settings)
+        return self._pools[self._preferred]
+
+    def prefer(self, pool: Pool) -> None:
+        self._preferred = pool.endpoint
+        self._avoided_until[pool.endpoint] = -math.inf
 
     def report(self, pool: Pool, error: AttemptError) -> None:
         """Sends later attempts to the next endpoint, if `error` can be the fault of this one."""
         if not error.is_retryable or error.code in ("rate_limited", "token_source"):
             return
-        endpoints = self.settings.endpoints
-        if endpoints[self._preferred] == pool.endpoint:
-            self._preferred = (self._preferred + 1) % len(endpoints)
+        if error.code == "timeout":
+            self._avoided_until[pool.endpoint] = time.monotonic() + _AVOIDANCE_TIME
+        if self._preferred == pool.endpoint:
+            self._preferred = self._next_endpoint(is_responding=bool(error.body))
         # Behind a load balancer, many of the idle connections can lead to the same silent node.
         if error.code == "timeout" and self._pools.get(pool.endpoint) is pool:
             self._retired_pools.add(self._pools.pop(pool.endpoint))
@@ -132,11 +141,22 @@ class Transport:
 
     async def close(self) -> None:
         """Fails the calls in progress, and waits for the background tasks."""
-        self.is_closed = True
+        if not self.is_closed:
+            self.closed.set_result(None)
         for pool in [*self._pools.values(), *self._retired_pools]:
             await pool.session.close()
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+    def _next_endpoint(self, is_responding: bool) -> str:
+        """If all others are avoided, the client leaves the preferred endpoint only if that does not respond either."""
+        endpoints = list(self._avoided_until)
+        start = endpoints.index(self._preferred) + 1
+        rotated = endpoints[start:] + endpoints[:start]
+        for endpoint in rotated[:-1]:
+            if self._avoided_until[endpoint] <= time.monotonic():
+                return endpoint
+        return self._preferred if is_responding else rotated[0]
 
     def _close_if_retired(self, pool: Pool) -> None:
         if pool.users_count == 0 and pool in self._retired_pools and not self.is_closed:

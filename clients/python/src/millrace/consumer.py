@@ -61,10 +61,12 @@ class Consumer:
 
         Raises:
             Error: No retry can help, for example after `consumer_not_found`. Outages are retried without a limit.
+                If the client is closed, the member stops as after a cancellation, and the code is `closed`.
         """
         if not 1 <= concurrency <= 1000 or not job_time_max > 0:
             raise Error("invalid", "concurrency must be from 1 to 1,000, and job_time_max must be positive")
-        if self._transports.current().is_closed:
+        transport = self._transports.current()
+        if transport.is_closed:
             raise Error("closed", "the client is closed")
         query = {
             "consumer": self.name,
@@ -78,10 +80,11 @@ class Consumer:
         member = MemberThread(self._transports.settings, options, handlers)
         result = asyncio.wrap_future(member.result)
         try:
-            await asyncio.shield(result)
-        except asyncio.CancelledError:
-            member.stop.set()
-            await result
-            raise
+            await asyncio.wait([result, transport.closed], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            member.abort.set()
+            member.stop.set()
+            try:
+                await result
+            finally:
+                member.abort.set()
+        raise Error("closed", "the client is closed")

@@ -9,7 +9,7 @@ from ._transport import Transports
 from .errors import AttemptError, Error, decoding
 from .records import Batch, StreamError, Trimmed, decode_event
 
-_TIMEOUT_MIN = 10.0
+_IDLE_TIMEOUT_MIN = 10.0
 """A timeout ends the subscription, so it is longer than that of a reader."""
 
 
@@ -29,7 +29,7 @@ class Subscription:
 
     async def __aenter__(self) -> Self:
         transport = self._transports.current()
-        sessions = Sessions(transport, transport.settings.retry_time, _TIMEOUT_MIN)
+        sessions = Sessions(transport, transport.settings.retry_time, _IDLE_TIMEOUT_MIN)
         while self._events is None:
             events = sessions.events("/subscription", self._query, self._headers)
             try:
