@@ -14,7 +14,7 @@ import pytest
 from client_proxies import Relay, scripted_proxy
 from millrace_cluster import RetryingBasin
 from millrace_process import wait_until
-from official_clients import GRPC_LANGUAGES, PATIENT, Scenario
+from official_clients import PATIENT, Scenario
 from raw_subscription import create_consumer, lag, members_of, wait_for_members
 
 # In a cluster, a change of the leader would repeat records and restart their attempts.
@@ -36,13 +36,12 @@ def basin(account):
 
 
 @pytest.fixture
-def start(language, program, basin):
+def start(program, basin):
     """A function that starts a member."""
-    patient = [] if language in GRPC_LANGUAGES else PATIENT
     with contextlib.ExitStack() as stack:
 
         def start_member(*flags, mode="run", endpoint=basin.target):
-            member = Scenario(program, mode, endpoint, "--basin", basin.name, "--consumer", "c", *patient, *flags)
+            member = Scenario(program, mode, endpoint, "--basin", basin.name, "--consumer", "c", *PATIENT, *flags)
             return stack.enter_context(member)
 
         yield start_member

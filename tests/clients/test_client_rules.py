@@ -7,6 +7,7 @@ import base64
 import contextlib
 import itertools
 import re
+import threading
 import time
 
 import pytest
@@ -36,9 +37,9 @@ def mode(request):
 
 
 @pytest.fixture
-def start(language, program, stream):
+def start(program, stream):
     """A function that starts a client of `stream`."""
-    flags = ["--basin", stream.basin.name, "--stream", stream.name, *([] if language in GRPC_LANGUAGES else PATIENT)]
+    flags = ["--basin", stream.basin.name, "--stream", stream.name, *PATIENT]
     with contextlib.ExitStack() as stack:
         yield lambda mode, endpoint, *more: stack.enter_context(Scenario(program, mode, endpoint, *flags, *more))
 
@@ -217,8 +218,12 @@ def test_member_reconnects_when_a_heartbeat_reports_the_end_of_its_session(start
 @pytest.mark.parametrize("step", [proxy_error(StatusCode.UNAVAILABLE), refusal("authn")], ids=["lost", "expired"])
 def test_unnamed_subscription_ends_instead_of_skipping_records(start, scripted, tmp_path, step):
     (tmp_path / "token").write_text("any")
-    proxy = scripted(Subscribe=[after_first_response(step)])
-    assert start("subscribe", proxy.target, "--token-file", tmp_path / "token").error()[0] == "no_effect"
+    has_started = threading.Event()
+    proxy = scripted(Subscribe=[after_first_response(lambda *call: has_started.wait(90) and step(*call))])
+    subscriber = start("subscribe", proxy.target, "--token-file", tmp_path / "token")
+    subscriber.wait_for_lines(1)
+    has_started.set()
+    assert subscriber.error()[0] == "no_effect"
     assert len(proxy.calls_of("Subscribe")) == 1
 
 
