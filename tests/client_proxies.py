@@ -62,8 +62,10 @@ class Relay:
         self.target = f"{scheme}://127.0.0.1:{self._listener.getsockname()[1]}"
         # Connections are numbered. Those below these numbers have the fault.
         self._accepted = self._dropping_below = self._silent_below = 0
-        self._drops_next = False
         self._clients = []
+        self._flowing = threading.Event()
+        self._flowing.set()
+        self.uploaded_bytes = 0
 
     @property
     def connections_count(self):
@@ -73,10 +75,6 @@ class Relay:
     def drop_responses(self):
         """Closes each open connection at its next response."""
         self._dropping_below = self._accepted
-
-    def drop_next_response(self):
-        """Closes the connection of the next response, even if it is not open yet."""
-        self._drops_next = True
 
     def reset_connections(self):
         """Sends a TCP reset to the client of each open connection."""
@@ -90,6 +88,15 @@ class Relay:
     def silence_connections(self):
         """Discards the data of each open connection without closing it, like a NAT gateway that has lost its flows."""
         self._silent_below = self._accepted
+
+    @contextlib.contextmanager
+    def stalled(self):
+        """Holds back the data of all connections, including new ones, and delivers it afterwards."""
+        self._flowing.clear()
+        try:
+            yield
+        finally:
+            self._flowing.set()
 
     def __enter__(self):
         threading.Thread(target=self._accept, daemon=True).start()
@@ -119,8 +126,10 @@ class Relay:
         with sender, contextlib.suppress(OSError):
             receiver.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := sender.recv(8 << 10 if rate else 64 << 10):
-                if is_response and (self._drops_next or index < self._dropping_below):
-                    self._drops_next = False
+                self._flowing.wait()
+                if not is_response:
+                    self.uploaded_bytes += len(data)
+                if is_response and index < self._dropping_below:
                     break
                 if index >= self._silent_below:
                     receiver.sendall(data)

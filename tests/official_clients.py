@@ -1,6 +1,7 @@
 """Builds and runs the `scenario` example of each of Millrace's clients, which connects that client to two pipes."""
 
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -18,6 +19,9 @@ LANGUAGES = os.environ.get("CLIENT_LANGUAGES", "rust,go,python,typescript").spli
 GRPC_LANGUAGES = [language for language in LANGUAGES if language in ("rust", "go")]
 HTTP_LANGUAGES = [language for language in LANGUAGES if language not in GRPC_LANGUAGES]
 PYTHON_SCENARIO = [sys.executable, ROOT / "clients/python/examples/scenario.py"]
+TYPESCRIPT = ROOT / "clients/typescript"
+# pip and npm use only what scripts/install-test-tools has downloaded.
+OFFLINE = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(ROOT / "target/wheels"), "npm_config_offline": "true"}
 # In a cluster with one data group, this stream has the same leader as every other.
 ANY_STREAM = "any-basin/any-stream"
 # With these flags, a client does not take a busy machine for a silent node, so a test can count its attempts.
@@ -38,6 +42,13 @@ def rust_example(name):
     return os.path.join(os.environ.get("CLIENT_EXAMPLES_DIR", ROOT / "target/debug/examples"), name)
 
 
+def install_typescript_client(folder):
+    """Lets the programs in `folder` import the client. It is much faster than building and installing the tarball."""
+    package = folder / "node_modules/@millrace/client"
+    run("node", TYPESCRIPT / "build.mjs", package / "dist/millrace.js")
+    shutil.copy(TYPESCRIPT / "package.json", package)
+
+
 def build_scenario(language, folder):
     """Returns the command of a `Scenario`, as a list."""
     if language == "rust":
@@ -45,7 +56,8 @@ def build_scenario(language, folder):
     if language == "python":
         return PYTHON_SCENARIO
     if language == "typescript":
-        return ["node", ROOT / "clients/typescript/examples/scenario.mjs"]
+        install_typescript_client(folder)
+        return ["node", shutil.copy(TYPESCRIPT / "examples/scenario.mjs", folder)]
     run("go", "build", "-o", folder, "./examples/scenario", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
     return [folder / "scenario"]
 
@@ -114,11 +126,11 @@ class Scenario:
         self.process.wait()
 
 
-def python_member(basin, consumer="c", endpoint=None):
-    """Starts a member for a test of the server. `finish` makes it leave."""
-    flags = ["--basin", basin.name, "--consumer", consumer]
+def python_member(basin):
+    """Starts a member of the consumer `c`, for a test of the server. `finish` makes it leave."""
+    flags = ["--basin", basin.name, "--consumer", "c"]
     # On a busy machine, a reconnection would repeat records.
-    return Scenario(PYTHON_SCENARIO, "subscribe", endpoint or basin.target, *flags, *PATIENT)
+    return Scenario(PYTHON_SCENARIO, "subscribe", basin.target, *flags, *PATIENT)
 
 
 def deliveries(members):

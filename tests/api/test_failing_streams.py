@@ -8,10 +8,9 @@ import time
 import pytest
 
 import raw_http
-from example_programs import Program, deliveries, python_command
 from millrace_cluster import RetryingBasin
 from millrace_process import Millrace, memory_bound, wait_until
-from official_clients import ANY_STREAM, one_group_cluster
+from official_clients import ANY_STREAM, deliveries, one_group_cluster, python_member
 from raw_subscription import Subscription, commit, create_consumer, lag, streams_of, wait_for_members
 
 pytestmark = pytest.mark.millrace_only
@@ -158,13 +157,13 @@ def check_that_long_jobs_keep_their_streams(basin, disturb):
     with Subscription(basin, reports=False, **query) as holder, contextlib.ExitStack() as stack:
         holder.take(len(names))
         with running_long_jobs(holder, holder.events):
-            added = stack.enter_context(Program(python_command("member"), [basin.target], basin.name, "c"))
+            added = stack.enter_context(python_member(basin))
             wait_for_members(basin, 2)
             for name in names:
                 append(basin, name, "next")
             disturb()
             time.sleep(timeout_secs + 3)
-            assert (added.lines, lag(basin)["failing_streams"]) == ([], 0)
+            assert (deliveries([added]), lag(basin)["failing_streams"]) == ([], 0)
         assert holder.commit(*holder.events, leave=True).status == 200
         wait_until(lambda: lag(basin)["records_behind"] == 0, "the added member has handled the rest")
         assert set(deliveries([added])) == {(name, 1) for name in names}

@@ -8,8 +8,8 @@ import threading
 import pytest
 
 import raw_http
-from example_programs import Program, deliveries, python_command
 from millrace_process import Millrace, wait_until
+from official_clients import deliveries, python_member
 from raw_subscription import Subscription, commit, create_consumer, lag, members_of, wait_for_members
 from test_access_tokens import ROOT, new_client
 from test_grants import new_root
@@ -29,7 +29,7 @@ def basin(account):
 @pytest.fixture
 def start_member(basin):
     with contextlib.ExitStack() as stack:
-        yield lambda: stack.enter_context(Program(python_command("member"), [basin.target], basin.name, "c"))
+        yield lambda: stack.enter_context(python_member(basin))
 
 
 def append_to_all(basin):
@@ -58,6 +58,10 @@ def all_records(basin):
     return [(name, seq_num) for name in STREAMS for seq_num in range(basin.stream(name).tail()["seq_num"])]
 
 
+def wait_for_a_record(member):
+    member.wait_for(lambda _: deliveries([member]), "a record")
+
+
 def wait_until_committed(basin):
     wait_until(lambda: lag(basin)["records_behind"] == 0, "all records are committed", 60)
 
@@ -67,11 +71,11 @@ def test_members_join_and_leave_under_load_without_duplicates(basin, start_membe
     with steady_load(basin):
         for _ in range(3):
             members.append(start_member())
-            members[-1].wait_for_lines(1)
-        members[0].stop()
+            wait_for_a_record(members[-1])
+        assert members[0].finish() == 0
     wait_until_committed(basin)
     for member in members[1:]:
-        member.stop()
+        assert member.finish() == 0
     assert collections.Counter(deliveries(members)) == collections.Counter(all_records(basin))
 
 
@@ -80,11 +84,11 @@ def test_the_others_take_over_from_a_member_that_dies_or_freezes(basin, start_me
     victim, survivor = start_member(), start_member()
     wait_for_members(basin, 2)
     append_to_all(basin)
-    victim.wait_for_lines(1)
+    wait_for_a_record(victim)
     victim.process.send_signal(number)
     append_to_all(basin)
     wait_until_committed(basin)
-    survivor.stop()
+    assert survivor.finish() == 0
     assert set(deliveries([victim, survivor])) == set(all_records(basin))
     assert {(name, 1) for name in STREAMS} <= set(deliveries([survivor]))
 
@@ -102,7 +106,7 @@ def test_a_member_that_is_alive_but_never_commits_loses_its_streams(basin, start
 
         wait_until(has_lost_them, "the other member has committed all records", 60)
         assert stuck.end() == "session_expired"
-    worker.stop()
+    assert worker.finish() == 0
     assert sorted(deliveries([worker])) == sorted(all_records(basin))
 
 

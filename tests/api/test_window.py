@@ -7,8 +7,8 @@ import pytest
 
 import grpc_client
 import raw_http
-from example_programs import Program, deliveries, python_command
 from millrace_process import Millrace, wait_until
+from official_clients import deliveries, python_member
 from raw_subscription import Subscription, commit, create_consumer, describe, lag
 
 pytestmark = pytest.mark.millrace_only
@@ -101,7 +101,7 @@ def test_a_member_that_joins_shares_the_backlog_of_a_busy_one(basin):
     fill(basin, 60, 5)
     with Subscription(basin, reports=False, consumer="c") as busy, contextlib.ExitStack() as stack:
         held = busy.take(FIRST_WINDOW)
-        added = stack.enter_context(Program(python_command("member"), [basin.target], basin.name, "c"))
+        added = stack.enter_context(python_member(basin))
 
         def has_finished_streams():
             assert busy.commit().status == 200

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import subprocess
 import time
 import types
@@ -17,7 +18,8 @@ from cryptography.hazmat.primitives import serialization
 import guides
 from certificate_authority import Authority
 from identity_provider import Key, Provider
-from millrace_process import ROOT, binary, free_port, wait_until
+from millrace_process import binary, free_port, wait_until
+from official_clients import PYTHON_ENVIRONMENT
 
 ROOT_TOKEN = "the-root-token-of-these-tests"
 
@@ -107,13 +109,25 @@ def test_the_records_of_the_quick_start_survive_a_kill(guide, terminal):
     assert terminal.run(guide.script("Read records")) == "hello\nworld\nonly once\nfrom curl\n"
 
 
-@pytest.mark.guide("getting-started/clients.md", "Python and TypeScript", "S2's clients")
-def test_the_python_member_prints_the_record_of_the_writer(guide, terminal):
-    (terminal.folder / "clients").symlink_to(ROOT / "clients")
+def python_commands(page):
+    """Returns a command for each Python program of a page."""
+    programs = [block.text for block in guides.code_blocks(page) if block.language == "python"]
+    return [f"python3 -uc {shlex.quote(program)}" for program in programs]
+
+
+@pytest.mark.guide("getting-started/clients.md", "S2's clients")
+def test_the_python_programs_of_the_manual_and_the_readmes_print_their_records(guide, terminal):
+    terminal.environment |= PYTHON_ENVIRONMENT
     terminal.start("millrace serve")
-    write, consume = guide.blocks("Python and TypeScript")
-    terminal.run(guide.script("S2's clients") + write)
-    terminal.start(consume, until="greetings 0 hello")
+    ours, of_s2 = python_commands("getting-started/clients.md")
+    assert terminal.run(ours) == "0 hello\n1 world\n"
+    assert "4 b'4'" in terminal.run(guide.script() + of_s2)
+    [chat] = python_commands("../README.md")
+    terminal.start(chat, until="rooms/lobby ['hello']")
+    asynchronous, blocking, member = python_commands("../clients/python/README.md")
+    assert terminal.run(asynchronous) == "stored from 0\n1001 998\n1002 999\n"
+    assert terminal.run(blocking) == "0 ['hello']\n"
+    terminal.start(member, until="runs/2 0 hello")
 
 
 @pytest.mark.guide("getting-started/kafka.md", "Start the listener", "Produce and consume")

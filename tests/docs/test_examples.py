@@ -1,6 +1,6 @@
 """Runs the `sh` blocks of the README, the chat tutorial, and the example of S2's Python SDK.
 
-Rust and Go blocks are excerpts of example programs. test_developer_guides.py follows the other tutorials.
+Go blocks are excerpts of example programs. test_developer_guides.py follows the other tutorials.
 """
 
 import collections
@@ -27,6 +27,7 @@ def blocks(page, language):
 
 
 CHAT_TUTORIAL = ROOT / "docs/getting-started/chat.md"
+AGENT_TUTORIAL = ROOT / "docs/getting-started/agent.md"
 
 
 def test_shell_examples_of_the_readme_succeed(tmp_path, driver):
@@ -44,7 +45,7 @@ def test_shell_examples_of_the_readme_succeed(tmp_path, driver):
 
 
 def test_python_example_keeps_the_configuration_of_an_existing_basin_and_stream(tmp_path, driver):
-    [program] = blocks(ROOT / "docs/getting-started/clients.md", "python")
+    _, program = blocks(ROOT / "docs/getting-started/clients.md", "python")
     with Millrace(tmp_path / "data", driver) as server:
         environment = {"no_proxy": "*", "S2_ACCOUNT_ENDPOINT": server.target, "S2_BASIN_ENDPOINT": server.target}
         run(sys.executable, "-c", program, environment=environment)
@@ -89,11 +90,12 @@ def code_lines(code):
 @pytest.mark.parametrize(
     ("page", "language", "sources"),
     [
-        (ROOT / "README.md", "rust", "clients/rust/examples/quick_start.rs"),
         (CHAT_TUTORIAL, "go", "clients/go/examples/chat/*.go"),
+        (AGENT_TUTORIAL, "python", "clients/python/examples/agent/*.py"),
+        (AGENT_TUTORIAL, "js", "clients/python/examples/agent/run.html"),
         (ROOT / "docs/guides/failing-records.md", "go", "clients/go/examples/worker/main.go"),
     ],
-    ids=["README", "chat", "failing-records"],
+    ids=["chat", "agent", "agent-page", "failing-records"],
 )
 def test_excerpts_are_in_the_example_program(page, language, sources):
     """An excerpt may omit code where it has an empty line."""

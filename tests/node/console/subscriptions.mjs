@@ -1,9 +1,6 @@
 // Tests the live view of a prefix, the pages of named consumers, and their permissions.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { readFileSync } from "node:fs";
-import { createServer } from "node:http";
 import { api, browserTest, eventually, newBasin, newStream, rootToken, signInAs, target } from "./harness.mjs";
 
 const streamsShown = (page) => page.locator("[role=option] .record-stream").allTextContents();
@@ -278,31 +275,4 @@ browserTest(
     await page.sees("You do not have permission for this view");
   },
   { token: null },
-);
-
-const example = readFileSync(new URL("../../../clients/examples/follow.html", import.meta.url));
-const site = createServer((_, response) => response.writeHead(200, { "content-type": "text/html" }).end(example));
-await once(site.listen(0, "127.0.0.1").unref(), "listening");
-const otherOrigin = `http://127.0.0.1:${site.address().port}`;
-
-browserTest(
-  "the example page follows a stream from another origin, until its token is revoked",
-  async (page) => {
-    const { basin, append } = await newStream();
-    const scope = { basins: { exact: basin }, streams: { exact: "events" }, ops: ["read"] };
-    const { access_token } = await api("POST", "/access-tokens", { id: "example-page", scope });
-    await append([{ body: "earlier" }]);
-    await page.goto(otherOrigin);
-    for (const [label, value] of Object.entries({ Endpoint: target, Basin: basin, Stream: "events" })) {
-      await page.field(label).fill(value);
-    }
-    await page.field("Token").fill(access_token);
-    await page.button("Follow").click();
-    await page.sees("earlier");
-    await append([{ body: "<b>later</b>" }]);
-    await eventually(() => page.getByRole("listitem").allTextContents(), ["earlier", "<b>later</b>"]);
-    await api("DELETE", "/access-tokens/example-page");
-    await page.sees("authn");
-  },
-  { token: null, otherOrigin },
 );
