@@ -23,7 +23,7 @@ jobs:
       - name: Build the packages
         run: |
           apt-get update && apt-get install -y --no-install-recommends python3 dpkg-dev
-          MILLRACE_COMMIT=$(echo "$GITHUB_SHA" | cut -c 1-12) scripts/package --output dist
+          MILLRACE_COMMIT=$(echo "$GITHUB_SHA" | cut -c 1-12) scripts/package --format tar deb --output dist
       - name: Install the Debian package, and compare its version with the tag
         run: |
           apt-get install -y ./dist/millrace_*.deb

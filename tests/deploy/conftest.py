@@ -15,7 +15,7 @@ def packages():
     """A directory with the tarball and the Debian package of the binary under test."""
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
-        run("scripts/package", "--binary", binary(), "--output", folder)
+        run("scripts/package", "--format", "tar", "deb", "--binary", binary(), "--output", folder)
         folder.chmod(0o755)
         yield folder
 

@@ -1,0 +1,58 @@
+"""Installs the wheel and the npm tarball of `scripts/package` into empty environments, and runs their READMEs."""
+
+import os
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+import guides
+from command import run
+from millrace_process import ROOT
+from official_clients import OFFLINE, TYPESCRIPT
+
+pytestmark = pytest.mark.millrace_only
+
+VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
+
+
+def examples(client, language):
+    blocks = guides.code_blocks(ROOT / "clients" / client / "README.md")
+    return [block.script or block.text for block in blocks if block.language == language]
+
+
+def test_wheel_works_in_an_empty_environment(server, tmp_path):
+    run(sys.executable, "scripts/package", "--format", "wheel", "--output", tmp_path, environment=OFFLINE)
+    python = tmp_path / "venv/bin/python"
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
+    wheel = tmp_path / f"millrace-{VERSION}-py3-none-any.whl"
+    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", wheel, environment=OFFLINE)
+    assert list(tmp_path.glob("venv/lib/*/site-packages/millrace/py.typed"))
+    program = examples("python", "python")[0]
+    assert "1002 999" in run(python, "-I", "-c", program, environment={"S2_ACCOUNT_ENDPOINT": server.target})
+
+
+def test_npm_tarball_works_in_an_empty_project(server, tmp_path):
+    (tmp_path / "package.json").write_text('{"type": "module"}')
+    [install] = examples("typescript", "console")
+    guides.shell(install, tmp_path, {"PATH/TO/millrace": ROOT}, OFFLINE)
+    assert (tmp_path / f"millrace-client-{VERSION}.tgz").exists()
+    parser_licence = (TYPESCRIPT / "node_modules/eventsource-parser/LICENSE").read_text()
+    assert parser_licence in (tmp_path / "node_modules/@millrace/client/dist/millrace.js").read_text()
+
+    # The declarations must not need Node's types, which a project for browsers lacks.
+    writer, consumer = examples("typescript", "js")
+    (tmp_path / "writer.ts").write_text(f"{writer}// @ts-expect-error\nexport const wrong = () => stream.append(1);")
+    (tmp_path / "consumer.ts").write_text(f"declare const process: any;\n{consumer}")
+    options = ["--strict", "--module", "nodenext", "--target", "es2022"]
+    run(TYPESCRIPT / "node_modules/.bin/tsc", *options, "writer.ts", "consumer.ts", cwd=tmp_path)
+
+    environment = os.environ | {"S2_ACCOUNT_ENDPOINT": server.target}
+    assert "1001 998\n1002 999\n" in run("node", tmp_path / "writer.js", environment=environment)
+    with subprocess.Popen(["node", tmp_path / "consumer.js"], env=environment, stdout=subprocess.PIPE) as member:
+        try:
+            assert b"runs/1 1002 999\n" in member.stdout
+        finally:
+            member.terminate()
+        assert member.wait() == 0
