@@ -1,0 +1,49 @@
+"""The TypeScript client in Node, beyond the rules that all clients share."""
+
+import re
+import shutil
+
+import pytest
+
+from certificate_authority import Authority
+from command import run
+from millrace_process import Millrace
+from official_clients import TYPESCRIPT, install_typescript_client
+
+pytestmark = pytest.mark.millrace_only
+
+TLS_PROGRAM = """
+import { readFileSync } from "node:fs";
+import { Client } from "@millrace/client";
+const [endpoints, ...paths] = process.argv.slice(1);
+const [ca, cert, key] = paths.map((path) => readFileSync(path, "utf8"));
+const basin = new Client({ endpoints, tls: { ca, cert, key } }).basin("tls-basin");
+await basin.ensure({ create_stream_on_append: true });
+await basin.stream("s").append("private");
+for await (const record of basin.stream("s").read()) console.log(record.text);
+"""
+
+
+def test_types_and_formatting():
+    run("npm", "run", "check", cwd=TYPESCRIPT)
+
+
+def test_api(server, tmp_path):
+    install_typescript_client(tmp_path)
+    suite = shutil.copy(TYPESCRIPT / "test/api.test.mjs", tmp_path)
+    command = ["node", "--test", "--test-reporter=spec", "--test-timeout=240000", suite]
+    assert re.search(r"ℹ pass [1-9]", run(*command, environment={"S2_ACCOUNT_ENDPOINT": server.target}))
+
+
+def test_private_authority_and_client_certificate(tmp_path, driver):
+    install_typescript_client(tmp_path)
+    authority = Authority(tmp_path)
+    certificate, key = authority.issue("server")
+    flags = ["--tls-cert", certificate, "--tls-key", key, "--tls-client-ca", authority.cert]
+    server = Millrace(tmp_path / "data", driver, list(map(str, flags)))
+    server.spawn()
+    try:
+        arguments = [f"https://127.0.0.1:{server.port}", authority.cert, *authority.issue("client")]
+        assert "private" in run("node", "--input-type=module", "-e", TLS_PROGRAM, *arguments, cwd=tmp_path).split()
+    finally:
+        server.kill()
