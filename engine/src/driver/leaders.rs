@@ -95,6 +95,15 @@ impl Leaders {
         Some(NodeId(leader)).filter(|leader| leader.0 != 0)
     }
 
+    /// Returns true if most local replicas know no leader. That begins one or two election timeouts after this node has
+    /// lost contact with its peers. It can also hold briefly after the failure of a node that led most groups.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        let local = self.by_group.iter().filter(|route| route.shard.load(Ordering::Acquire) != 0);
+        let leaderless = local.clone().filter(|route| route.leader.load(Ordering::Acquire) == 0);
+        2 * leaderless.count() > local.count()
+    }
+
     /// Returns the term of the leader of `group`.
     #[must_use]
     pub fn term(&self, group: GroupId) -> u64 {

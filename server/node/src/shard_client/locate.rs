@@ -128,6 +128,12 @@ impl ShardClient {
         staying.filter_map(|node| self.client_address(node.facts.id)).take(LISTED_NODES_MAX).collect()
     }
 
+    /// Returns true if this node seems to have lost contact with its cluster, so that clients should try another.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.peers().is_some_and(|peers| peers.leaders.is_cut_off())
+    }
+
     fn client_address(&self, node: NodeId) -> Option<String> {
         let map = self.0.router.cached_map();
         let node = map.node(node).filter(|node| !node.is_down())?;

@@ -138,6 +138,8 @@ impl GrpcCall<'_> {
         if request.list_nodes {
             services.authenticate(self.headers(), &self.connection.token_cache).await?;
             response.nodes = services.shard_client.node_addresses();
+        } else if services.shard_client.is_cut_off() {
+            return Err(ApiError::new(Code::Unavailable, "this node has lost contact with its cluster").into());
         }
         Ok(CallOutput::from_message(&response))
     }

@@ -102,7 +102,7 @@ pub(crate) async fn read(
     let mut response = response::streaming(content_type, ResponseContent::Read(Box::new(session)));
     response.headers_mut().insert(STREAM_ID, stream_id.into());
     if let Some(interval) = keepalive {
-        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client));
+        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client, &worker.services.shard_client));
     }
     Ok((READ_SESSION_ROW, response))
 }

@@ -51,7 +51,7 @@ pub(crate) async fn subscribe(
     let mut response = response::streaming(content_type, ResponseContent::Subscription(Box::new(session)));
     if let Some(interval) = keepalive {
         let budget_client = connection.budget_client_for(access, Some(basin.id));
-        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client));
+        response.body_mut().set_keepalive(Keepalive::new(interval, budget_client, &worker.services.shard_client));
     }
     Ok(response)
 }
