@@ -36,7 +36,7 @@ type appendSession struct {
 
 // runSession sends batches to one node. It returns nil if the session ended with no batch in flight.
 func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
-	a, failure := p.stream.route.begin(ctx)
+	a, failure := p.stream.route.begin(ctx, retries.mayLeave())
 	if failure != nil {
 		return failure
 	}
@@ -69,6 +69,7 @@ func (p *Producer) runSession(ctx context.Context, retries *retrier) *Error {
 	defer p.mutex.Unlock()
 	for _, each := range p.batches[:s.inFlight] {
 		each.mayBeStored = each.mayBeStored || !failure.NoEffect
+		each.isUnanswered = each.isUnanswered || isAbandoned(failure.cause)
 	}
 	return failure
 }
@@ -159,7 +160,7 @@ func (s *appendSession) receiveAcks(retries *retrier) (int, error) {
 		if err := s.call.RecvMsg(&response); err != nil {
 			return acks, err
 		}
-		retries.recordProgress()
+		s.attempt.recordProgress(retries)
 		s.attempt.recordLeader(response.Leader)
 		canMoveToWorker := s.attempt.recordWorker(response.WorkerHint)
 		shouldLeave := canMoveToWorker || response.Leader != "" && s.attempt.canMoveToLeader()

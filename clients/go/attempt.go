@@ -9,8 +9,11 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// errSilent cancels an attempt whose server has stopped responding.
-var errSilent = status.Error(codes.DeadlineExceeded, "the server did not respond in time")
+// errTimeout cancels an attempt whose watchdog has expired.
+var errTimeout = status.Error(codes.DeadlineExceeded, "the server did not respond in time")
+
+// isAbandoned reports whether the client has given up an attempt without a response. Its node may still execute it.
+func isAbandoned(cause error) bool { return cause == errTimeout || isSuspicion(cause) }
 
 // An attempt is one call to one node. It must be closed.
 type attempt struct {
@@ -25,8 +28,9 @@ type attempt struct {
 	watchdog *watchdog
 }
 
-// begin gets the credentials, and chooses the node and the connection.
-func (r *route) begin(ctx context.Context) (*attempt, *Error) {
+// begin gets the credentials, and chooses the node and the connection. With mayLeave, the attempt ends when a monitor
+// suspects its node.
+func (r *route) begin(ctx context.Context, mayLeave bool) (*attempt, *Error) {
 	pairs, failure := r.credentials(ctx)
 	if failure != nil {
 		return nil, failure
@@ -42,7 +46,10 @@ func (r *route) begin(ctx context.Context) (*attempt, *Error) {
 	}
 	a := &attempt{route: r, parent: ctx, node: picked, conn: conn}
 	a.ctx, a.cancel = context.WithCancelCause(metadata.AppendToOutgoingContext(ctx, pairs...))
-	a.watchdog = &watchdog{conn: conn, onExpiry: func() { a.cancel(errSilent) }}
+	a.watchdog = &watchdog{conn: conn, onExpiry: func() { a.cancel(errTimeout) }}
+	if mayLeave {
+		conn.watchers.add(a)
+	}
 	return a, nil
 }
 
@@ -72,6 +79,14 @@ func (r *route) credentials(ctx context.Context) ([]string, *Error) {
 	return pairs, nil
 }
 
+// recordProgress records a response in a session, which may leave its node again if it had reached suspicionsMax.
+func (a *attempt) recordProgress(retries *retrier) {
+	if retries.failures.suspicions == suspicionsMax {
+		a.conn.watchers.add(a)
+	}
+	retries.recordProgress()
+}
+
 // recordLeader records the leader that a response names, which is empty if the attempt's node is the leader.
 func (a *attempt) recordLeader(address string) {
 	// A configured endpoint is not recorded, because it may be a load balancer.
@@ -87,10 +102,10 @@ func (a *attempt) canMoveToLeader() bool {
 	return isLeader && picked != a.node
 }
 
-// explain replaces the cancellation that the watchdog caused with its reason.
+// explain replaces the cancellation that the watchdog or the monitor caused with its reason.
 func (a *attempt) explain(err error) error {
-	if status.Code(err) == codes.Canceled && context.Cause(a.ctx) == errSilent {
-		return errSilent
+	if cause := context.Cause(a.ctx); status.Code(err) == codes.Canceled && isAbandoned(cause) {
+		return cause
 	}
 	return err
 }
@@ -111,6 +126,7 @@ func (a *attempt) failed(err error, wasSent bool) *Error {
 }
 
 func (a *attempt) close() {
+	a.conn.watchers.remove(a)
 	a.watchdog.stop()
 	a.cancel(nil)
 	a.node.pool.release(a.conn)

@@ -21,8 +21,10 @@ import (
 )
 
 const (
-	defaultRetryTimeout = 30 * time.Second
-	connectTimeout      = 5 * time.Second
+	defaultRetryTimeout   = 30 * time.Second
+	defaultSilenceTimeout = time.Second
+	silenceTimeoutMin     = 200 * time.Millisecond
+	connectTimeout        = 5 * time.Second
 	// The HTTP/2 windows. The first bounds the unread bytes of one session.
 	sessionWindowBytes    = 4 << 20
 	connectionWindowBytes = 64 << 20
@@ -49,6 +51,10 @@ type Config struct {
 	// RetryTimeout is the time for which a call or session is retried without progress. The default is 30 seconds. A
 	// negative value disables retries.
 	RetryTimeout time.Duration
+	// SilenceTimeout is the time within which appends, reads and members leave a node that has stopped responding, if
+	// another node responds. A connection that is in use is checked twice in that time. The default is one second, and
+	// the minimum is 200 ms.
+	SilenceTimeout time.Duration
 	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
 	// The default is [slog.Default].
 	Logger *slog.Logger
@@ -75,6 +81,10 @@ func New(config Config) (*Client, error) {
 	}
 	if config.TLS != nil && !usesTLS {
 		return nil, localError(ErrInvalid, "Config.TLS needs endpoints that start with https://")
+	}
+	config.SilenceTimeout = cmp.Or(config.SilenceTimeout, defaultSilenceTimeout)
+	if config.SilenceTimeout < silenceTimeoutMin {
+		return nil, localError(ErrInvalid, "Config.SilenceTimeout must be at least %v", silenceTimeoutMin)
 	}
 	config.RetryTimeout = cmp.Or(config.RetryTimeout, defaultRetryTimeout)
 	config.Logger = cmp.Or(config.Logger, slog.Default().With("component", "millrace"))

@@ -27,6 +27,7 @@ type connection struct {
 	worker                   worker
 	sentBytes, receivedBytes atomic.Int64
 	calls                    atomic.Int64
+	watchers                 watchers
 	// True if the TLS handshake has failed for a reason that a retry does not change.
 	isUntrusted atomic.Bool
 	// True if the connection gets no new calls, and closes after its last one. The pool's mutex guards it.

@@ -23,9 +23,7 @@ func (c *Client) startDiscovery() {
 	go func() {
 		defer c.isDiscovering.Store(false)
 		for c.refreshNodes() {
-			select {
-			case <-time.After(discoveryInterval):
-			case <-c.ctx.Done():
+			if !sleep(c.ctx, discoveryInterval) {
 				return
 			}
 		}

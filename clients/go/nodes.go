@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/connectivity"
+
 	"millrace.dev/clients/go/millracepb"
 )
 
@@ -18,6 +20,10 @@ const (
 	probeDelayMax = 30 * time.Second
 	// A node that did not respond comes after the others for this time, even after those that returned an error.
 	unresponsivePenalty = 10 * time.Second
+	// The number of endpoints, and of listed members, among which a witness is sought.
+	candidatesMax = 3
+	// The time for which a witness is preferred.
+	witnessTime = 10 * time.Second
 )
 
 // A node is a configured endpoint or an advertised address. nodeSet.mutex guards the fields after pool.
@@ -51,6 +57,9 @@ type nodeSet struct {
 	clusterID string
 	// The addresses that the cluster has listed last. They are probed only after a failure.
 	members []string
+	// The witness of the last suspicion, unless it has failed since. See monitor.
+	witness     *node
+	witnessedAt time.Time
 }
 
 func (s *nodeSet) add(address string, isConfigured bool) *node {
@@ -66,6 +75,9 @@ func (s *nodeSet) pick(leader string) (picked *node, isLeader bool) {
 	defer s.mutex.Unlock()
 	if picked = s.advertised(leader); picked != nil && picked.isReachable && !time.Now().Before(picked.probeAt) {
 		return picked, true
+	}
+	if s.witness != nil && time.Since(s.witnessedAt) < witnessTime {
+		return s.witness, false
 	}
 	picked = s.all[0]
 	for _, other := range s.all[1:] {
@@ -109,6 +121,9 @@ func (s *nodeSet) fail(failed *node, failure *Error) {
 	}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
+	if s.witness == failed {
+		s.witness = nil
+	}
 	failed.avoidUntil = time.Now()
 	failed.probeAt = time.Now().Add(max(failed.probeDelay, probeDelayMin))
 	if failure.Code == ErrNoResponse || failure.Code == errDraining {
@@ -124,8 +139,69 @@ func (s *nodeSet) fail(failed *node, failure *Error) {
 	}
 }
 
+// witnessCandidates returns a few nodes other than the suspect.
+func (s *nodeSet) witnessCandidates(suspect *node) []*node {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	var endpoints, members []*node
+	for _, each := range s.all {
+		if each.isConfigured && each != suspect && len(endpoints) < candidatesMax {
+			endpoints = append(endpoints, each)
+		}
+	}
+	for _, address := range s.members {
+		each := s.find(address)
+		if each != nil && !each.isConfigured && each != suspect && len(members) < candidatesMax {
+			members = append(members, each)
+		}
+	}
+	return append(endpoints, members...)
+}
+
+// findWitness returns the first node other than the suspect that passes a probe within the limit, or nil.
+func (s *nodeSet) findWitness(ctx context.Context, suspect *node, limit time.Duration) *node {
+	candidates := s.witnessCandidates(suspect)
+	results := make(chan *node, len(candidates))
+	for _, each := range candidates {
+		go func() {
+			clusterID, err := each.ping(ctx, limit)
+			s.mutex.Lock()
+			defer s.mutex.Unlock()
+			if err == nil && (each.isConfigured || clusterID == s.clusterID) {
+				results <- each
+			} else {
+				results <- nil
+			}
+		}()
+	}
+	for range candidates {
+		if witness := <-results; witness != nil {
+			return witness
+		}
+	}
+	return nil
+}
+
+// prefer puts a witness before the endpoints for a while, because one of them may be another name of the suspect.
+func (s *nodeSet) prefer(witness *node) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	s.witness = witness
+	s.witnessedAt = time.Now()
+}
+
 // advertised returns the node with this address, or nil. It starts a probe if one is due. The caller holds the mutex.
 func (s *nodeSet) advertised(address string) *node {
+	found := s.find(address)
+	if found != nil && !found.isReachable && !found.isProbing && !found.neededAt.Before(found.probeAt) {
+		found.isProbing = true
+		go s.probe(found)
+	}
+	return found
+}
+
+// find is like advertised, without the probe.
+func (s *nodeSet) find(address string) *node {
 	if address == "" || s.clusterID == "" || s.ctx.Err() != nil {
 		return nil
 	}
@@ -135,10 +211,6 @@ func (s *nodeSet) advertised(address string) *node {
 		found = s.add(address, false)
 	}
 	found.neededAt = time.Now()
-	if !found.isReachable && !found.isProbing && !found.neededAt.Before(found.probeAt) {
-		found.isProbing = true
-		go s.probe(found)
-	}
 	return found
 }
 
@@ -155,7 +227,7 @@ func (s *nodeSet) makeRoom() {
 
 // probe checks the node's cluster, because an advertised address can lead to another server in the client's network.
 func (s *nodeSet) probe(probed *node) {
-	clusterID, err := s.ping(probed)
+	clusterID, err := probed.ping(s.ctx, probeTimeout)
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	probed.isProbing = false
@@ -170,15 +242,19 @@ func (s *nodeSet) probe(probed *node) {
 }
 
 // ping returns the ID of the node's cluster. It sends no credentials.
-func (s *nodeSet) ping(probed *node) (string, error) {
-	conn, failure := probed.pool.acquire(worker{})
+func (n *node) ping(ctx context.Context, limit time.Duration) (string, error) {
+	conn, failure := n.pool.acquire(worker{})
 	if failure != nil {
 		return "", failure
 	}
-	defer probed.pool.release(conn)
-	ctx, cancel := context.WithTimeout(s.ctx, probeTimeout)
+	defer n.pool.release(conn)
+	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	response, err := millracepb.NewRecordServiceClient(conn).Ping(ctx, &millracepb.PingRequest{})
+	if conn.GetState() == connectivity.TransientFailure {
+		// gRPC would fail later calls at once, until its own backoff has ended.
+		n.pool.retire()
+	}
 	return response.GetClusterId(), err
 }
 

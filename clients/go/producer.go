@@ -59,6 +59,8 @@ type batch struct {
 	matchSeqNum *uint64
 	// True if an attempt may have been stored.
 	mayBeStored bool
+	// True if an attempt was abandoned without a response. A frozen node may still store it.
+	isUnanswered bool
 	// Closed once startSeqNum or err is set.
 	done        chan struct{}
 	startSeqNum uint64
@@ -223,6 +225,7 @@ func (p *Producer) wakeSender() {
 // run opens one session after another, until the producer is closed or fails.
 func (p *Producer) run(ctx context.Context) {
 	retries := p.stream.route.client.newRetrier(attemptTimeoutMin)
+	retries.leavesSuspects = true
 	var failure *Error
 	for failure == nil && p.awaitBatch(ctx) {
 		if time.Since(p.tailSeenAt) > tailAgeMax {
@@ -294,7 +297,7 @@ func (p *Producer) stop(failure *Error) {
 	defer p.mutex.Unlock()
 	for _, each := range p.batches {
 		isRuledOut := failure.rulesOutEarlierAttempts(p.batches[0].matchSeqNum)
-		each.err = failure.afterAttempts(each.mayBeStored && !isRuledOut)
+		each.err = failure.afterAttempts(each.isUnanswered || each.mayBeStored && !isRuledOut)
 		each.finish()
 	}
 	if len(p.batches) > 0 {

@@ -63,6 +63,7 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
 		r.firstTail = newPosition(location.Tail).SeqNum
 		r.retries = s.route.client.newRetrier(readSilenceMax)
+		r.retries.leavesSuspects = true
 		r.isEndless = options.Follow && options.Count == 0 && options.Until.IsZero()
 		for !r.isComplete {
 			failure := r.runSession(ctx)
@@ -126,7 +127,7 @@ type reader struct {
 
 // runSession reads from one node. It returns nil if the read is complete, or if it should continue at the leader.
 func (r *reader) runSession(ctx context.Context) *Error {
-	a, failure := r.route.begin(ctx)
+	a, failure := r.route.begin(ctx, r.retries.mayLeave())
 	if failure != nil {
 		return failure
 	}
@@ -146,7 +147,7 @@ func (r *reader) runSession(ctx context.Context) *Error {
 			return a.failed(err, false)
 		}
 		a.watchdog.stop()
-		r.retries.recordProgress()
+		a.recordProgress(r.retries)
 		// Only the first response names the leader.
 		if isFirst {
 			a.recordLeader(response.leader)

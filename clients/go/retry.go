@@ -1,6 +1,7 @@
 package millrace
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"math/rand/v2"
@@ -18,6 +19,8 @@ const (
 	electionDelayMax = 100 * time.Millisecond
 	delayMax         = time.Second
 	warningInterval  = 10 * time.Second
+	// Later attempts get their whole timeout, so that false suspicions cannot prevent progress.
+	suspicionsMax = 2
 )
 
 // A retrier decides on the retries of one call or session, and logs them.
@@ -29,6 +32,9 @@ type retrier struct {
 	baseTimeout time.Duration
 	// A code that is not retried, even if the server marks it as retryable.
 	finalCode Code
+	// True if an attempt ends when a monitor suspects its node. The suspicion may be false, so a repeat must have the
+	// same result.
+	leavesSuspects bool
 
 	delay    time.Duration
 	failedAt time.Time
@@ -39,6 +45,7 @@ type retrier struct {
 type failures struct {
 	since, warnedAt time.Time
 	timeouts        int
+	suspicions      int
 	hasRenewedToken bool
 }
 
@@ -49,6 +56,11 @@ func (c *Client) newRetrier(baseTimeout time.Duration) *retrier {
 // attemptTimeout doubles after each timeout, so that a slow server can still respond.
 func (r *retrier) attemptTimeout() time.Duration {
 	return min(r.baseTimeout<<min(r.failures.timeouts, 8), max(r.baseTimeout, attemptTimeoutMax))
+}
+
+// mayLeave reports whether an attempt should end when its node is suspected.
+func (r *retrier) mayLeave() bool {
+	return r.leavesSuspects && r.config.RetryTimeout > 0 && r.failures.suspicions < suspicionsMax
 }
 
 // recordProgress records a successful response, which restarts the time for retries.
@@ -64,7 +76,14 @@ func (r *retrier) backOff(ctx context.Context, failure *Error) bool {
 	if ctx.Err() != nil || !r.maySucceed(failure) {
 		return false
 	}
-	if failure.cause == errSilent {
+	if isSuspicion(failure.cause) {
+		// It may be false, so it never ends the retries.
+		r.failures.suspicions++
+		r.failures.since = cmp.Or(r.failures.since, time.Now())
+		r.log(ctx, failure)
+		return true
+	}
+	if failure.cause == errTimeout {
 		r.failures.timeouts++
 	}
 	delay, ok := r.nextDelay(time.Duration(failure.Detail.GetRetryAfterMs()) * time.Millisecond)
@@ -72,6 +91,11 @@ func (r *retrier) backOff(ctx context.Context, failure *Error) bool {
 		return false
 	}
 	r.log(ctx, failure)
+	return sleep(ctx, delay)
+}
+
+// sleep returns false if the context ends first.
+func sleep(ctx context.Context, delay time.Duration) bool {
 	select {
 	case <-time.After(delay):
 		return true
@@ -118,7 +142,7 @@ func (r *retrier) nextDelay(requested time.Duration) (time.Duration, bool) {
 // log warns of a failure that outlasts an election, because the application would otherwise seem to hang.
 func (r *retrier) log(ctx context.Context, failure *Error) {
 	failingFor := time.Since(r.failures.since)
-	isLong := failure.cause == errSilent || failingFor >= electionTime
+	isLong := isAbandoned(failure.cause) || failingFor >= electionTime
 	level := slog.LevelDebug
 	message := "attempt failed; retrying"
 	if isLong && time.Since(r.failures.warnedAt) >= warningInterval {

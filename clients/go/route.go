@@ -46,7 +46,10 @@ func (r *route) pick() (picked *node, isLeader bool) {
 
 // Invoke makes a unary call, and retries it as far as that is safe.
 func (r *route) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
-	return r.call(ctx, r.client.newRetrier(baseTimeout(method, request)), method, request, response, options...)
+	retries := r.client.newRetrier(baseTimeout(method, request))
+	_, isAppend := request.(*encodedAppend)
+	retries.leavesSuspects = isAppend || idempotencyLevel(method, request) == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
+	return r.call(ctx, retries, method, request, response, options...)
 }
 
 // call is like Invoke, with other limits for the attempts.
@@ -56,15 +59,17 @@ func (r *route) call(
 	level := idempotencyLevel(method, request)
 	isRepeatable := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN
 	mayHaveEffect := false
+	isUnanswered := false
 	for {
-		failure := r.callOnce(ctx, retries.attemptTimeout(), method, request, response, options)
+		failure := r.callOnce(ctx, retries, method, request, response, options)
 		if failure == nil {
 			retries.recordProgress()
 			return nil
 		}
 		mayHaveEffect = mayHaveEffect || !failure.NoEffect && level != descriptorpb.MethodOptions_NO_SIDE_EFFECTS
+		isUnanswered = isUnanswered || isAbandoned(failure.cause) && !failure.NoEffect
 		if batch, ok := request.(*encodedAppend); ok && failure.rulesOutEarlierAttempts(batch.rest.MatchSeqNum) {
-			mayHaveEffect = false
+			mayHaveEffect = isUnanswered
 		}
 		if mayHaveEffect && !isRepeatable || !retries.backOff(ctx, failure) {
 			return finalError(ctx, failure, mayHaveEffect)
@@ -73,14 +78,14 @@ func (r *route) call(
 }
 
 func (r *route) callOnce(
-	ctx context.Context, timeout time.Duration, method string, request, response any, options []grpc.CallOption,
+	ctx context.Context, retries *retrier, method string, request, response any, options []grpc.CallOption,
 ) *Error {
-	a, failure := r.begin(ctx)
+	a, failure := r.begin(ctx, retries.mayLeave())
 	if failure != nil {
 		return failure
 	}
 	defer a.close()
-	a.watchdog.start(timeout, unaryTransfer(request))
+	a.watchdog.start(retries.attemptTimeout(), unaryTransfer(request))
 	var sentTo peer.Peer
 	options = append(slices.Clip(options), grpc.Peer(&sentTo))
 	if err := a.conn.Invoke(a.ctx, method, request, response, options...); err != nil {
@@ -102,7 +107,7 @@ func (r *route) callOnce(
 func (r *route) NewStream(
 	ctx context.Context, description *grpc.StreamDesc, method string, options ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	a, failure := r.begin(ctx)
+	a, failure := r.begin(ctx, false)
 	if failure != nil {
 		return nil, failure
 	}

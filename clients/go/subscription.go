@@ -126,6 +126,7 @@ func (c *Client) newSubscription(request *millracepb.SubscribeRequest, options S
 		retries: c.newRetrier(subscriptionSilenceMax),
 		member:  newMember(int(max(request.Concurrency, 1))), cancelSession: func() {},
 	}
+	s.retries.leavesSuspects = s.isNamed()
 	s.ctx, s.end = context.WithCancelCause(c.ctx)
 	s.canReceive.set(true)
 	return s
@@ -209,7 +210,7 @@ func (s *Subscription) receive() {
 func (s *Subscription) runSession(memberID string) *Error {
 	ctx, cancel := context.WithCancel(s.ctx)
 	defer cancel()
-	a, failure := s.route.begin(ctx)
+	a, failure := s.route.begin(ctx, s.retries.mayLeave())
 	if failure != nil {
 		return failure
 	}
@@ -224,7 +225,7 @@ func (s *Subscription) runSession(memberID string) *Error {
 			break
 		}
 		a.watchdog.stop()
-		s.retries.recordProgress()
+		a.recordProgress(s.retries)
 		if isFirst {
 			s.startSession(response.GetHeartbeat(), cancel)
 		}

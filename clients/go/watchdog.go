@@ -65,6 +65,12 @@ func (w *watchdog) stop() {
 	}
 }
 
+func (w *watchdog) isWaiting() bool {
+	w.mutex.Lock()
+	defer w.mutex.Unlock()
+	return w.isRunning
+}
+
 func (w *watchdog) startStep() {
 	w.stepStartedAt = time.Now()
 	if w.timer == nil {

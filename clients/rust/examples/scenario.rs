@@ -3,8 +3,8 @@
 //! `scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]`
 //!
 //! The options are `--stream S`, `--consumer C`, `--token T`, `--token-file FILE`, which is read for each request,
-//! `--ca FILE`, `--retry-secs N` and `--no-routing`. The mode `run` also has `--concurrency N`, `--record-ms N`,
-//! `--commit-timeout-secs N`, `--job-secs N` and `--name NAME`.
+//! `--ca FILE`, `--retry-secs N`, `--silence-ms N` and `--no-routing`. The mode `run` also has `--concurrency N`,
+//! `--record-ms N`, `--commit-timeout-secs N`, `--job-secs N` and `--name NAME`.
 //!
 //! | Mode | Action | Output |
 //! |---|---|---|
@@ -14,6 +14,7 @@
 //! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
 //! | `run` | Runs a handler | `ready`, then `start` or `record`, and `STREAM SEQ_NUM ATTEMPT UNIX_MS BODY` |
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
+//! | `mixed` | Reads, subscribes and waits for the lease, all at once | That of the three modes |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
 //! The client's log goes to standard error. SIGTERM also ends `run`.
@@ -72,7 +73,8 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
             let terminated = signal(SignalKind::terminate())?;
             run(basin, options, record_time, lines, terminated).await
         }
-        "lease" => lease(stream, lines).await,
+        "lease" => lease(stream, Duration::ZERO, lines).await,
+        "mixed" => Box::pin(mixed(basin, stream, lines)).await,
         _ => return Err(USAGE.into()),
     };
     let Err(error) = result else { return Ok(ExitCode::SUCCESS) };
@@ -94,6 +96,9 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
     }
     if let Some(seconds) = flags.get("--retry-secs") {
         builder = builder.retry_time(Duration::from_secs(seconds.parse()?));
+    }
+    if let Some(millis) = flags.get("--silence-ms") {
+        builder = builder.silence_time(Duration::from_millis(millis.parse()?));
     }
     Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
 }
@@ -269,13 +274,23 @@ impl Command {
     }
 }
 
-async fn lease(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
-    let lease = stream.acquire_lease(LeaseOptions::new("scenario", Duration::from_secs(3))).await?;
+async fn lease(stream: StreamClient, wait: Duration, mut lines: Receiver<String>) -> Result<()> {
+    let lease =
+        stream.acquire_lease(LeaseOptions { wait, ..LeaseOptions::new("scenario", Duration::from_secs(3)) }).await?;
     println!("token {}", lease.token());
     tokio::select! {
         () = end_of_input(&mut lines) => lease.release().await?,
         _ = lease.lost() => println!("lost"),
     }
+    Ok(())
+}
+
+async fn mixed(basin: BasinClient, stream: StreamClient, lines: Receiver<String>) -> Result<()> {
+    tokio::try_join!(
+        read(stream.clone(), lines),
+        subscribe(basin, "", read_lines()),
+        lease(stream, Duration::from_secs(60), read_lines()),
+    )?;
     Ok(())
 }
 
@@ -296,7 +311,7 @@ async fn end_of_input(lines: &mut Receiver<String>) {
     while lines.recv().await.is_some() {}
 }
 
-const FLAGS_WITH_VALUE: [&str; 13] = [
+const FLAGS_WITH_VALUE: [&str; 14] = [
     "--endpoints",
     "--basin",
     "--stream",
@@ -305,6 +320,7 @@ const FLAGS_WITH_VALUE: [&str; 13] = [
     "--token-file",
     "--ca",
     "--retry-secs",
+    "--silence-ms",
     "--concurrency",
     "--record-ms",
     "--commit-timeout-secs",
@@ -312,4 +328,5 @@ const FLAGS_WITH_VALUE: [&str; 13] = [
     "--name",
 ];
 const FAILURE_REASON: &str = "scripted failure";
-const USAGE: &str = "usage: scenario produce|append|read|subscribe|run|lease --endpoints URL[,URL] --basin B [OPTIONS]";
+const USAGE: &str =
+    "usage: scenario produce|append|read|subscribe|run|lease|mixed --endpoints URL[,URL] --basin B [OPTIONS]";

@@ -74,7 +74,8 @@ impl Appender {
 
     async fn send(&self, target: &Target, mut writer: ActiveWriter) -> Result<AppendAck> {
         let transfer = Transfer::Upload(writer.window.oldest_bytes());
-        let mut attempts = target.caller.attempts(Idempotency::Idempotent).with_transfer(transfer);
+        let mut attempts =
+            target.caller.attempts(Idempotency::Idempotent).leaving_suspects(true).with_transfer(transfer);
         let ack = loop {
             match writer.attempt(target, &mut attempts).await {
                 Ok(ack) => break ack,

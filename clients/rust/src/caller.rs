@@ -14,6 +14,7 @@ use crate::config::Token;
 use crate::connection::OpenConnection;
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::error_code::ErrorCode;
+use crate::liveness;
 use crate::node::Node;
 use crate::proto::WorkerHint;
 use crate::retry_log::RetryLog;
@@ -71,6 +72,8 @@ impl Caller {
             tried: Vec::new(),
             base_timeout,
             timeouts: 0,
+            leaves_suspects: idempotency == Idempotency::ReadOnly && !self.retry_time.is_zero(),
+            suspicions: 0,
             may_refresh_token: true,
         }
     }
@@ -106,6 +109,9 @@ pub(crate) struct Attempts {
     base_timeout: Duration,
     /// The number of timeouts since the last progress.
     timeouts: u32,
+    leaves_suspects: bool,
+    /// The number of attempts that have left a suspected node since the last progress.
+    suspicions: u32,
     may_refresh_token: bool,
 }
 
@@ -122,6 +128,13 @@ impl Attempts {
         self
     }
 
+    /// Sets whether an attempt ends when its node is [suspected](liveness). The suspicion may be false, so a repeat
+    /// must have the same result. By default, that is assumed only of read-only calls.
+    pub(crate) const fn leaving_suspects(mut self, leaves_suspects: bool) -> Self {
+        self.leaves_suspects = leaves_suspects && !self.caller.retry_time.is_zero();
+        self
+    }
+
     /// Starts the timeout for the next response of the current attempt.
     pub(crate) fn watchdog(&self) -> Watchdog {
         self.watchdog_for(self.transfer)
@@ -129,7 +142,11 @@ impl Attempts {
 
     /// Like [`Self::watchdog`], for a session whose requests differ in size.
     pub(crate) fn watchdog_for(&self, transfer: Transfer) -> Watchdog {
-        Watchdog::start(Weak::clone(&self.connection), transfer, self.timeout())
+        Watchdog::start(Weak::clone(&self.connection), transfer, self.timeout(), self.may_leave())
+    }
+
+    const fn may_leave(&self) -> bool {
+        self.leaves_suspects && self.suspicions < SUSPICIONS_MAX
     }
 
     /// Returns the time after which the current attempt is abandoned, unless it makes progress.
@@ -151,11 +168,15 @@ impl Attempts {
         };
         self.node = Some(Arc::clone(&node));
         let channel = Channel::new(vec![Arc::clone(&node)], Arc::clone(&self.caller.token), headers);
-        if let Some(steered) = worker.and_then(|worker| node.pool.steered(worker)) {
-            self.connection = Arc::downgrade(&steered);
-            return Ok(channel.preferring(&steered));
+        let (channel, connection) = match worker.and_then(|worker| node.pool.steered(worker)) {
+            Some(steered) => (channel.preferring(&steered), steered),
+            None if self.may_leave() => (channel, liveness::connect(&self.caller.router, &node).await?),
+            None => (channel, node.pool.connection().await?),
+        };
+        if self.leaves_suspects {
+            liveness::monitor(&self.caller.router, &node, &connection);
         }
-        self.connection = Arc::downgrade(&node.pool.connection().await?);
+        self.connection = Arc::downgrade(&connection);
         Ok(channel)
     }
 
@@ -166,6 +187,7 @@ impl Attempts {
         self.log.record_progress();
         self.tried.clear();
         self.timeouts = 0;
+        self.suspicions = 0;
         self.may_refresh_token = true;
     }
 
@@ -218,8 +240,7 @@ impl Attempts {
         if error.grpc_code() != Some(Code::ResourceExhausted) && error.code() != ErrorCode::OutcomeUnknown {
             self.tried.extend(node.clone());
         }
-        self.timeouts += u32::from(error.kind() == ErrorKind::Timeout);
-        let Some(delay) = self.backoff.next_delay(Instant::now(), error.retry_after()) else { return Err(error) };
+        let Some(delay) = self.next_delay(&error) else { return Err(error) };
         self.log.record_retry(node.as_ref().map_or("", |node| node.pool.address.authority.as_str()), &error);
         if let Some(RetryHook(hook)) = &self.caller.on_retry {
             hook(&error);
@@ -253,6 +274,16 @@ impl Attempts {
         }
     }
 
+    /// Counts a failure. Returns `None` if the retry time has passed, which never applies to a suspicion.
+    fn next_delay(&mut self, error: &Error) -> Option<Duration> {
+        if error.is_suspicion() {
+            self.suspicions += 1;
+            return Some(Duration::ZERO);
+        }
+        self.timeouts += u32::from(error.kind() == ErrorKind::Timeout);
+        self.backoff.next_delay(Instant::now(), error.retry_after())
+    }
+
     fn may_succeed(&mut self, error: &Error, node: Option<&Node>) -> bool {
         // A bad certificate or a foreign server at an advertised address implies nothing about the other nodes.
         let is_bad_hint = error.is_node_failure() && node.is_some_and(|node| node.cluster_id.is_some());
@@ -261,6 +292,8 @@ impl Attempts {
     }
 }
 
+/// Later attempts get their whole timeout, so that false suspicions cannot prevent progress.
+const SUSPICIONS_MAX: u32 = 2;
 const TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// The time that an attempt may take if it cannot be repeated.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30);

@@ -42,6 +42,7 @@ pub struct ClientBuilder {
     tls: Option<Tls>,
     is_routing: bool,
     retry_time: Duration,
+    silence_time: Duration,
     on_retry: Option<RetryHook>,
 }
 
@@ -82,6 +83,13 @@ impl ClientBuilder {
         Self { retry_time, ..self }
     }
 
+    /// Sets the time within which appends, reads and members leave a node that has stopped responding, if another node
+    /// responds. A connection that is in use is checked twice in that time. The default is one second, and the minimum
+    /// is 200 ms.
+    pub fn silence_time(self, silence_time: Duration) -> Self {
+        Self { silence_time, ..self }
+    }
+
     /// Sets a function that is called with each error that will be retried, for metrics. It must not block.
     ///
     /// The client also logs its retries with `tracing`.
@@ -93,7 +101,7 @@ impl ClientBuilder {
     ///
     /// # Errors
     ///
-    /// Fails if a URL or the token is invalid, or if the TLS settings do not suit the endpoints.
+    /// Fails if a URL, the token or the silence time is invalid, or if the TLS settings do not suit the endpoints.
     pub fn build(self) -> Result<Client, ConfigError> {
         let addresses = self.endpoints.iter().map(|url| Address::from_url(url)).collect::<Result<Vec<_>, _>>()?;
         let is_tls = addresses.first().ok_or(ConfigError::NoEndpoint)?.is_tls;
@@ -108,8 +116,11 @@ impl ClientBuilder {
             Some(_) | None => None,
         };
         self.token.check()?;
+        if self.silence_time < SILENCE_TIME_MIN {
+            return Err(ConfigError::InvalidSilenceTime);
+        }
         let caller = Caller {
-            router: Arc::new(Router::new(addresses, tls, self.is_routing)),
+            router: Arc::new(Router::new(addresses, tls, self.is_routing, self.silence_time)),
             token: Arc::new(self.token),
             retry_time: self.retry_time,
             route: Arc::default(),
@@ -145,6 +156,7 @@ impl Client {
             tls: None,
             is_routing: true,
             retry_time: RETRY_TIME,
+            silence_time: SILENCE_TIME,
             on_retry: None,
         }
     }
@@ -245,6 +257,8 @@ impl Client {
 }
 
 const RETRY_TIME: Duration = Duration::from_secs(30);
+const SILENCE_TIME: Duration = Duration::from_secs(1);
+const SILENCE_TIME_MIN: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests {

@@ -52,6 +52,9 @@ pub enum ConfigError {
     /// The stream configuration cannot be sent.
     #[error("the stream configuration must be JSON on one line")]
     InvalidStreamConfig,
+    /// The silence time is too short.
+    #[error("the silence time must be at least 200 ms")]
+    InvalidSilenceTime,
 }
 
 /// The key of an encrypted stream. It is redacted in `Debug` output.

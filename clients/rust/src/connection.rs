@@ -21,6 +21,7 @@ use tonic::body::Body;
 
 use crate::config::Address;
 use crate::error::{Error, Outcome, Result};
+use crate::liveness::Liveness;
 use crate::proto::WorkerHint;
 use crate::runtime::lock;
 use crate::socket::{CountingSocket, Traffic};
@@ -32,6 +33,7 @@ pub(crate) type Connection = Arc<OpenConnection>;
 pub(crate) struct OpenConnection {
     sender: SendRequest<Body>,
     pub(crate) traffic: Arc<Traffic>,
+    pub(crate) liveness: Liveness,
 }
 
 impl OpenConnection {
@@ -193,7 +195,7 @@ async fn handshake(
         .map_err(io::Error::other)?;
     // An error of the connection also fails each of its requests, and is reported there.
     tokio::spawn(async move { drop(connection.await) });
-    Ok(Arc::new(OpenConnection { sender, traffic }))
+    Ok(Arc::new(OpenConnection { sender, traffic, liveness: Liveness::default() }))
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -107,6 +107,7 @@ struct Cause {
     retry_after: Option<Duration>,
     grpc_code: Option<Code>,
     io_kind: Option<io::ErrorKind>,
+    is_suspicion: bool,
 }
 
 impl Cause {
@@ -121,7 +122,16 @@ impl Cause {
             ErrorKind::TokenSource => ErrorCode::TokenSource,
             ErrorKind::Closed => ErrorCode::Closed,
         };
-        Self { kind, message: message.into(), code, detail: None, retry_after: None, grpc_code: None, io_kind: None }
+        Self {
+            kind,
+            message: message.into(),
+            code,
+            detail: None,
+            retry_after: None,
+            grpc_code: None,
+            io_kind: None,
+            is_suspicion: false,
+        }
     }
 }
 
@@ -213,6 +223,15 @@ impl Error {
     pub(crate) fn timeout(limit: Duration) -> Self {
         let message = format!("the server did not respond within {limit:?}");
         Self::new(Cause::new(ErrorKind::Timeout, message), Outcome::Unknown, true)
+    }
+
+    /// The error of an attempt that the [failure detector](crate::liveness) has ended.
+    pub(crate) fn suspicion(reason: &str) -> Self {
+        Self::new(Cause { is_suspicion: true, ..Cause::new(ErrorKind::Timeout, reason) }, Outcome::Unknown, true)
+    }
+
+    pub(crate) fn is_suspicion(&self) -> bool {
+        self.cause.is_suspicion
     }
 
     pub(crate) fn invalid_input(message: impl Into<String>) -> Self {

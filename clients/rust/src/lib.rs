@@ -16,6 +16,7 @@ mod error;
 mod error_code;
 mod lease;
 mod listing;
+mod liveness;
 mod node;
 mod position;
 mod producer;

@@ -22,8 +22,8 @@ struct Health {
     is_up: bool,
     is_probing: bool,
     failed_at: Option<Instant>,
-    /// The time from `failed_at` to the next probe. Only a successful call shortens it, because a node that is cut off
-    /// from its peers still responds to probes.
+    /// The time from `failed_at` to the next probe. Only a successful call shortens it, because a node whose calls time
+    /// out may still respond to probes.
     probe_delay: Duration,
 }
 
@@ -49,6 +49,11 @@ impl Node {
         // Only a probe can confirm an advertised address.
         health.is_up |= self.cluster_id.is_none();
         health.probe_delay = Duration::ZERO;
+    }
+
+    /// Records a response to a probe that was not due.
+    pub(crate) fn confirm(&self) {
+        lock(&self.health).is_up = true;
     }
 
     pub(crate) fn record_failure(&self) {

@@ -8,13 +8,16 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use http::HeaderMap;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::ClientConfig;
 
 use crate::channel::Channel;
 use crate::config::{Address, Token};
-use crate::connection::Pool;
+use crate::connection::{Connection, Pool};
+use crate::error::{Error, Result};
 use crate::node::Node;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{LocateResponse, PingRequest, PingResponse, WorkerHint};
@@ -26,12 +29,15 @@ pub(crate) struct Router {
     /// Invariant: there is at least one.
     pub(crate) endpoints: Vec<Arc<Node>>,
     pub(crate) is_routing: bool,
+    pub(crate) silence_time: Duration,
     /// True while the task of [`discovery`](crate::discovery) runs.
     pub(crate) is_discovering: AtomicBool,
     tls: Option<Arc<ClientConfig>>,
     advertised: Mutex<BTreeMap<String, Arc<Node>>>,
     /// The advertised nodes that the cluster has listed last. They are probed only when they are needed.
     members: Mutex<Vec<Arc<Node>>>,
+    /// The witness of the last [suspicion](crate::liveness), and the time of that.
+    witness: Mutex<Option<(Arc<Node>, Instant)>>,
 }
 
 /// The nodes of one stream.
@@ -52,16 +58,23 @@ impl Route {
 }
 
 impl Router {
-    pub(crate) fn new(addresses: Vec<Address>, tls: Option<Arc<ClientConfig>>, is_routing: bool) -> Self {
+    pub(crate) fn new(
+        addresses: Vec<Address>,
+        tls: Option<Arc<ClientConfig>>,
+        is_routing: bool,
+        silence_time: Duration,
+    ) -> Self {
         let endpoint = |address| Arc::new(Node::new(Pool::new(address, tls.clone()), None));
         let endpoints = addresses.into_iter().map(endpoint).collect();
         Self {
             endpoints,
             is_routing,
+            silence_time,
             is_discovering: AtomicBool::new(false),
             tls,
             advertised: Mutex::default(),
             members: Mutex::default(),
+            witness: Mutex::default(),
         }
     }
 
@@ -88,13 +101,15 @@ impl Router {
 
     /// Chooses a node that is up and not in `tried`, which is cleared once it has all of them.
     ///
-    /// The order of preference is the leader, the configured endpoints, the stream's replicas, the listed members, and
-    /// the other advertised nodes. If all are down, the result is the configured endpoint whose failure is oldest.
+    /// The order of preference is the leader, a recent witness, the configured endpoints, the stream's replicas, the
+    /// listed members, and the other advertised nodes. If all are down, the result is the configured endpoint whose
+    /// failure is oldest.
     pub(crate) fn choose(&self, route: &Route, tried: &mut Vec<Arc<Node>>) -> Arc<Node> {
         if let Some(leader) = route.leader.as_ref().filter(|leader| tried.is_empty() && leader.is_up()) {
             return Arc::clone(leader);
         }
-        let preferred = route.leader.iter().chain(&self.endpoints).chain(&route.replicas);
+        let witness = lock(&self.witness).clone().filter(|(_, at)| at.elapsed() < WITNESS_TIME).map(|(node, _)| node);
+        let preferred = route.leader.iter().chain(&witness).chain(&self.endpoints).chain(&route.replicas);
         preferred.clone().for_each(probe_if_due);
         let members = lock(&self.members);
         if !tried.is_empty() || !preferred.clone().any(|node| node.is_up()) {
@@ -108,6 +123,33 @@ impl Router {
             up.next().or_else(|| self.endpoints.iter().min_by_key(|node| node.down_since()))
         });
         Arc::clone(chosen.unwrap_or(&self.endpoints[0]))
+    }
+
+    /// Returns a few nodes other than `suspect`.
+    pub(crate) fn witness_candidates(&self, suspect: &Arc<Node>) -> Vec<Arc<Node>> {
+        let members = lock(&self.members);
+        let is_other = |node: &&Arc<Node>| !Arc::ptr_eq(node, suspect);
+        let endpoints = self.endpoints.iter().filter(is_other).take(CANDIDATES_MAX);
+        endpoints.chain(members.iter().filter(is_other).take(CANDIDATES_MAX)).cloned().collect()
+    }
+
+    /// Returns the first node other than `suspect` that passes a probe within the silence time.
+    pub(crate) async fn find_witness(&self, suspect: &Arc<Node>) -> Option<Arc<Node>> {
+        let mut probes = FuturesUnordered::new();
+        for node in self.witness_candidates(suspect) {
+            probes.push(async move { probe(&node, self.silence_time).await.then_some(node) });
+        }
+        loop {
+            if let Some(witness) = probes.next().await? {
+                return Some(witness);
+            }
+        }
+    }
+
+    /// Prefers `witness` to the endpoints for a while, because one of them may be another name of the suspected node.
+    pub(crate) fn prefer(&self, witness: Arc<Node>) {
+        witness.confirm();
+        *lock(&self.witness) = Some((witness, Instant::now()));
     }
 
     /// Returns the node at an advertised address, and probes it if necessary. Returns `None` to ignore the hint.
@@ -139,20 +181,34 @@ impl Router {
     }
 }
 
+/// Calls `Ping` without credentials, on `connection` if that is given and open.
+pub(crate) async fn ping(node: &Arc<Node>, connection: Option<&Connection>) -> Result<PingResponse> {
+    let mut channel = Channel::new(vec![Arc::clone(node)], Arc::new(Token::NONE), HeaderMap::new());
+    if let Some(connection) = connection {
+        channel = channel.preferring(connection);
+    }
+    let response = Box::pin(RecordServiceClient::new(channel).ping(PingRequest::default())).await;
+    response.map(tonic::Response::into_inner).map_err(|status| Error::from_status(&status))
+}
+
 fn probe_if_due(node: &Arc<Node>) {
     if !node.start_probe() {
         return;
     }
     let node = Arc::clone(node);
-    tokio::spawn(async move {
-        let channel = Channel::new(vec![Arc::clone(&node)], Arc::new(Token::NONE), HeaderMap::new());
-        let mut service = RecordServiceClient::new(channel);
-        let response = timeout(PROBE_TIMEOUT, service.ping(PingRequest::default())).await.ok().and_then(Result::ok);
-        let is_expected = |cluster_id: &String| node.cluster_id.as_ref().is_none_or(|expected| expected == cluster_id);
-        node.finish_probe(response.is_some_and(|response| is_expected(&response.get_ref().cluster_id)));
-    });
+    tokio::spawn(async move { node.finish_probe(probe(&node, PROBE_TIMEOUT).await) });
 }
 
+/// Returns true if `node` responds in time, and belongs to the expected cluster.
+async fn probe(node: &Arc<Node>, limit: Duration) -> bool {
+    let Ok(Ok(response)) = timeout(limit, ping(node, None)).await else { return false };
+    node.cluster_id.as_ref().is_none_or(|expected| *expected == response.cluster_id)
+}
+
+/// The number of endpoints, and of listed members, among which a witness is sought.
+const CANDIDATES_MAX: usize = 3;
+/// The time for which a witness is preferred.
+const WITNESS_TIME: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// While streams refer to this many advertised addresses, further hints are ignored.
 const ADVERTISED_MAX: usize = 1024;
@@ -166,7 +222,7 @@ mod tests {
     /// The tests never yield, so their probes are not sent.
     fn locate(endpoints: &[&str], is_routing: bool) -> (Router, Route) {
         let addresses = endpoints.iter().map(|address| Address::parse(address, false).unwrap()).collect();
-        let router = Router::new(addresses, None, is_routing);
+        let router = Router::new(addresses, None, is_routing, Duration::from_secs(1));
         let leader = "leader:1".into();
         let replicas = vec!["replica:1".into()];
         let route = router.route(&LocateResponse { leader, replicas, cluster_id: "c".into(), ..<_>::default() });
@@ -196,6 +252,15 @@ mod tests {
         assert_eq!(host(&router, &route), "a");
         route.replicas[0].finish_probe(true);
         assert_eq!([host(&router, &route), host(&router, &Route::default())], ["replica", "replica"]);
+    }
+
+    #[tokio::test]
+    async fn witness_precedes_the_endpoints_until_it_fails() {
+        let (router, route) = locate(&["a:1"], true);
+        router.prefer(Arc::clone(&route.replicas[0]));
+        assert_eq!(host(&router, &route), "replica");
+        route.replicas[0].record_failure();
+        assert_eq!(host(&router, &route), "a");
     }
 
     #[tokio::test]

@@ -6,14 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::HeaderMap;
 use tokio::time::timeout;
 
-use crate::channel::Channel;
-use crate::config::Token;
 use crate::node::Node;
-use crate::proto::record_service_client::RecordServiceClient;
-use crate::proto::{PingRequest, WorkerHint};
+use crate::proto::WorkerHint;
+use crate::router::ping;
 
 /// Starts to connect to a worker of `node`, unless that was done recently or the node has enough connections.
 pub(crate) fn connect_if_due(node: &Arc<Node>, worker: WorkerHint) {
@@ -24,8 +21,7 @@ pub(crate) fn connect_if_due(node: &Arc<Node>, worker: WorkerHint) {
 
 async fn connect(node: Arc<Node>, worker: WorkerHint) {
     let Ok(connection) = node.pool.open_new(Some(worker)).await else { return };
-    let channel = Channel::new(vec![Arc::clone(&node)], Arc::new(Token::NONE), HeaderMap::new());
-    if RecordServiceClient::new(channel.preferring(&connection)).ping(PingRequest::default()).await.is_ok() {
+    if ping(&node, Some(&connection)).await.is_ok() {
         node.pool.finish_steering(worker, connection);
     }
 }

@@ -173,8 +173,11 @@ impl Subscription {
             include_commands: includes_commands,
             concurrency: if is_named { concurrency } else { 0 },
         };
-        let attempts =
-            caller.attempts(Idempotency::ReadOnly).with_timeout(SILENCE_MAX).with_transfer(Transfer::Download);
+        let attempts = caller
+            .attempts(Idempotency::ReadOnly)
+            .with_timeout(SILENCE_MAX)
+            .with_transfer(Transfer::Download)
+            .leaving_suspects(is_named);
         let mut session =
             Box::new(Session { caller, attempts, committer: committer.clone(), request, is_named, responses: None });
         session.responses = Some(session.start().await.map_err(without_effect)?);

@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::connection::OpenConnection;
 use crate::error::{Error, IntoError, Result};
+use crate::liveness;
 
 /// The message that must cross the link before a response is complete.
 #[derive(Debug, Clone, Copy)]
@@ -40,12 +41,20 @@ pub(crate) struct Watchdog {
     /// The connection's counter at the start of the current step.
     counter: usize,
     step_started_at: Instant,
+    /// True if the wait also ends when the node is [suspected](liveness).
+    may_leave: bool,
 }
 
 impl Watchdog {
-    pub(crate) fn start(connection: Weak<OpenConnection>, transfer: Transfer, limit: Duration) -> Self {
+    pub(crate) fn start(
+        connection: Weak<OpenConnection>,
+        transfer: Transfer,
+        limit: Duration,
+        may_leave: bool,
+    ) -> Self {
         let counter = read_counter(&connection, transfer).unwrap_or_default();
-        Self { connection, transfer, countdown: Countdown::new(limit), counter, step_started_at: Instant::now() }
+        let countdown = Countdown::new(limit);
+        Self { connection, transfer, countdown, counter, step_started_at: Instant::now(), may_leave }
     }
 
     /// Waits for `future`, unless the time runs out first.
@@ -58,10 +67,14 @@ impl Watchdog {
         }
     }
 
-    /// Waits until the time has run out. This method is cancel-safe.
+    /// Waits until the time has run out, or the node is suspected. This method is cancel-safe.
     pub(crate) async fn expired(&mut self) -> Error {
         while !self.countdown.remaining.is_zero() {
-            sleep_until(self.step_started_at + self.countdown.step_time).await;
+            tokio::select! {
+                biased;
+                error = liveness::suspicion(&self.connection), if self.may_leave => return error,
+                () = sleep_until(self.step_started_at + self.countdown.step_time) => {}
+            }
             self.step_started_at = Instant::now();
             let counter = read_counter(&self.connection, self.transfer).unwrap_or(self.counter);
             self.countdown.step(counter.wrapping_sub(self.counter), self.expected_bytes());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::codec::AppendMessage;
-use crate::error::{Error, ErrorDetail, Outcome, Result};
+use crate::error::{Error, ErrorDetail, ErrorKind, Outcome, Result};
 use crate::error_code::ErrorCode;
 use crate::position::Position;
 use crate::proto::{AppendRecord, AppendRequest, AppendResponse, Writer};
@@ -31,6 +31,8 @@ pub(crate) struct Window {
     sent: usize,
     /// The number of batches that an earlier attempt may have stored. They are always the oldest.
     in_doubt: usize,
+    /// The number of those batches that an attempt without a response has sent. A frozen node may still store them.
+    unanswered: usize,
 }
 
 #[derive(Debug)]
@@ -44,7 +46,15 @@ struct Batch {
 impl Window {
     pub(crate) fn new() -> Self {
         let writer_id = random().max(1);
-        Self { writer_id, first_batch_num: 0, known_tail: 0, batches: VecDeque::new(), sent: 0, in_doubt: 0 }
+        Self {
+            writer_id,
+            first_batch_num: 0,
+            known_tail: 0,
+            batches: VecDeque::new(),
+            sent: 0,
+            in_doubt: 0,
+            unanswered: 0,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -102,6 +112,7 @@ impl Window {
         self.first_batch_num += 1;
         self.sent -= 1;
         self.in_doubt = self.in_doubt.saturating_sub(1);
+        self.unanswered = self.unanswered.saturating_sub(1);
         self.set_tail(tail.seq_num);
         if self.is_empty() && !self.has_room() {
             *self = Self { known_tail: self.known_tail, ..Self::new() };
@@ -118,9 +129,12 @@ impl Window {
         // The stream can still reach a later expected number before a delayed attempt arrives.
         let has_failed_condition = code == ErrorCode::FencingTokenMismatch
             || (code == ErrorCode::SeqNumMismatch && !self.expects_later_seq_num(&error));
+        if error.kind() == ErrorKind::Timeout {
+            self.unanswered = self.unanswered.max(sent);
+        }
         if has_failed_condition {
             // The server recognizes a stored batch before it checks conditions.
-            self.in_doubt = 0;
+            self.in_doubt = self.unanswered;
         } else if error.outcome() == Outcome::Unknown {
             self.in_doubt = self.in_doubt.max(sent);
         } else if code == ErrorCode::OutcomeUnknown {
@@ -174,7 +188,7 @@ mod tests {
         let mut window = Window::new();
         push(&mut window, batches);
         send(&mut window);
-        window.fail_attempt(Error::timeout(Duration::ZERO));
+        window.fail_attempt(Error::ended_early());
         window
     }
 

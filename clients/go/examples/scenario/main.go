@@ -1,7 +1,7 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|run|lease --endpoints URL,... --basin NAME [OPTIONS]
+//	scenario produce|append|read|subscribe|run|lease|mixed --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
@@ -30,16 +30,18 @@ var (
 	tokenFile = flag.String("token-file", "", "file with the token, which is read for each request")
 	ca        = flag.String("ca", "", "file with the certificate of the authority")
 	retrySecs = flag.Int("retry-secs", 0, "seconds for which failures are retried")
+	silenceMs = flag.Int("silence-ms", 0, "milliseconds within which a silent node is left")
 	noRouting = flag.Bool("no-routing", false, "connect only to the endpoints")
 )
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
 	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "run": run, "lease": holdLease,
+	"mixed": mixed,
 }
 
 func main() {
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("the first argument must be produce, append, read, subscribe, run or lease")
+		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease or mixed")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
 	client, err := newClient()
@@ -54,7 +56,8 @@ func main() {
 func newClient() (*millrace.Client, error) {
 	config := millrace.Config{
 		Endpoints: strings.Split(*endpoints, ","), Token: *token, DisableRouting: *noRouting,
-		RetryTimeout: time.Duration(*retrySecs) * time.Second,
+		RetryTimeout:   time.Duration(*retrySecs) * time.Second,
+		SilenceTimeout: time.Duration(*silenceMs) * time.Millisecond,
 	}
 	if *tokenFile != "" {
 		config.TokenSource = func(context.Context) (string, error) {
@@ -175,8 +178,24 @@ func subscribe(ctx context.Context, client *millrace.Client) error {
 	}
 }
 
-func holdLease(ctx context.Context, client *millrace.Client) error {
-	options := millrace.LeaseOptions{Holder: "scenario", Duration: 3 * time.Second}
+// mixed reads, subscribes and waits for the lease, all at once.
+func mixed(ctx context.Context, client *millrace.Client) error {
+	results := make(chan error, 3)
+	go func() { results <- read(ctx, client) }()
+	go func() { results <- subscribe(ctx, client) }()
+	go func() { results <- awaitLease(ctx, client, time.Minute) }()
+	for range cap(results) {
+		if err := <-results; err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func holdLease(ctx context.Context, client *millrace.Client) error { return awaitLease(ctx, client, 0) }
+
+func awaitLease(ctx context.Context, client *millrace.Client, wait time.Duration) error {
+	options := millrace.LeaseOptions{Holder: "scenario", Duration: 3 * time.Second, Wait: wait}
 	lease, err := client.Stream(*basin, *stream).AcquireLease(ctx, options)
 	if err != nil {
 		return err

@@ -34,7 +34,7 @@ pub(super) struct Sender {
 
 impl Sender {
     pub(super) fn new(target: Target, queue: Arc<SharedQueue>, conditions: Conditions, in_flight_max: usize) -> Self {
-        let attempts = target.caller.attempts(Idempotency::Idempotent);
+        let attempts = target.caller.attempts(Idempotency::Idempotent).leaving_suspects(true);
         let window = Window::new();
         Self {
             target,
