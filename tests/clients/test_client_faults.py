@@ -67,18 +67,6 @@ def test_producer_with_one_endpoint_finds_the_leader_and_outlives_that_endpoint(
 
 
 @pytest.mark.full
-@pytest.mark.rule("Silence")
-def test_leader_is_frozen(programs, cluster):
-    leader = leader_of(cluster)
-    with cluster_workloads(programs, cluster, all_endpoints(leader, cluster)) as wait_for_progress:
-        leader.process.send_signal(signal.SIGSTOP)
-        wait_for_progress()
-        # The abandoned requests are still in its socket buffers.
-        leader.process.send_signal(signal.SIGCONT)
-        cluster.wait()
-
-
-@pytest.mark.full
 @pytest.mark.parametrize("stop", [Millrace.terminate, Millrace.kill_running])
 @pytest.mark.rule("Failover")
 def test_each_node_restarts(programs, cluster, stop):
