@@ -24,7 +24,7 @@ const options = Object.fromEntries([...TEXT_FLAGS, ...NUMBER_FLAGS].map((name) =
 options["no-routing"] = { type: "boolean" };
 const { values: flags, positionals } = parseArgs({ options, allowPositionals: true });
 const number = (name, factor = 1) => flags[name] && Number(flags[name]) * factor;
-const say = (...words) => console.log(words.join(" "));
+const print = (...words) => console.log(words.join(" "));
 const inputLines = () => createInterface({ input: process.stdin });
 
 const client = new Client({
@@ -56,7 +56,7 @@ async function produce() {
     for await (const line of lines) {
       const tickets = await Promise.all(producers.map((producer) => producer.send(line)));
       printed = printed.then(async () =>
-        say("ack", ...(await Promise.all(tickets.map((each) => each.seqNum()))), line),
+        print("ack", ...(await Promise.all(tickets.map((each) => each.seqNum()))), line),
       );
       printed.catch(() => lines.close());
     }
@@ -67,25 +67,25 @@ async function produce() {
 
 async function append() {
   const stream = basin.stream(flags.stream, key);
-  for await (const line of inputLines()) say("ack", (await stream.append(line)).start, line);
+  for await (const line of inputLines()) print("ack", (await stream.append(line)).start, line);
 }
 
 async function read() {
   for await (const record of basin.stream(flags.stream, key).read({ follow: true, signal: stopSignal() })) {
-    say("record", flags.stream, record.seqNum, record.text);
+    print("record", flags.stream, record.seqNum, record.text);
   }
 }
 
 function printBatch({ stream, records, attempt }) {
   const commands = records.map((record) => COMMAND.exec(record.text));
   if (commands.some((each) => each?.[1] === "fail" && attempt <= Number(each[2]))) throw new Error("scripted failure");
-  for (const record of records) say("record", stream, record.seqNum, record.text);
+  for (const record of records) print("record", stream, record.seqNum, record.text);
 }
 
 async function subscribe() {
   if (flags.consumer) return run(printBatch);
   const events = await basin.subscribe({ ...key, signal: stopSignal() });
-  say("ready");
+  print("ready");
   for await (const event of events) {
     if (event.type === "error") throw event.error;
     if (event.type === "batch") printBatch(event);
@@ -103,16 +103,16 @@ async function obey([, word, amount, delayMs], attempt, signal) {
 async function handle({ stream, records, attempt }, signal) {
   for (const { seqNum, text } of records) {
     const command = COMMAND.exec(text);
-    if (command) say("start", stream, seqNum, attempt, Date.now(), text);
+    if (command) print("start", stream, seqNum, attempt, Date.now(), text);
     if (number("record-ms")) await sleep(number("record-ms"), undefined, { signal });
     if (command) await obey(command, attempt, signal);
-    say("record", stream, seqNum, attempt, Date.now(), text);
+    print("record", stream, seqNum, attempt, Date.now(), text);
   }
 }
 
 async function run(handler = handle) {
   const signal = stopSignal();
-  say("ready");
+  print("ready");
   await basin.consumer(flags.consumer, key).run(handler, {
     signal,
     concurrency: number("concurrency"),
@@ -128,7 +128,7 @@ try {
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {
-    say("error", error.outcome, error.code, error.message);
+    print("error", error.outcome, error.code, error.message);
     process.exitCode = 1;
   }
 } finally {

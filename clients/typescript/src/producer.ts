@@ -26,7 +26,7 @@ class PendingBatch {
   meteredBytes = 0;
   memoryBytes = 0;
   isStarted = false;
-  /** An error is a value here, because Node exits after a rejection that nobody awaits. */
+  /** An error is a value here, because Node exits after an unhandled rejection. */
   readonly result = deferred<Ack | MillraceError>();
 
   hasRoom(meteredBytes: number): boolean {
