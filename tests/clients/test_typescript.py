@@ -22,6 +22,19 @@ await basin.ensure({ create_stream_on_append: true });
 await basin.stream("s").append("private");
 for await (const record of basin.stream("s").read()) console.log(record.text);
 """
+BROKEN_TLS_PROGRAM = """
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import https from "node:https";
+import { Client } from "@millrace/client";
+const [cert, key] = process.argv.slice(1).map((path) => readFileSync(path, "utf8"));
+const server = https.createServer({ cert, key }, (request) => request.socket.destroy());
+await once(server.listen(0, "127.0.0.1"), "listening");
+const endpoints = `https://127.0.0.1:${server.address().port}`;
+const basin = new Client({ endpoints, retryTimeMs: 0, silenceTimeMs: 60_000 }).basin("tls-basin");
+await basin.ensure().catch((error) => console.log(`${error.code}/${error.outcome}`));
+server.close();
+"""
 
 
 def test_types_and_formatting():
@@ -47,3 +60,10 @@ def test_private_authority_and_client_certificate(tmp_path, driver):
         assert "private" in run("node", "--input-type=module", "-e", TLS_PROGRAM, *arguments, cwd=tmp_path).split()
     finally:
         server.kill()
+
+
+def test_broken_connection_is_not_blamed_on_a_certificate_that_node_has_accepted(tmp_path):
+    install_typescript_client(tmp_path)
+    command = ["node", "--input-type=module", "-e", BROKEN_TLS_PROGRAM, *Authority(tmp_path).issue("server")]
+    for setting, expected in (("1", "certificate/no_effect"), ("0", "transport/unknown")):
+        assert expected in run(*command, cwd=tmp_path, environment={"NODE_TLS_REJECT_UNAUTHORIZED": setting})

@@ -114,8 +114,10 @@ class NodeEndpoint implements Endpoint {
     for (const socket of Object.values(this.#agent.freeSockets).flat()) socket?.destroy();
   }
 
-  #classify(request: ClientRequest, error: Error): AttemptError {
-    if ((request.socket as TLSSocket | null)?.authorizationError) {
+  #classify(request: ClientRequest, error: NodeJS.ErrnoException): AttemptError {
+    // With NODE_TLS_REJECT_UNAUTHORIZED=0, a socket that has carried the request has this code too.
+    const certificateCode: unknown = (request.socket as TLSSocket | null)?.authorizationError;
+    if (certificateCode && certificateCode === error.code) {
       const advice = "for a private authority, give its certificate as tls.ca";
       return new AttemptError("certificate", `cannot trust ${this.url}: ${error.message}; ${advice}`, error);
     }
