@@ -5,7 +5,9 @@ import json
 import os
 import subprocess
 import sys
+import time
 
+import jwt
 import pytest
 
 import raw_http
@@ -25,6 +27,16 @@ audience = "agent-demo"
 lifetime-secs-max = 900
 scope = { basins.exact = "agent-demo", streams.prefix = "runs/", ops = ["read"] }
 """
+# Gives the page one token from the test. The later ones come from the website.
+FIRST_TOKEN_SCRIPT = """{
+  const original = fetch;
+  window.fetch = async (url, options) => {
+    const token = url.endsWith("/token") && sessionStorage.firstToken;
+    if (!token) return original(url, options);
+    delete sessionStorage.firstToken;
+    return new Response(token);
+  };
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -63,9 +75,9 @@ def relay(basin):
 def open_run(folder, basin, relay, page):
     """A function that starts the website, opens the page of a run, and returns its stream, which does not exist yet."""
 
-    def open_run(name, *flags):
+    def open_run(name):
         port = free_port()
-        command = [sys.executable, "-u", ROOT / "clients/python/examples/agent/website.py", f"--port={port}", *flags]
+        command = [sys.executable, "-u", ROOT / "clients/python/examples/agent/website.py", f"--port={port}"]
         environment = os.environ | {"S2_ACCOUNT_ENDPOINT": relay.target}
         website = stack.enter_context(subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE))
         stack.callback(website.kill)
@@ -109,32 +121,103 @@ def test_reload_continues_where_the_page_was(page, open_run):
     page.wait_for_text("#status", "deleted")
 
 
-def test_page_continues_when_its_tokens_expire(page, open_run):
-    stream = open_run("expiry", "--token-secs=4")
-    stream.append("a")
-    page.wait_for_text("#output", "a")
-    tokens_count = len(page.requests("expiry/token"))
-    wait_until(lambda: len(page.requests("expiry/token")) >= tokens_count + 2, "two tokens have expired", 90, 0.2)
-    stream.append("b")
-    page.wait_for_text("#output", "ab")
+def sign_token(folder, seconds):
+    now = int(time.time())
+    scope = {"basins": {"exact": "agent-demo"}, "streams": {"prefix": "runs/"}, "ops": ["read"]}
+    claims = {"iss": "website", "aud": "agent-demo", "sub": "visitor", "iat": now, "exp": now + seconds}
+    return jwt.encode(claims | {"millrace_scope": scope}, (folder / "website.key").read_text(), algorithm="EdDSA")
+
+
+def test_page_continues_when_its_token_expires(page, open_run, folder):
+    page.call("addInitScript", FIRST_TOKEN_SCRIPT)
+    stream = open_run("expiry")
+    text = ""
+
+    def append_and_wait():
+        nonlocal text
+        text += "a"
+        stream.append("a")
+        page.wait_for_text("#output", text)
+
+    append_and_wait()
+    # On a slow machine, a token can expire before its session has delivered a record.
+    for seconds in (3, 12, 48):
+        tokens_count = len(page.requests("expiry/token"))
+        page.call("evaluate", f"sessionStorage.firstToken = '{sign_token(folder, seconds)}'")
+        page.call("reload")
+        append_and_wait()
+        if len(page.requests("expiry/token")) == tokens_count:
+            break
+    else:
+        pytest.fail("the page has used none of the short-lived tokens")
+    wait_until(lambda: len(page.requests("expiry/token")) > tokens_count, "the token has expired", seconds + 90, 0.2)
+    append_and_wait()
+
+
+def evaluate(page, code):
+    return page.call("evaluate", f"(async () => {{ {code} }})()")
+
+
+def connect(page, relay):
+    """Defines `basin` in the page. Its silence time is long, so that a busy machine causes no repeats."""
+    options = json.dumps({"endpoints": relay.target, "token": ROOT_TOKEN, "silenceTimeMs": 60_000})
+    client = f'new (await import("/client/millrace.js")).Client({options})'
+    evaluate(page, f'window.basin = {client}.basin("agent-demo");')
+
+
+@pytest.mark.parametrize(
+    ("status", "code"),
+    [(401, "authn"), (403, "permission_denied"), (404, "stream_not_found"), (409, "outcome_unknown")],
+)
+def test_rejection_of_a_hidden_repeat_has_an_unknown_outcome(page, open_run, relay, status, code):
+    stream = open_run(code)
+    connect(page, relay)
+    # The server stores the batch, but the page sees only the response to the browser's repeat.
+    script = f"""
+        const stream = basin.stream("runs/{code}");
+        await stream.append("a");
+        const original = fetch;
+        window.fetch = async (url, options) => {{
+            const response = await original(url, options);
+            if (!url.endsWith("/records")) return response;
+            window.fetch = original;
+            return Response.json({{ code: "{code}", message: "scripted" }}, {{ status: {status} }});
+        }};
+        const error = await stream.append("b").catch((error) => error);
+        await stream.append("c");
+        return [error.code, error.outcome];
+    """
+    assert evaluate(page, script) == [code, "unknown"]
+    assert stored_bodies(stream) == ["a", "b", "c"]
+
+
+def test_page_knows_which_rejections_have_no_effect_and_reaches_a_new_stream(page, open_run, relay):
+    stream = open_run("rejected")
+    connect(page, relay)
+    evaluate(page, 'window.stream = basin.stream("runs/rejected"); await stream.append("old");')
+
+    def outcome(call):
+        return evaluate(page, f"return stream.{call}.then(() => 'stored', (error) => error.outcome);")
+
+    for call in ("append('x', { matchSeqNum: 0 })", "append('x', { fencingToken: 'x' })", "fence('x'.repeat(37))"):
+        assert outcome(call) == "no_effect", call
+    stream.send("DELETE")
+    wait_until(lambda: stream.send("PUT").status < 300, "the name is free", 90)
+    assert [outcome("append('x')"), outcome("append('new')")] == ["unknown", "stored"]
+    assert stored_bodies(stream) == ["new"]
 
 
 def test_page_stores_records_once_and_consumes_them(page, open_run, relay):
     stream = open_run("writer")
-    options = json.dumps({"endpoints": relay.target, "token": ROOT_TOKEN})
-
-    def evaluate(code):
-        return page.call("evaluate", f"(async () => {{ {code} }})()")
-
-    evaluate(f"""
-        const {{ Client }} = await import("/client/millrace.js");
-        window.basin = new Client({options}).basin("agent-demo");
+    connect(page, relay)
+    script = """
         window.producer = basin.stream("runs/writer").producer();
         await producer.send("é😀");
         await producer.flush();
-    """)
+    """
+    evaluate(page, script)
     relay.drop_responses()
-    handled = evaluate("""
+    script = """
         await producer.send("last");
         await producer.close();
         const stop = new AbortController();
@@ -145,5 +228,5 @@ def test_page_stores_records_once_and_consumes_them(page, open_run, relay):
             if (handled.includes("last")) stop.abort();
         }, { signal: stop.signal });
         return handled;
-    """)
-    assert handled == stored_bodies(stream) == ["é😀", "last"]
+    """
+    assert evaluate(page, script) == stored_bodies(stream) == ["é😀", "last"]

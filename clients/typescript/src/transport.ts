@@ -50,7 +50,8 @@ export class Transport {
     const error = AttemptError.parse(await readBody(response), response.status);
     error.retryAfterMs = Math.max(0, Number(response.header("retry-after-ms")) || 0);
     // A browser silently repeats a request whose connection breaks, so this can be the response to a second attempt.
-    error.mayHaveEffect ||= !IS_NODE && error.isRetryable;
+    // The first one may have succeeded, unless the request itself is invalid.
+    error.mayHaveEffect ||= !IS_NODE && response.status !== 400 && response.status !== 422;
     throw error;
   }
 

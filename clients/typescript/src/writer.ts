@@ -67,10 +67,12 @@ export class Writer {
       return await this.append(records, conditions);
     } catch (error) {
       const isGone = error instanceof MillraceError && error.code === "stream_not_found";
-      if (!wasLocated || !isGone || error.outcome === "unknown") throw error;
+      if (!wasLocated || !isGone) throw error;
+      this.#streamId = undefined;
+      this.#changeId();
+      // The old stream may have stored these records, so only later ones go to the new stream.
+      if (error.outcome === "unknown") throw error;
     }
-    this.#streamId = undefined;
-    this.#changeId();
     return this.append(records, conditions);
   }
 

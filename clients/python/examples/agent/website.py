@@ -8,9 +8,10 @@ import time
 import jwt
 from aiohttp import web
 
+TOKEN_SECONDS = 300
+
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--port", type=int, default=8000)
-parser.add_argument("--token-secs", type=int, default=300, help="the lifetime of a token")
 arguments = parser.parse_args()
 private_key = pathlib.Path("website.key").read_text()
 routes = web.RouteTableDef()
@@ -28,7 +29,7 @@ async def token(request: web.Request) -> web.Response:
     stream = f"runs/{request.match_info['run']}"
     scope = {"basins": {"exact": "agent-demo"}, "streams": {"exact": stream}, "ops": ["read"]}
     now = int(time.time())
-    claims = {"iss": "website", "aud": "agent-demo", "sub": "visitor", "iat": now, "exp": now + arguments.token_secs}
+    claims = {"iss": "website", "aud": "agent-demo", "sub": "visitor", "iat": now, "exp": now + TOKEN_SECONDS}
     return web.Response(text=jwt.encode(claims | {"millrace_scope": scope}, private_key, algorithm="EdDSA"))
 
 
