@@ -34,7 +34,7 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def say(*words: object) -> None:
+def emit(*words: object) -> None:
     print(" ".join(map(str, words)), flush=True)
 
 
@@ -76,18 +76,18 @@ async def produce(streams: list[millrace.Stream]) -> None:
 
     sender = asyncio.create_task(send_lines())
     while item := await sent.get():
-        say("ack", *[await ticket for ticket in item[1]], item[0])
+        emit("ack", *[await ticket for ticket in item[1]], item[0])
     await sender
 
 
 async def append(stream: millrace.Stream) -> None:
     async for line in input_lines():
-        say("ack", (await stream.append(line)).start, line)
+        emit("ack", (await stream.append(line)).start, line)
 
 
 async def read(stream: millrace.Stream) -> None:
     async for record in stream.read(follow=True):
-        say("record", stream.name, record.seq_num, record.text)
+        emit("record", stream.name, record.seq_num, record.text)
 
 
 async def print_batch(batch: millrace.Batch) -> None:
@@ -95,12 +95,12 @@ async def print_batch(batch: millrace.Batch) -> None:
     if any(command and command[1] == "fail" and batch.attempt <= int(command[2]) for command in commands):
         raise RuntimeError("scripted failure")
     for record in batch.records:
-        say("record", batch.stream, record.seq_num, record.text)
+        emit("record", batch.stream, record.seq_num, record.text)
 
 
 async def subscribe(basin: millrace.Basin, key: str | None) -> None:
     async with basin.subscribe(encryption_key=key) as events:
-        say("ready")
+        emit("ready")
         async for event in events:
             if isinstance(event, millrace.StreamError):
                 raise event.error
@@ -126,14 +126,14 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
         for record in batch.records:
             place = (batch.stream, record.seq_num, batch.attempt)
             if command := COMMAND.fullmatch(record.text):
-                say("start", *place, int(time.time() * 1000), record.text)
+                emit("start", *place, int(time.time() * 1000), record.text)
             if arguments.record_ms:
                 await asyncio.sleep(arguments.record_ms / 1000)
             if command:
                 await obey(command[1], int(command[2]), int(command[3] or 0), batch.attempt)
-            say("record", *place, int(time.time() * 1000), record.text)
+            emit("record", *place, int(time.time() * 1000), record.text)
 
-    say("ready")
+    emit("ready")
     await consumer.run(
         handle if arguments.mode == "run" else print_batch,
         concurrency=arguments.concurrency,
@@ -170,5 +170,5 @@ if __name__ == "__main__":
     try:
         asyncio.run(main(parse_arguments()))
     except millrace.Error as error:
-        say("error", error.outcome, error.code, error.message)
+        emit("error", error.outcome, error.code, error.message)
         sys.exit(1)
