@@ -32,13 +32,6 @@ class Workload:
         self.reader = start("read", "--stream", "produce")
         self.consumer = start("subscribe", "--consumer", "all")
 
-    def wait_for_progress(self):
-        """Waits until records that are sent from now on are acknowledged and read."""
-        for mode, feeder in self.feeders.items():
-            count = feeder.count + 20
-            feeder.scenario.wait_for_lines(count)
-            self.wait_until_read(mode, count)
-
     def wait_until_read(self, name, count):
         last = ["record", name, str(count - 1), str(count - 1)]
         for client in [self.consumer, *([self.reader] if name == "produce" else [])]:
@@ -60,6 +53,14 @@ class Workload:
         assert self.reader.finish() == 0 and self.consumer.finish() == 0
 
 
+def wait_for_progress(running):
+    """Waits until records that are sent from now on are acknowledged and read."""
+    goals = [(each, mode, feeder.count + 20) for each in running for mode, feeder in each.feeders.items()]
+    for workload, mode, count in goals:
+        workload.feeders[mode].scenario.wait_for_lines(count)
+        workload.wait_until_read(mode, count)
+
+
 @contextlib.contextmanager
 def workloads(programs, endpoint, target_of, *flags):
     """Runs a workload for each language. Yields a function that waits for progress, and verifies them at the end."""
@@ -68,14 +69,9 @@ def workloads(programs, endpoint, target_of, *flags):
             Workload(stack, program, endpoint, RetryingBasin.create(target_of()), *flags)
             for program in programs.values()
         ]
-
-        def wait_for_progress():
-            for workload in running:
-                workload.wait_for_progress()
-
-        wait_for_progress()
-        yield wait_for_progress
-        wait_for_progress()
+        wait_for_progress(running)
+        yield lambda: wait_for_progress(running)
+        wait_for_progress(running)
         for workload in running:
             workload.verify(target_of())
 

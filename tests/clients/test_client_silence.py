@@ -12,7 +12,7 @@ import time
 import pytest
 
 from client_proxies import Relay, refusal, scripted_proxy
-from client_workload import Workload, stored_bodies
+from client_workload import Workload, stored_bodies, wait_for_progress
 from fake_s3 import Bucket
 from markers import grpc_clients
 from millrace_cluster import RetryingBasin
@@ -128,10 +128,12 @@ def check_failover(cluster, programs, fault, reason):
                 nodes = [leader] if language in GRPC_LANGUAGES else cluster.nodes
                 basin = RetryingBasin.create(other.target)
                 workloads[language] = Workload(stack, programs[language], endpoints(nodes), basin)
-            for phase in (contextlib.nullcontext(), fault(), contextlib.nullcontext()):
-                with phase:
-                    for workload in workloads.values():
-                        workload.wait_for_progress()
+            wait_for_progress(workloads.values())
+            with fault():
+                wait_for_progress(workloads.values())
+            # The node may now execute the attempts that the clients have abandoned.
+            cluster.wait()
+            wait_for_progress(workloads.values())
             for workload in workloads.values():
                 workload.verify(other.target)
         return [language for language in languages if not has_logged(workloads[language].reader, language, reason)]
