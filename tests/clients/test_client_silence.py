@@ -152,6 +152,28 @@ def test_clients_leave_a_frozen_leader(programs, cluster):
 
 
 @pytest.mark.rule("Partitions")
+def test_idle_readers_leave_a_node_that_has_lost_its_peers(stack, programs, tmp_path, driver):
+    cluster = one_group_cluster(tmp_path, driver)
+    partition = cluster.fault(cluster.nodes[0], "peers:cut")
+    stack.enter_context(cluster)
+    stream = RetryingBasin.create(cluster.nodes[1].target).create_stream()
+    stream.append("first")
+    readers = {
+        name: start(stack, each, "read", cluster.nodes, stream, "--no-routing") for name, each in programs.items()
+    }
+    for reader in readers.values():
+        wait_for_body(reader, "first")
+    partition.touch()
+    stream.append("second")
+    for language, reader in readers.items():
+        wait_for_body(reader, "second")
+        assert reader.finish() == 0
+        # A stall of the machine can make the node silent first.
+        assert has_logged(reader, language, CUT_OFF) or has_logged(reader, language, SILENT), language
+
+
+@pytest.mark.full
+@pytest.mark.rule("Partitions")
 def test_clients_leave_a_leader_that_has_lost_its_peers(programs, tmp_path, driver):
     cluster = one_group_cluster(tmp_path, driver)
     partition = cluster.fault(cluster.nodes[0], "peers:cut")
