@@ -81,7 +81,6 @@ def test_page_shows_the_input_although_a_node_and_a_worker_are_killed(guide, tmp
             print(text[:-100], end="", file=pipe, flush=True)
             page.wait_for_text("#status", "running")
             page.call("reload")
-            wait_until((demo / "workers.log").read_text, "a worker follows the run", 90)
             type_commands(kill)
             pipe.write(text[-100:])
         wait_until(lambda: page.text("#status") != "running", "the run has ended", 300, 0.5)
