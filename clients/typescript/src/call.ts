@@ -4,7 +4,7 @@
 // the next endpoint while its first attempt stays open, and the first success wins.
 
 import { AttemptError, decoding } from "./errors.js";
-import { readBody, type Request } from "./http.js";
+import { readBody, type Request, type Response } from "./http.js";
 import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
 import { deferred, Scope, throwIfAborted, within } from "./waiting.js";
@@ -24,31 +24,35 @@ export class Pace {
   }
 }
 
-export interface CallPlan<Body, Result> extends Request {
-  /** Converts the JSON of a successful response. */
-  decode: (body: Body) => Result;
+export interface RequestPlan extends Request {
   signal?: AbortSignal;
   pace?: Pace;
-  retryTimeMs?: number;
   /** If true, the call does not wait for the client's other requests. */
   isUrgent?: boolean;
+  /** The number of attempts that can be open at the same time. The default is 2. */
+  openMax?: 1 | 2;
 }
 
-interface Attempt {
+export interface CallPlan<Body, Result> extends RequestPlan {
+  /** Converts the JSON of a successful response. */
+  decode: (body: Body) => Result;
+  retryTimeMs?: number;
+}
+
+export interface Attempt {
   route: Route;
   scope: Scope;
   startedAt: number;
 }
 
-/** One request and its attempts. */
-export class Call<Body, Result> {
+/** One request and its attempts. `receive` converts a successful response. Only the winning attempt stays open. */
+export class HedgedRequest<Result> {
   /** True if an attempt has ended without a response, or with an error that leaves its outcome unknown. */
   mayHaveEffect = false;
   /** True if an attempt was abandoned while it was still open. */
   hasUnansweredAttempt = false;
   /** A success ends this scope, and thereby every wait and attempt. */
   readonly #scope: Scope;
-  readonly #retrier: Retrier;
   readonly #requestBytes: number;
   /** At most two, oldest first. */
   readonly #open = new Map<Attempt, Promise<unknown>>();
@@ -60,10 +64,11 @@ export class Call<Body, Result> {
 
   constructor(
     private readonly transport: Transport,
-    private readonly plan: CallPlan<Body, Result>,
+    private readonly plan: RequestPlan,
+    protected readonly retrier: Retrier,
+    private readonly receive: (response: Response, attempt: Attempt) => Promise<Result>,
   ) {
     this.#scope = new Scope(transport.closed, plan.signal);
-    this.#retrier = new Retrier(transport, plan.retryTimeMs);
     this.#requestBytes = plan.body?.length ?? 0;
     const expectedMs = plan.pace?.expectedMs(this.#requestBytes) ?? 0;
     this.#patienceMs = Math.max(transport.settings.silenceTimeMs, Math.min(2 * expectedMs, TIMEOUT_MS_MAX));
@@ -75,7 +80,6 @@ export class Call<Body, Result> {
     for (const attempt of this.#open.keys()) this.#abandon(attempt);
     this.#scope.end();
     if (!this.#success) throw error;
-    this.#retrier.recordProgress();
     return this.#success.result;
   }
 
@@ -89,11 +93,11 @@ export class Call<Body, Result> {
     do {
       error = this.#rejection ?? (await this.#tryOnce().catch(AttemptError.from));
       throwIfAborted(signal);
-    } while (await this.#retrier.retry(error, signal));
+    } while (await this.retrier.retry(error, signal));
     const [oldest] = this.#open.keys();
     if (oldest) {
       // After a rejection, the wait is short. After the retry time, a slow upload may still finish.
-      const limitMs = Math.max(this.#retrier.retryTimeMs, ATTEMPT_MS_MIN) + this.#uploadMsMax;
+      const limitMs = Math.max(this.retrier.retryTimeMs, ATTEMPT_MS_MIN) + this.#uploadMsMax;
       const waitMs = error.isRetryable ? oldest.startedAt + limitMs - performance.now() : this.#patienceMs;
       await within(Promise.all(this.#open.values()), Math.max(0, waitMs), signal);
     }
@@ -104,7 +108,8 @@ export class Call<Body, Result> {
   async #tryOnce(): Promise<AttemptError> {
     const { signal } = this.#scope;
     const [oldest, second] = this.#open.keys();
-    if (second) this.#abandon(second);
+    const replaced = this.plan.openMax === 1 ? oldest : second;
+    if (replaced) this.#abandon(replaced);
     const failure = deferred<AttemptError>();
     this.#onRejection = failure.resolve;
     // A repeat needs no slot, because the attempts at a frozen node could hold all of them.
@@ -124,10 +129,11 @@ export class Call<Body, Result> {
   }
 
   async #send(attempt: Attempt): Promise<void> {
-    const { method, path, headers, body, decode, pace } = this.plan;
+    const { method, path, headers, body, pace } = this.plan;
     const response = await this.transport.send(attempt.route, { method, path, headers, body }, attempt.scope.signal);
-    const text = await readBody(response);
-    this.#success ??= { result: decoding(() => decode(JSON.parse(text))) };
+    const result = await this.receive(response, attempt);
+    if (this.#success || !this.#open.has(attempt)) return;
+    this.#success = { result };
     if (pace) {
       pace.latencyMs = performance.now() - attempt.startedAt;
       pace.requestBytes = this.#requestBytes;
@@ -164,6 +170,22 @@ export class Call<Body, Result> {
     attempt.scope.end();
     this.mayHaveEffect = true;
     this.hasUnansweredAttempt = true;
+  }
+}
+
+/** A request with one response. */
+export class Call<Body, Result> extends HedgedRequest<Result> {
+  constructor(transport: Transport, plan: CallPlan<Body, Result>) {
+    super(transport, plan, new Retrier(transport, plan.retryTimeMs), async (response) => {
+      const text = await readBody(response);
+      return decoding(() => plan.decode(JSON.parse(text)));
+    });
+  }
+
+  override async run(): Promise<Result> {
+    const result = await super.run();
+    this.retrier.recordProgress();
+    return result;
   }
 }
 

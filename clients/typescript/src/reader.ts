@@ -103,6 +103,7 @@ export class Reader {
     // The tail moves, so a later session must not count from it again.
     if (name === "ping" && this.#start.seq_num === undefined) this.#start = { seq_num: data.tail.seq_num };
     const records = name === "batch" ? data.records.map((record) => new StoredRecord(streamId, record)) : [];
+    if (records[0] && records[0].seqNum < (this.#start.seq_num ?? 0)) throw new Error("a record is out of order");
     const last = records.at(-1);
     if (last) this.#start = { seq_num: last.seqNum + 1 };
     return records;

@@ -3,7 +3,7 @@
 import { fromBase64, toBase64, toBytes, toText } from "./bytes.js";
 import { check, checkInteger, MillraceError } from "./errors.js";
 import type { ServerEvent } from "./session.js";
-import type { SubscriptionEvents, WireRecord } from "./wire.js";
+import type { Position, SubscriptionEvents, WireRecord } from "./wire.js";
 
 export const BATCH_RECORDS_MAX = 1000;
 export const BATCH_BYTES_MAX = 1 << 20;
@@ -34,7 +34,7 @@ export class StoredRecord {
   /** @internal */
   constructor(streamId: string, { seq_num, timestamp, body = "", headers = [] }: WireRecord) {
     this.streamId = streamId;
-    this.seqNum = seq_num;
+    this.seqNum = seqNumOf({ seq_num });
     this.timestamp = timestamp;
     this.body = fromBase64(body);
     this.headers = headers.map(([name, value]) => [fromBase64(name), fromBase64(value)]);
@@ -110,6 +110,12 @@ export function encodeRecord(record: NewRecord): { json: string; meteredBytes: n
   const encodedHeaders = pairs.length > 0 ? pairs.map((pair) => pair.map(encode)) : undefined;
   const json = JSON.stringify({ body: encode(body), headers: encodedHeaders, timestamp });
   return { json, meteredBytes };
+}
+
+/** Throws if a response lacks the number. Nothing else checks its declared type. */
+export function seqNumOf({ seq_num }: Pick<Position, "seq_num">): number {
+  if (!Number.isSafeInteger(seq_num)) throw new Error("a sequence number is missing or too large");
+  return seq_num;
 }
 
 /** Returns `undefined` if the event has nothing for the application. */

@@ -1,11 +1,12 @@
 // Sessions of server-sent events, which end with an error when their node is silent.
 
 import { createParser, type EventSourceMessage } from "eventsource-parser";
+import { type Attempt, HedgedRequest, type RequestPlan } from "./call.js";
 import { AttemptError, decoding } from "./errors.js";
 import type { Headers, Response } from "./http.js";
 import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
-import { Scope, throwIfAborted, within } from "./waiting.js";
+import { onAbort, throwIfAborted, within } from "./waiting.js";
 
 const KEEPALIVE_MS_MAX = 60_000;
 /** Far more than the JSON of the largest batch. */
@@ -46,10 +47,10 @@ export class Sessions<Types> {
 
   /** Yields the events of a new session until the server completes it. Throws `AttemptError` otherwise. */
   async *events(query: Query, signal: AbortSignal): AsyncGenerator<ServerEvent<Types>, void> {
-    const route = await this.transport.route(signal);
-    const scope = new Scope(signal);
+    const { route, scope, response } = await this.#open(query, signal);
+    this.streamId = response.header("millrace-stream-id");
+    const unlink = onAbort(signal, () => scope.end());
     try {
-      const response = await this.#watch(route, this.#open(route, query, scope.signal), signal);
       for await (const { event, data } of this.#parse(route, response, signal)) {
         throwIfAborted(signal);
         if (data === "[DONE]") return;
@@ -65,23 +66,28 @@ export class Sessions<Types> {
       this.transport.report(route, AttemptError.from(caught));
       throw caught;
     } finally {
+      unlink();
       scope.end();
     }
   }
 
-  async #open(route: Route, query: Query, signal: AbortSignal): Promise<Response> {
+  /** The server sends nothing until its first read has finished, which can take seconds for records in the tier. */
+  #open(query: Query, signal: AbortSignal): Promise<Attempt & { response: Response }> {
     const keepaliveMs = Math.min(Math.floor(this.#idleTimeoutMsMin / 2), KEEPALIVE_MS_MAX);
     let path = `${this.plan.path}?keepalive_ms=${keepaliveMs}`;
     for (const [name, value] of Object.entries(query)) {
       if (value !== undefined) path += `&${name}=${encodeURIComponent(value)}`;
     }
     const headers = { ...this.plan.headers, accept: "text/event-stream" };
-    const response = await this.transport.send(route, { method: "GET", path, headers }, signal);
-    if (!response.header("content-type")?.startsWith("text/event-stream")) {
-      throw new AttemptError("invalid_response", `${route.endpoint.url} is not a Millrace server; check the endpoint`);
-    }
-    this.streamId = response.header("millrace-stream-id");
-    return response;
+    // A second attempt of a member would replace the session of the first, or join as another member.
+    const openMax = query.consumer ? 1 : 2;
+    const plan: RequestPlan = { method: "GET", path, headers, signal, isUrgent: true, openMax };
+    const opening = new HedgedRequest(this.transport, plan, this.retrier, async (response, attempt) => {
+      if (response.header("content-type")?.startsWith("text/event-stream")) return { ...attempt, response };
+      const { url } = attempt.route.endpoint;
+      throw new AttemptError("invalid_response", `${url} is not a Millrace server; check the endpoint`);
+    });
+    return opening.run();
   }
 
   async *#parse(route: Route, response: Response, signal: AbortSignal): AsyncGenerator<EventSourceMessage, void> {
@@ -94,7 +100,7 @@ export class Sessions<Types> {
       },
     });
     for (;;) {
-      const { done, value = "" } = await this.#watch(route, response.read(), signal, this.#idleTimeoutMsMin);
+      const { done, value = "" } = await this.#watch(route, response.read(), signal);
       if (done) return;
       decoding(() => parser.feed(value));
       yield* messages.splice(0);
@@ -102,8 +108,8 @@ export class Sessions<Types> {
   }
 
   /** The timeout runs only while the caller waits, and any byte restarts it. */
-  async #watch<T extends object>(route: Route, input: Promise<T>, signal: AbortSignal, timeoutMsMin = 0): Promise<T> {
-    const timeoutMs = Math.max(this.#timeoutMs, timeoutMsMin);
+  async #watch<T extends object>(route: Route, input: Promise<T>, signal: AbortSignal): Promise<T> {
+    const timeoutMs = Math.max(this.#timeoutMs, this.#idleTimeoutMsMin);
     const result = await within(input, timeoutMs, signal);
     if (result) return result;
     this.#timeoutMs = doubled(timeoutMs);

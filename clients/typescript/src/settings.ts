@@ -53,6 +53,8 @@ export interface Settings extends ClientOptions {
 }
 
 export function parseOptions(options: ClientOptions): Settings {
+  const isObject = typeof options === "object" && !Array.isArray(options) && !(options instanceof URL);
+  check(isObject, 'Client takes options, such as { endpoints: "http://127.0.0.1:8080" }');
   const { tls, retryTimeMs = 30_000, silenceTimeMs = 1000, logger = { warn: log, info: log } } = options;
   const environment = globalThis.process?.env ?? {};
   const listed = options.endpoints ?? (environment.S2_ACCOUNT_ENDPOINT || "http://127.0.0.1:8080");

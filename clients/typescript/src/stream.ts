@@ -11,6 +11,7 @@ import {
   BATCH_RECORDS_MAX,
   encodeRecord,
   type NewRecord,
+  seqNumOf,
   type StoredRecord,
 } from "./records.js";
 import type { CallOptions } from "./settings.js";
@@ -50,7 +51,7 @@ export class Stream {
   /** Returns the sequence number that the next record will get. */
   tail({ signal }: CallOptions = {}): Promise<number> {
     const path = `${this.#path}/records/tail`;
-    const decode = (body: { tail: Position }) => body.tail.seq_num;
+    const decode = (body: { tail: Position }) => seqNumOf(body.tail);
     return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode });
   }
 
@@ -65,6 +66,8 @@ export class Stream {
    * @throws {MillraceError} Nothing was stored.
    */
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
+    const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
+    check(!isRecord, "the second argument of append has its options; put several records into an array");
     const { signal, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
     const batch = encodeBatch([records].flat());

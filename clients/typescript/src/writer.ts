@@ -3,7 +3,7 @@
 import { Call, Pace, query } from "./call.js";
 import { AttemptError, MillraceError } from "./errors.js";
 import type { Headers } from "./http.js";
-import type { Ack } from "./records.js";
+import { type Ack, seqNumOf } from "./records.js";
 import { Retrier } from "./retry.js";
 import type { Transport } from "./transport.js";
 import type { Position } from "./wire.js";
@@ -93,7 +93,10 @@ export class Writer {
       headers: this.headers,
       // A later locate would erase what the appends have shown about the storage class.
       pace: this.#streamId ? undefined : this.#pace,
-      decode: (body: { stream_id: string; tail: Position }) => ({ streamId: body.stream_id, tail: body.tail.seq_num }),
+      decode: (body: { stream_id: string; tail: Position }) => ({
+        streamId: body.stream_id,
+        tail: seqNumOf(body.tail),
+      }),
     });
     this.#streamId ??= streamId;
     if (this.#streamId !== streamId) {
@@ -115,7 +118,7 @@ export class Writer {
       headers: this.headers,
       body: `{"records":[${records.join(",")}],${fields.slice(1)}`,
       pace: this.#pace,
-      decode: ({ start, end, tail }: AckBody) => ({ start: start.seq_num, end: end.seq_num, tail: tail.seq_num }),
+      decode: ({ start, end, tail }: AckBody) => ({ start: seqNumOf(start), end: seqNumOf(end), tail: seqNumOf(tail) }),
     });
   }
 }

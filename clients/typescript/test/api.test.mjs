@@ -72,6 +72,14 @@ test("records keep their bytes, headers and timestamps", async () => {
   assert.deepEqual(await texts(stream, { timestamp: 6 }), ["\ufeff😀", ""]);
 });
 
+test("arguments in the style of the Python client are refused, not ignored", async () => {
+  for (const endpoints of [target, [target]]) assert.throws(() => new Client(endpoints), { code: "invalid" });
+  const stream = (await newBasin()).stream("s");
+  for (const second of ["b", new Uint8Array(1), { body: "b" }]) {
+    await assert.rejects(stream.append("a", second), { code: "invalid" });
+  }
+});
+
 test("a read ends at the tail, and fails beyond it", async () => {
   const stream = (await newBasin()).stream("s");
   await assert.rejects(texts(stream), { code: "stream_not_found" });
