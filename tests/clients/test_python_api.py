@@ -186,7 +186,7 @@ async def test_client_stays_with_a_slow_endpoint_whose_attempt_has_won(stream):
         await other.wait_for_appends(1)
         one.release.set()
         await appending
-        assert handle._transports.current().choose().endpoint == one.target
+        assert handle._transports.current()._preferred == one.target
 
 
 async def test_expired_token_is_renewed_even_after_the_retry_time(stream):
@@ -195,6 +195,53 @@ async def test_expired_token_is_renewed_even_after_the_retry_time(stream):
         async with connect(stream, proxy.target, token=tokens.__next__, retry_time=0) as handle:
             await handle.append("record")
     assert [call.metadata["authorization"] for call in proxy.calls] == ["Bearer 0", "Bearer 0", "Bearer 1"]
+
+
+async def test_hung_token_source_has_no_effect_and_is_called_again(stream, monkeypatch):
+    end = threading.Event()
+    results = iter([end.wait, lambda: "second"])
+    with ScriptedHttpProxy(stream.target) as proxy, contextlib.ExitStack() as stack:
+        stack.callback(end.set)
+        endpoints = [proxy.target, f"http://127.0.0.1:{free_port()}"]
+        async with connect(stream, endpoints, token=lambda: next(results)(), silence_time=0.2, retry_time=0) as handle:
+            with monkeypatch.context() as patch, pytest.raises(millrace.Error) as raised:
+                patch.setattr("millrace._tokens._SOURCE_TIMEOUT", 0.6)
+                await handle.ensure()
+            assert (raised.value.code, raised.value.outcome, proxy.calls) == ("token_source", "no_effect", [])
+            # On a busy machine, the response can be too late.
+            with contextlib.suppress(millrace.OutcomeUnknown):
+                await handle.ensure()
+    assert [call.metadata["authorization"] for call in proxy.calls] == ["Bearer second"]
+
+
+async def test_async_token_source_runs_in_the_callers_loop_even_for_a_member(basin):
+    loops = []
+
+    async def source():
+        loops.append(asyncio.get_running_loop())
+        return "async"
+
+    with ScriptedHttpProxy(basin.target) as proxy:
+        async with millrace.Client(proxy.target, token=source, silence_time=NEVER) as client:
+            await client.basin(basin.name).ensure()
+            with pytest.raises(millrace.Error, match="consumer_not_found"):
+                await client.basin(basin.name).consumer("missing").run(print)
+    assert loops == [asyncio.get_running_loop()] * 2
+    assert {call.metadata["authorization"] for call in proxy.calls} == {"Bearer async"}
+
+
+async def test_closing_the_client_ends_the_wait_for_a_token(stream):
+    is_called = asyncio.Event()
+
+    async def source():
+        is_called.set()
+        await asyncio.sleep(NEVER)
+
+    async with connect(stream, token=source) as handle:
+        append = asyncio.create_task(handle.append("record"))
+        await is_called.wait()
+    with pytest.raises(millrace.Error, match="closed"):
+        await append
 
 
 async def test_producer_stores_nothing_after_its_first_error(stream):
@@ -381,8 +428,8 @@ async def test_handler_that_blocks_the_event_loop_does_not_stop_the_heartbeats(a
         with pytest.MonkeyPatch.context() as patch:
             send = millrace._committer.Committer._send
 
-            async def send_and_count(self, body):
-                await send(self, body)
+            async def send_and_count(*arguments):
+                await send(*arguments)
                 commits.release()
 
             patch.setattr(millrace._committer.Committer, "_send", send_and_count)

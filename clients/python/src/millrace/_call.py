@@ -4,6 +4,7 @@ A frozen node closes no connection, and looks like a slow one. A request without
 next endpoint while its first attempt stays open, and the first success wins.
 """
 
+import abc
 import asyncio
 import dataclasses
 import json
@@ -11,8 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from ._retry import TIMEOUT_MAX, Retrier, silence_error, wait_for_any
-from ._transport import Pool, Request, Transport, read_body
+from ._retry import TIMEOUT_MAX, Retrier, doubled, silence_error, wait_for_any
+from ._transport import Request, Route, Transport, read_body
 from .errors import AttemptError, decoding
 
 T = TypeVar("T")
@@ -25,7 +26,7 @@ _ATTEMPT_TIME_MIN = 3.0
 
 @dataclasses.dataclass(slots=True)
 class Pace:
-    """The last success of a writer. It keeps a slow cluster, link or storage class from causing repeats."""
+    """The last success of a series of calls. It keeps a slow cluster, link or storage class from causing repeats."""
 
     latency: float = 0.0
     request_bytes: int = 0
@@ -34,10 +35,10 @@ class Pace:
         return self.latency * max(1, request_bytes / max(self.request_bytes, _ONE_ROUND_TRIP_BYTES))
 
 
-class Call(Generic[T]):
-    """One request and its attempts. `decode` converts the JSON of a successful response."""
+class HedgedRequest(abc.ABC, Generic[T]):
+    """One request and its attempts, of which `open_max` can be open. An urgent one does not wait for other requests."""
 
-    def __init__(self, transport: Transport, request: Request, decode: Callable[[Any], T]) -> None:
+    def __init__(self, transport: Transport, request: Request, *, is_urgent: bool, open_max: int = 2) -> None:
         self.may_have_effect = False
         """True if an attempt has ended without a response, or with an error that leaves its outcome unknown."""
         self.has_unanswered_attempt = False
@@ -45,17 +46,16 @@ class Call(Generic[T]):
         self._transport = transport
         self._request = request
         self._request_bytes = len(request.body or b"")
-        self._decode = decode
+        self._is_urgent = is_urgent
+        self._open_max = open_max
         self._result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        # At most two, oldest first.
+        # Oldest first.
         self._open: list[asyncio.Task[AttemptError | None]] = []
 
-    async def run(self, *, pace: Pace | None = None, retry_time: float | None = None) -> T:
+    async def first_success(self, retrier: Retrier, pace: Pace) -> T:
         """Returns the result of the first attempt that succeeds, or raises the last `AttemptError`."""
-        retry_time = self._transport.settings.retry_time if retry_time is None else retry_time
-        retrier = Retrier(self._transport, retry_time)
         try:
-            error = await self._try_repeatedly(retrier, pace or Pace(), retry_time)
+            error = await self._try_repeatedly(retrier, pace)
             if error is not None:
                 await self._wait_for_open_attempts(error)
         finally:
@@ -64,29 +64,41 @@ class Call(Generic[T]):
                     self._record_unanswered_attempt()
         if error is not None and not self._result.done():
             raise error
-        retrier.record_progress()
         return self._result.result()
 
-    async def _try_repeatedly(self, retrier: Retrier, pace: Pace, retry_time: float) -> AttemptError | None:
+    @abc.abstractmethod
+    async def _exchange(self, route: Route) -> T:
+        """Sends the request once."""
+
+    async def _try_repeatedly(self, retrier: Retrier, pace: Pace) -> AttemptError | None:
         """Returns None after a success, or the error after which no attempt may start."""
         silence_time = self._transport.settings.silence_time
         patience = max(silence_time, min(2 * pace.expected_latency(self._request_bytes), TIMEOUT_MAX))
         upload_time_max = self._request_bytes / _LINK_BYTES_PER_SECOND_MIN
-        time_limit = max(retry_time, patience, _ATTEMPT_TIME_MIN) + upload_time_max
+        time_limit = max(retrier.retry_time, patience, _ATTEMPT_TIME_MIN) + upload_time_max
         while not self._result.done():
-            attempt, pool = await self._start_attempt(pace, time_limit)
-            await wait_for_any([self._result, attempt], patience)
-            if self._result.done():
+            error = await self._try_once(pace, patience, time_limit)
+            if error is None or self._result.done():
                 break
-            error = attempt.result() if attempt.done() else None
-            if error is None:
-                error = silence_error(pool.endpoint, patience)
-                patience = max(patience, min(2 * patience, TIMEOUT_MAX))
-            self._transport.report(pool, error)
+            if error.code == "timeout":
+                patience = doubled(patience)
             if (delay := retrier.next_delay(error)) is None:
                 return error
             await asyncio.wait([self._result], timeout=delay)
         return None
+
+    async def _try_once(self, pace: Pace, patience: float, time_limit: float) -> AttemptError | None:
+        """Starts an attempt, and waits until it ends or is overdue. The waits for a slot and a token do not count."""
+        try:
+            attempt, route = await self._start_attempt(pace, time_limit)
+        except AttemptError as unsent:
+            return unsent
+        await wait_for_any([self._result, attempt], patience)
+        if self._result.done():
+            return None
+        error = (attempt.done() and attempt.result()) or silence_error(route.pool.endpoint, patience)
+        self._transport.report(route.pool, error)
+        return error
 
     async def _wait_for_open_attempts(self, error: AttemptError) -> None:
         """After a rejection, the wait is short. After the retry time, a slow attempt may run up to its own limit."""
@@ -95,37 +107,35 @@ class Call(Generic[T]):
             either: list[asyncio.Future[Any]] = [self._result, attempt]
             await asyncio.wait(either, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
 
-    async def _start_attempt(self, pace: Pace, time_limit: float) -> tuple[asyncio.Task[AttemptError | None], Pool]:
+    async def _start_attempt(self, pace: Pace, time_limit: float) -> tuple[asyncio.Task[AttemptError | None], Route]:
         self._open = [attempt for attempt in self._open if not attempt.done()]
-        if len(self._open) == 2:
+        if len(self._open) == self._open_max:
             self._open.pop().cancel()
             self._record_unanswered_attempt()
         # A repeat needs no slot, because the attempts at a frozen node could hold all of them.
-        slots = None if self._open else self._transport.request_slots
+        slots = None if self._open or self._is_urgent else self._transport.request_slots
         if slots:
             await slots.acquire()
         try:
-            pool = self._transport.choose()
-        except AttemptError:
+            route = await self._transport.route(self._result)
+        except BaseException:
             if slots:
                 slots.release()
             raise
-        attempt = asyncio.create_task(self._attempt(pool, pace, time_limit))
+        attempt = asyncio.create_task(self._attempt(route, pace, time_limit))
         if slots:
             attempt.add_done_callback(lambda _: slots.release())
         self._open.append(attempt)
-        return attempt, pool
+        return attempt, route
 
-    async def _attempt(self, pool: Pool, pace: Pace, time_limit: float) -> AttemptError | None:
+    async def _attempt(self, route: Route, pace: Pace, time_limit: float) -> AttemptError | None:
         started_at = time.monotonic()
         try:
-            async with asyncio.timeout(time_limit), self._transport.send(pool, self._request) as response:
-                body = await read_body(response)
-            with decoding():
-                result = self._decode(json.loads(body))
+            async with asyncio.timeout(time_limit):
+                result = await self._exchange(route)
         except TimeoutError:
             self._record_unanswered_attempt()
-            return silence_error(pool.endpoint, time_limit)
+            return silence_error(route.pool.endpoint, time_limit)
         except AttemptError as error:
             self.may_have_effect |= error.may_have_effect
             return error
@@ -135,12 +145,34 @@ class Call(Generic[T]):
             self._result.set_result(result)
             if len(self._open) > 1:
                 # This node may have been slow only because the next one was its leader, and has frozen.
-                self._transport.prefer(pool)
+                self._transport.prefer(route.pool)
         return None
 
     def _record_unanswered_attempt(self) -> None:
         self.may_have_effect = True
         self.has_unanswered_attempt = True
+
+
+class Call(HedgedRequest[T]):
+    """A request with one response. `decode` converts the JSON of a successful one."""
+
+    def __init__(
+        self, transport: Transport, request: Request, decode: Callable[[Any], T], *, is_urgent: bool = False
+    ) -> None:
+        super().__init__(transport, request, is_urgent=is_urgent)
+        self._decode = decode
+
+    async def run(self, *, pace: Pace | None = None, retry_time: float | None = None) -> T:
+        retrier = Retrier(self._transport, self._transport.settings.retry_time if retry_time is None else retry_time)
+        result = await self.first_success(retrier, pace or Pace())
+        retrier.record_progress()
+        return result
+
+    async def _exchange(self, route: Route) -> T:
+        async with self._transport.send(route, self._request) as response:
+            body = await read_body(response)
+        with decoding():
+            return self._decode(json.loads(body))
 
 
 async def query(transport: Transport, request: Request, decode: Callable[[Any], T], pace: Pace | None = None) -> T:

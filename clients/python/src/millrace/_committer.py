@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ._call import Call
+from ._call import Call, Pace
 from ._member import Member
 from ._outcomes import EventOutcome
-from ._retry import Retrier, logger
+from ._retry import Retrier, doubled, logger
 from ._transport import Request, Transport
 from .errors import AttemptError
 
@@ -37,6 +37,10 @@ class Committer:
         self._end_session = end_session
         self._commit_due = asyncio.Event()
         self._report_due = asyncio.Event()
+        self._commit_pace = Pace()
+        self._report_pace = Pace()
+        # It doubles with each timeout, so that a slow cluster can respond.
+        self._commit_retry_time = _RETRY_TIME
 
     def wake(self) -> None:
         """Must follow each change of the member."""
@@ -62,7 +66,7 @@ class Committer:
             if self._member.id:
                 # The next report replaces a lost one.
                 with contextlib.suppress(AttemptError):
-                    await self._send(self._member.start_report(time.monotonic()))
+                    await self._send(self._member.start_report(time.monotonic()), self._report_pace)
 
     async def commit(self) -> None:
         """Sends all pending outcomes, including those that follow a request for an unavailable group."""
@@ -82,42 +86,46 @@ class Committer:
         if unavailable:
             raise unavailable
 
-    async def leave(self) -> None:
-        """Commits, reports that the member stops on purpose, and then ends its session."""
+    async def leave(self) -> AttemptError | None:
+        """Commits, reports that the member stops on purpose, and ends its session. Returns any error of the commit."""
         self._member.end_session()
+        commit_error = await self._commit_with_retries()
         try:
-            await self._commit_with_retries()
             if self._member.id:
-                await self._send(self._member.start_report(time.monotonic()) | {"leave": True})
+                await self._send(self._member.start_report(time.monotonic()) | {"leave": True}, self._report_pace)
         except AttemptError as error:
-            logger.warning("member could not leave, so its uncommitted records will be handled again: %s", error)
+            logger.warning("member could not leave; its unfinished events count as failed: %s", error)
         self._member.id = None
         self._end_session()
+        return commit_error
 
-    async def _commit_with_retries(self) -> None:
+    async def _commit_with_retries(self) -> AttemptError | None:
         retrier = Retrier(self._transport, self._transport.settings.retry_time)
         while True:
             try:
-                return await self.commit()
+                await self.commit()
+                return None
             except AttemptError as error:
                 if not error.is_retryable or (delay := retrier.back_off(error)) is None:
-                    raise
+                    return error
             await asyncio.sleep(delay)
 
     async def _commit(self, outcomes: list[EventOutcome]) -> None:
         body = self._member.commit_body(outcomes, time.monotonic())
         try:
-            await self._send(body)
+            await self._send(body, self._commit_pace, self._commit_retry_time)
+            self._commit_retry_time = _RETRY_TIME
         except AttemptError as error:
+            self._commit_retry_time = doubled(self._commit_retry_time) if error.code == "timeout" else _RETRY_TIME
             if error.code != "member_not_found" or "member_id" not in body:
                 raise
             # The cursors are valid without the ID, which `_send` has forgotten.
             await self._commit(outcomes)
 
-    async def _send(self, body: Mapping[str, Any]) -> None:
+    async def _send(self, body: Mapping[str, Any], pace: Pace, retry_time: float = _RETRY_TIME) -> None:
         request = Request("POST", self._path, self._headers, json.dumps(body).encode())
         try:
-            await Call(self._transport, request, lambda _: None).run(retry_time=_RETRY_TIME)
+            await Call(self._transport, request, lambda _: None, is_urgent=True).run(pace=pace, retry_time=retry_time)
         except AttemptError as error:
             member = self._member
             is_current = member.id is not None and member.id == body.get("member_id")

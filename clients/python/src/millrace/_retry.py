@@ -30,7 +30,7 @@ class Retrier:
 
     def __init__(self, transport: Transport, retry_time: float) -> None:
         self._transport = transport
-        self._retry_time = retry_time
+        self.retry_time = retry_time
         self._delay = 0.0
         self._failed_at = -math.inf
         self._failing_since: float | None = None
@@ -65,13 +65,13 @@ class Retrier:
                 self._delay = 0
         self._failed_at = now
         failing_for = now - self._failing_since
-        if failing_for >= self._retry_time:
+        if failing_for >= self.retry_time:
             return None
         delay_max = _ELECTION_DELAY_MAX if failing_for < _ELECTION_TIME else _DELAY_MAX
         self._delay = min(max(2 * self._delay, _DELAY_MIN), delay_max)
         self._log(error, now, failing_for)
         delay = error.retry_after or random.uniform(self._delay / 2, self._delay)
-        return min(delay, self._retry_time - failing_for)
+        return min(delay, self.retry_time - failing_for)
 
     def _log(self, error: AttemptError, now: float, failing_for: float) -> None:
         """Warns of a failure that outlasts an election, because the application would otherwise seem to hang."""
@@ -90,6 +90,10 @@ async def wait_for_any(futures: Collection[asyncio.Future[Any]], timeout: float)
         done, _ = await asyncio.wait(futures, timeout=share * timeout, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
+
+
+def doubled(timeout: float) -> float:
+    return max(timeout, min(2 * timeout, TIMEOUT_MAX))
 
 
 def silence_error(endpoint: str, seconds: float) -> AttemptError:

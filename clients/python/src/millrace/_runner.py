@@ -46,13 +46,14 @@ class MemberThread:
         """Once it is set, the member lets its handlers finish, commits, and leaves."""
         self.abort = threading.Event()
         """Once it is set, the member cancels its handlers, and then stops."""
+        self._application_loop = asyncio.get_running_loop()
         arguments = (settings, options, handlers)
         threading.Thread(target=self._run, args=arguments, name="millrace-member", daemon=True).start()
 
     def _run(self, settings: Settings, options: RunOptions, handlers: Handlers) -> None:
         async def run() -> None:
             async with contextlib.AsyncExitStack() as stack:
-                transport = Transport(settings)
+                transport = Transport(settings, self._application_loop)
                 stack.push_async_callback(transport.close)
                 stack.callback(handlers.close)
                 await _Runner(transport, options, handlers, self).run()
@@ -111,19 +112,21 @@ class _Runner:
             is_stuck = member.stuck_jobs_count(time.monotonic()) == member.concurrency
             if is_stuck and not self._has_left:
                 logger.warning("all handlers ignore their cancellation; leaving the consumer until one returns")
+                # After an error, the outcomes stay pending.
                 await self._leave()
             self._has_left = is_stuck
             if member.is_overloaded(time.monotonic()):
                 await self._restart_window()
-        await self._leave()
+        if error := await self._leave():
+            raise error.final("unknown") from error.__cause__
 
     def _is_idle(self) -> bool:
         return self._member.stuck_jobs_count(time.monotonic()) == len(self._member.jobs)
 
-    async def _leave(self) -> None:
+    async def _leave(self) -> AttemptError | None:
         self._has_left = True
         self._dispatch()
-        await self._committer.leave()
+        return await self._committer.leave()
 
     async def _restart_window(self) -> None:
         logger.info("handler has become slow; returning the queued events")

@@ -18,11 +18,14 @@ from ld_eventsource.config.async_connect_strategy import (
     AsyncConnectStrategy,
 )
 
-from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, silence_error, wait_for_any
-from ._transport import Pool, Request, Transport
+from ._call import HedgedRequest, Pace
+from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, doubled, silence_error
+from ._transport import Pool, Request, Route, Transport
 from .errors import AttemptError, decoding
 
 _KEEPALIVE_MS_MAX = 60_000
+_EVENT_BYTES_MAX = 64 << 20
+"""Far more than the JSON of the largest batch. The parser has no limit of its own."""
 
 
 class Event(NamedTuple):
@@ -55,10 +58,14 @@ class Sessions:
         parameters = {name: value for name, value in query.items() if value is not None}
         encoded = urllib.parse.urlencode(parameters | {"keepalive_ms": keepalive_ms}, quote_via=urllib.parse.quote)
         request = Request("GET", f"{path}?{encoded}", {**headers, "accept": "text/event-stream"})
-        pool = self._transport.choose()
+        # A second attempt of a member would replace the session of the first, or join as another member.
+        open_max = 1 if "consumer" in query else 2
+        pool = None
         try:
             async with contextlib.AsyncExitStack() as stack:
-                response = await self._open(stack, pool, request)
+                opening = _Opening(self._transport, request, open_max, stack)
+                pool, response = await opening.first_success(self.retrier, Pace())
+                self.stream_id = response.headers.get("millrace-stream-id", self.stream_id)
                 parser = await stack.enter_async_context(AsyncSSEClient(_Body(self._chunks(pool, response))))
                 async for event in parser.events:
                     if event.data == "[DONE]":
@@ -71,12 +78,13 @@ class Sessions:
                     yield Event(event.event, data, len(event.data))
                 raise AttemptError("transport", f"{pool.endpoint} has closed the session")
         except UnicodeDecodeError as error:
-            raise AttemptError("invalid_response", f"{pool.endpoint} has sent an event that is not UTF-8") from error
+            raise AttemptError("invalid_response", "the server has sent an event that is not UTF-8") from error
         except AttemptError as error:
             if error.code == "timeout":
-                self._timeout = max(self._timeout, min(2 * self._timeout, TIMEOUT_MAX))
+                self._timeout = doubled(self._timeout)
                 self._timed_out_at = time.monotonic()
-            self._transport.report(pool, error)
+            if pool:
+                self._transport.report(pool, error)
             raise
 
     async def back_off(self, error: AttemptError) -> None:
@@ -86,23 +94,9 @@ class Sessions:
             raise error.final() from error.__cause__
         await asyncio.sleep(delay)
 
-    async def _open(self, stack: contextlib.AsyncExitStack, pool: Pool, request: Request) -> aiohttp.ClientResponse:
-        opening = asyncio.create_task(stack.enter_async_context(self._transport.send(pool, request)))
-        try:
-            await wait_for_any([opening], self._timeout)
-            if not opening.done():
-                raise silence_error(pool.endpoint, self._timeout)
-        finally:
-            if not opening.cancel():
-                opening.exception()
-        response = opening.result()
-        if response.content_type != "text/event-stream":
-            raise AttemptError("invalid_response", f"{pool.endpoint} is not a Millrace server; check the endpoint")
-        self.stream_id = response.headers.get("millrace-stream-id", self.stream_id)
-        return response
-
     async def _chunks(self, pool: Pool, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         """The timeout runs only while the caller waits, and any byte restarts it."""
+        event_bytes = 0
         while True:
             timeout = max(self._timeout, self._idle_timeout_min)
             for share in TIMEOUT_STEPS:
@@ -114,12 +108,37 @@ class Sessions:
                 raise silence_error(pool.endpoint, timeout)
             if not chunk:
                 return
+            # An empty line ends each event and each keepalive comment.
+            event_bytes = 0 if b"\n\n" in chunk else event_bytes + len(chunk)
+            if event_bytes > _EVENT_BYTES_MAX:
+                raise AttemptError("invalid_response", f"{pool.endpoint} has sent an event of more than 64 MiB")
             yield chunk
 
     def _record_progress(self) -> None:
         self.retrier.record_progress()
         if self._timeout > self._timeout_min and time.monotonic() - self._timed_out_at > TIMEOUT_MAX:
             self._timeout = self._timeout_min
+
+
+class _Opening(HedgedRequest[tuple[Pool, aiohttp.ClientResponse]]):
+    """The start of a session, whose response stays open until `stack` is closed.
+
+    The server sends nothing until its first read has finished, which can take seconds if the records are in the tier.
+    """
+
+    def __init__(self, transport: Transport, request: Request, open_max: int, stack: contextlib.AsyncExitStack) -> None:
+        super().__init__(transport, request, is_urgent=True, open_max=open_max)
+        self._stack = stack
+
+    async def _exchange(self, route: Route) -> tuple[Pool, aiohttp.ClientResponse]:
+        pool = route.pool
+        async with contextlib.AsyncExitStack() as attempt:
+            response = await attempt.enter_async_context(self._transport.send(route, self._request))
+            if response.content_type != "text/event-stream":
+                raise AttemptError("invalid_response", f"{pool.endpoint} is not a Millrace server; check the endpoint")
+            if not self._result.done():
+                self._stack.push_async_exit(attempt.pop_all())
+        return pool, response
 
 
 @dataclasses.dataclass

@@ -4,11 +4,11 @@ import dataclasses
 import os
 import ssl
 import urllib.parse
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from .errors import Error
 
-Token = str | Callable[[], str] | None
+Token = str | Callable[[], str | Awaitable[str]] | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,7 +37,7 @@ def parse_endpoints(endpoints: str | Sequence[str] | None) -> list[str]:
     listed = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     urls = [url.strip().rstrip("/") for url in listed]
     if not urls or not all(map(_is_endpoint, urls)):
-        raise Error("invalid", f"an endpoint must be a URL such as http://127.0.0.1:8080, but they are {endpoints!r}")
+        raise Error("invalid", f"an endpoint must be a URL such as http://127.0.0.1:8080, not {endpoints!r}")
     return urls
 
 

@@ -16,6 +16,7 @@ import aiohttp
 import yarl
 
 from ._settings import Settings
+from ._tokens import Tokens
 from .errors import AttemptError
 
 T = TypeVar("T")
@@ -53,10 +54,18 @@ class Pool:
         )
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """Where and as whom one attempt is sent."""
+
+    pool: Pool
+    token: str | None = dataclasses.field(repr=False)
+
+
 class Transport:
     """The connections and background tasks of one client, in one event loop of one process."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, application_loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.settings = settings
         self.process_id = os.getpid()
         self.loop = asyncio.get_running_loop()
@@ -71,7 +80,7 @@ class Transport:
         # They are closed when their last request ends.
         self._retired_pools: set[Pool] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._token_fetch: asyncio.Task[str | Exception] | None = None
+        self._tokens = Tokens(settings.token, application_loop or self.loop)
         _TRANSPORTS.add(self)
 
     @property
@@ -85,13 +94,20 @@ class Transport:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def choose(self) -> Pool:
-        """Returns the pool of the preferred endpoint."""
-        if self.is_closed:
+    async def route(self, call_result: asyncio.Future[Any]) -> Route:
+        """Waits for a token, unless the call ends first, and then chooses the preferred endpoint."""
+        fetch = None if self.is_closed else self._tokens.fetch()
+        if fetch and not fetch.done():
+            await asyncio.wait([fetch, call_result, self.closed], return_when=asyncio.FIRST_COMPLETED)
+        if self.is_closed or not fetch:
             raise AttemptError("closed", "the client is closed")
+        if call_result.done():
+            raise AttemptError("closed", "the call has ended")
+        if isinstance(token := fetch.result(), AttemptError):
+            raise token
         if self._preferred not in self._pools:
             self._pools[self._preferred] = Pool(self._preferred, self.settings)
-        return self._pools[self._preferred]
+        return Route(self._pools[self._preferred], token)
 
     def prefer(self, pool: Pool) -> None:
         self._preferred = pool.endpoint
@@ -99,7 +115,7 @@ class Transport:
 
     def report(self, pool: Pool, error: AttemptError) -> None:
         """Sends later attempts to the next endpoint, if `error` can be the fault of this one."""
-        if not error.is_retryable or error.code in ("rate_limited", "token_source"):
+        if not error.is_retryable or error.code == "rate_limited":
             return
         if error.code == "timeout":
             self._avoided_until[pool.endpoint] = time.monotonic() + _AVOIDANCE_TIME
@@ -111,12 +127,14 @@ class Transport:
             self._close_if_retired(pool)
 
     @contextlib.asynccontextmanager
-    async def send(self, pool: Pool, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def send(self, route: Route, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
         """Sends a request once, and yields its successful response. Raises `AttemptError`, also for the body."""
+        pool = route.pool
         pool.users_count += 1
-        token_fetch = self._fetch_token()
         try:
-            headers = {**request.headers, **await self._authorization(token_fetch)}
+            headers = dict(request.headers)
+            if route.token:
+                headers["authorization"] = f"Bearer {route.token}"
             if request.body is not None:
                 headers["content-type"] = "application/json"
             if pool.session.closed:
@@ -130,8 +148,8 @@ class Transport:
                     raise await _read_error(response)
                 yield response
         except AttemptError as error:
-            if error.code in ("authn", "token_source") and self._token_fetch is token_fetch:
-                self._token_fetch = None
+            if error.code == "authn":
+                self._tokens.reject(route.token)
             raise
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
             raise _connection_error(pool.endpoint, error) from error
@@ -143,6 +161,7 @@ class Transport:
         """Fails the calls in progress, and waits for the background tasks."""
         if not self.is_closed:
             self.closed.set_result(None)
+        self._tokens.close()
         for pool in [*self._pools.values(), *self._retired_pools]:
             await pool.session.close()
         if self._tasks:
@@ -162,30 +181,6 @@ class Transport:
         if pool.users_count == 0 and pool in self._retired_pools and not self.is_closed:
             self._retired_pools.remove(pool)
             self.spawn(pool.session.close())
-
-    def _fetch_token(self) -> asyncio.Task[str | Exception] | None:
-        """Returns the call of the token source that all attempts share until the server rejects its token."""
-        source = self.settings.token
-        if callable(source) and self._token_fetch is None:
-
-            def fetch() -> str | Exception:
-                try:
-                    return source()
-                except Exception as error:
-                    return error
-
-            self._token_fetch = asyncio.create_task(asyncio.to_thread(fetch))
-        return self._token_fetch
-
-    async def _authorization(self, fetch: asyncio.Task[str | Exception] | None) -> dict[str, str]:
-        token = await asyncio.shield(fetch) if fetch else self.settings.token
-        if isinstance(token, Exception):
-            raise AttemptError("token_source", f"the token source has failed: {token!r}") from token
-        if token is None and not fetch:
-            return {}
-        if not isinstance(token, str) or not token.strip().isprintable():
-            raise AttemptError("authn", "the token must be one line of text, and its source must not be async")
-        return {"authorization": f"Bearer {token.strip()}"}
 
 
 class Transports:

@@ -25,8 +25,9 @@ class Client:
     Args:
         endpoints: The URL of a node or load balancer, or several, in a list or separated by commas. The client uses
             one until that fails. The default is `S2_ACCOUNT_ENDPOINT`, or else `http://127.0.0.1:8080`.
-        token: An access token or JWT, or a function that returns one. The function runs in a thread, at first and
-            whenever the server rejects its token. The default is `S2_ACCESS_TOKEN`.
+        token: An access token or JWT, or a function that returns one. It is called at first, and whenever the server
+            rejects its token. An async function runs in the caller's event loop, and any other in a thread. After 30
+            seconds, its call counts as failed. The default is `S2_ACCESS_TOKEN`.
         ca_file: A PEM file with the certificate of a private authority.
         tls: Other TLS settings, such as a client certificate.
         retry_time: The seconds for which a failing call is retried. `math.inf` never gives up.

@@ -62,6 +62,7 @@ class Consumer:
         Raises:
             Error: No retry can help, for example after `consumer_not_found`. Outages are retried without a limit.
                 If the client is closed, the member stops as after a cancellation, and the code is `closed`.
+            OutcomeUnknown: The last commit has not succeeded within the retry time, so records may be handled again.
         """
         if not 1 <= concurrency <= 1000 or not job_time_max > 0:
             raise Error("invalid", "concurrency must be from 1 to 1,000, and job_time_max must be positive")
