@@ -238,12 +238,12 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         self.close_connection = True
-        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "host"}
         resource = self.path.partition("?")[0].rpartition("/")[2]
         step = self.server.proxy.next_step(HTTP_CALLS.get(f"{self.command} {resource}"), headers)
         with contextlib.suppress(OSError, http.client.HTTPException):
-            for response in step(self, lambda: self._forward(body, headers)):
+            for response in step(self, lambda: self._forward(self.body, headers)):
                 if response:
                     self._send(response)
             self._send(b"")

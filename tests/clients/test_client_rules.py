@@ -190,6 +190,30 @@ def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, st
     assert [line[3] for line in reader.lines] == ["first", "second"]
 
 
+@http_clients
+@pytest.mark.parametrize(
+    "garbage",
+    [
+        [b'event: batch\ndata: {"records":[{"seq_num":0,"timestamp":1}]}\n\n'],
+        [b'event: batch\ndata: {"records":[{"timestamp":1}]}\n\n'],
+        [b"data: ", *[LARGE_BODY.encode()] * 70],
+    ],
+    ids=["repeated", "unnumbered", "endless"],
+)
+def test_reader_fails_at_a_malformed_event(start, scripted, stream, garbage):
+    stream.append("a")
+    reader = start("read", scripted(ReadSession=[after_first_response(lambda *_: garbage)]).target)
+    assert reader.error() == ("no_effect", "invalid_response") and len(reader.lines) == 2
+
+
+@http_clients
+def test_acknowledgement_without_numbers_has_an_unknown_outcome(start, scripted):
+    proxy = scripted(Append=[lambda _, forward: [body.replace(b"seq_num", b"other") for body in forward()]])
+    writer = start("append", proxy.target)
+    writer.send("a")
+    assert writer.error() == ("unknown", "invalid_response")
+
+
 @pytest.mark.rule("Members")
 def test_member_sends_heartbeats_and_keeps_its_id_when_its_session_expires(start, scripted, basin, stream):
     create_consumer(basin, stream.name, prefix=stream.name)
@@ -212,6 +236,17 @@ def test_member_reconnects_when_a_heartbeat_reports_the_end_of_its_session(start
     stream.append("a")
     member.wait_for_lines(2)
     wait_until(lambda: len(proxy.calls_of("Subscribe")) == 2, "the member has reconnected")
+
+
+@pytest.mark.rule("Clean stops")
+def test_run_fails_if_its_last_commit_does(start, scripted, basin, stream):
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Commit=itertools.repeat(proxy_error(StatusCode.UNAVAILABLE)))
+    stream.append("a")
+    member = start("run", proxy.target, "--consumer", stream.name, "--retry-secs", "1")
+    member.wait_for_lines(2)
+    member.finish()
+    assert member.error()[0] == "unknown"
 
 
 @pytest.mark.rule("Unnamed subscriptions")

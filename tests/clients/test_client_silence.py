@@ -6,19 +6,21 @@ No test limits a pause. The reason that a client logs shows that it has not wait
 
 import contextlib
 import itertools
+import json
 import signal
+import threading
 import time
 
 import pytest
 
-from client_proxies import Relay, refusal, scripted_proxy
+from client_proxies import Relay, ScriptedHttpProxy, refusal, scripted_proxy
 from client_workload import Workload, stored_bodies, wait_for_progress
 from fake_s3 import Bucket
-from markers import grpc_clients
+from markers import grpc_clients, http_clients
 from millrace_cluster import RetryingBasin
-from millrace_process import Millrace
+from millrace_process import Millrace, wait_until
 from official_clients import ANY_STREAM, GRPC_LANGUAGES, Scenario, one_group_cluster
-from raw_subscription import create_consumer
+from raw_subscription import create_consumer, lag
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.xdist_group("client_silence")]
 
@@ -241,6 +243,54 @@ def test_unnamed_subscription_outlasts_the_silence_time(stack, programs, relays,
         time.sleep(3 * SILENCE_SECONDS)
     for client in clients:
         wait_for_body(client, "record")
+
+
+@http_clients
+@pytest.mark.standalone
+@pytest.mark.rule("Slow responses")
+def test_slow_start_of_a_read_outlasts_its_repeats(stack, program, stream):
+    """Only the first attempt gets a response, and only after two repeats."""
+    release = threading.Event()
+    end = threading.Event()
+    stack.callback(end.set)
+
+    def held_until(event):
+        return lambda _, forward: event.wait(90) and forward()
+
+    steps = itertools.chain([held_until(release)], itertools.repeat(held_until(end)))
+    proxy = stack.enter_context(ScriptedHttpProxy(stream.target, ReadSession=steps))
+    stream.append("cold")
+    reader = start(stack, program, "read", [proxy], stream, *IMPATIENT)
+    wait_until(lambda: len(proxy.calls) >= 3, "the reader has repeated its request twice")
+    release.set()
+    wait_for_body(reader, "cold")
+
+
+@http_clients
+@pytest.mark.full
+@pytest.mark.standalone
+@pytest.mark.rule("Slow responses")
+def test_slow_commits_succeed_and_are_then_sent_once(stack, program, account):
+    commits = []
+
+    def delay_cursors(context, forward):
+        if cursors := json.loads(context.body).get("cursors"):
+            commits.append(cursors)
+            time.sleep(4)
+        return forward()
+
+    stream = account.create_basin().create_stream()
+    create_consumer(stream.basin, "c")
+    proxy = stack.enter_context(ScriptedHttpProxy(stream.target, Commit=itertools.repeat(delay_cursors)))
+    member = start(stack, program, "run", [proxy], stream, "--consumer", "c")
+
+    def is_sent_once():
+        stream.append("record")
+        wait_until(lambda: lag(stream.basin)["records_behind"] == 0, "the record is committed", 90)
+        return commits.count(commits[-1]) == 1
+
+    assert any(is_sent_once() for _ in range(6))
+    assert member.finish() == 0
 
 
 def check_few_repeats(programs, basin, nodes, slowness, body_bytes=8000, **rates):
