@@ -7,6 +7,11 @@ from official_clients import GRPC_LANGUAGES, HTTP_LANGUAGES
 
 grpc_clients = pytest.mark.parametrize("language", GRPC_LANGUAGES)
 http_clients = pytest.mark.parametrize("language", HTTP_LANGUAGES)
+# For a long test that runs all clients at once. CI then runs it with Rust and Go only.
+full_for_http_clients = pytest.mark.parametrize(
+    "languages",
+    [pytest.param(GRPC_LANGUAGES, id="grpc"), pytest.param(HTTP_LANGUAGES, id="http", marks=pytest.mark.full)],
+)
 
 
 def full_except_first(values):

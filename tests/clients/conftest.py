@@ -5,7 +5,19 @@ import functools
 import pytest
 
 from millrace_process import Millrace
-from official_clients import LANGUAGES, build_scenario, one_group_cluster
+from official_clients import HTTP_LANGUAGES, LANGUAGES, build_scenario, one_group_cluster
+
+
+def pytest_itemcollected(item):
+    """Marks the variants as `full` that, in Python and TypeScript, run nearly the same code as another variant.
+
+    There, `append` uses the writer of `produce`, `subscribe` uses `run`, and a panic is an ordinary exception.
+    """
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    if parameters.get("language") not in HTTP_LANGUAGES:
+        return
+    if parameters.get("mode") in ("append", "subscribe") or parameters.get("body", "").startswith("panic"):
+        item.add_marker(pytest.mark.full)
 
 
 @pytest.fixture(scope="session")
@@ -15,8 +27,15 @@ def build(tmp_path_factory):
 
 
 @pytest.fixture
-def programs(build):
-    return {language: build(language) for language in LANGUAGES}
+def languages():
+    return LANGUAGES
+
+
+@pytest.fixture
+def programs(build, languages):
+    if not languages:
+        pytest.skip("CLIENT_LANGUAGES has none of these clients")
+    return {language: build(language) for language in languages}
 
 
 @pytest.fixture(params=LANGUAGES)

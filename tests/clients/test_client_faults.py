@@ -13,7 +13,7 @@ import pytest
 from client_proxies import Relay
 from client_workload import cluster_workloads, stored_bodies, workloads
 from command import run
-from markers import grpc_clients, http_clients
+from markers import full_for_http_clients, grpc_clients, http_clients
 from millrace_cluster import RetryingBasin
 from millrace_process import ROOT, Millrace, free_port, wait_until
 from official_clients import (
@@ -170,6 +170,7 @@ def test_all_sessions_replace_silent_connections(programs, server):
         relay.silence_connections()
 
 
+@full_for_http_clients
 @pytest.mark.rule("Slow links")
 @pytest.mark.parametrize("mode", ["produce", pytest.param("append", marks=pytest.mark.full)])
 @pytest.mark.standalone
@@ -205,6 +206,7 @@ def test_download_may_take_longer_than_its_timeout(programs, account):
             reader.wait_for(lambda lines: ["record", "s", "0", LARGE_BODY] in lines, "the record")
 
 
+@full_for_http_clients
 @pytest.mark.rule("Appends")
 def test_responses_are_dropped(programs, server):
     with Relay(server.target) as proxy:
@@ -214,6 +216,7 @@ def test_responses_are_dropped(programs, server):
                 wait_for_progress()
 
 
+@pytest.mark.full
 @http_clients
 @pytest.mark.rule("Appends")
 def test_producers_of_many_streams_outlast_resets_freezes_and_kills(program, cluster, rounds):
@@ -258,6 +261,7 @@ def test_producers_of_many_streams_outlast_resets_freezes_and_kills(program, clu
     assert [stored_bodies(stream) for stream in streams] == [numbers] * len(streams)
 
 
+@full_for_http_clients
 @pytest.mark.rule("Consumers")
 def test_single_server_is_killed(programs, server):
     with workloads(programs, server.target, lambda: server.target):

@@ -190,6 +190,7 @@ def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, st
     assert [line[3] for line in reader.lines] == ["first", "second"]
 
 
+@pytest.mark.full
 @http_clients
 @pytest.mark.parametrize(
     "garbage",
@@ -238,6 +239,7 @@ def test_member_reconnects_when_a_heartbeat_reports_the_end_of_its_session(start
     wait_until(lambda: len(proxy.calls_of("Subscribe")) == 2, "the member has reconnected")
 
 
+@pytest.mark.full
 @pytest.mark.rule("Clean stops")
 def test_run_fails_if_its_last_commit_does(start, scripted, basin, stream):
     create_consumer(basin, stream.name, prefix=stream.name)

@@ -16,7 +16,7 @@ import pytest
 from client_proxies import Relay, ScriptedHttpProxy, refusal, scripted_proxy
 from client_workload import Workload, stored_bodies, wait_for_progress
 from fake_s3 import Bucket
-from markers import grpc_clients, http_clients
+from markers import full_except_first, grpc_clients, http_clients
 from millrace_cluster import RetryingBasin
 from millrace_process import Millrace, wait_until
 from official_clients import ANY_STREAM, GRPC_LANGUAGES, Scenario, one_group_cluster
@@ -87,6 +87,7 @@ def test_client_leaves_an_unreachable_node_before_its_timeout(stack, program, la
     assert any(leaves_early() for _ in range(5))
 
 
+@pytest.mark.full
 @pytest.mark.standalone
 @pytest.mark.rule("Silent nodes")
 def test_reader_waits_for_its_configured_silence_time(stack, programs, relays, stream):
@@ -185,7 +186,7 @@ def test_clients_leave_a_leader_that_has_lost_its_peers(programs, tmp_path, driv
 
 @pytest.mark.standalone
 @pytest.mark.rule("Unanswered attempts")
-@pytest.mark.parametrize("mode", ["append", "produce"])
+@pytest.mark.parametrize("mode", full_except_first(["produce", "append"]))
 def test_rejection_of_a_repeat_has_an_unknown_outcome(stack, program, language, stream, mode):
     target = stream.basin.target
     rejects = False
@@ -231,6 +232,7 @@ def test_other_calls_on_the_connection_continue_when_a_reader_leaves(stack, prog
     client.wait_for(lambda lines: any(line[:1] == ["token"] for line in lines), "the lease")
 
 
+@pytest.mark.full
 @pytest.mark.standalone
 @pytest.mark.rule("False suspicions")
 def test_unnamed_subscription_outlasts_the_silence_time(stack, programs, relays, account):

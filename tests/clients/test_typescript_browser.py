@@ -89,6 +89,7 @@ def open_run(folder, basin, relay, page):
         yield open_run
 
 
+@pytest.mark.full
 def test_page_waits_for_its_stream_and_outlasts_broken_and_silent_connections(page, open_run, relay):
     stream = open_run("early")
     wait_until(lambda: len(page.requests("early/records")) >= 3, "the page has tried repeatedly")
@@ -165,6 +166,7 @@ def connect(page, relay):
     evaluate(page, f'window.basin = {client}.basin("agent-demo");')
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("status", "code"),
     [(401, "authn"), (403, "permission_denied"), (404, "stream_not_found"), (409, "outcome_unknown")],
