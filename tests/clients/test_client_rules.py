@@ -1,11 +1,13 @@
-"""The Rust and Go clients decide alike whether to retry, and what to report.
+"""Millrace's clients decide alike whether to retry, and what to report.
 
 The marker `rule` names the row of docs/contributors/client-rules.md that a test checks.
 """
 
+import base64
 import contextlib
 import itertools
 import re
+import threading
 import time
 
 import pytest
@@ -13,11 +15,12 @@ from grpc import StatusCode
 
 import raw_http
 from certificate_authority import Authority
-from client_proxies import ScriptedProxy, after_first_response, end_of_call, lost_response, proxy_error, refusal
+from client_proxies import after_first_response, end_of_call, lost_response, proxy_error, refusal, scripted_proxy
 from client_workload import stored_bodies
 from identity_provider import Provider
+from markers import grpc_clients, http_clients
 from millrace_process import ROOT, Millrace, free_port, wait_until
-from official_clients import LARGE_BODY, Scenario
+from official_clients import GRPC_LANGUAGES, LARGE_BODY, PATIENT, Scenario
 from raw_http import proto_bytes_field
 from raw_subscription import create_consumer, members_of
 
@@ -36,16 +39,16 @@ def mode(request):
 @pytest.fixture
 def start(program, stream):
     """A function that starts a client of `stream`."""
-    flags = ["--basin", stream.basin.name, "--stream", stream.name]
+    flags = ["--basin", stream.basin.name, "--stream", stream.name, *PATIENT]
     with contextlib.ExitStack() as stack:
         yield lambda mode, endpoint, *more: stack.enter_context(Scenario(program, mode, endpoint, *flags, *more))
 
 
 @pytest.fixture
-def scripted(target):
-    """A function that starts a `ScriptedProxy` for the shared server."""
+def scripted(language, target):
+    """A function that starts a scripted proxy for the shared server."""
     with contextlib.ExitStack() as stack:
-        yield lambda **scripts: stack.enter_context(ScriptedProxy(target, **scripts))
+        yield lambda **scripts: stack.enter_context(scripted_proxy(language, target, **scripts))
 
 
 def test_each_rule_has_a_test():
@@ -54,6 +57,7 @@ def test_each_rule_has_a_test():
     assert set(documented) == set(re.findall(r'^@pytest.mark.rule\("(.+)"\)$', sources, re.M))
 
 
+@grpc_clients
 @pytest.mark.rule("Hints")
 def test_address_in_another_cluster_gets_no_credentials(start, scripted, mode):
     foreign = scripted()
@@ -71,15 +75,17 @@ def test_address_in_another_cluster_gets_no_credentials(start, scripted, mode):
 
 
 @pytest.mark.full
+@grpc_clients
 @pytest.mark.rule("Discovery")
-def test_consumer_without_events_learns_a_node_that_joins_later(start, scripted, basin, stream):
+def test_consumer_without_events_learns_a_node_that_joins_later(language, start, scripted, basin, stream):
     def pong(*nodes):
         listed = b"".join(proto_bytes_field(2, node.address.encode()) for node in nodes)
         return lambda *_: [proto_bytes_field(1, b"ours") + listed]
 
     create_consumer(basin, stream.name, prefix=stream.name)
     new = scripted(Ping=itertools.repeat(pong()))
-    with ScriptedProxy(basin.target, Ping=itertools.chain([pong()], itertools.repeat(pong(new)))) as old:
+    pongs = itertools.chain([pong()], itertools.repeat(pong(new)))
+    with scripted_proxy(language, basin.target, Ping=pongs) as old:
         consumer = start("subscribe", old.target, "--consumer", stream.name)
         # The third request shows that the client has received the second response.
         wait_until(lambda: len(old.calls_of("Ping")) >= 3, "the client requests the nodes", 60)
@@ -123,6 +129,7 @@ def test_delay_grows_if_sessions_fail_as_soon_as_they_start(start, scripted, bas
     assert calls[10].time - calls[5].time >= 5 * 0.05
 
 
+@grpc_clients
 @pytest.mark.rule("Other changes")
 def test_lease_request_is_repeated_only_while_it_had_no_effect(start, scripted):
     proxy = scripted(AcquireLease=[refusal("hot_server", retryable=True), lost_response])
@@ -165,6 +172,14 @@ def test_oversized_record_is_not_sent(start, scripted, mode):
     assert not proxy.calls_of("Append")
 
 
+@http_clients
+def test_key_is_refused_if_the_stream_has_no_cipher(start, target, stream, mode):
+    writer = start(mode, target, "--key", base64.b64encode(bytes(32)))
+    writer.send("secret")
+    assert writer.error() == ("no_effect", "bad_header")
+    assert stored_bodies(stream) == []
+
+
 @pytest.mark.rule("Readers")
 def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, stream):
     stream.append("first")
@@ -173,6 +188,31 @@ def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, st
     stream.append("second")
     reader.wait_for_lines(2)
     assert [line[3] for line in reader.lines] == ["first", "second"]
+
+
+@pytest.mark.full
+@http_clients
+@pytest.mark.parametrize(
+    "garbage",
+    [
+        [b'event: batch\ndata: {"records":[{"seq_num":0,"timestamp":1}]}\n\n'],
+        [b'event: batch\ndata: {"records":[{"timestamp":1}]}\n\n'],
+        [b"data: ", *[LARGE_BODY.encode()] * 70],
+    ],
+    ids=["repeated", "unnumbered", "endless"],
+)
+def test_reader_fails_at_a_malformed_event(start, scripted, stream, garbage):
+    stream.append("a")
+    reader = start("read", scripted(ReadSession=[after_first_response(lambda *_: garbage)]).target)
+    assert reader.error() == ("no_effect", "invalid_response") and len(reader.lines) == 2
+
+
+@http_clients
+def test_acknowledgement_without_numbers_has_an_unknown_outcome(start, scripted):
+    proxy = scripted(Append=[lambda _, forward: [body.replace(b"seq_num", b"other") for body in forward()]])
+    writer = start("append", proxy.target)
+    writer.send("a")
+    assert writer.error() == ("unknown", "invalid_response")
 
 
 @pytest.mark.rule("Members")
@@ -199,12 +239,28 @@ def test_member_reconnects_when_a_heartbeat_reports_the_end_of_its_session(start
     wait_until(lambda: len(proxy.calls_of("Subscribe")) == 2, "the member has reconnected")
 
 
+@pytest.mark.full
+@pytest.mark.rule("Clean stops")
+def test_run_fails_if_its_last_commit_does(start, scripted, basin, stream):
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Commit=itertools.repeat(proxy_error(StatusCode.UNAVAILABLE)))
+    stream.append("a")
+    member = start("run", proxy.target, "--consumer", stream.name, "--retry-secs", "1")
+    member.wait_for_lines(2)
+    member.finish()
+    assert member.error()[0] == "unknown"
+
+
 @pytest.mark.rule("Unnamed subscriptions")
 @pytest.mark.parametrize("step", [proxy_error(StatusCode.UNAVAILABLE), refusal("authn")], ids=["lost", "expired"])
 def test_unnamed_subscription_ends_instead_of_skipping_records(start, scripted, tmp_path, step):
     (tmp_path / "token").write_text("any")
-    proxy = scripted(Subscribe=[after_first_response(step)])
-    assert start("subscribe", proxy.target, "--token-file", tmp_path / "token").error()[0] == "no_effect"
+    has_started = threading.Event()
+    proxy = scripted(Subscribe=[after_first_response(lambda *call: has_started.wait(90) and step(*call))])
+    subscriber = start("subscribe", proxy.target, "--token-file", tmp_path / "token")
+    subscriber.wait_for_lines(1)
+    has_started.set()
+    assert subscriber.error()[0] == "no_effect"
     assert len(proxy.calls_of("Subscribe")) == 1
 
 
@@ -255,8 +311,10 @@ def test_sessions_continue_when_their_jwts_expire(programs, tmp_path, driver):
                 client = Scenario(program, mode, server.target, *flags, "--consumer", f"{language}-{mode}")
                 clients[-1].append(stack.enter_context(client))
             clients[-1][0].send("before")
+        # Over HTTP, a producer has no session.
+        count = 3 * len(programs) + len(GRPC_LANGUAGES)
         # On a slow machine, some sessions open with the second token. The test then checks less, but passes.
-        wait_until(lambda: server.metric("millrace_sessions ") == 8 or time.time() > expires_at - JWT_SECONDS / 2)
+        wait_until(lambda: server.metric("millrace_sessions ") == count or time.time() > expires_at - JWT_SECONDS / 2)
         renew(600)
         time.sleep(max(0, expires_at + 1 - time.time()))
         for producer, *readers in clients:

@@ -27,13 +27,14 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--token-file", type=pathlib.Path)
     parser.add_argument("--no-routing", action="store_true", help="ignored, because this client never routes")
     parser.add_argument("--commit-timeout-secs", type=int)
+    parser.add_argument("--streams", type=int, default=0, help="produce each line to STREAM-0, STREAM-1 and so on")
     numbers = {"retry-secs": 30, "silence-ms": 1000, "concurrency": 1, "record-ms": 0, "job-secs": 3600}
     for name, default in numbers.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     return parser.parse_args()
 
 
-def say(*words: object) -> None:
+def emit(*words: object) -> None:
     print(" ".join(map(str, words)), flush=True)
 
 
@@ -60,31 +61,33 @@ async def until_input_ends(work: Coroutine[Any, Any, None]) -> None:
     watcher.cancel()
 
 
-async def produce(stream: millrace.Stream) -> None:
-    sent: asyncio.Queue[tuple[str, millrace.Ticket] | None] = asyncio.Queue()
+async def produce(streams: list[millrace.Stream]) -> None:
+    """Prints `ack`, the line's sequence number in each stream, and the line."""
+    sent: asyncio.Queue[tuple[str, list[millrace.Ticket]] | None] = asyncio.Queue()
 
     async def send_lines() -> None:
         try:
-            async with stream.producer() as producer:
+            async with contextlib.AsyncExitStack() as stack:
+                producers = [await stack.enter_async_context(stream.producer()) for stream in streams]
                 async for line in input_lines():
-                    sent.put_nowait((line, await producer.send(line)))
+                    sent.put_nowait((line, [await producer.send(line) for producer in producers]))
         finally:
             sent.put_nowait(None)
 
     sender = asyncio.create_task(send_lines())
     while item := await sent.get():
-        say("ack", await item[1], item[0])
+        emit("ack", *[await ticket for ticket in item[1]], item[0])
     await sender
 
 
 async def append(stream: millrace.Stream) -> None:
     async for line in input_lines():
-        say("ack", (await stream.append(line)).start, line)
+        emit("ack", (await stream.append(line)).start, line)
 
 
 async def read(stream: millrace.Stream) -> None:
     async for record in stream.read(follow=True):
-        say("record", stream.name, record.seq_num, record.text)
+        emit("record", stream.name, record.seq_num, record.text)
 
 
 async def print_batch(batch: millrace.Batch) -> None:
@@ -92,12 +95,12 @@ async def print_batch(batch: millrace.Batch) -> None:
     if any(command and command[1] == "fail" and batch.attempt <= int(command[2]) for command in commands):
         raise RuntimeError("scripted failure")
     for record in batch.records:
-        say("record", batch.stream, record.seq_num, record.text)
+        emit("record", batch.stream, record.seq_num, record.text)
 
 
 async def subscribe(basin: millrace.Basin, key: str | None) -> None:
     async with basin.subscribe(encryption_key=key) as events:
-        say("ready")
+        emit("ready")
         async for event in events:
             if isinstance(event, millrace.StreamError):
                 raise event.error
@@ -123,14 +126,14 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
         for record in batch.records:
             place = (batch.stream, record.seq_num, batch.attempt)
             if command := COMMAND.fullmatch(record.text):
-                say("start", *place, int(time.time() * 1000), record.text)
+                emit("start", *place, int(time.time() * 1000), record.text)
             if arguments.record_ms:
                 await asyncio.sleep(arguments.record_ms / 1000)
             if command:
                 await obey(command[1], int(command[2]), int(command[3] or 0), batch.attempt)
-            say("record", *place, int(time.time() * 1000), record.text)
+            emit("record", *place, int(time.time() * 1000), record.text)
 
-    say("ready")
+    emit("ready")
     await consumer.run(
         handle if arguments.mode == "run" else print_batch,
         concurrency=arguments.concurrency,
@@ -149,9 +152,11 @@ async def main(arguments: argparse.Namespace) -> None:
         silence_time=arguments.silence_ms / 1000,
     ) as client:
         basin = client.basin(arguments.basin)
-        if arguments.mode in ("produce", "append"):
-            write = produce if arguments.mode == "produce" else append
-            await write(basin.stream(arguments.stream, encryption_key=arguments.key))
+        if arguments.mode == "produce":
+            names = [f"{arguments.stream}-{number}" for number in range(arguments.streams)] or [arguments.stream]
+            await produce([basin.stream(name, encryption_key=arguments.key) for name in names])
+        elif arguments.mode == "append":
+            await append(basin.stream(arguments.stream, encryption_key=arguments.key))
         elif arguments.mode == "read":
             await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
         elif arguments.consumer:
@@ -165,5 +170,5 @@ if __name__ == "__main__":
     try:
         asyncio.run(main(parse_arguments()))
     except millrace.Error as error:
-        say("error", error.outcome, error.code, error.message)
+        emit("error", error.outcome, error.code, error.message)
         sys.exit(1)

@@ -30,7 +30,7 @@ class Retrier:
 
     def __init__(self, transport: Transport, retry_time: float) -> None:
         self._transport = transport
-        self._retry_time = retry_time
+        self.retry_time = retry_time
         self._delay = 0.0
         self._failed_at = -math.inf
         self._failing_since: float | None = None
@@ -48,9 +48,12 @@ class Retrier:
         """Returns the seconds until the next attempt, or None if there must be none."""
         may_renew_token = callable(self._transport.settings.token) and not self._was_token_rejected
         self._was_token_rejected = error.code == "authn"
-        if self._transport.is_closed or not (error.is_retryable or self._was_token_rejected and may_renew_token):
+        if self._transport.is_closed:
             return None
-        return self.back_off(error)
+        if self._was_token_rejected and may_renew_token:
+            # Even after the retry time, because a token that has expired during an outage must not end a member.
+            return self.back_off(error) or 0.0
+        return self.back_off(error) if error.is_retryable else None
 
     def back_off(self, error: AttemptError) -> float | None:
         """Like `next_delay`, for an error that the caller knows to be temporary."""
@@ -62,13 +65,13 @@ class Retrier:
                 self._delay = 0
         self._failed_at = now
         failing_for = now - self._failing_since
-        if failing_for >= self._retry_time:
+        if failing_for >= self.retry_time:
             return None
         delay_max = _ELECTION_DELAY_MAX if failing_for < _ELECTION_TIME else _DELAY_MAX
         self._delay = min(max(2 * self._delay, _DELAY_MIN), delay_max)
         self._log(error, now, failing_for)
         delay = error.retry_after or random.uniform(self._delay / 2, self._delay)
-        return min(delay, self._retry_time - failing_for)
+        return min(delay, self.retry_time - failing_for)
 
     def _log(self, error: AttemptError, now: float, failing_for: float) -> None:
         """Warns of a failure that outlasts an election, because the application would otherwise seem to hang."""
@@ -87,6 +90,10 @@ async def wait_for_any(futures: Collection[asyncio.Future[Any]], timeout: float)
         done, _ = await asyncio.wait(futures, timeout=share * timeout, return_when=asyncio.FIRST_COMPLETED)
         if done:
             return
+
+
+def doubled(timeout: float) -> float:
+    return max(timeout, min(2 * timeout, TIMEOUT_MAX))
 
 
 def silence_error(endpoint: str, seconds: float) -> AttemptError:

@@ -6,6 +6,7 @@ import ctypes
 import dataclasses
 import math
 import os
+import time
 import urllib.parse
 import weakref
 from collections.abc import AsyncIterator, Coroutine, Mapping
@@ -15,11 +16,14 @@ import aiohttp
 import yarl
 
 from ._settings import Settings
+from ._tokens import Tokens
 from .errors import AttemptError
 
 T = TypeVar("T")
 
 _BATCH_STARTS_MAX = 4
+_AVOIDANCE_TIME = 5.0
+"""The seconds for which a silent endpoint is the last choice. The errors of an election would lead back to it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,25 +54,38 @@ class Pool:
         )
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """Where and as whom one attempt is sent."""
+
+    pool: Pool
+    token: str | None = dataclasses.field(repr=False)
+
+
 class Transport:
     """The connections and background tasks of one client, in one event loop of one process."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, application_loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.settings = settings
         self.process_id = os.getpid()
         self.loop = asyncio.get_running_loop()
-        self.is_closed = False
+        self.closed: asyncio.Future[None] = self.loop.create_future()
         self.request_slots = asyncio.Semaphore(settings.requests_max)
         self.batch_starts = asyncio.Semaphore(_BATCH_STARTS_MAX)
         self.producer_yielded_at = -math.inf
         self.warned_at = -math.inf
-        self._preferred = 0
+        self._preferred = settings.endpoints[0]
+        self._avoided_until = dict.fromkeys(settings.endpoints, -math.inf)
         self._pools: dict[str, Pool] = {}
         # They are closed when their last request ends.
         self._retired_pools: set[Pool] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._token_fetch: asyncio.Task[str | Exception] | None = None
+        self._tokens = Tokens(settings.token, application_loop or self.loop)
         _TRANSPORTS.add(self)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.closed.done()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that outlives its caller, but not the transport."""
@@ -77,37 +94,47 @@ class Transport:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def choose(self, avoid: Pool | None = None) -> Pool:
-        """Returns the pool of the preferred endpoint, or of the next one if that is the endpoint of `avoid`."""
-        if self.is_closed:
+    async def route(self, call_result: asyncio.Future[Any]) -> Route:
+        """Waits for a token, unless the call ends first, and then chooses the preferred endpoint."""
+        fetch = None if self.is_closed else self._tokens.fetch()
+        if fetch and not fetch.done():
+            await asyncio.wait([fetch, call_result, self.closed], return_when=asyncio.FIRST_COMPLETED)
+        if self.is_closed or not fetch:
             raise AttemptError("closed", "the client is closed")
-        endpoints = self.settings.endpoints
-        endpoint = endpoints[self._preferred]
-        if avoid and avoid.endpoint == endpoint:
-            endpoint = endpoints[(self._preferred + 1) % len(endpoints)]
-        if endpoint not in self._pools:
-            self._pools[endpoint] = Pool(endpoint, self.settings)
-        return self._pools[endpoint]
+        if call_result.done():
+            raise AttemptError("closed", "the call has ended")
+        if isinstance(token := fetch.result(), AttemptError):
+            raise token
+        if self._preferred not in self._pools:
+            self._pools[self._preferred] = Pool(self._preferred, self.settings)
+        return Route(self._pools[self._preferred], token)
+
+    def prefer(self, pool: Pool) -> None:
+        self._preferred = pool.endpoint
+        self._avoided_until[pool.endpoint] = -math.inf
 
     def report(self, pool: Pool, error: AttemptError) -> None:
         """Sends later attempts to the next endpoint, if `error` can be the fault of this one."""
-        if not error.is_retryable or error.code in ("rate_limited", "token_source"):
+        if not error.is_retryable or error.code == "rate_limited":
             return
-        endpoints = self.settings.endpoints
-        if endpoints[self._preferred] == pool.endpoint:
-            self._preferred = (self._preferred + 1) % len(endpoints)
+        if error.code == "timeout":
+            self._avoided_until[pool.endpoint] = time.monotonic() + _AVOIDANCE_TIME
+        if self._preferred == pool.endpoint:
+            self._preferred = self._next_endpoint(is_responding=bool(error.body))
         # Behind a load balancer, many of the idle connections can lead to the same silent node.
         if error.code == "timeout" and self._pools.get(pool.endpoint) is pool:
             self._retired_pools.add(self._pools.pop(pool.endpoint))
             self._close_if_retired(pool)
 
     @contextlib.asynccontextmanager
-    async def send(self, pool: Pool, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def send(self, route: Route, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
         """Sends a request once, and yields its successful response. Raises `AttemptError`, also for the body."""
+        pool = route.pool
         pool.users_count += 1
-        token_fetch = self._fetch_token()
         try:
-            headers = {**request.headers, **await self._authorization(token_fetch)}
+            headers = dict(request.headers)
+            if route.token:
+                headers["authorization"] = f"Bearer {route.token}"
             if request.body is not None:
                 headers["content-type"] = "application/json"
             if pool.session.closed:
@@ -121,8 +148,8 @@ class Transport:
                     raise await _read_error(response)
                 yield response
         except AttemptError as error:
-            if error.code in ("authn", "token_source") and self._token_fetch is token_fetch:
-                self._token_fetch = None
+            if error.code == "authn":
+                self._tokens.reject(route.token)
             raise
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
             raise _connection_error(pool.endpoint, error) from error
@@ -132,40 +159,28 @@ class Transport:
 
     async def close(self) -> None:
         """Fails the calls in progress, and waits for the background tasks."""
-        self.is_closed = True
+        if not self.is_closed:
+            self.closed.set_result(None)
+        self._tokens.close()
         for pool in [*self._pools.values(), *self._retired_pools]:
             await pool.session.close()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
+    def _next_endpoint(self, is_responding: bool) -> str:
+        """If all others are avoided, the client leaves the preferred endpoint only if that does not respond either."""
+        endpoints = list(self._avoided_until)
+        start = endpoints.index(self._preferred) + 1
+        rotated = endpoints[start:] + endpoints[:start]
+        for endpoint in rotated[:-1]:
+            if self._avoided_until[endpoint] <= time.monotonic():
+                return endpoint
+        return self._preferred if is_responding else rotated[0]
+
     def _close_if_retired(self, pool: Pool) -> None:
         if pool.users_count == 0 and pool in self._retired_pools and not self.is_closed:
             self._retired_pools.remove(pool)
             self.spawn(pool.session.close())
-
-    def _fetch_token(self) -> asyncio.Task[str | Exception] | None:
-        """Returns the call of the token source that all attempts share until the server rejects its token."""
-        source = self.settings.token
-        if callable(source) and self._token_fetch is None:
-
-            def fetch() -> str | Exception:
-                try:
-                    return source()
-                except Exception as error:
-                    return error
-
-            self._token_fetch = asyncio.create_task(asyncio.to_thread(fetch))
-        return self._token_fetch
-
-    async def _authorization(self, fetch: asyncio.Task[str | Exception] | None) -> dict[str, str]:
-        token = await asyncio.shield(fetch) if fetch else self.settings.token
-        if isinstance(token, Exception):
-            raise AttemptError("token_source", f"the token source has failed: {token!r}") from token
-        if token is None and not fetch:
-            return {}
-        if not isinstance(token, str) or not token.strip().isprintable():
-            raise AttemptError("authn", "the token must be one line of text, and its source must not be async")
-        return {"authorization": f"Bearer {token.strip()}"}
 
 
 class Transports:
