@@ -289,6 +289,43 @@ ZSTD = 0x20
 GZIP = 0x40
 
 
+class Events(Conversation):
+    """A read with server-sent events."""
+
+    @classmethod
+    def open(cls, stream, headers=None, timeout=30, **query):
+        events = cls(stream.target, timeout)
+        path = "/v1" + stream.path + "/records?" + urllib.parse.urlencode(query)
+        events.send_head("GET", path, {"s2-basin": stream.basin.name, "accept": "text/event-stream", **(headers or {})})
+        events.text = ""
+        return events
+
+    @classmethod
+    def at_tail(cls, stream, headers=None, **query):
+        """Returns a session that waits for the stream's next record."""
+        events = cls.open(stream, headers, **query)
+        assert events.read_head() == 200
+        assert events.read_event()[0] == ("event", "ping")
+        return events
+
+    def read_event(self):
+        """Returns the fields of the next event in order, or `None` at the end of the stream."""
+        while "\n\n" not in self.text:
+            chunk = self.read_chunk()
+            if chunk is None:
+                assert not self.text
+                return None
+            self.text += chunk.decode()
+        event, self.text = self.text.split("\n\n", 1)
+        return [tuple(line.split(":", 1)[i].strip() for i in (0, 1)) for line in event.split("\n")]
+
+    def read_all(self):
+        events = []
+        while (event := self.read_event()) is not None:
+            events.append(event)
+        return events
+
+
 def frame(payload, flag=0):
     return (len(payload) + 1).to_bytes(3, "big") + bytes([flag]) + payload
 

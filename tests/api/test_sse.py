@@ -5,35 +5,8 @@ import threading
 
 import pytest
 
-import raw_http
 from millrace_process import wait_until
-
-
-class Events(raw_http.Conversation):
-    @classmethod
-    def open(cls, stream, headers=None, timeout=30, **query):
-        events = cls(stream.target, timeout)
-        path = "/v1" + stream.path + "/records?" + raw_http.urllib.parse.urlencode(query)
-        events.send_head("GET", path, {"s2-basin": stream.basin.name, "accept": "text/event-stream", **(headers or {})})
-        events.text = ""
-        return events
-
-    def read_event(self):
-        """Returns the fields of the next event in order, or `None` at the end of the stream."""
-        while "\n\n" not in self.text:
-            chunk = self.read_chunk()
-            if chunk is None:
-                assert not self.text
-                return None
-            self.text += chunk.decode()
-        event, self.text = self.text.split("\n\n", 1)
-        return [tuple(line.split(":", 1)[i].strip() for i in (0, 1)) for line in event.split("\n")]
-
-    def read_all(self):
-        events = []
-        while (event := self.read_event()) is not None:
-            events.append(event)
-        return events
+from raw_http import Events
 
 
 def ids_and_bodies(events):

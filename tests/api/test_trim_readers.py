@@ -10,8 +10,7 @@ import threading
 import pytest
 
 import raw_http
-from raw_http import Session
-from test_sse import Events
+from raw_http import Events, Session
 
 TRIM_ALL = (2**53 - 1).to_bytes(8, "big")
 TEXT_LENGTH_MAX = 6

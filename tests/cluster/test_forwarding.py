@@ -110,8 +110,9 @@ def test_idle_forwarded_readers_leave_room_for_appends(cluster):
         for stream in itertools.cycle(streams):
             connection = connections.enter_context(raw_h2.Connection(cluster.nodes[0].target, timeout=60))
             connection.send(raw_h2.frame(raw_h2.SETTINGS, 1, 0))
-            path = f"/v1/streams/{stream.name}/records?tail_offset=0"
-            pending = {connection.open("GET", path, headers) for _ in range(100)}
+            path = f"/v1/streams/{stream.name}/records?tail_offset=0&wait=600"
+            # Readers with the same limits would share one request.
+            pending = {connection.open("GET", f"{path}&count={readers + n}", headers) for n in range(1, 101)}
             while pending:
                 pending.discard(connection.read_frame()[2])
             readers += 100

@@ -100,10 +100,13 @@ class Connections(Scenario):
 
 class Sessions(Scenario):
     arguments, capacity = ("--sessions-max", 40), 40
+    counts = itertools.count(1)
 
     def open(self, client):
         client.http.send("PUT", f"/streams/{client.prefix}s", {})
-        return Session.read(client.http.stream(f"{client.prefix}s"), client.headers, tail_offset=0)
+        # Sessions with the same limits would share one place among the waiting readers.
+        limits = {"count": next(self.counts), "wait": 600}
+        return Session.read(client.http.stream(f"{client.prefix}s"), client.headers, tail_offset=0, **limits)
 
     def take(self, client):
         session = self.open(client)

@@ -23,7 +23,7 @@ pub use object::Object;
 pub use patch::{parse_basin_reconfiguration, parse_stream_reconfiguration};
 pub use precheck::decompress_input;
 pub use read::{append_ack, read_batch, tail_response};
-pub(crate) use read::{corrupt_records, put_read_batch, put_read_batch_fields, read_batch_bytes};
+pub(crate) use read::{put_read_batch, put_read_batch_fields, read_batch_bytes};
 pub use request::{
     CreateBasin, CreateStream, EnsureBasin, parse_create_basin, parse_create_stream, parse_ensure_basin,
     parse_ensure_stream,

@@ -1,9 +1,8 @@
 //! Encoding of reads as server-sent events, and resumption with `Last-Event-ID`.
 
-use model::stored::StoredRecords;
 use model::{Failure, Position};
 
-use crate::json::{corrupt_records, put_read_batch, read_batch_bytes};
+use crate::json::{put_read_batch, read_batch_bytes};
 use crate::json_writer::{Format, JsonWriter};
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::{ApiError, Code};
@@ -47,34 +46,30 @@ impl EventId {
         }
     }
 
-    /// Counts the records of `runs` as delivered.
-    fn advance(&mut self, runs: &[&[u8]]) -> Result<(), Failure> {
-        for record in runs.iter().flat_map(|run| StoredRecords::new(run)) {
-            let record = record.map_err(corrupt_records)?;
-            self.seq_num = record.position.seq_num;
-            self.count = self.count.saturating_add(1);
-            self.bytes = self.bytes.saturating_add(record.metered_bytes);
-        }
-        Ok(())
+    /// Counts a batch as delivered. Before the first batch, the ID is zero or the client's `Last-Event-ID`.
+    pub const fn advance(&mut self, last_seq_num: u64, records_count: u64, metered_bytes: u64) {
+        self.seq_num = last_seq_num;
+        self.count = self.count.saturating_add(records_count);
+        self.bytes = self.bytes.saturating_add(metered_bytes);
     }
 }
 
-/// Encodes a batch event with at least one record, and advances `delivered`. Initially, `delivered` is zero or the
-/// client's `Last-Event-ID`.
+/// Encodes the start of a batch event, which differs between readers. [`batch_data`] must follow.
+#[must_use]
+pub fn batch_head(id: EventId) -> Vec<u8> {
+    let mut head = JsonWriter::new();
+    head.raw("event: batch\nid: ").number(id.seq_num).raw(",").number(id.count);
+    head.raw(",").number(id.bytes).raw("\ndata: ");
+    head.into_bytes()
+}
+
+/// Encodes the rest of a batch event, which has at least one record.
 ///
 /// # Errors
 ///
 /// `Failure::Corrupt` if a run cannot be decoded.
-pub fn batch(
-    runs: &[&[u8]],
-    tail: Option<Position>,
-    format: Format,
-    delivered: &mut EventId,
-) -> Result<Vec<u8>, Failure> {
-    delivered.advance(runs)?;
+pub fn batch_data(runs: &[&[u8]], tail: Option<Position>, format: Format) -> Result<Vec<u8>, Failure> {
     let mut event = JsonWriter::with_capacity(read_batch_bytes(runs));
-    event.raw("event: batch\nid: ").number(delivered.seq_num).raw(",").number(delivered.count);
-    event.raw(",").number(delivered.bytes).raw("\ndata: ");
     put_read_batch(&mut event, runs, tail, format)?;
     event.raw("\n\n");
     Ok(event.into_bytes())
@@ -112,8 +107,7 @@ mod tests {
 
     #[test]
     fn events_are_encoded_as_clients_expect() {
-        let mut delivered = EventId::default();
-        let event = batch(&[RUN], None, Format::Raw, &mut delivered).expect("valid");
+        let event = [batch_head(id(1, 1, 10)), batch_data(&[RUN], None, Format::Raw).expect("valid")].concat();
         let expected =
             "event: batch\nid: 1,1,10\ndata: {\"records\":[{\"seq_num\":1,\"timestamp\":9,\"body\":\"hi\"}]}\n\n";
         assert_eq!(String::from_utf8_lossy(&event), expected);
@@ -127,11 +121,15 @@ mod tests {
     #[test]
     fn counters_continue_after_a_resumption() {
         let mut delivered = EventId::parse("0,5,100").expect("valid");
-        batch(&[RUN], None, Format::Raw, &mut delivered).expect("valid");
+        delivered.advance(1, 1, 10);
         assert_eq!(delivered, id(1, 6, 110));
-        batch(&[RUN, RUN], None, Format::Raw, &mut delivered).expect("valid");
-        assert_eq!(delivered, id(1, 8, 130));
-        assert!(batch(&[&[1]], None, Format::Raw, &mut delivered).is_err());
+        delivered.advance(3, 2, 20);
+        assert_eq!(delivered, id(3, 8, 130));
+    }
+
+    #[test]
+    fn corrupt_run_is_an_error() {
+        assert!(batch_data(&[&[1]], None, Format::Raw).is_err());
     }
 
     #[test]

@@ -301,7 +301,8 @@ settings! {
     /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if
     /// --memory-bytes-max requires it
     worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX";
-    /// Maximum number of readers per shard that wait at the tail of a stream. Further readers get status 429
+    /// Maximum number of readers per shard that wait at the tail of a stream. Sessions of one worker that wait for the
+    /// same records count once. Further readers get status 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";

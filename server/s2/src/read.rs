@@ -4,6 +4,7 @@ pub(crate) mod cursor;
 pub(crate) mod framing;
 mod read_ahead;
 pub(crate) mod session;
+mod shared_follow;
 pub(crate) mod unpack;
 pub(crate) mod wire;
 pub(crate) mod write_buf;

@@ -1,7 +1,6 @@
 //! Round-trip checks for a decoded batch: its contents must survive encoding, storing and reading.
 
 use api::proto::{AppendRecord, encode_append_input};
-use api::sse::EventId;
 use api::{AppendConditions, Format, json, proto, sse};
 use model::limits::BATCH_RECORDS_MAX;
 use model::stored::{StoredRecords, put_batch, tail_field};
@@ -62,9 +61,7 @@ fn check_stored(batch: &Batch, first_seq_num: u64) {
     for format in [Format::Raw, Format::Base64] {
         let text = json::read_batch(&[&run], Some(tail), format).expect("intact");
         serde_json::from_slice::<serde_json::Value>(&text).expect("the output is valid JSON");
-        let mut delivered = EventId::default();
-        sse::batch(&[&run], Some(tail), format, &mut delivered).expect("intact");
-        assert_eq!((delivered.count, delivered.bytes), (batch.records().len() as u64, metered_bytes));
+        assert_eq!(sse::batch_data(&[&run], Some(tail), format).expect("intact").trim_ascii_end(), &text[..]);
     }
     run.extend_from_slice(&tail_field(tail));
     let response = proto::decode_read_batch(&run).expect("intact");

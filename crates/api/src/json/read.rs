@@ -159,7 +159,7 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 5] {
 }
 
 /// Converts a decoding error in stored records to a corruption error.
-pub(crate) fn corrupt_records(_: Malformed) -> Failure {
+fn corrupt_records(_: Malformed) -> Failure {
     Failure::Corrupt("stored records are corrupt and cannot be decoded".into())
 }
 

@@ -23,7 +23,9 @@ use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
 use super::read_ahead::{ReadAhead, ReadPosition};
+use super::shared_follow::{FollowKey, SharedFollow};
 use super::unpack::{KeptFrames, Unpacked, unpack};
+use super::wire::Delivery;
 
 /// The number of full batches for which a shard sizes one read.
 pub(crate) const READ_BATCHES: usize = 4;
@@ -55,8 +57,8 @@ pub(crate) enum TailWait {
 
 /// The next output of a cursor.
 pub(crate) enum ReadStep {
-    /// Records and their memory charge. Includes the tail if the records came from following or reach the tail.
-    Batch(ReadBatch, Option<Position>, Charge),
+    /// Records and their memory charge.
+    Batch(Delivery, Charge),
     /// No new records. The session is alive and at this tail.
     Heartbeat(Position),
     /// The read is complete.
@@ -91,7 +93,7 @@ pub(crate) struct ReadCursor {
     /// The next sequence number to fetch, after all records in `ready`.
     next_seq_num: u64,
     tail: Position,
-    ready: VecDeque<(ReadBatch, Option<Position>)>,
+    ready: VecDeque<Delivery>,
     /// Memory charge for the batches in `ready`.
     ready_charge: Charge,
     /// The cursor's entry in the memory wait queue.
@@ -133,7 +135,7 @@ enum ReadCursorState {
     /// here without being charged to the memory budget.
     AtTail,
     /// A follow request is waiting for new records.
-    Following(PendingRead),
+    Following(SharedFollow),
     /// The access token was revoked or has expired, or may have been revoked.
     Unauthorized(Failure),
     Finished,
@@ -195,10 +197,11 @@ impl ReadCursor {
     /// poll again once the client has consumed its data.
     pub(crate) fn poll_step(&mut self, has_taken_all: bool, cx: &mut Context<'_>) -> Poll<ReadStep> {
         loop {
-            if let Some((batch, tail)) = self.ready.pop_front() {
+            if let Some(delivery) = self.ready.pop_front() {
                 // The last batch takes the remainder of the charge.
-                let bytes = if self.ready.is_empty() { self.ready_charge.bytes() } else { batch_bytes(&batch) };
-                return Poll::Ready(ReadStep::Batch(batch, tail, self.ready_charge.split(bytes)));
+                let bytes =
+                    if self.ready.is_empty() { self.ready_charge.bytes() } else { batch_bytes(&delivery.batch) };
+                return Poll::Ready(ReadStep::Batch(delivery, self.ready_charge.split(bytes)));
             }
             if std::mem::take(&mut self.heartbeat_due) {
                 self.set_heartbeat(Instant::now());
@@ -227,7 +230,7 @@ impl ReadCursor {
                     }
                 }
                 ReadCursorState::AtTail if has_taken_all => {
-                    self.follow();
+                    self.join_or_send_follow();
                     if matches!(self.state, ReadCursorState::QueueFull) {
                         self.shard_client.wait_for_queue_space(cx);
                         return Poll::Pending;
@@ -268,15 +271,23 @@ impl ReadCursor {
                         return Poll::Ready(ReadStep::Failed(failure));
                     }
                 }
-                ReadCursorState::Following(pending) => match Pin::new(pending).poll(cx) {
+                ReadCursorState::Following(follow) => match follow.poll_reply(cx) {
                     Poll::Pending => {
                         if self.poll_timer(cx).is_pending() {
                             return Poll::Pending;
                         }
                     }
+                    // The sender's share of the waiting readers is used up, but this session's may not be.
+                    Poll::Ready(Some(Err(Failure::Unavailable(Unavailable::Busy { .. })))) if !follow.is_sender() => {
+                        self.send_follow();
+                    }
                     Poll::Ready(reply) => {
+                        let json = follow.json();
                         if let Some(failure) = self.handle_reply(reply, None) {
                             return Poll::Ready(ReadStep::Failed(failure));
+                        }
+                        if let Some(first) = self.ready.front_mut() {
+                            first.shared_json = Some(json);
                         }
                     }
                 },
@@ -405,9 +416,13 @@ impl ReadCursor {
         // The batch that reaches the tail carries the tail, because a client that is catching up waits for it.
         let live_tail = is_live.then_some(reply.tail);
         let last_tail = self.at_tail().then_some(reply.tail);
-        self.ready.extend(reply.batches.into_iter().map(|batch| (batch, live_tail)));
-        if let Some((_, tail)) = self.ready.back_mut().filter(|_| has_batches) {
-            *tail = live_tail.or(last_tail);
+        self.ready.extend(reply.batches.into_iter().map(|batch| Delivery {
+            batch,
+            tail: live_tail,
+            shared_json: None,
+        }));
+        if let Some(last) = self.ready.back_mut().filter(|_| has_batches) {
+            last.tail = live_tail.or(last_tail);
         }
         if reply.done || self.limits.is_exhausted() {
             self.state = ReadCursorState::Finished;
@@ -490,10 +505,32 @@ impl ReadCursor {
         client.submit_continuation(read, self.tail_for_follower())
     }
 
-    fn follow(&mut self) {
+    fn follow_key(&self) -> FollowKey {
+        FollowKey {
+            stream_id: self.target.stream_id,
+            group: self.target.group,
+            basin_id: self.target.basin_id,
+            from_seq_num: self.next_seq_num,
+            count: self.limits.count,
+            bytes: self.limits.bytes,
+            until: self.limits.until,
+            tail_for_follower: self.tail_for_follower(),
+            is_routed: self.is_routed,
+        }
+    }
+
+    /// Joining needs no permission check, because the session checks its token before each poll of the cursor.
+    fn join_or_send_follow(&mut self) {
+        match SharedFollow::join(&self.follow_key()) {
+            Some(follow) => self.state = ReadCursorState::Following(follow),
+            None => self.send_follow(),
+        }
+    }
+
+    fn send_follow(&mut self) {
         let follow = Follow { target: self.target.clone(), from_seq_num: self.next_seq_num, limits: self.limits };
         self.state = match self.submit(follow) {
-            Ok(pending) => ReadCursorState::Following(pending),
+            Ok(pending) => ReadCursorState::Following(SharedFollow::new(self.follow_key(), pending)),
             Err(SubmitError::QueueFull(_)) => ReadCursorState::QueueFull,
             Err(SubmitError::Unauthorized(denial)) => ReadCursorState::Unauthorized(denial),
         };

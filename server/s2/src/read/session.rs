@@ -8,9 +8,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use api::ApiError;
-use engine::event::ReadBatch;
 use futures_util::future::LocalBoxFuture;
-use model::{BasinId, BasinName, Failure, Position, Unavailable};
+use model::{BasinId, BasinName, Failure, Unavailable};
 use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{Charge, MemoryCategory};
 use node::offload::{JobQueue, offload};
@@ -23,7 +22,7 @@ use node::worker::Worker;
 use telemetry::stalls::poll_started_at;
 
 use super::cursor::{ReadCursor, ReadStep};
-use super::wire::ReadWire;
+use super::wire::{Delivery, ReadWire};
 use super::write_buf::WriteBuffer;
 
 /// Encoding pauses once this many bytes are ready to send.
@@ -186,7 +185,7 @@ impl ReadSession {
 
     fn encode(&mut self, step: ReadStep) {
         match step {
-            ReadStep::Batch(batch, tail, charge) => self.encode_batch(batch, tail, charge),
+            ReadStep::Batch(delivery, charge) => self.encode_batch(delivery, charge),
             ReadStep::Heartbeat(tail) => self.wire.put_heartbeat(&mut self.buffer, tail),
             ReadStep::End => {
                 self.is_finished = true;
@@ -196,20 +195,20 @@ impl ReadSession {
         }
     }
 
-    fn encode_batch(&mut self, batch: ReadBatch, tail: Option<Position>, charge: Charge) {
-        let metered_bytes = batch.metered_bytes;
-        if self.wire.is_slow(&batch, self.record_cipher.as_ref()) {
+    fn encode_batch(&mut self, delivery: Delivery, charge: Charge) {
+        let metered_bytes = delivery.batch.metered_bytes;
+        if self.wire.is_slow(&delivery.batch, self.record_cipher.as_ref()) {
             let mut wire = self.wire.clone();
             let cipher = self.record_cipher.clone();
             let output = offload(JobQueue::Reads(charge.holder()), move || {
                 let mut buffer = WriteBuffer::default();
-                wire.put_batch(&mut buffer, &batch, tail, cipher.as_ref()).map(|()| (buffer, wire))
+                wire.put_batch(&mut buffer, &delivery, cipher.as_ref()).map(|()| (buffer, wire))
             });
             self.job = Some(EncodingJob { output: Box::pin(output), metered_bytes, charge });
             return;
         }
         self.buffer_charge.merge(charge);
-        match self.wire.put_batch(&mut self.buffer, &batch, tail, self.record_cipher.as_ref()) {
+        match self.wire.put_batch(&mut self.buffer, &delivery, self.record_cipher.as_ref()) {
             Ok(()) => self.meter(Meter::READ_BYTES, metered_bytes),
             Err(error) => self.fail(&error),
         }

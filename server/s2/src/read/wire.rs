@@ -1,19 +1,46 @@
 //! Wire formats of a read session: s2s frames, server-sent events or gRPC messages.
 
+use std::sync::{Arc, OnceLock};
+
 use api::grpc::read::response_suffix;
 use api::s2s::{self, Flags};
 use api::sse::{self, EventId};
 use api::{ApiError, Compression, Format};
 use bytes::Bytes;
 use engine::event::ReadBatch;
-use model::Position;
 use model::stored::tail_field;
+use model::{Failure, Position};
 use node::service::encryption::RecordCipher;
 use telemetry::clock::now_ms;
 
 use super::framing::Framing;
 use super::write_buf::WriteBuffer;
 use crate::compression::{INLINE_JSON_BYTES_MAX, is_slow_to_compress};
+
+/// A batch that a session is about to send.
+pub(crate) struct Delivery {
+    pub(super) batch: ReadBatch,
+    /// The tail, if the records came from following or reach the tail.
+    pub(super) tail: Option<Position>,
+    /// Set if other sessions may send the same batch with the same tail.
+    pub(super) shared_json: Option<Arc<SharedJson>>,
+}
+
+/// The JSON of one batch in each format. The first session that needs a format encodes it.
+#[derive(Default)]
+pub(super) struct SharedJson {
+    raw: OnceLock<Result<Bytes, Failure>>,
+    base64: OnceLock<Result<Bytes, Failure>>,
+}
+
+impl SharedJson {
+    const fn of_format(&self, format: Format) -> &OnceLock<Result<Bytes, Failure>> {
+        match format {
+            Format::Raw => &self.raw,
+            Format::Base64 => &self.base64,
+        }
+    }
+}
 
 /// The wire format of a read session, and its state.
 #[derive(Debug, Clone)]
@@ -51,19 +78,25 @@ impl ReadWire {
     pub(super) fn put_batch(
         &mut self,
         buffer: &mut WriteBuffer,
-        batch: &ReadBatch,
-        tail: Option<Position>,
+        delivery: &Delivery,
         cipher: Option<&RecordCipher>,
     ) -> Result<(), ApiError> {
+        let batch = &delivery.batch;
+        let tail = delivery.tail;
         let decrypted = cipher.map(|cipher| cipher.decrypt_batch(batch)).transpose()?;
         let runs = &decrypted.as_ref().unwrap_or(batch).runs;
         match self {
             Self::S2s(flags) => Framing::S2s(*flags).put(buffer, &[], runs, &tail.map(tail_field).unwrap_or_default()),
             Self::Sse(format, delivered) => {
-                let runs: Vec<&[u8]> = runs.iter().map(|run| &**run).collect();
-                let event = sse::batch(&runs, tail, *format, delivered)
-                    .inspect_err(|failure| tracing::error!(error = ?failure, "cannot decode a stored batch"))?;
-                buffer.put(event.into());
+                let encode = || encode_json(runs, tail, *format);
+                // Decrypted records are never shared.
+                let json = match delivery.shared_json.as_ref().filter(|_| cipher.is_none()) {
+                    Some(shared) => shared.of_format(*format).get_or_init(encode).clone()?,
+                    None => encode()?,
+                };
+                delivered.advance(batch.last.seq_num, batch.records_count, batch.metered_bytes);
+                buffer.put_slice(&sse::batch_head(*delivered));
+                buffer.put(json);
             }
             Self::Grpc(compression, leader) => {
                 Framing::Grpc(*compression).put(buffer, &[], runs, &response_suffix(tail, std::mem::take(leader)));
@@ -104,4 +137,11 @@ impl ReadWire {
             flags.reconnect_advised = true;
         }
     }
+}
+
+fn encode_json(runs: &[Bytes], tail: Option<Position>, format: Format) -> Result<Bytes, Failure> {
+    let runs: Vec<&[u8]> = runs.iter().map(|run| &**run).collect();
+    let data = sse::batch_data(&runs, tail, format)
+        .inspect_err(|failure| tracing::error!(error = ?failure, "cannot decode a stored batch"))?;
+    Ok(data.into())
 }

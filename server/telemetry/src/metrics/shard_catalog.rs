@@ -33,9 +33,12 @@ const TRAFFIC: &[ShardMetric] = &[
         "Approximate memory used by Kafka topics, consumer groups and committed offsets, in bytes.",
         |s| s.keyed_rows_bytes,
     ),
-    metric("millrace_shard_readers", Gauge, "Readers waiting for new records at the tail of a stream.", |s| {
-        s.readers_count
-    }),
+    metric(
+        "millrace_shard_readers",
+        Gauge,
+        "Readers waiting at the tail of a stream. Sessions of one worker that wait for the same records count once.",
+        |s| s.readers_count,
+    ),
     metric("millrace_shard_appends_total", Counter, "Append batches acknowledged. Only the leader counts them.", |s| {
         s.appends_total
     }),
