@@ -61,6 +61,8 @@ def modules(tmp_path_factory):
     run(sys.executable, "-m", "grpc_tools.protoc", *options, *files)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
+        # The Python client has the same package, and searches the path for its other parts when it is loaded.
+        importlib.reload(importlib.import_module("millrace"))
         names = [(f"millrace.v1.{file.stem}_pb2", f"millrace.v1.{file.stem}_pb2_grpc") for file in files]
         return [tuple(map(importlib.import_module, pair)) for pair in names]
 

@@ -3,6 +3,8 @@
 Start with `Client` in an asyncio program, and with `millrace.blocking.Client` in any other.
 """
 
+import pkgutil
+
 from .client import Basin, Client, Stream
 from .consumer import Consumer
 from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater
@@ -10,6 +12,9 @@ from .producer import Producer, Ticket
 from .reader import Reader
 from .records import Ack, Batch, Record, StoredRecord, StreamError, Trimmed
 from .subscription import Subscription
+
+# Code that is generated for the gRPC API is in `millrace.v1`, in another directory. This package must not hide it.
+__path__ = pkgutil.extend_path(__path__, __name__)
 
 __all__ = [
     "Ack",
