@@ -161,7 +161,7 @@ impl Progress {
 
     async fn wait_for_rate_limit(&mut self, stream: &StreamName, metered_bytes: u64) -> Result<(), InvalidBatch> {
         let limiter = &self.cx.worker().rate_limiter;
-        let keys = limiter.keys(self.cx.access.principal(), &self.cx.basin.name, stream);
+        let keys = limiter.keys(&self.cx.access, &self.cx.basin.name, stream);
         let mut throttle = AppendThrottle::default();
         let mut waits_since = None;
         let admitted = poll_fn(|task| {

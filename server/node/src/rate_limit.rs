@@ -3,6 +3,9 @@
 //! Limits are off unless configured. The settings give the limits of every name, and the registry has *overrides* for
 //! single principals and basins. All workers share one set of token buckets, so a limit applies to the whole server.
 //!
+//! The override of a principal also limits the sum of all tokens that count for it (ADR 0091), so that a team gains
+//! nothing by issuing tokens.
+//!
 //! This module is independent of the protocol: a worker calls it before it submits a batch to a shard. A batch is
 //! charged to all applicable buckets or to none. A rejection has no side effects and includes the time to wait before a
 //! retry.
@@ -19,11 +22,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use engine::driver::ClusterDirectory;
-use model::{BasinName, Principal, StreamName};
+use model::{BasinName, Holder, Principal, StreamName};
 use registry::{LimitSubject, StoredLimits};
 pub(crate) use telemetry::limit_exceeded::{LimitExceeded, LimitKind, LimitScope, SCOPES};
 use telemetry::metrics::WorkerMetrics;
 
+use crate::auth::Access;
 use per_key::KeyedLimiter;
 use setting::ScopeLimits;
 
@@ -56,7 +60,7 @@ struct Overrides {
     by_key: HashMap<u64, Arc<KeyedLimiter>>,
 }
 
-/// The hashed principal, basin and stream names of a request. Computed once per request or session.
+/// The hashed principal, basin, stream and holder of a request. Computed once per request or session.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LimitKeys([Option<u64>; SCOPES.len()], Traffic);
 
@@ -87,8 +91,8 @@ pub struct SessionPermit {
 impl SharedLimits {
     /// Creates the state from the limits of every principal, basin and stream. `directory` has the overrides.
     #[must_use]
-    pub fn new(limits: [&ScopeLimits; SCOPES.len()], directory: Arc<ClusterDirectory>) -> Arc<Self> {
-        let defaults = limits.map(|limits| KeyedLimiter::for_all_keys(*limits));
+    pub fn new([token, basin, stream]: [&ScopeLimits; 3], directory: Arc<ClusterDirectory>) -> Arc<Self> {
+        let defaults = [*token, *basin, *stream, ScopeLimits::off()].map(KeyedLimiter::for_all_keys);
         Arc::new(Self {
             has_default_rates: defaults.iter().any(KeyedLimiter::has_rates),
             defaults,
@@ -103,12 +107,23 @@ impl SharedLimits {
         self.hasher.hash_one((scope as u8, name, stream))
     }
 
-    fn keys(&self, principal: Option<&Principal>, basin: &BasinName, stream: Option<&StreamName>) -> LimitKeys {
+    fn holder_key(&self, holder: Holder) -> u64 {
+        self.hasher.hash_one((LimitScope::Holder as u8, holder))
+    }
+
+    fn keys(
+        &self,
+        client: Option<(&Principal, Holder)>,
+        basin: Option<&BasinName>,
+        stream: Option<&StreamName>,
+    ) -> LimitKeys {
+        let (principal, holder) = client.unzip();
         LimitKeys(
             [
                 principal.map(|principal| self.hash(LimitScope::Token, principal.as_str(), "")),
-                Some(self.hash(LimitScope::Basin, basin.as_str(), "")),
-                stream.map(|stream| self.hash(LimitScope::Stream, basin.as_str(), stream.as_str())),
+                basin.map(|basin| self.hash(LimitScope::Basin, basin.as_str(), "")),
+                basin.zip(stream).map(|(basin, stream)| self.hash(LimitScope::Stream, basin.as_str(), stream.as_str())),
+                holder.filter(|holder| holder.has_share()).map(|holder| self.holder_key(holder)),
             ],
             Traffic::Appends,
         )
@@ -125,7 +140,7 @@ impl SharedLimits {
         Arc::clone(&overrides)
     }
 
-    /// Returns a limiter for each subject. One whose limits are unchanged keeps its buckets.
+    /// Returns the limiters of all subjects. One whose limits are unchanged keeps its buckets.
     fn limiters_for(
         &self,
         stored: &BTreeMap<LimitSubject, StoredLimits>,
@@ -133,13 +148,18 @@ impl SharedLimits {
     ) -> HashMap<u64, Arc<KeyedLimiter>> {
         let mut limiters = HashMap::new();
         for (subject, limits) in stored {
-            let key = match subject {
-                LimitSubject::Principal(name) => self.hash(LimitScope::Token, name, ""),
-                LimitSubject::Basin(name) => self.hash(LimitScope::Basin, name, ""),
-            };
             let limits = ScopeLimits::from(*limits);
-            let kept = previous.by_key.get(&key).filter(|limiter| limiter.limits() == limits).cloned();
-            limiters.insert(key, kept.unwrap_or_else(|| Arc::new(KeyedLimiter::for_one_key(limits))));
+            let mut add = |key: u64| {
+                let kept = previous.by_key.get(&key).filter(|limiter| limiter.limits() == limits).cloned();
+                limiters.insert(key, kept.unwrap_or_else(|| Arc::new(KeyedLimiter::for_one_key(limits))));
+            };
+            match subject {
+                LimitSubject::Principal(name) => {
+                    add(self.hash(LimitScope::Token, name, ""));
+                    add(self.holder_key(Holder::named(name)));
+                }
+                LimitSubject::Basin(name) => add(self.hash(LimitScope::Basin, name, "")),
+            }
         }
         limiters
     }
@@ -227,20 +247,24 @@ impl RateLimiter {
 
     /// Returns the limit keys of a request. `stream` is the full name, including any token prefix.
     #[must_use]
-    pub fn keys(&self, principal: Option<&Principal>, basin: &BasinName, stream: &StreamName) -> LimitKeys {
-        if self.has_rates() { self.shared.keys(principal, basin, Some(stream)) } else { LimitKeys::default() }
+    pub fn keys(&self, access: &Access, basin: &BasinName, stream: &StreamName) -> LimitKeys {
+        if self.has_rates() {
+            self.shared.keys(client_of(access), Some(basin), Some(stream))
+        } else {
+            LimitKeys::default()
+        }
     }
 
     /// Returns the limit keys of a write that belongs to no stream.
     #[must_use]
-    pub fn basin_keys(&self, principal: Option<&Principal>, basin: &BasinName) -> LimitKeys {
-        if self.has_rates() { self.shared.keys(principal, basin, None) } else { LimitKeys::default() }
+    pub fn basin_keys(&self, access: &Access, basin: &BasinName) -> LimitKeys {
+        if self.has_rates() { self.shared.keys(client_of(access), Some(basin), None) } else { LimitKeys::default() }
     }
 
     /// Returns the limit keys of a request that starts a subscription or commits for a consumer.
     #[must_use]
-    pub fn consumer_keys(&self, principal: Option<&Principal>, basin: &BasinName) -> LimitKeys {
-        LimitKeys(self.basin_keys(principal, basin).0, Traffic::Consumers)
+    pub fn consumer_keys(&self, access: &Access, basin: &BasinName) -> LimitKeys {
+        LimitKeys(self.basin_keys(access, basin).0, Traffic::Consumers)
     }
 
     /// Returns the current overrides. Unless the registry has changed, this costs one atomic load.
@@ -308,32 +332,27 @@ impl RateLimiter {
     /// Fails if a session limit is reached.
     pub fn acquire_stream_permit(
         &self,
-        principal: Option<&Principal>,
+        access: &Access,
         basin: &BasinName,
         stream: &StreamName,
     ) -> Result<SessionPermit, LimitExceeded> {
-        self.acquire_permit(self.shared.keys(principal, basin, Some(stream)))
+        self.acquire_permit(self.shared.keys(client_of(access), Some(basin), Some(stream)))
     }
 
     /// Acquires a permit for a session whose stream is not known yet.
     ///
     /// # Errors
     /// See [`RateLimiter::acquire_stream_permit`].
-    pub fn acquire_basin_permit(
-        &self,
-        principal: Option<&Principal>,
-        basin: &BasinName,
-    ) -> Result<SessionPermit, LimitExceeded> {
-        self.acquire_permit(self.shared.keys(principal, basin, None))
+    pub fn acquire_basin_permit(&self, access: &Access, basin: &BasinName) -> Result<SessionPermit, LimitExceeded> {
+        self.acquire_permit(self.shared.keys(client_of(access), Some(basin), None))
     }
 
     /// Acquires a permit for a session whose basin is not known yet.
     ///
     /// # Errors
     /// See [`RateLimiter::acquire_stream_permit`].
-    pub fn acquire_principal_permit(&self, principal: Option<&Principal>) -> Result<SessionPermit, LimitExceeded> {
-        let key = principal.map(|principal| self.shared.hash(LimitScope::Token, principal.as_str(), ""));
-        self.acquire_permit(LimitKeys([key, None, None], Traffic::Appends))
+    pub fn acquire_principal_permit(&self, access: &Access) -> Result<SessionPermit, LimitExceeded> {
+        self.acquire_permit(self.shared.keys(client_of(access), None, None))
     }
 
     fn acquire_permit(&self, keys: LimitKeys) -> Result<SessionPermit, LimitExceeded> {
@@ -355,6 +374,10 @@ impl Drop for SessionPermit {
     fn drop(&mut self) {
         self.shared.release_session(&self.keys.0);
     }
+}
+
+fn client_of(access: &Access) -> Option<(&Principal, Holder)> {
+    Some((access.principal()?, access.holder()))
 }
 
 /// Number of attempts that a batch makes at its slot in the queue.

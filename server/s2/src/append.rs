@@ -143,9 +143,7 @@ pub(crate) async fn append_batch(
     options.access.permit_batch(&batch, AccessTarget::stream(&basin.name, stream))?;
     check_not_deleting(basin)?;
     let metered_bytes = batch.metered_bytes().into();
-    worker
-        .rate_limiter
-        .admit(&worker.rate_limiter.keys(options.access.principal(), &basin.name, stream), metered_bytes)?;
+    worker.rate_limiter.admit(&worker.rate_limiter.keys(options.access, &basin.name, stream), metered_bytes)?;
     let target = worker.services.router.target(basin, stream.clone());
     let appended = if options.stream_id == 0 {
         let create = should_create_stream(basin, stream, options.access).then(|| stream_spec(basin, &options.config));

@@ -66,8 +66,8 @@ pub(crate) async fn open(
     let source = SessionSource::authorize(Caller { services, access }, basin, query.source, headers).await?;
     services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Read), 1);
     let slot = worker.sessions.register(&worker.connections, connection, &source.access)?;
-    let slot = slot.with_permit(worker.rate_limiter.acquire_basin_permit(access.principal(), &basin.name)?);
-    worker.rate_limiter.admit(&worker.rate_limiter.consumer_keys(access.principal(), &basin.name), 0)?;
+    let slot = slot.with_permit(worker.rate_limiter.acquire_basin_permit(access, &basin.name)?);
+    worker.rate_limiter.admit(&worker.rate_limiter.consumer_keys(access, &basin.name), 0)?;
     services.shard_client.admit_subscription(access.holder().principal_or_basin(basin.id)).await?;
     let groups = source.groups(services)?;
     let budget_client = connection.budget_client_for(access, Some(basin.id));
@@ -112,7 +112,7 @@ pub(crate) async fn commit(
     let committed = async {
         let events_count = (commit.cursors.len() + commit.failures.len()) as u64;
         if events_count > 0 {
-            let keys = worker.rate_limiter.consumer_keys(access.principal(), &basin.name);
+            let keys = worker.rate_limiter.consumer_keys(access, &basin.name);
             worker.rate_limiter.admit(&keys, events_count * LOGGED_BYTES_PER_CURSOR)?;
         }
         caller.commit_cursors(&consumer, &commit).await

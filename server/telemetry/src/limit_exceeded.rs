@@ -24,6 +24,8 @@ pub enum LimitScope {
     Basin,
     /// A stream.
     Stream,
+    /// A principal together with all tokens that count for it. It has no default limits.
+    Holder,
 }
 
 /// The quantity that a limit restricts.
@@ -45,6 +47,7 @@ impl LimitScope {
             Self::Token => "token",
             Self::Basin => "basin",
             Self::Stream => "stream",
+            Self::Holder => "holder",
         }
     }
 }
@@ -65,7 +68,7 @@ impl From<LimitExceeded> for ApiError {
     /// Converts to 429 `rate_limited`, with the retry delay rounded up to milliseconds.
     fn from(exceeded: LimitExceeded) -> Self {
         let LimitExceeded { scope, kind, limit, retry_after_ns } = exceeded;
-        let scope = scope.as_str();
+        let scope = if scope == LimitScope::Holder { "token's team or application" } else { scope.as_str() };
         let text = match kind {
             LimitKind::Appends => format!("this {scope} exceeded its limit of {limit} appends per second; retry later"),
             LimitKind::Bytes => {
@@ -81,6 +84,6 @@ impl From<LimitExceeded> for ApiError {
 }
 
 /// All scopes, in lock order.
-pub const SCOPES: [LimitScope; 3] = [LimitScope::Token, LimitScope::Basin, LimitScope::Stream];
+pub const SCOPES: [LimitScope; 4] = [LimitScope::Token, LimitScope::Basin, LimitScope::Stream, LimitScope::Holder];
 /// All limit kinds.
 pub(crate) const KINDS: [LimitKind; 3] = [LimitKind::Appends, LimitKind::Bytes, LimitKind::Sessions];

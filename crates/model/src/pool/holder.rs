@@ -23,7 +23,13 @@ impl Holder {
     pub fn of_principal(principal: &Principal) -> Self {
         let name = principal.as_str();
         let application = name.split_once('/').filter(|_| name.starts_with(APPLICATION));
-        Self::of_name(application.map_or(name, |(application, _)| application).as_bytes(), PRINCIPAL_SEED)
+        Self::named(application.map_or(name, |(application, _)| application))
+    }
+
+    /// Returns the holder that has exactly this name. No client has the one of a single user of an application.
+    #[must_use]
+    pub fn named(name: &str) -> Self {
+        Self::of_name(name.as_bytes(), PRINCIPAL_SEED)
     }
 
     /// Returns false for root and for anonymous clients, which only the size of a pool limits.

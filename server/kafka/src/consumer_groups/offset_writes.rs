@@ -108,7 +108,7 @@ pub(super) async fn wait_for_rate_limit(
     let bytes = offsets.iter().map(|offset| OFFSET_OVERHEAD_BYTES + row_bytes(offset) as u64).sum();
     let limiter = &cx.worker().rate_limiter;
     let mut throttle = AppendThrottle::default();
-    let keys = limiter.basin_keys(cx.access.principal(), &cx.basin.name);
+    let keys = limiter.basin_keys(&cx.access, &cx.basin.name);
     let admitted = poll_fn(|task| throttle.poll_admitted(limiter, &keys, bytes, task)).await;
     admitted.map_err(|_| ErrorCode::CoordinatorLoadInProgress)?;
     // The client's grant may have been removed while it waited.

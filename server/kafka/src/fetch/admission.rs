@@ -22,7 +22,7 @@ impl Admission {
     /// The time for which the client gets no records, because a session limit is reached.
     pub(super) fn admit(&mut self, cx: &RequestContext) -> Result<(), Duration> {
         if self.permit.is_none() {
-            let permit = cx.worker().rate_limiter.acquire_basin_permit(cx.access.principal(), &cx.basin.name);
+            let permit = cx.worker().rate_limiter.acquire_basin_permit(&cx.access, &cx.basin.name);
             self.permit = Some(permit.map_err(|exceeded| Duration::from_nanos(exceeded.retry_after_ns))?);
         }
         let meters = &cx.services().meters;

@@ -78,6 +78,7 @@ mod tests {
     use telemetry::metrics::{WorkerMetrics, collect};
 
     use super::*;
+    use crate::auth::Access;
     use crate::rate_limit::SharedLimits;
     use crate::rate_limit::setting::ScopeLimits;
 
@@ -89,7 +90,7 @@ mod tests {
             Arc::clone(&metrics),
         );
         let basin = model::BasinName::try_from("a-basin-of-ours").expect("a name");
-        let limit_keys = rate_limiter.keys(None, &basin, &model::StreamName::try_from("s").expect("a name"));
+        let limit_keys = rate_limiter.keys(&Access::Open, &basin, &model::StreamName::try_from("s").expect("a name"));
         (rate_limiter, limit_keys, metrics)
     }
 

@@ -17,7 +17,7 @@ fn limit_keys(shared: &SharedLimits, token: Option<&str>, basin: &str, stream: &
     let token = token.map(|id| Principal::try_from(id).expect("a name"));
     let basin = BasinName::try_from(basin).expect("a name");
     let stream = StreamName::try_from(stream).expect("a name");
-    shared.keys(token.as_ref(), &basin, Some(&stream))
+    shared.keys(token.as_ref().map(|token| (token, Holder::of_principal(token))), Some(&basin), Some(&stream))
 }
 
 /// Returns the overrides that follow `previous` when the registry has these limits on appends of principals.
@@ -40,6 +40,19 @@ fn an_override_replaces_the_default_and_keeps_its_bucket_when_another_changes() 
     assert_eq!(["slow", "fast", "exempt", "other"].map(|name| admitted_count(&first, name)), [1, 5, 10, 2]);
     let second = overrides(&shared, &first, &[("slow", 1), ("fast", 3)]);
     assert_eq!(["slow", "fast", "exempt"].map(|name| admitted_count(&second, name)), [0, 3, 2]);
+}
+
+#[test]
+fn only_an_override_of_the_holder_itself_limits_the_sum_of_its_tokens() {
+    let shared = shared(["appends-per-second=2", "", ""]);
+    let rates = [("app:limited", 3), ("app:limited/b", 0), ("app:other/a", 1)];
+    let overrides = overrides(&shared, &Overrides::default(), &rates);
+    let admitted_count = |principal| {
+        let keys = limit_keys(&shared, Some(principal), "the-first-basin", "a");
+        (0..10).filter(|_| shared.admit(&overrides, &keys, 1, RetryMode::Independent, 0).is_ok()).count()
+    };
+    assert_eq!(["app:limited/a", "app:limited/b", "app:limited/c"].map(admitted_count), [2, 1, 0]);
+    assert_eq!(["app:other/a", "app:other/b", "app:other/c"].map(admitted_count), [1, 2, 2]);
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl Restore<'_> {
             }
             RestoreStep::Append { destination, stream_id, is_encrypted } => {
                 let new = self.resolve(&destination)?;
-                let keys = self.rate_limiter.keys(self.caller.access.principal(), &self.basin.name, &new.target.stream);
+                let keys = self.rate_limiter.keys(self.caller.access, &self.basin.name, &new.target.stream);
                 self.rate_limiter.admit(&keys, frames.len() as u64)?;
                 let queue = JobQueue::Requests(self.caller.access.holder().or_basin(self.basin.id));
                 let frames = validate_frames(queue, &frames, is_encrypted).await?;

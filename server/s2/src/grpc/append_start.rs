@@ -140,7 +140,7 @@ impl AppendStart {
         let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
         self.access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
         self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
-        let permit = self.worker.rate_limiter.acquire_stream_permit(self.access.principal(), &basin, &name)?;
+        let permit = self.worker.rate_limiter.acquire_stream_permit(&self.access, &basin, &name)?;
         let worker = Rc::clone(&self.worker);
         let headers = self.headers.clone();
         let access = self.access.clone();

@@ -66,7 +66,7 @@ impl GrpcCall<'_> {
         self.access.permit_any(&APPEND_OPERATIONS, AccessTarget::default())?;
         AppendRequestOptions::from_headers(self.headers(), &self.access)?;
         let slot = self.worker.sessions.register(&self.worker.connections, self.connection, &self.access)?;
-        let permit = self.worker.rate_limiter.acquire_principal_permit(self.access.principal());
+        let permit = self.worker.rate_limiter.acquire_principal_permit(&self.access);
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
         Ok(GrpcBodyState::AppendStarting(Box::new(AppendStart::new(self, slot, body, encoding))))
     }
@@ -90,7 +90,7 @@ impl GrpcCall<'_> {
         let worker = self.worker;
         let AuthorizedRead { access, basin, name, .. } = &read;
         let slot = worker.sessions.register(&worker.connections, self.connection, access)?;
-        let permit = worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, name);
+        let permit = worker.rate_limiter.acquire_stream_permit(access, &basin.name, name);
         let slot = slot.with_permit(permit.map_err(ApiError::from)?);
         let opened = self.start_read(&read, query, MemoryCategory::Sessions).await?;
         let leader = worker.services.shard_client.leader_hint(opened.target());

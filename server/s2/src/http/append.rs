@@ -191,8 +191,7 @@ async fn open_session(
         let options = AppendRequestOptions::from_headers(headers, access)?;
         check_not_deleting(&basin)?;
         let slot = worker.sessions.register(&worker.connections, connection, access)?;
-        let slot =
-            slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &name)?);
+        let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access, &basin.name, &name)?);
         Ok((slot, resolve_session_stream(worker, &basin, name, &options).await?))
     };
     match opened.await {

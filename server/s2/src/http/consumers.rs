@@ -53,7 +53,7 @@ impl ControlRequest<'_> {
     ) -> Result<HttpResponse, ApiError> {
         let seek = parse_seek(self.required_json()?)?;
         let limiter = &self.worker.rate_limiter;
-        limiter.admit(&limiter.basin_keys(self.access.principal(), &basin.name), 0)?;
+        limiter.admit(&limiter.basin_keys(&self.access, &basin.name), 0)?;
         let budget = connection.budget_client_for(&self.access, Some(basin.id));
         let moved = self.caller().seek_consumer(basin, &decode_segment(segment)?, seek, &budget).await?;
         Ok(response::serialized(StatusCode::OK, &moved))

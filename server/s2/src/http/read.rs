@@ -93,7 +93,7 @@ pub(crate) async fn read(
         }
     };
     let slot = worker.sessions.register(&worker.connections, connection, access)?;
-    let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access.principal(), &basin.name, &stream)?);
+    let slot = slot.with_permit(worker.rate_limiter.acquire_stream_permit(access, &basin.name, &stream)?);
     let target = find_target(caller, basin, stream, resume.stream_id).await?;
     let opened = open_read(caller, headers, basin, target, query, &budget_client, MemoryCategory::Sessions).await?;
     let stream_id = opened.public_stream_id();

@@ -79,9 +79,9 @@ catalog! {
     SESSIONS: Gauge "millrace_sessions" []
         "Open append, read and SSE sessions.";
     RATE_LIMITED_TOTAL: Counter "millrace_rate_limited_total" ["scope", "kind"]
-        "Appends and sessions rejected by a token, basin or stream limit, by scope and kind.";
+        "Appends and sessions rejected by a token, basin, stream or holder limit, by scope and kind.";
     RATE_LIMIT_WAITS_TOTAL: Counter "millrace_rate_limit_waits_total" ["scope", "kind"]
-        "Append session batches delayed by a token, basin or stream limit, by scope and kind.";
+        "Append session batches delayed by a token, basin, stream or holder limit, by scope and kind.";
     ENCRYPTION_KEYS_IGNORED_TOTAL: Counter "millrace_encryption_keys_ignored_total" []
         "HTTP appends and append sessions that had an encryption key for a stream without a cipher. Their records \
          are stored in plaintext. Should be 0.";
