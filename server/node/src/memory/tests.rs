@@ -131,6 +131,22 @@ fn a_long_queue_for_one_share_does_not_hide_another_holder() {
 }
 
 #[test]
+fn frequent_polls_of_old_waiters_do_not_hide_another_holder() {
+    let category = MemoryCategory::Sessions;
+    let cx = Context::from_waker(Waker::noop());
+    let (budget, _) = new_budget();
+    let _whole_share = basin_client(&budget, 1).force_charge(category, 5 * MIB / 2);
+    let rest = basin_client(&budget, 3).force_charge(category, MIB / 2);
+    let mut crowd = queue_sessions(&budget, 1, 200);
+    let mut other = queue_sessions(&budget, 2, 1);
+    drop(rest);
+    for _ in 0..10 {
+        assert!(crowd[0].poll(&basin_client(&budget, 1), category, MIB / 4, &cx).is_pending());
+    }
+    assert!(other[0].poll(&basin_client(&budget, 2), category, MIB / 4, &cx).is_ready());
+}
+
+#[test]
 fn what_a_connection_already_holds_counts_for_its_latest_client() {
     let (budget, _) = new_budget();
     let connection = budget.connect();

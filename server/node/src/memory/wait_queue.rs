@@ -40,7 +40,7 @@ enum WaiterState {
     Waiting,
     /// Woken, with its bytes reserved.
     Woken,
-    /// Woken but did not poll, because its client is not reading. Skipped until it polls again.
+    /// Woken but did not poll, because its client is not reading. It keeps its turn, but not its reservation.
     Skipped,
 }
 
@@ -132,7 +132,8 @@ impl WaitQueue {
         number
     }
 
-    /// Puts a waiter back into the waiting state after a poll that got no memory.
+    /// Puts a waiter back into the waiting state after a poll that got no memory. The scan does not return to it, or
+    /// frequent polls would keep the scan from the later waiters.
     fn requeue(&mut self, number: u64, bytes: usize, waker: &Waker) {
         let waiter = self.waiting.get_mut(&number).expect("a slot refers to a queued waiter");
         waiter.waker.clone_from(waker);
@@ -140,7 +141,6 @@ impl WaitQueue {
         if std::mem::replace(&mut waiter.state, WaiterState::Waiting) == WaiterState::Woken {
             self.reserved_bytes -= previous_bytes;
         }
-        self.scan_from = self.scan_from.min(number);
     }
 
     fn remove(&mut self, number: u64) {
@@ -185,7 +185,7 @@ impl MemoryWaiter {
             Some(slot) => {
                 let queue = pool_state.wait_queue.borrow();
                 let waiter = queue.waiting.get(&slot.number).expect("a slot refers to a queued waiter");
-                (waiter.state == WaiterState::Woken, waiter.evict_from)
+                (waiter.state != WaiterState::Waiting, waiter.evict_from)
             }
             None => {
                 let queue = pool_state.wait_queue.borrow();
