@@ -34,7 +34,7 @@ pub struct Installation {
     pub state: InstallState,
     /// The prefix of the names of its streams. It is empty during the removal.
     pub prefix: NamePrefix,
-    /// The holder towards whose share a temporary consumer counts.
+    /// The holder towards whose share a temporary consumer counts, or the positions of a named one.
     pub holder: Holder,
     /// The number of uncommitted records that were deleted with their streams.
     pub deleted_records: u64,

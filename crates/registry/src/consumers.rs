@@ -13,7 +13,7 @@ use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerName, ConsumerStart, CursorKey,
 };
 use model::pool::Usage;
-use model::{BasinId, NamePrefix, Pool};
+use model::{BasinId, Holder, NamePrefix, Pool};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub const CONSUMERS_MAX: usize = 1024;
 /// The first revision of a consumer is below this, so that JavaScript's numbers represent all later ones exactly.
 const FIRST_REVISION_END: u64 = 1 << 52;
 
-/// A named consumer. Only its state, revision and claim change.
+/// A named consumer. Only its state, revision, claim and holder change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Consumer {
     /// The basin of its streams.
@@ -51,6 +51,8 @@ pub struct Consumer {
     pub revision: u64,
     /// The claim of the latest seek that has begun. It is at least the revision.
     pub seek_claim: u64,
+    /// The holder of its row. The positions that a group reserves for it count towards that share.
+    pub holder: Holder,
 }
 
 /// The stages of a consumer's life, in order. The values are stored.
@@ -186,6 +188,7 @@ impl Consumer {
             state: states.into_iter().find(|state| *state as u32 == row.state)?,
             revision: row.revision,
             seek_claim: row.seek_claim,
+            holder: holder_of(value),
         })
     }
 
@@ -304,8 +307,21 @@ fn create(
     // A seek for an earlier consumer of this name must not match.
     let revision = id.0 % FIRST_REVISION_END;
     let created_at_ms = now.wall_ms;
-    Consumer { basin, id, name, prefix, start, created_at_ms, cursor_key, state, revision, seek_claim: revision }
-        .write(store);
+    let holder = store.holder();
+    Consumer {
+        basin,
+        id,
+        name,
+        prefix,
+        start,
+        created_at_ms,
+        cursor_key,
+        state,
+        revision,
+        seek_claim: revision,
+        holder,
+    }
+    .write(store);
     Ok(ConsumerOutcome::Created(id))
 }
 

@@ -18,7 +18,7 @@ pub struct ConsumerRequest {
     pub group: GroupId,
     /// The action.
     pub action: ConsumerAction,
-    /// The holder towards whose share a member or a temporary consumer counts.
+    /// The holder towards whose share a member or an installed consumer counts.
     pub holder: Holder,
 }
 

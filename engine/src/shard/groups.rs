@@ -60,7 +60,6 @@ use crate::stream::index::{IndexEntry, TrimmedEntries};
 use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::{Lifecycle, Stream, seconds};
-use crate::stream::table::positions_holder;
 
 /// The state of all groups of a shard.
 #[derive(Debug, Default)]
@@ -414,16 +413,24 @@ impl Groups {
         self.groups.values_mut().for_each(Group::update_reservations);
     }
 
-    /// Returns true if a basin may reserve `count` more positions on a shard that can have `streams_max`.
-    pub(crate) fn has_room_for_positions(&self, basin: BasinId, count: usize, streams_max: u64) -> bool {
-        let holder = positions_holder(basin);
-        Pool::Positions.room(holder, self.positions_occupancy(holder, streams_max)) >= count
+    /// Returns true if the holder of `target` may create a stream that `followers_count` consumers follow, on a shard
+    /// that can have `streams_max`.
+    ///
+    /// Only the creator's share decides, so that another team's consumers cannot stop it. The consumers may be root's,
+    /// which have no share, so the creator is assumed to hold as many positions in each of its other streams.
+    pub(crate) fn has_room_for_positions(&self, target: &Target, followers_count: usize, streams_max: u64) -> bool {
+        let holder = target.holder.or_basin(target.basin_id);
+        let streams_count: usize = self.groups.values().map(|g| g.applied.streams.counts().held(holder)).sum();
+        let mut occupancy = self.positions_occupancy(holder, streams_max);
+        occupancy.held = (streams_count * followers_count).clamp(occupancy.held, occupancy.used);
+        Pool::Positions.room(holder, occupancy) >= followers_count
     }
 
-    /// Returns true if the reservations are so low that no basin can have used up its share.
-    pub(crate) fn has_few_positions(&self, streams_max: u64) -> bool {
-        let Occupancy { capacity, used, .. } = self.positions_occupancy(Holder::ANONYMOUS, streams_max);
-        used < capacity / 4
+    /// Returns true if the consumers of `holder` leave it some of its shares of the positions and of the streams.
+    pub(crate) fn has_room_for_consumers(&self, holder: Holder, basin: BasinId, streams_max: u64) -> bool {
+        let charged = holder.or_basin(basin);
+        Pool::Positions.room(charged, self.positions_occupancy(charged, streams_max)) > 0
+            && (!holder.has_share() || self.has_room_for_stream(holder, streams_max))
     }
 
     fn positions_occupancy(&self, holder: Holder, streams_max: u64) -> Occupancy {
@@ -436,7 +443,9 @@ impl Groups {
     pub(crate) fn has_room_for_stream(&self, holder: Holder, streams_max: u64) -> bool {
         let capacity = usize::try_from(streams_max).unwrap_or(usize::MAX);
         let mut occupancy = Occupancy::of(self.groups.values().map(|g| g.applied.streams.counts()), holder, capacity);
-        occupancy.used += self.positions_occupancy(holder, streams_max).used / POSITIONS_PER_STREAM;
+        let positions = self.positions_occupancy(holder, streams_max);
+        occupancy.used += positions.used / POSITIONS_PER_STREAM;
+        occupancy.held += positions.held / POSITIONS_PER_STREAM;
         if holder.has_share() {
             // Otherwise a burst of creations would exceed the share. Any of the pending ones may be this holder's.
             let leader_states = self.groups.values().filter_map(|group| group.leader_state.as_ref());

@@ -17,7 +17,6 @@ use model::{BasinId, NamePrefix, StreamId, StreamName};
 use self::backlogs::Backlogs;
 use self::producers::ProducerTotals;
 use self::reservations::Reservations;
-pub(crate) use self::reservations::positions_holder;
 use self::writers::WriterTotals;
 use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::retention_pace::RetentionPace;

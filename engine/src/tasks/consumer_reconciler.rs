@@ -280,7 +280,10 @@ impl Step {
                     ConsumerState::Creating | ConsumerState::Active => ConsumerStart::Earliest,
                     ConsumerState::Deleting => return None,
                 };
-                ConsumerAction::Install { consumer: key, prefix: consumer.prefix.clone(), start }
+                let install = ConsumerAction::Install { consumer: key, prefix: consumer.prefix.clone(), start };
+                let mut op = Op::consumer(group, install);
+                op.set_holder(consumer.holder);
+                return Some(op);
             }
             Self::Uninstall(key) => ConsumerAction::Uninstall(key),
             Self::Retire(ConsumerKey { basin, id }) => {

@@ -228,7 +228,7 @@ impl Dispatcher {
         let followers_count = step.groups[slot].applied.streams.followers_count(target.basin_id, &target.stream);
         let has_room = step.groups.has_room_for_stream(target.holder, step.cx.streams_max)
             && (followers_count == 0
-                || step.groups.has_room_for_positions(target.basin_id, followers_count, step.cx.streams_max));
+                || step.groups.has_room_for_positions(target, followers_count, step.cx.streams_max));
         if !has_room {
             return Err((Rejected::TooManyStreams.into(), ApplyPoint::Immediate));
         }

@@ -3,6 +3,8 @@
 //! A session installs one in each group, and removes it at its end. The leader limits their number, and removes those
 //! that have lost their session or hold too many positions. No memory is reserved for them.
 
+use std::collections::BTreeMap;
+
 use model::consumer::{ConsumerId, ConsumerKey};
 use model::pool::{Occupancy, Usage};
 use model::{BasinId, Holder, Pool};
@@ -43,7 +45,7 @@ impl Group {
         let (pending, applied) = self.pending_and_applied();
         let mut expired = Vec::new();
         let mut backlogs = Vec::new();
-        for (consumer, _) in applied.keyed_rows.consumers().temporary_of(basin) {
+        for (consumer, installation) in applied.keyed_rows.consumers().temporary_of(basin) {
             let attended_us = pending.consumers.attended_us.entry(consumer).or_insert(now_us);
             if is_attached(consumer) {
                 *attended_us = now_us;
@@ -51,17 +53,12 @@ impl Group {
             if now_us >= *attended_us + UNATTENDED_US_MAX {
                 expired.push(consumer);
             } else {
-                backlogs.push((applied.streams.streams_behind(consumer.id).saturating_sub(OWN_POSITIONS), consumer));
+                let positions_count = applied.streams.streams_behind(consumer.id).saturating_sub(OWN_POSITIONS);
+                backlogs.push(Backlog { positions_count, consumer, holder: installation.holder });
             }
         }
-        let mut room = POSITIONS_MIN + POSITIONS_PER_STREAM * applied.streams.basin_streams_count(basin) as u64;
-        backlogs.sort_unstable();
-        for (positions_count, consumer) in backlogs {
-            match room.checked_sub(positions_count) {
-                Some(rest) => room = rest,
-                None => expired.push(consumer),
-            }
-        }
+        let room = POSITIONS_MIN + POSITIONS_PER_STREAM * applied.streams.basin_streams_count(basin) as u64;
+        expired.extend(excess(backlogs, room));
         expired.retain(|consumer| !pending.consumers.states.contains_key(consumer));
         expired
     }
@@ -78,6 +75,36 @@ impl Group {
     }
 }
 
+/// The positions of a temporary consumer beyond [`OWN_POSITIONS`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Backlog {
+    positions_count: u64,
+    consumer: ConsumerKey,
+    holder: Holder,
+}
+
+/// Returns the consumers to remove so that the others have at most `room` positions. The holder with the most positions
+/// loses the consumer that is furthest behind.
+fn excess(mut backlogs: Vec<Backlog>, mut room: u64) -> Vec<ConsumerKey> {
+    backlogs.sort_unstable();
+    let mut held = BTreeMap::<Holder, u64>::new();
+    let mut by_held = Vec::new();
+    for backlog in backlogs {
+        let held_count = held.entry(backlog.holder).or_default();
+        *held_count += backlog.positions_count;
+        by_held.push((*held_count, backlog));
+    }
+    by_held.sort_unstable();
+    let mut removed = Vec::new();
+    for (_, backlog) in by_held {
+        match room.checked_sub(backlog.positions_count) {
+            Some(rest) => room = rest,
+            None => removed.push(backlog.consumer),
+        }
+    }
+    removed
+}
+
 /// The maximum number of temporary consumers of one basin.
 pub(crate) const TEMPORARY_MAX: usize = 256;
 /// A temporary consumer is also refused if this many would match one stream before it. That bounds the work of applying
@@ -88,6 +115,19 @@ const UNATTENDED_US_MAX: u64 = 30_000_000;
 /// The positions that each temporary consumer may always have. Its session commits them in batches.
 const OWN_POSITIONS: u64 = 512;
 /// Beyond those, the temporary consumers of a basin may together have this many positions, plus
-/// [`POSITIONS_PER_STREAM`] for each stream of the basin. Those that are furthest behind are removed first.
+/// [`POSITIONS_PER_STREAM`] for each stream of the basin.
 const POSITIONS_MIN: u64 = 16_384;
 const POSITIONS_PER_STREAM: u64 = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_small_backlogs_of_one_holder_do_not_displace_the_larger_one_of_another() {
+        let key = |number| ConsumerKey { basin: BasinId(1), id: ConsumerId::temporary(number) };
+        let small = (0..10).map(|number| Backlog { positions_count: 10, consumer: key(number), holder: Holder(2) });
+        let large = Backlog { positions_count: 20, consumer: key(10), holder: Holder(3) };
+        assert_eq!(excess(small.chain([large]).collect(), 100), [key(8), key(9)]);
+    }
+}

@@ -22,7 +22,7 @@ pub(super) struct Reservations {
     by_consumer: BTreeMap<ConsumerKey, Reservation>,
     /// No index is empty.
     by_prefix: BTreeMap<BasinId, PrefixIndex<ConsumerId>>,
-    /// The reserved positions. The holders stand for basins.
+    /// The reserved positions.
     usage: Usage,
 }
 
@@ -30,37 +30,36 @@ pub(super) struct Reservations {
 struct Reservation {
     prefix: NamePrefix,
     streams_count: usize,
-}
-
-/// Returns the holder towards whose share the positions of a basin count.
-pub(crate) fn positions_holder(basin: BasinId) -> Holder {
-    Holder::ANONYMOUS.or_basin(basin)
+    /// The holder of the consumer, or its basin if that is anonymous.
+    holder: Holder,
 }
 
 impl Reservations {
     pub(super) fn add(&mut self, stream: &Stream) {
-        let count = self.for_matching(stream, |reservation| reservation.streams_count += 1);
-        self.usage.take(positions_holder(stream.basin), count);
+        self.for_matching(stream, |reservation, usage| {
+            reservation.streams_count += 1;
+            usage.take(reservation.holder, 1);
+        });
     }
 
     pub(super) fn subtract(&mut self, stream: &Stream) {
-        let count = self.for_matching(stream, |reservation| reservation.streams_count -= 1);
-        self.usage.release(positions_holder(stream.basin), count);
+        self.for_matching(stream, |reservation, usage| {
+            reservation.streams_count -= 1;
+            usage.release(reservation.holder, 1);
+        });
     }
 
-    /// Calls `change` with the reservation of each consumer of a stream, and returns their number.
-    fn for_matching(&mut self, stream: &Stream, change: impl Fn(&mut Reservation)) -> usize {
-        let Some(index) = self.by_prefix.get(&stream.basin).filter(|_| !stream.is_base) else { return 0 };
-        let mut count = 0;
+    /// Calls `change` with the reservation of each consumer of a stream.
+    fn for_matching(&mut self, stream: &Stream, change: impl Fn(&mut Reservation, &mut Usage)) {
+        let Some(index) = self.by_prefix.get(&stream.basin).filter(|_| !stream.is_base) else { return };
         for id in index.matching(stream.name.as_str()) {
-            change(self.by_consumer.get_mut(&ConsumerKey { basin: stream.basin, id }).expect("it is indexed"));
-            count += 1;
+            let consumer = ConsumerKey { basin: stream.basin, id };
+            change(self.by_consumer.get_mut(&consumer).expect("it is indexed"), &mut self.usage);
         }
-        count
     }
 
     fn insert(&mut self, consumer: ConsumerKey, reservation: Reservation) {
-        self.usage.take(positions_holder(consumer.basin), reservation.streams_count);
+        self.usage.take(reservation.holder, reservation.streams_count);
         self.by_prefix.entry(consumer.basin).or_default().insert(reservation.prefix.clone(), consumer.id);
         self.by_consumer.insert(consumer, reservation);
     }
@@ -68,7 +67,7 @@ impl Reservations {
     /// Drops the reservations of the consumers that are no longer installed.
     fn retain(&mut self, installed: &Installations) {
         for (consumer, reservation) in self.by_consumer.extract_if(.., |key, _| installed.get(*key).is_none()) {
-            self.usage.release(positions_holder(consumer.basin), reservation.streams_count);
+            self.usage.release(reservation.holder, reservation.streams_count);
             let index = self.by_prefix.get_mut(&consumer.basin).expect("every reservation is indexed");
             index.remove(&reservation.prefix, consumer.id);
             if index.is_empty() {
@@ -86,12 +85,13 @@ impl StreamTable {
             if !self.reservations.by_consumer.contains_key(&consumer) {
                 let prefix = installation.prefix.clone();
                 let streams_count = self.count_with_prefix(consumer.basin, prefix.as_str());
-                self.reservations.insert(consumer, Reservation { prefix, streams_count });
+                let holder = installation.holder.or_basin(consumer.basin);
+                self.reservations.insert(consumer, Reservation { prefix, streams_count, holder });
             }
         }
     }
 
-    /// Returns the reserved positions of each basin.
+    /// Returns the reserved positions of each holder.
     pub(crate) const fn reserved_positions(&self) -> &Usage {
         &self.reservations.usage
     }

@@ -78,7 +78,7 @@ impl Caller<'_> {
         let consumer = self.find_consumer(basin.id, &name).await?;
         // A seek at another node may have changed the revision. A stale one only makes the client's next seek fail.
         let refreshed = timeout(BRIEF_WAIT_MAX, self.services.refresh_metadata(None));
-        let (_, (lag, members)) = join(refreshed, self.services.describe_consumer(consumer.key())).await;
+        let (_, (lag, members)) = join(refreshed, self.describe_consumer(consumer.key())).await;
         let current = self.services.router.registry_view().consumer(consumer.key()).cloned();
         let consumer = current.unwrap_or(consumer);
         let members = Some(members.into_values().map(Into::into).collect());
@@ -101,7 +101,7 @@ impl Caller<'_> {
         let has_more = found.len() > page.limit;
         found.truncate(page.limit);
         let keys: Vec<_> = found.iter().map(|consumer| consumer.key()).collect();
-        let lags = self.services.consumer_lags(&keys).await;
+        let lags = self.consumer_lags(&keys).await;
         let consumers = found.iter().map(|consumer| self.consumer_info(consumer, lags.get(&consumer.key()).copied()));
         Ok(ListConsumersResponse { consumers: consumers.collect(), has_more })
     }
@@ -235,12 +235,15 @@ impl Services {
         let _ = timeout(time_max, self.router.await_registry_view(is_settled)).await;
         current().filter(|consumer| consumer.state == ConsumerState::Active)
     }
+}
 
+impl Caller<'_> {
     /// Returns the lag and the members of a consumer, merged from all groups.
     async fn describe_consumer(&self, key: ConsumerKey) -> (ConsumerLag, BTreeMap<MemberId, MemberStatus>) {
         let deadline = Instant::now() + LAG_TIME_MAX;
         let query = |group| timeout_at(deadline, self.query(key.basin, group, ConsumerAction::Describe(key)));
-        let mut replies = stream::iter(self.subscription_groups()).map(query).buffer_unordered(LAG_REQUESTS_MAX);
+        let mut replies =
+            stream::iter(self.services.subscription_groups()).map(query).buffer_unordered(LAG_REQUESTS_MAX);
         let mut sum = ConsumerLag::default();
         let mut merged = BTreeMap::<MemberId, MemberStatus>::new();
         while let Some(reply) = replies.next().await {
@@ -260,15 +263,15 @@ impl Services {
 
     /// Sends a query about the consumers of `basin` to a group. Returns `None` if it fails. It needs a timeout.
     async fn query(&self, basin: BasinId, group: GroupId, action: ConsumerAction) -> Option<ConsumerReply> {
-        let client = self.shard_client.authorized(&Access::INTERNAL);
-        client.request_in_share(basin, group, call::ConsumerCall { group, action }).await.ok()?
+        self.shard_client().request_in_share(basin, group, call::ConsumerCall { group, action }).await.ok()?
     }
 
     /// Returns the lag of consumers, summed over all groups.
     async fn consumer_lags(&self, keys: &[ConsumerKey]) -> BTreeMap<ConsumerKey, ConsumerLag> {
         let deadline = Instant::now() + LAG_TIME_MAX;
         let query = |group| async move { timeout_at(deadline, self.lags_in(group, keys)).await.ok().flatten() };
-        let mut replies = stream::iter(self.subscription_groups()).map(query).buffer_unordered(LAG_REQUESTS_MAX);
+        let mut replies =
+            stream::iter(self.services.subscription_groups()).map(query).buffer_unordered(LAG_REQUESTS_MAX);
         let mut sums: BTreeMap<_, _> = keys.iter().map(|key| (*key, ConsumerLag::default())).collect();
         while let Some(lags) = replies.next().await {
             for (key, sum) in &mut sums {

@@ -28,10 +28,13 @@ impl Dispatcher {
     pub(super) fn list_consumers(&self, step: &mut Step<'_>, slot: GroupSlot, first: ConsumerKey) -> Reply {
         let group = &step.groups[slot];
         let streams_max = step.cx.streams_max;
-        let is_full = step.groups.pooled_streams_count() as u64 > streams_max;
-        let has_few_positions = step.groups.has_few_positions(streams_max);
+        let pooled_count = step.groups.pooled_streams_count() as u64;
+        let is_full = pooled_count > streams_max;
+        // No holder can have used up a share then.
+        let is_mostly_free = pooled_count < streams_max / 2;
         let describe = |(key, installation): (ConsumerKey, &Installation)| {
-            let has_share_left = || has_few_positions || step.groups.has_room_for_positions(key.basin, 1, streams_max);
+            let has_share_left =
+                || is_mostly_free || step.groups.has_room_for_consumers(installation.holder, key.basin, streams_max);
             InstalledConsumer {
                 key,
                 state: installation.state,

@@ -16,7 +16,7 @@ use model::{GroupId, Operation};
 use tokio::time::timeout;
 
 use super::{LAG_TIME_MAX, VIEW};
-use crate::service::{Caller, Services};
+use crate::service::Caller;
 
 impl Caller<'_> {
     /// Returns at most `limit` streams of a consumer: the failing ones, and then those that are furthest behind.
@@ -33,7 +33,7 @@ impl Caller<'_> {
         let streams = AccessTarget::prefix(&basin.name, ResourceKind::Stream, consumer.prefix.as_str());
         self.access.authorize(Operation::ListStreams, streams)?;
         let ranking = RefCell::new(Ranking { limit, streams: Vec::new() });
-        let search = |group| self.services.search_backlog(consumer.key(), group, &ranking);
+        let search = |group| self.search_backlog(consumer.key(), group, &ranking);
         let searches = stream::iter(self.services.subscription_groups()).map(search).buffer_unordered(SEARCHES_MAX);
         let results: Vec<_> = searches.collect().await;
         let describe = |stream: StreamLag| {
@@ -49,9 +49,7 @@ impl Caller<'_> {
         let streams = ranking.into_inner().streams.into_iter().filter_map(describe).collect();
         Ok(ListConsumerStreamsResponse { streams, partial: results.contains(&None) })
     }
-}
 
-impl Services {
     /// Adds the streams of one group to `ranking`. Returns `None` if the group does not respond.
     async fn search_backlog(&self, consumer: ConsumerKey, group: GroupId, ranking: &RefCell<Ranking>) -> Option<()> {
         let mut next_slice = Some(0);

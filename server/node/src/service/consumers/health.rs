@@ -11,6 +11,7 @@ use model::consumer::ConsumerLag;
 use model::grant::AccessTarget;
 use registry::{Consumer, ConsumerState};
 
+use crate::auth::Access;
 use crate::service::{Caller, Services};
 
 /// The active consumers of all basins, with their lag.
@@ -22,7 +23,7 @@ impl Services {
         let mut consumers: Vec<_> = self.router.registry_view().all_consumers().cloned().collect();
         consumers.retain(|consumer| consumer.state == ConsumerState::Active);
         let keys: Vec<_> = consumers.iter().map(|consumer| consumer.key()).collect();
-        let lags = self.consumer_lags(&keys).await;
+        let lags = Caller { services: self, access: &Access::INTERNAL }.consumer_lags(&keys).await;
         ConsumerSurvey(consumers.into_iter().zip(keys.iter().map(|key| lags[key])).collect())
     }
 }
