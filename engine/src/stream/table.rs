@@ -15,7 +15,7 @@ use model::pool::Usage;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
-use self::producers::ProducerTotals;
+use self::producers::{ProducerTotals, Senders};
 use self::reservations::Reservations;
 use self::writers::WriterTotals;
 use crate::stream::deleted_basins::DeletedBasins;
@@ -46,6 +46,7 @@ pub struct StreamTable {
     generation: u32,
     counts: StreamCounts,
     producer_totals: ProducerTotals,
+    senders: Senders,
     backlogs: Backlogs,
     reservations: Reservations,
     writer_totals: WriterTotals,
@@ -334,6 +335,7 @@ impl StreamTable {
         self.compacted.remove(&slot_of(id));
         self.counts.subtract(&stream);
         self.producer_totals.subtract(&stream);
+        self.senders.resize(id, 0);
         self.backlogs.subtract(&stream);
         self.reservations.subtract(&stream);
         self.writer_totals.subtract(&stream);

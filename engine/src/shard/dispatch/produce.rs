@@ -39,6 +39,7 @@ impl Dispatcher {
             self.check_space(step, produce.target.group, WritePurpose::Data)?;
         }
         if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {
+            step.groups[stream_ref.slot].applied.streams.note_sender(stream_ref.id, produce.target.holder);
             self.admit_producer(step, stream_ref, producer, produce.follows_unacknowledged)
                 .map_err(|failure| (failure, apply_point))?;
         }

@@ -9,11 +9,14 @@
 //! A marker is never refused, so at a second, higher limit it creates no state for an unknown producer. The partition
 //! then cannot recognize a delayed copy of that marker, which could end the producer's next transaction. The distance
 //! between the limits guards against that: the producer is refused until the holder is below the first limit again.
+//!
+//! The partitions that root has created count for their basin. The leader divides that share among the principals that
+//! send to them, so that teams in one basin do not stop each other. See [`Senders`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coordinators::producers::{ProducerEvent, Producers};
-use model::pool::Usage;
+use model::pool::{Occupancy, Usage};
 use model::{Holder, Pool, StreamId};
 
 use super::{StreamTable, slot_of};
@@ -28,18 +31,25 @@ impl StreamTable {
         self.find_producer_space(id, pending_count, now_s, BATCH_LIMITS)
     }
 
+    /// Records that the leader has received a batch from `sender`.
+    pub(crate) fn note_sender(&mut self, id: StreamId, sender: Holder) {
+        if sender.has_share()
+            && let Some(stream) = self.get(id).filter(|stream| !stream.holder.has_share())
+            && let Some(summary) = Summary::of(stream).filter(|summary| summary.shared_count() > 0)
+        {
+            self.senders.set(id, sender, summary.shared_count());
+        }
+    }
+
     /// Returns whether a stream may have state for one more producer.
     fn find_producer_space(&mut self, id: StreamId, pending_count: usize, now_s: u32, limits: Limits) -> bool {
         let has_space = |streams: &Self| {
             streams.get(id).is_none_or(|stream| {
                 let count = stream.producers().count();
-                count < PARTITION_PRODUCERS_GUARANTEED
-                    || (count + pending_count < limits.partition_max
-                        && streams.producer_totals.shared.room(
-                            Pool::Producers,
-                            stream.producers_holder(),
-                            limits.shared_max,
-                        ) > 0)
+                let room =
+                    streams.producer_totals.shared.room(Pool::Producers, stream.producers_holder(), limits.shared_max);
+                let room = if limits.applies_to_senders { streams.senders.part_of(room, id) } else { room };
+                count < PARTITION_PRODUCERS_GUARANTEED || (count + pending_count < limits.partition_max && room > 0)
             })
         };
         if has_space(self) {
@@ -103,6 +113,7 @@ impl StreamTable {
         if Summary::of(stream) != before {
             self.producer_totals.subtract_summary(before);
             self.producer_totals.add(stream);
+            self.senders.resize(id, Summary::of(stream).map_or(0, Summary::shared_count));
         }
     }
 
@@ -157,6 +168,40 @@ impl ProducerTotals {
     }
 }
 
+/// The shared producers of the partitions that no principal has created, by the principal that last sent to each.
+///
+/// It is not replicated. A new leader learns it from the next batch of each partition.
+#[derive(Debug, Default)]
+pub(super) struct Senders {
+    /// The sender of each partition, and its shared producers. No count is 0.
+    by_stream: BTreeMap<StreamId, (Holder, usize)>,
+    usage: Usage,
+}
+
+impl Senders {
+    /// Records that a partition now has `count` shared producers.
+    pub(super) fn resize(&mut self, id: StreamId, count: usize) {
+        if let Some(&(sender, _)) = self.by_stream.get(&id) {
+            self.set(id, sender, count);
+        }
+    }
+
+    fn set(&mut self, id: StreamId, sender: Holder, count: usize) {
+        let previous = if count == 0 { self.by_stream.remove(&id) } else { self.by_stream.insert(id, (sender, count)) };
+        self.usage.take(sender, count);
+        if let Some((sender, count)) = previous {
+            self.usage.release(sender, count);
+        }
+    }
+
+    /// Returns the part of a basin's `room` that the sender of a partition may take.
+    fn part_of(&self, room: usize, id: StreamId) -> usize {
+        let Some(&(sender, _)) = self.by_stream.get(&id) else { return room };
+        let held = self.usage.held(sender);
+        Pool::Producers.room(sender, Occupancy { capacity: held + room, used: held, held })
+    }
+}
+
 /// The part of the totals that belongs to one stream with producers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Summary {
@@ -193,12 +238,17 @@ struct Limits {
     shared_max: usize,
     /// For one partition. Its row has up to 156 bytes per producer, and must fit into a peer message of 16 MiB.
     partition_max: usize,
+    /// True if a sender gets only its part of the share of a basin.
+    applies_to_senders: bool,
 }
 
-const BATCH_LIMITS: Limits = Limits { shared_max: 1 << 18, partition_max: 1 << 16 };
+const BATCH_LIMITS: Limits = Limits { shared_max: 1 << 18, partition_max: 1 << 16, applies_to_senders: true };
 /// One holder's share of these limits is below the whole of [`BATCH_LIMITS`], so its markers cannot lock out others.
-const MARKER_LIMITS: Limits =
-    Limits { shared_max: BATCH_LIMITS.shared_max / 8 * 9, partition_max: BATCH_LIMITS.partition_max / 8 * 9 };
+const MARKER_LIMITS: Limits = Limits {
+    shared_max: BATCH_LIMITS.shared_max / 8 * 9,
+    partition_max: BATCH_LIMITS.partition_max / 8 * 9,
+    applies_to_senders: false,
+};
 /// The number of producers that a partition may have even if its holder has used up its share.
 const PARTITION_PRODUCERS_GUARANTEED: usize = 16;
 /// The number of producers in a group above which idle ones are evicted.
@@ -294,6 +344,23 @@ mod tests {
         let stream = streams.remove(id).unwrap();
         streams.insert(Stream { holder: Holder(2), ..stream });
         assert_eq!([crowded, id].map(|id| streams.admit_new_producer(id, 0, 0)), [false, true]);
+    }
+
+    #[test]
+    fn one_sender_leaves_a_part_of_the_basins_share_to_another() {
+        let mut streams = StreamTable::default();
+        let mut send_to_new_partition = |sender| {
+            let id = add_partition(&mut streams, 1, 1024);
+            streams.note_sender(id, Holder(sender));
+            streams.admit_new_producer(id, 0, 0)
+        };
+        while send_to_new_partition(2) {}
+        assert!(send_to_new_partition(3));
+
+        let ids: Vec<_> = streams.senders.by_stream.keys().copied().collect();
+        streams.remove(ids[0]);
+        ids.into_iter().for_each(|id| streams.replace_producers(id, None));
+        assert_eq!((streams.senders.by_stream.len(), streams.senders.usage.total()), (0, 0));
     }
 
     #[test]
