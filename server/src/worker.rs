@@ -173,7 +173,7 @@ async fn serve(
         )
         .with_advertised_host(settings.advertise.host()),
         services: Services {
-            shard_client: ShardClient::new(port, peer_connections.clone(), &router),
+            shard_client: ShardClient::new(port, peer_connections.clone(), &router, Rc::clone(&memory_budget)),
             router,
             jwts: JwtCache::new(&authenticator, settings.jwt_cache_bytes()),
             authenticator,

@@ -17,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{Failure, GroupId, Position, StreamId};
+use model::pool::Usage;
+use model::{Failure, GroupId, Holder, Position, StreamId};
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
 use crate::event::{Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
@@ -57,6 +58,8 @@ pub(crate) struct Reader {
     /// The bytes that the log reads among them take from the budget, which is `read_bytes_max`.
     charged_bytes: usize,
     queued: ReadQueue,
+    /// The reads from the tier that are in flight although their clients have cancelled them.
+    cancelled_fetches: Usage,
 }
 
 /// The reason why a read cannot continue without another component.
@@ -133,6 +136,11 @@ pub(crate) enum ReadConsumer {
 }
 
 impl PendingRead {
+    /// Returns the holder towards whose places in the queues for the disk and the tier the read counts.
+    fn holder(&self) -> Holder {
+        self.target.holder.or_basin(self.target.basin_id)
+    }
+
     pub(crate) const fn to(&self) -> ReplyTo {
         self.to
     }

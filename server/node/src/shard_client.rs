@@ -9,6 +9,7 @@
 //! reply to a cancelled request is dropped even if its slot has been reused. The limits of the [`WorkerPort`] and on
 //! sessions bound the size of the slab.
 
+mod abandoned;
 mod changes;
 pub(crate) mod class;
 mod group_reads;
@@ -37,12 +38,14 @@ use peers::{PeerConnectionPool, Peers};
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
 use telemetry::task;
 
+use self::abandoned::RequestCost;
 use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use self::locate::ResolvedStreams;
 use self::permits::HolderPermits;
 use crate::audit::Change;
 use crate::auth::Access;
+use crate::memory::{Charge, WorkerMemoryBudget};
 use crate::shard_client::router::Router;
 
 /// A worker's client for its shards. Clones share their state.
@@ -65,6 +68,8 @@ struct ShardClientState {
     hints: LocationCache,
     resolved: ResolvedStreams,
     permits: HolderPermits,
+    /// The budget for the requests that their clients have cancelled.
+    budget: Rc<WorkerMemoryBudget>,
 }
 
 /// A request in flight. Dropping it discards the reply, and cancels a follow.
@@ -75,6 +80,8 @@ pub struct PendingReply {
     is_complete: bool,
     /// The audit record, if the request is an administrative change.
     change: Option<Box<Change>>,
+    /// The memory that stays charged until the reply, if this is dropped before.
+    cost: Option<RequestCost>,
 }
 
 /// A [`Call`] in flight, whose output is a `T`. Dropping it has the same effect as dropping a [`PendingReply`].
@@ -158,29 +165,29 @@ impl AuthorizedClient<'_> {
     }
 
     /// Checks that the client's token is still valid, and makes `op` count towards the client's shares.
-    fn prepare(self, op: &mut Op) -> Result<(), SubmitError> {
+    fn prepare(self, op: &mut Op) -> Result<Option<RequestCost>, SubmitError> {
         self.access.check().map_err(SubmitError::Unauthorized)?;
         // The server's own requests may name a holder themselves.
         if self.holder() != Holder::ANONYMOUS {
             op.set_holder(self.holder());
         }
-        Ok(())
+        Ok(RequestCost::of(op, self.access))
     }
 
     /// Sends a request to one node, leader or not, which may be this one.
     fn send_to(self, node: NodeId, mut op: Op) -> Result<PendingReply, SubmitError> {
-        self.prepare(&mut op)?;
-        self.client.send_to(node, op)
+        let cost = self.prepare(&mut op)?;
+        self.client.send_to(node, op).map(|pending| pending.with_cost(cost))
     }
 
     fn submit_to(self, shard: ShardId, mut op: Op) -> Result<PendingReply, SubmitError> {
-        self.prepare(&mut op)?;
+        let cost = self.prepare(&mut op)?;
         let node = self.client.0.peer_connections.as_ref().and_then(|pool| pool.forwarder.route(&op));
         let sent = match node {
             Some(node) => self.client.forward(node, op),
             None => self.client.send_local(self.is_routed.then_some(HOME_NODE), shard, op),
         };
-        sent.map_err(SubmitError::queue_full)
+        sent.map(|pending| pending.with_cost(cost)).map_err(SubmitError::queue_full)
     }
 
     /// Sends a request and awaits the reply. A request for a stream in a storage class is redirected to the shard of
@@ -219,10 +226,10 @@ impl AuthorizedClient<'_> {
     }
 
     fn submit_op_here(self, mut op: Op) -> Result<PendingReply, SubmitError> {
-        self.prepare(&mut op)?;
+        let cost = self.prepare(&mut op)?;
         let change = self.change_of(&op).map_err(SubmitError::Unauthorized)?;
         let sent = self.client.send_local(Some(HOME_NODE), self.client.0.router.shard_for(&op), op);
-        changes::attach(change, sent.map_err(SubmitError::queue_full))
+        changes::attach(change, sent.map(|pending| pending.with_cost(cost)).map_err(SubmitError::queue_full))
     }
 
     /// Submits a request with [`AuthorizedClient::submit_here`] and awaits the reply.
@@ -235,8 +242,9 @@ impl AuthorizedClient<'_> {
 
     /// Sends a request that concerns all replicas of a local shard, and awaits the reply.
     pub(crate) async fn request_shard<C: Call>(self, shard: ShardId, call: C) -> Result<C::Output, Failure> {
-        self.access.check()?;
-        C::result_of(self.client.send_local(None, shard, call.into_op()).map_err(SubmitError::queue_full)?.await)
+        let mut op = call.into_op();
+        let cost = self.prepare(&mut op)?;
+        C::result_of(self.client.send_local(None, shard, op).map_err(SubmitError::queue_full)?.with_cost(cost).await)
     }
 
     /// Returns true if a request goes to a local shard exactly once, without retries or redirects.
@@ -285,7 +293,12 @@ impl AuthorizedClient<'_> {
 impl ShardClient {
     /// Creates a client over `port` and the connections to other nodes. The caller must run [`ShardClient::pump`].
     #[must_use]
-    pub fn new(port: WorkerPort, peer_connections: Option<Rc<PeerConnectionPool>>, router: &Router) -> Self {
+    pub fn new(
+        port: WorkerPort,
+        peer_connections: Option<Rc<PeerConnectionPool>>,
+        router: &Router,
+        budget: Rc<WorkerMemoryBudget>,
+    ) -> Self {
         let clock = port.clock();
         let state = Rc::new(ShardClientState {
             worker: port.worker(),
@@ -300,6 +313,7 @@ impl ShardClient {
             hints: LocationCache::default(),
             resolved: ResolvedStreams::default(),
             permits: HolderPermits::default(),
+            budget,
         });
         if let Some(pool) = &state.peer_connections {
             let state = Rc::downgrade(&state);
@@ -366,7 +380,7 @@ impl ShardClient {
             return Err(op);
         }
         let destination = RequestDestination::Node;
-        Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None })
+        Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None, cost: None })
     }
 
     fn on_forward_event(self, event: ForwardEvent) {
@@ -417,7 +431,14 @@ impl ShardClient {
             Ok(()) => {
                 self.0.local_requests_count.update(|count| count + 1);
                 self.wake_pump();
-                Ok(PendingReply { client: self.clone(), token, destination, is_complete: false, change: None })
+                Ok(PendingReply {
+                    client: self.clone(),
+                    token,
+                    destination,
+                    is_complete: false,
+                    change: None,
+                    cost: None,
+                })
             }
             Err(op) => {
                 self.0.slots.borrow_mut().release(token);
@@ -558,6 +579,13 @@ impl ShardClient {
     }
 }
 
+impl PendingReply {
+    const fn with_cost(mut self, cost: Option<RequestCost>) -> Self {
+        self.cost = cost;
+        self
+    }
+}
+
 impl Future for PendingReply {
     type Output = Reply;
 
@@ -581,6 +609,10 @@ impl Drop for PendingReply {
     fn drop(&mut self) {
         if self.is_complete {
             return;
+        }
+        if let Some(cost) = self.cost {
+            let state = &self.client.0;
+            return state.slots.borrow_mut().abandon(self.token, || cost.charge(&state.budget));
         }
         let unread_reply = self.client.0.slots.borrow_mut().release(self.token);
         drop(unread_reply);
@@ -613,6 +645,10 @@ struct ReplySlots(SlotMap<DefaultKey, ReplySlot>);
 enum ReplySlot {
     Waiting(Option<Waker>),
     Replied(Reply),
+    /// The client no longer waits, but the request is still being executed.
+    Abandoned {
+        _charge: Charge,
+    },
 }
 
 impl ReplySlots {
@@ -625,6 +661,10 @@ impl ReplySlots {
         let slot = self.0.get_mut(KeyData::from_ffi(token).into())?;
         match std::mem::replace(slot, ReplySlot::Replied(reply)) {
             ReplySlot::Waiting(waker) => waker,
+            ReplySlot::Abandoned { .. } => {
+                self.release(token);
+                None
+            }
             ReplySlot::Replied(_) => panic!("a pending request gets exactly one reply"),
         }
     }
@@ -634,15 +674,26 @@ impl ReplySlots {
             ReplySlot::Waiting(Some(waker)) => waker.clone_from(cx.waker()),
             ReplySlot::Waiting(none) => *none = Some(cx.waker().clone()),
             ReplySlot::Replied(_) => return Poll::Ready(self.release(token).expect("the slot has a reply")),
+            ReplySlot::Abandoned { .. } => unreachable!("only a request that was dropped is abandoned"),
         }
         Poll::Pending
+    }
+
+    /// Frees a slot once it has its reply, and holds a charge until then.
+    fn abandon(&mut self, token: u64, charge: impl FnOnce() -> Charge) {
+        let slot = &mut self.0[KeyData::from_ffi(token).into()];
+        if matches!(slot, ReplySlot::Waiting(_)) {
+            *slot = ReplySlot::Abandoned { _charge: charge() };
+        } else {
+            self.release(token);
+        }
     }
 
     /// Frees a slot, and returns its reply if one has arrived.
     fn release(&mut self, token: u64) -> Option<Reply> {
         match self.0.remove(KeyData::from_ffi(token).into()).expect("the slot is still allocated") {
             ReplySlot::Replied(reply) => Some(reply),
-            ReplySlot::Waiting(_) => None,
+            ReplySlot::Waiting(_) | ReplySlot::Abandoned { .. } => None,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use model::limits::BATCH_RECORDS_MAX;
+use model::pool::Usage;
 
 use crate::event::{Effect, ReadFailure, ReadLimits, ReplyTo};
 use crate::log::buffer::{HUGE_PAGE_BYTES, read_buffer_bytes};
@@ -43,13 +44,33 @@ pub(super) struct ReadQueue {
     /// Oldest first. At most half of these are cancelled reads.
     order: VecDeque<ReplyTo>,
     reads: BTreeMap<ReplyTo, PendingRead>,
+    counts: Usage,
 }
 
 impl ReadQueue {
     pub(super) fn cancel(&mut self, to: ReplyTo) {
-        if self.reads.remove(&to).is_some() && self.order.len() > 2 * self.reads.len() {
+        if self.remove(to).is_some() && self.order.len() > 2 * self.reads.len() {
             self.order.retain(|to| self.reads.contains_key(to));
         }
+    }
+
+    fn push(&mut self, read: PendingRead) {
+        self.counts.take(read.holder(), 1);
+        self.order.push_back(read.to);
+        self.reads.insert(read.to, read);
+    }
+
+    fn pop(&mut self) -> Option<PendingRead> {
+        loop {
+            let to = self.order.pop_front()?;
+            if let Some(read) = self.remove(to) {
+                return Some(read);
+            }
+        }
+    }
+
+    fn remove(&mut self, to: ReplyTo) -> Option<PendingRead> {
+        self.reads.remove(&to).inspect(|read| self.counts.release(read.holder(), 1))
     }
 }
 
@@ -115,15 +136,15 @@ impl Reader {
     fn enqueue(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
         if self.queued.reads.len() >= QUEUED_READS_MAX {
             // A read is not cancelled when its client vanishes, so such reads could fill the queue that appends use.
-            if !read.is_continuation && !is_peer_read(read.to) {
+            let has_many = self.queued.counts.held(read.holder()) >= QUEUED_READS_GUARANTEED;
+            if has_many && !read.is_continuation && !is_peer_read(read.to) {
                 step.cx.stats.rejected_full_total += 1;
                 return step.effects.reply(read.to, busy_reply());
             }
             // Thousands of readers at the tail can arrive here at once, so they keep only their position.
             read.table_rows = None;
         }
-        self.queued.order.push_back(read.to);
-        self.queued.reads.insert(read.to, read);
+        self.queued.push(read);
     }
 
     /// Returns true if a queued read can continue.
@@ -136,8 +157,7 @@ impl Reader {
         if !self.has_budget(config) {
             return None;
         }
-        let ReadQueue { order, reads } = &mut self.queued;
-        std::iter::from_fn(|| order.pop_front()).find_map(|to| reads.remove(&to))
+        self.queued.pop()
     }
 
     const fn has_budget(&self, config: &ShardConfig) -> bool {
@@ -233,6 +253,8 @@ fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
 pub(crate) const RANGES_MAX: usize = 64;
 /// While this many reads wait for the budget, a client's first read from the disk fails with `Unavailable::Busy`.
 pub(crate) const QUEUED_READS_MAX: usize = 512;
+/// The places that each holder has even in a full queue. One holder's memory on several workers is enough to fill it.
+const QUEUED_READS_GUARANTEED: usize = 32;
 /// The minimum charge for a request. The budget thus also bounds the driver's queue, in which replication waits too.
 const CHARGE_BYTES_MIN: usize = 64 << 10;
 /// The maximum number of segments that one read spans, because the driver may have to open each file.

@@ -87,9 +87,11 @@ impl Reader {
         self.cancel_watch(cx, to);
         cx.work.add(log.reads_count());
         for consumer in self.reads.values_mut() {
+            let is_fetch = matches!(consumer, ReadConsumer::Tier(_));
             let (ReadConsumer::Log(read, _) | ReadConsumer::Block(read, _) | ReadConsumer::Tier(read)) = consumer;
-            if read.to == to {
+            if read.to == to && !read.is_cancelled {
                 read.is_cancelled = true;
+                self.cancelled_fetches.take(read.holder(), is_fetch.into());
             }
         }
     }

@@ -7,11 +7,15 @@ use tiering::TierQuery;
 use crate::event::{Effect, LogReadId, Reply, TierJob, VerifiedFrames};
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
+use crate::shard::read::reply::busy_reply;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
 
 impl Reader {
     /// Starts fetching a read's records from the tier.
     pub(crate) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
+        if self.cancelled_fetches.held(read.holder()) >= CANCELLED_FETCHES_MAX {
+            return step.effects.reply(read.to, busy_reply());
+        }
         let id = step.log.begin_read();
         let target = read.target();
         let limits = read.limits();
@@ -54,6 +58,7 @@ impl Reader {
         let Some(ReadConsumer::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
             unreachable!("only requested reads complete")
         };
+        self.cancelled_fetches.release(read.holder(), read.is_cancelled.into());
         let shard = step.cx.config.shard.0;
         match result {
             _ if read.is_cancelled() => {}
@@ -82,3 +87,6 @@ impl Reader {
 /// The maximum number of batches per tier read. Their frames, with the rows at both ends, fit a step's scan
 /// budget.
 const BATCHES_MAX: usize = 4;
+/// While a holder has this many cancelled fetches in flight, its further reads from the tier fail with
+/// `Unavailable::Busy`. The worker has released the memory of a cancelled follow, so nothing else limits them.
+pub(crate) const CANCELLED_FETCHES_MAX: usize = 128;

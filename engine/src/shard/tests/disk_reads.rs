@@ -138,16 +138,20 @@ fn reads_beyond_the_budget_wait_in_order_and_appends_do_not() {
 }
 
 #[test]
-fn long_queue_rejects_new_readers_but_serves_those_that_have_started() {
+fn long_queue_rejects_new_readers_but_serves_other_holders_and_those_that_have_started() {
     let test = || {
         let mut rig = interleaved(2, 300_000);
         rig.shard.cx.config.read_bytes_max = 1;
         let (_, requests) = start(&mut rig, follow());
         (0..QUEUED_READS_MAX).for_each(|_| _ = rig.send(read(0, limits())));
         let new = rig.send(read(0, limits()));
+        let mut of_other_holder = read(0, limits());
+        of_other_holder.set_holder(Holder(2));
+        let other = rig.send(of_other_holder);
         let started = rig.send(follow());
         assert!(matches!(rig.replies[&new], Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
         assert_eq!(numbers(finish(&mut rig, started, requests)), 0..2);
+        assert_eq!(numbers(rig.replies.remove(&other).expect("it has waited")), 0..2);
     };
     // The rig completes each queued read inside the previous one, which needs a deep stack without optimisation.
     std::thread::Builder::new().stack_size(64 << 20).spawn(test).unwrap().join().unwrap();

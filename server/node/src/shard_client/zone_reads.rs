@@ -71,11 +71,11 @@ impl AuthorizedClient<'_> {
         let group = read.target.group;
         let index = self.applied_index(group).await?;
         let op = Op::Read(read).on_follower(index);
-        let mut reply = self.client.send_to(node, op.clone())?.await;
+        let mut reply = self.send_to(node, op.clone())?.await;
         if matches!(reply, Reply::Failed(Failure::Unavailable(Unavailable::NotLeader)))
             && self.client.catches_up(node, group, index).await
         {
-            reply = self.client.send_to(node, op)?.await;
+            reply = self.send_to(node, op)?.await;
         }
         let is_final = matches!(reply, Reply::Read(_) | Reply::Failed(Failure::Rejected(Rejected::Unwritten(_))));
         Ok(is_final.then_some(reply))

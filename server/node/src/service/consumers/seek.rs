@@ -270,7 +270,8 @@ impl SeekRun<'_> {
         };
         let by_name = self.caller.services.router.target(self.basin, range.name.clone());
         let target = Target { group, stream_id: Some(range.stream), ..by_name };
-        let limits = ReadLimits { count: Some(1), batches: 1, ..ReadLimits::default() };
+        // Like a session, this read has its memory from the budget for sessions.
+        let limits = ReadLimits { count: Some(1), batches: 1, keeps_fetched: true, ..ReadLimits::default() };
         let reply = match self.request(group, Read::new(target, start, limits), Some).await {
             Ok(reply) => reply,
             Err(error) if matches!(error.code(), Some(Code::StreamNotFound | Code::StreamDeletionPending)) => {
