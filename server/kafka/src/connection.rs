@@ -26,6 +26,7 @@ use kafka_protocol::messages::ApiKey;
 use model::Holder;
 use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
+use node::connection::unauthenticated::Progress;
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::offload::{JobQueue, offload};
 use node::settings::kafka_listeners::BoundListener;
@@ -79,7 +80,7 @@ async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(
             stream.shutdown().await?;
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
         };
-        let _ = tokio::time::timeout(LINGER_TIME_MAX, linger).await;
+        let _ = tokio::time::timeout(LINGER_TIME_MAX, guard.connection.run_until_aborted(linger)).await;
     }
 }
 
@@ -290,6 +291,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         let header = request.header();
         let metrics = &self.kafka.worker.metrics.kafka;
         if header.api == ApiKey::SaslHandshake {
+            self.guard.connection.record_progress(Progress::Authenticating);
             small_outcome(&self.sasl.handshake(&request.decode()?, header.version), header, metrics)
         } else if header.api == ApiKey::SaslAuthenticate {
             small_outcome(&self.sasl.authenticate(request.decode()?, header.version).await?, header, metrics)

@@ -7,3 +7,4 @@ pub mod send_fairness;
 mod share;
 pub mod stream;
 pub mod timeouts;
+pub mod unauthenticated;

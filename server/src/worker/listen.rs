@@ -1,12 +1,10 @@
 //! The listeners for HTTP and gRPC, for Kafka and for monitoring. They share the connection limit.
 
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use kafka::context::KafkaWorker;
@@ -15,6 +13,7 @@ use node::auth::network::ProxyRanges;
 use node::connection::proxy_protocol;
 use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ClientConnection, ConnectionGuard};
+use node::connection::unauthenticated::Progress;
 use node::settings::Settings;
 use node::settings::kafka_listeners::BoundListener;
 use node::settings::ports::MONITORING_CONNECTIONS_RESERVE;
@@ -38,6 +37,8 @@ use tokio_rustls::server::TlsStream;
 const TLS_BUFFER_BYTES: usize = 32 << 10;
 /// Time that TCP handshakes in progress get to complete when the listener closes.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_millis(100);
+/// The number of evicted connections that may still hold their file descriptors.
+const CLOSING_CONNECTIONS_MAX: usize = 4;
 /// Pause after a failed accept, so that file descriptors can be released.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum interval between log lines about failed accepts, and between those about invalid headers.
@@ -85,7 +86,8 @@ pub(crate) struct ClientListener {
 }
 
 impl ClientListener {
-    /// Creates a listener of `worker`. Connections beyond the configured limit are closed, after a 429 for plain HTTP.
+    /// Creates a listener of `worker`. A connection beyond the configured limit replaces an unauthenticated one. If
+    /// there is none, it is closed, after a 429 for plain HTTP.
     pub(crate) fn new(worker: &Rc<Worker>, api: PortApi, tls: Option<Tls>, settings: &Settings) -> Self {
         let (reserve, proxy_protocol_from) = match api {
             PortApi::Http(_) | PortApi::Kafka(..) => (0, settings.proxy_protocol_from.clone()),
@@ -114,6 +116,9 @@ impl ClientListener {
                     self.record_accept_failure(&error);
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
+            }
+            if load().count.saturating_sub(self.connections_max) >= CLOSING_CONNECTIONS_MAX {
+                tokio::task::yield_now().await;
             }
         }
         let (listener, offered) = listener.finish().await;
@@ -160,8 +165,9 @@ impl ClientListener {
 
     fn start_connection(&self, stream: TcpStream, peer: SocketAddr) {
         let worker = Rc::clone(&self.worker);
-        let rejection = if worker.connections.open_count() >= self.connections_max {
-            worker.metrics.connections_rejected_total.add(1);
+        let is_full = worker.connections.open_count() >= self.connections_max;
+        worker.metrics.connections_rejected_total.add(is_full.into());
+        let rejection = if is_full && !worker.connections.evict_unauthenticated() {
             Some(TOO_MANY_CONNECTIONS)
         } else if self.is_clock_valid.get() || clock::now_ms() > 0 {
             self.is_clock_valid.set(true);
@@ -182,6 +188,7 @@ impl ClientListener {
         let accepted =
             Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::handshake), stream, watched };
         if self.proxy_protocol_from.contains(peer.ip()) {
+            accepted.allow_replacement(peer);
             let last_logged = Rc::clone(&self.last_header_logged);
             self.worker.spawn_isolated("connection", accepted.serve_proxied(peer, last_logged));
         } else {
@@ -200,9 +207,19 @@ struct Accepted {
 }
 
 impl Accepted {
+    /// Lets new connections replace this one until it has authenticated, if the port requires a credential.
+    fn allow_replacement(&self, peer: SocketAddr) {
+        let requires_certificate = self.tls.as_ref().is_some_and(|tls| tls.client_trust.is_some());
+        if requires_certificate || self.worker.services.authenticator.is_required() {
+            self.worker.connections.allow_replacement(&self.watched.connection, peer.ip());
+        }
+    }
+
     /// Reads the PROXY protocol header, and then serves the client that it names.
     async fn serve_proxied(mut self, peer: SocketAddr, last_logged: Rc<Cell<Option<Instant>>>) {
-        match proxy_protocol::read_header(&mut self.stream).await {
+        let reading = proxy_protocol::read_header(&mut self.stream);
+        let Some(header) = self.watched.connection.run_until_aborted(reading).await else { return };
+        match header {
             Ok(client) => self.serve(client.unwrap_or(peer), client),
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData && should_log(&last_logged) => {
                 tracing::warn!(%peer, %error, "closed a connection from an address in `proxy-protocol-from`");
@@ -213,6 +230,7 @@ impl Accepted {
 
     /// Spawns the task that serves the connection. Network policies apply to `client`.
     fn serve(self, peer: SocketAddr, client: Option<SocketAddr>) {
+        self.allow_replacement(peer);
         let Self { worker, api, tls, stream, watched } = self;
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
         match tls {
@@ -221,6 +239,9 @@ impl Accepted {
                 Rc::clone(&worker).spawn_isolated("connection", async move {
                     let connection = Rc::clone(&watched.connection);
                     let Some(stream) = accept_tls(stream, &connection, acceptor, api.protocol()).await else { return };
+                    if !worker.services.authenticator.is_required() {
+                        connection.prevent_replacement();
+                    }
                     let chain = stream.get_ref().1.peer_certificates();
                     worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
                     let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
@@ -257,26 +278,23 @@ async fn accept_tls(
     acceptor: TlsAcceptor,
     protocol: &'static str,
 ) -> Option<Box<TlsStream<BufReader<TcpStream>>>> {
-    let mut handshake = pin!(async {
+    let handshake = pin!(async {
         let mut first = [0];
         let peeked_bytes = stream.peek(&mut first).await?;
         if peeked_bytes == 1 && first[0].is_ascii_uppercase() {
             reject_connection(stream, NEEDS_TLS).await;
             return Err(std::io::Error::other("the client sent plaintext HTTP to a TLS port"));
         }
+        connection.record_progress(Progress::Started);
         acceptor.accept(BufReader::with_capacity(TLS_BUFFER_BYTES, stream)).await
     });
-    let handshake_result = poll_fn(|cx| {
-        if connection.poll_aborted(cx) {
-            return Poll::Ready(Err(std::io::Error::from(std::io::ErrorKind::TimedOut)));
-        }
-        handshake.as_mut().poll(cx)
-    });
+    let result =
+        connection.run_until_aborted(handshake).await.unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into()));
     let record_failure = |error: &std::io::Error| {
         tracing::debug!(%error, "TLS handshake failed");
         audit::handshake_failed(protocol, error, connection.token_cache.source.address.get());
     };
-    handshake_result.await.inspect_err(record_failure).ok().map(Box::new)
+    result.inspect_err(record_failure).ok().map(Box::new)
 }
 
 /// Starts a task that closes the connection once its certificate is no longer trusted. Dropping the result ends it.

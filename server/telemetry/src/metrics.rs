@@ -97,7 +97,7 @@ pub struct WorkerMetrics {
     pub connections: Counter,
     /// Client connections accepted since start-up.
     pub connections_total: Counter,
-    /// Connections rejected because the worker had `connections-max` open.
+    /// Connections rejected or replaced because the worker had `connections-max` open.
     pub connections_rejected_total: Counter,
     /// Acknowledgements that advised a client to connect to another worker.
     pub worker_hints_total: Counter,

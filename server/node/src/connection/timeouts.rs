@@ -6,10 +6,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::future::poll_fn;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use api::ApiError;
@@ -22,6 +23,7 @@ use crate::connection::h2_flood_guard::ReceivedFrames;
 use crate::connection::recv_buffer::RecvBuffer;
 use crate::connection::send_fairness::SendScheduler;
 use crate::connection::share::ConnectionShare;
+use crate::connection::unauthenticated::{Progress, Unauthenticated, UnauthenticatedEntry};
 use crate::memory::eviction::{EvictionCandidate, select_victims};
 use crate::memory::{
     BudgetClient, Charge, MemoryCategory, MemoryPool, REQUEST_BYTES, WorkerMemoryBudget, memory_busy_error,
@@ -62,6 +64,7 @@ pub struct ConnectionMonitor {
     seconds: Cell<u32>,
     next_id: Cell<u64>,
     connections: RefCell<BTreeMap<u64, Rc<ClientConnection>>>,
+    unauthenticated: Unauthenticated,
     budget: Rc<WorkerMemoryBudget>,
     metrics: Arc<WorkerMetrics>,
     phase: Cell<ShutdownPhase>,
@@ -102,6 +105,9 @@ pub struct ClientConnection {
     /// The permissions with which the whole connection has authenticated. It is closed when they end.
     bound_access: RefCell<Access>,
     share: ConnectionShare,
+    /// Set while a new connection may replace this one.
+    unauthenticated: Cell<Option<UnauthenticatedEntry>>,
+    progress: Cell<Progress>,
     /// True if the connection should close once its open requests are complete.
     is_draining: Cell<bool>,
     is_aborted: Cell<bool>,
@@ -127,6 +133,7 @@ impl ConnectionMonitor {
             seconds: Cell::new(0),
             next_id: Cell::new(0),
             connections: RefCell::default(),
+            unauthenticated: Unauthenticated::default(),
             metrics,
             phase: Cell::new(ShutdownPhase::Serving),
             all_closed: Notify::new(),
@@ -159,6 +166,24 @@ impl ConnectionMonitor {
         self.metrics.connections.add(1);
         self.metrics.connections_total.add(1);
         ConnectionGuard { monitor: Rc::clone(self), connection }
+    }
+
+    /// Lets new connections replace one from `address` until it has authenticated.
+    pub fn allow_replacement(&self, connection: &ClientConnection, address: IpAddr) {
+        // A proxied connection already has an entry, for the address of its proxy.
+        connection.prevent_replacement();
+        connection.unauthenticated.set(Some(self.unauthenticated.insert(connection.id, address)));
+    }
+
+    /// Closes a connection that has not authenticated. Returns false if there is none.
+    pub fn evict_unauthenticated(&self) -> bool {
+        let connections = self.connections.borrow();
+        let Some(id) = self.unauthenticated.select_victim(|id| connections[&id].progress()) else { return false };
+        let victim = &connections[&id];
+        victim.prevent_replacement();
+        victim.is_aborted.set(true);
+        victim.wake();
+        true
     }
 
     /// Waits until all connections are closed.
@@ -320,6 +345,8 @@ impl ClientConnection {
             deadline: Cell::new(None),
             bound_access: RefCell::new(Access::Open),
             share: ConnectionShare::default(),
+            unauthenticated: Cell::new(None),
+            progress: Cell::new(Progress::Idle),
             is_draining: Cell::new(false),
             is_aborted: Cell::new(false),
             metered_minutes: MeteredMinutes::default(),
@@ -350,9 +377,24 @@ impl ClientConnection {
             self.wake();
             return false;
         }
+        self.prevent_replacement();
         // Only an HTTP connection can carry the next request for another client, whom this share must not delay.
         self.budget_client.count_for(access.memory_holder(), !self.is_http());
         true
+    }
+
+    /// Ends the effect of [`ConnectionMonitor::allow_replacement`].
+    pub fn prevent_replacement(&self) {
+        self.unauthenticated.set(None);
+    }
+
+    /// Records a step towards the authentication.
+    pub fn record_progress(&self, progress: Progress) {
+        self.progress.update(|earlier| earlier.max(progress));
+    }
+
+    fn progress(&self) -> Progress {
+        if self.is_http() && (self.is_idle_h1() || self.is_idle_h2()) { Progress::Idle } else { self.progress.get() }
     }
 
     /// Ties the whole connection to the token of `access`.
@@ -443,6 +485,15 @@ impl ClientConnection {
         self.is_aborted.get()
     }
 
+    /// Runs `work` in the connection's task. Returns `None` if the connection must close first.
+    pub async fn run_until_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| if self.poll_aborted(cx) { Poll::Ready(()) } else { Poll::Pending }) => None,
+            output = work => Some(output),
+        }
+    }
+
     /// Wakes the task that serves the connection.
     pub fn wake(&self) {
         if let Some(waker) = self.waker.borrow().as_ref() {
@@ -452,6 +503,7 @@ impl ClientConnection {
 
     /// Records a read of HTTP/1.1 bytes, or of initial bytes whose protocol is not yet known.
     pub fn on_http1_read(&self, now: u32, bytes: usize) {
+        self.record_progress(Progress::Started);
         self.last_read.set(now);
         if self.open_requests.get() > 0 {
             self.recv_buffer.on_http1_body(bytes);
@@ -465,6 +517,7 @@ impl ClientConnection {
 
     /// Records the HTTP/2 preface. The timeout for the first request head keeps running.
     pub fn on_h2_preface(&self) {
+        self.record_progress(Progress::Started);
         self.is_h2.set(true);
     }
 
@@ -552,6 +605,7 @@ pub struct ConnectionGuard {
 
 impl Drop for ConnectionGuard {
     fn drop(&mut self) {
+        self.connection.prevent_replacement();
         self.monitor.connections.borrow_mut().remove(&self.connection.id);
         self.monitor.metrics.connections.sub(1);
         if self.monitor.open_count() == 0 {
@@ -573,6 +627,7 @@ impl OpenRequest {
     pub fn new(monitor: &Rc<ConnectionMonitor>, connection: &Rc<ClientConnection>) -> Self {
         connection.open_requests.set(connection.open_requests.get() + 1);
         connection.has_seen_request.set(true);
+        connection.record_progress(Progress::Started);
         monitor.metrics.requests_open.add(1);
         monitor.metrics.http_requests_open.add(connection.is_http().into());
         connection.head_since.set(None);

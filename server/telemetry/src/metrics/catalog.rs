@@ -97,7 +97,7 @@ catalog! {
     CONNECTIONS_TOTAL: Counter "millrace_connections_accepted_total" []
         "Client connections accepted since start-up.";
     CONNECTIONS_REJECTED_TOTAL: Counter "millrace_connections_rejected_total" []
-        "Client connections rejected because the worker had reached connections-max.";
+        "Client connections rejected, or closed before authentication, because the worker had reached connections-max.";
     WORKER_HINTS_TOTAL: Counter "millrace_worker_hints_total" []
         "Acknowledgements that advised a gRPC client to connect to the worker of its stream's shard.";
     CONNECTIONS_STALLED_TOTAL: Counter "millrace_connections_stalled_total" []

@@ -3,7 +3,9 @@
 //! Anyone can send forged tokens, and each costs up to a few milliseconds. The verifications of one address run one at
 //! a time, so an address has at most one place in any queue that it shares with other addresses.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
+
+use crate::auth::network::network_of;
 
 /// One queue for each network that has a verification running or waiting. Unknown addresses share a queue.
 #[derive(Default)]
@@ -13,14 +15,6 @@ impl Turns {
     /// Runs `work` after all earlier work for the network of `source`.
     pub(super) async fn run<T>(&self, source: Option<IpAddr>, work: impl Future<Output = T>) -> T {
         self.0.run(source.map(network_of), work).await
-    }
-}
-
-/// Returns an IPv4 address itself, and the /64 network of an IPv6 address, because one host can use all of that.
-fn network_of(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V4(address) => address.into(),
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
     }
 }
 
