@@ -72,9 +72,10 @@ impl ControlRpc {
         self.0.http_method != "GET"
     }
 
-    /// Returns true if the method must work without a quorum, so that only its handler may authenticate the client.
-    pub(crate) fn works_without_quorum(self) -> bool {
-        self.0.service == "AdminService"
+    /// Returns true if only the method's handler may authenticate the client. The admin API must work without a quorum,
+    /// and a revocation while the client's shares are used up.
+    pub(crate) fn authenticates_itself(self) -> bool {
+        self.0.service == "AdminService" || matches!(self.route(), Route::AccessToken(_))
     }
 
     fn route(self) -> Route<'static> {

@@ -100,7 +100,7 @@ impl Rpc {
     /// Returns true if the client is authenticated before the request is read.
     #[must_use]
     pub(crate) fn needs_credentials(self) -> bool {
-        self != Self::Ping && !matches!(self, Self::Control(rpc) if rpc.works_without_quorum())
+        self != Self::Ping && !matches!(self, Self::Control(rpc) if rpc.authenticates_itself())
     }
 
     /// Returns true if the metadata must be refreshed for the basin in field 1 before the handler runs. The other
