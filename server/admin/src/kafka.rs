@@ -20,16 +20,17 @@ use kafka::gateway::Gateway;
 use kafka::inspect::{Inspector, describe_topic, list_topics};
 use kafka::transactions::inspect::list_transactions;
 use model::token::AccessTarget;
-use model::{BasinName, Operation};
+use model::{BasinName, Holder, Operation};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::service::Services;
 use node::service::basins::auto_create_basin;
+use node::shard_client::SharedQueue;
 use node::shard_client::router::{Router, check_not_deleting};
 use node::worker::Worker;
 use s2::http::control::stream_name;
 use s2::operation;
-use s2::response::{self, HttpResponse, encode};
+use s2::response::{self, HttpResponse, encode, encode_large};
 use s2::route::{AdminRoute, KafkaRoute, Route, decode_segment};
 
 use super::state::AdminState;
@@ -49,7 +50,9 @@ pub(super) async fn serve(
     authorize(&access, &name, route, &parts.method)?;
     if parts.method == Method::GET && !matches!(route, KafkaRoute::TopicConfig(_)) {
         let inspection = async {
+            let place = services.shard_client.place_in(SharedQueue::KafkaInspections, access.holder()).await;
             let _permit = admin.kafka_permits.acquire().await;
+            drop(place);
             let basin = current_basin(services, &access, &name).await?;
             let inspector = Inspector { services, access: &access, basin: &basin };
             let body = inspect(inspector, route, parts.uri.query().unwrap_or_default()).await?;
@@ -64,7 +67,7 @@ pub(super) async fn serve(
         }
         let basin = current_basin(services, &access, &name).await?;
         let gateway = Gateway::new(KafkaWorker::new(worker, &admin.kafka_settings), connection, &access, basin);
-        call_gateway(&gateway, parts, route, body).await
+        call_gateway(&gateway, access.holder(), parts, route, body).await
     };
     limit_time(change, "the request timed out, but may still take effect").await
 }
@@ -110,18 +113,25 @@ async fn inspect(inspector: Inspector<'_>, route: KafkaRoute<'_>, query: &str) -
     let names = || ListQuery::parse_streams(query);
     let partitions = || PartitionQuery::parse(query);
     let topic = || TopicFilter::parse(query).map(|filter| filter.0);
+    let holder = inspector.access.holder();
     Ok(match route {
-        KafkaRoute::Topics => encode(&list_topics(inspector, &names()?)),
-        KafkaRoute::Topic(name) => encode(&describe_topic(inspector, &decode_segment(name)?, partitions()?).await?),
-        KafkaRoute::Groups => encode(&list_groups(inspector, &names()?, topic()?.as_deref()).await?),
-        KafkaRoute::Group(id) => {
-            encode(&describe_group(inspector, &decode_segment(id)?, partitions()?, topic()?.as_deref()).await?)
+        KafkaRoute::Topics => encode_large(holder, list_topics(inspector, &names()?).await).await,
+        KafkaRoute::Topic(name) => {
+            encode_large(holder, describe_topic(inspector, &decode_segment(name)?, partitions()?).await?).await
         }
-        KafkaRoute::Transactions => encode(&list_transactions(inspector, &names()?).await?),
+        KafkaRoute::Groups => encode_large(holder, list_groups(inspector, &names()?, topic()?.as_deref()).await?).await,
+        KafkaRoute::Group(id) => {
+            encode_large(
+                holder,
+                describe_group(inspector, &decode_segment(id)?, partitions()?, topic()?.as_deref()).await?,
+            )
+            .await
+        }
+        KafkaRoute::Transactions => encode_large(holder, list_transactions(inspector, &names()?).await?).await,
         KafkaRoute::Aborted(segment) => {
             let stream = stream_name(segment)?;
             inspector.access.authorize(Operation::Read, AccessTarget::stream(&inspector.basin.name, &stream))?;
-            encode(&list_aborted(inspector, stream, AbortedQuery::parse(query)?).await?)
+            encode_large(holder, list_aborted(inspector, stream, AbortedQuery::parse(query)?).await?).await
         }
         KafkaRoute::TopicConfig(_) | KafkaRoute::Partitions(_) | KafkaRoute::Offsets(_) => {
             unreachable!("the gateway serves {route:?}")
@@ -131,6 +141,7 @@ async fn inspect(inspector: Inspector<'_>, route: KafkaRoute<'_>, query: &str) -
 
 async fn call_gateway(
     gateway: &Gateway,
+    holder: Holder,
     parts: &Parts,
     route: KafkaRoute<'_>,
     body: &[u8],
@@ -155,7 +166,7 @@ async fn call_gateway(
         KafkaRoute::Group(id) => gateway.delete_group(&decode_segment(id)?).await?,
         KafkaRoute::Offsets(id) if parts.method == Method::POST => {
             let changes = gateway.reset_offsets(&decode_segment(id)?, &parse_request(content_type, body)?).await?;
-            return Ok(response::json(StatusCode::OK, encode(&changes)));
+            return Ok(response::json(StatusCode::OK, encode_large(holder, changes).await));
         }
         KafkaRoute::Offsets(id) => {
             let query = DeleteOffsetsQuery::parse(parts.uri.query().unwrap_or_default())?;

@@ -27,11 +27,12 @@ use model::grant::AccessTarget;
 use model::limits::LIST_ITEMS_MAX;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
+use node::offload::{JobQueue, offload};
 use node::service::Caller;
 use node::worker::Worker;
 use s2::dispatch::AdminApi;
 use s2::operation;
-use s2::response::{self, HttpResponse, encode};
+use s2::response::{self, HttpResponse, build_listing, encode};
 use s2::route::{AdminRoute, Route};
 use telemetry::version;
 
@@ -65,7 +66,7 @@ async fn serve(
         Ok::<_, ApiError>(access)
     };
     let body = match route {
-        AdminRoute::Identity => encode(&identity(admin, worker, connection, parts).await?),
+        AdminRoute::Identity => identity(admin, worker, connection, parts).await?,
         AdminRoute::Cluster => {
             authorize().await?;
             admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
@@ -82,12 +83,15 @@ async fn serve(
         AdminRoute::Settings => encode(&settings(admin, &authorize().await?)?),
         AdminRoute::UnhealthyConsumers => {
             let access = worker.authenticate(&parts.headers, connection).await?;
-            encode(&unhealthy_consumers(admin, worker, &access).await?)
+            let found = unhealthy_consumers(admin, worker, &access).await?;
+            let budget_client = connection.budget_client_for(&access, None);
+            build_listing(&budget_client, found.consumers.len(), move || encode(&found)).await?
         }
         AdminRoute::Schema(id) => {
             let access = worker.authenticate(&parts.headers, connection).await?;
             let basin = &admin.kafka_settings.kafka_basin.0;
-            encode(&schemas::serve(admin.schema_registry.as_ref(), basin, &access, id).await?)
+            let caller = Caller { services: &worker.services, access: &access };
+            schemas::serve(admin.schema_registry.as_ref(), basin, caller, id).await?
         }
         AdminRoute::Kafka(route) => return kafka::serve(admin, worker, connection, parts, route, body).await,
     };
@@ -111,7 +115,7 @@ async fn identity(
     worker: &Worker,
     connection: &ClientConnection,
     parts: &Parts,
-) -> Result<Identity, ApiError> {
+) -> Result<Bytes, ApiError> {
     let auth_required = worker.services.authenticator.is_required();
     let version = version::VERSION.to_owned();
     let anonymous = Identity {
@@ -126,19 +130,27 @@ async fn identity(
     };
     let has_certificate = connection.token_cache.certificate_for(&parts.headers).is_some();
     if auth_required && !parts.headers.contains_key(AUTHORIZATION) && !has_certificate {
-        return Ok(anonymous);
+        return Ok(encode(&anonymous));
     }
     let access = authenticate(worker, connection, parts).await?;
-    let operations = Operation::ALL.into_iter().filter(|operation| access.has_operation(*operation));
-    Ok(Identity {
+    let of_node = Identity {
         kafka_basin: admin.kafka_basin.as_ref().filter(|basin| access.includes_basin(basin)).map(ToString::to_string),
         has_schema_registry: admin.schema_registry.is_some(),
+        ..anonymous
+    };
+    // A principal can have thousands of grants.
+    Ok(offload(JobQueue::Responses(access.holder()), move || encode(&with_permissions(of_node, &access))).await)
+}
+
+fn with_permissions(identity: Identity, access: &Access) -> Identity {
+    let operations = Operation::ALL.into_iter().filter(|operation| access.has_operation(*operation));
+    Identity {
         principal: access.principal().map(ToString::to_string),
         grants: access.grants().iter().take(LIST_ITEMS_MAX).map(GrantSpec::from).collect(),
         operations: operations.map(|operation| operation.as_str().to_owned()).collect(),
         token: access.token().and_then(|token| serde_json::from_str(&api::json::access_token_info(token)).ok()),
-        ..anonymous
-    })
+        ..identity
+    }
 }
 
 async fn cluster_status(worker: Rc<Worker>, address: SocketAddr) -> Bytes {

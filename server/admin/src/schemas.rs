@@ -9,12 +9,16 @@ use std::time::Duration;
 
 use api::admin::RegisteredSchema;
 use api::{ApiError, Code};
+use bytes::Bytes;
 use http::StatusCode;
 use http::header::ACCEPT;
 use model::grant::{AccessTarget, ResourceKind};
 use model::{BasinName, Operation};
 use node::auth::Access;
+use node::service::Caller;
+use node::shard_client::SharedQueue;
 use reqwest::{Client, Url, redirect};
+use s2::response::encode_large;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
@@ -60,22 +64,25 @@ impl SchemaRegistry {
 pub(super) async fn serve(
     registry: Option<&SchemaRegistry>,
     basin: &BasinName,
-    access: &Access,
+    Caller { services, access }: Caller<'_>,
     id: &str,
-) -> Result<RegisteredSchema, ApiError> {
+) -> Result<Bytes, ApiError> {
     access.authorize(Operation::Read, AccessTarget::basin(basin))?;
     let id: u32 = id.parse().map_err(|_| ApiError::new(Code::BadPath, "a schema ID is a 32-bit whole number"))?;
     let registry = registry.ok_or_else(|| {
         ApiError::new(Code::SchemaNotFound, "this node has no schema registry; set --schema-registry-url")
     })?;
     let work = async {
+        let place = services.shard_client.place_in(SharedQueue::Schemas, access.holder()).await;
         let _permit = registry.permits.acquire().await;
+        drop(place);
         let mut lookup = Lookup { registry, bytes: 0, seen: BTreeSet::new(), references: Vec::new() };
         lookup.authorize(basin, access, id).await?;
         let schema: StoredSchema = lookup.get(&["schemas", "ids", &id.to_string()]).await?;
         lookup.resolve(schema.references.unwrap_or_default()).await?;
         let format = schema.format.unwrap_or_else(|| "AVRO".to_owned());
-        Ok(RegisteredSchema { format, schema: schema.schema, references: lookup.references })
+        let registered = RegisteredSchema { format, schema: schema.schema, references: lookup.references };
+        Ok(encode_large(access.holder(), registered).await)
     };
     tokio::time::timeout(TIMEOUT, work)
         .await

@@ -13,7 +13,7 @@ use node::memory::{BudgetClient, MemoryCategory};
 use node::service::{Caller, Services};
 use node::settings::Settings;
 use node::settings::kafka_listeners::BoundListener;
-use node::shard_client::AuthorizedClient;
+use node::shard_client::{AuthorizedClient, SharedQueue};
 use node::usage::worker::MeteredMinutes;
 use node::worker::Worker;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -107,6 +107,7 @@ impl RequestContext {
             if elements_count <= SMALL_RESPONSE_ELEMENTS_MAX {
                 return;
             }
+            let _place = self.services().shard_client.place_in(SharedQueue::KafkaResponses, self.budget.holder()).await;
             let turn = Arc::clone(&self.kafka.large_response).lock_owned().await;
             // A client that must wait for memory gives up its turn, so that it does not block other clients.
             if self.budget.can_charge(MemoryCategory::Responses, RESPONSE_BYTES_MIN) {

@@ -15,7 +15,7 @@ use registry::Topic;
 
 use super::partition_details::Partitions;
 use super::permissions::{Permission, sees_stream};
-use super::time_slice::collect_paced;
+use super::time_slice::{collect_paced, pace};
 
 const _: () = assert!(LIST_ITEMS_MAX <= Watch::STREAMS_MAX);
 
@@ -54,13 +54,19 @@ impl Inspector<'_> {
 }
 
 /// Lists a page of the topics that the client may see.
-pub fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicList {
-    let view = inspector.services.router.registry_view();
-    let mut matching = view
-        .topics(inspector.basin.id)
-        .filter(|topic| is_in_page(query, topic.name.as_str()) && inspector.sees_topic(topic));
-    let topics = matching.by_ref().take(query.limit).map(|topic| summarize(topic)).collect();
-    TopicList { topics, has_more: matching.next().is_some() }
+pub async fn list_topics(inspector: Inspector<'_>, query: &ListQuery) -> TopicList {
+    let all: Vec<_> = inspector.services.router.registry_view().topics(inspector.basin.id).cloned().collect();
+    let mut topics = Vec::new();
+    for topic in all {
+        pace().await;
+        if is_in_page(query, topic.name.as_str()) && inspector.sees_topic(&topic) {
+            if topics.len() == query.limit {
+                return TopicList { topics, has_more: true };
+            }
+            topics.push(summarize(&topic));
+        }
+    }
+    TopicList { topics, has_more: false }
 }
 
 /// Describes a topic with a page of its partitions.

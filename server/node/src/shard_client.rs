@@ -43,6 +43,7 @@ use self::class::{LocationCache, StreamLocation};
 use self::leader_wait::LeaderWait;
 use self::locate::ResolvedStreams;
 use self::permits::HolderPermits;
+pub use self::permits::SharedQueue;
 use crate::audit::Change;
 use crate::auth::Access;
 use crate::memory::{Charge, WorkerMemoryBudget};

@@ -646,7 +646,7 @@ async fn serve_control_plane(
         return lease::serve(Caller { services: &worker.services, access }, &*resolve_basin()?, stream, lease_request)
             .await;
     }
-    let request = ControlRequest { worker, parts, body, access: access.clone() };
+    let request = ControlRequest { worker, connection, parts, body, access: access.clone() };
     match route {
         Route::Basins => request.basins().await,
         Route::Basin(segment) => request.basin(segment).await,
@@ -656,7 +656,7 @@ async fn serve_control_plane(
         Route::Consumers => Box::pin(request.consumers(&*resolve_basin()?)).await,
         Route::Consumer(segment) => Box::pin(request.consumer(&*resolve_basin()?, segment)).await,
         Route::ConsumerStreams(segment) => Box::pin(request.consumer_streams(&*resolve_basin()?, segment)).await,
-        Route::ConsumerSeek(segment) => Box::pin(request.seek(connection, &*resolve_basin()?, segment)).await,
+        Route::ConsumerSeek(segment) => Box::pin(request.seek(&*resolve_basin()?, segment)).await,
         Route::Locate(_) => Box::pin(request.locate(&*resolve_basin()?, stream.expect("the route has a stream"))).await,
         Route::ConsumerCommit(segment) => Box::pin(request.commit(&*resolve_basin()?, segment)).await,
         Route::AccessTokens if parts.method == Method::GET => request.list_tokens().await,

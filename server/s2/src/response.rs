@@ -1,5 +1,7 @@
 //! Constructors for HTTP responses. They set few headers, because most requests and responses are small.
 
+use std::rc::Rc;
+
 use api::{ApiError, Compression, negotiate};
 use bytes::Bytes;
 use http::header::{
@@ -10,6 +12,9 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body as _;
+use model::Holder;
+use node::memory::{BudgetClient, MemoryCategory, memory_busy_error};
+use node::offload::{JobQueue, offload};
 
 use crate::response_body::{ResponseBody, ResponseContent};
 
@@ -23,6 +28,10 @@ const EXPOSED_HEADERS: HeaderValue =
     HeaderValue::from_static("s2-provision-result, retry-after-ms, content-encoding, millrace-stream-id");
 /// Time for which browsers may cache a preflight response, in seconds.
 const PREFLIGHT_SECS: HeaderValue = HeaderValue::from_static("3600");
+/// The items of a listing that a worker encodes itself. The largest ones take about half a millisecond together.
+const INLINE_ITEMS_MAX: usize = 32;
+/// The memory charge for an item of a listing that is not encoded yet.
+const ITEM_BYTES: usize = 256;
 
 /// Returns a response with a complete body.
 #[must_use]
@@ -49,6 +58,28 @@ pub(crate) fn serialized(status: StatusCode, value: &impl serde::Serialize) -> H
 #[must_use]
 pub fn encode(value: &impl serde::Serialize) -> Bytes {
     serde_json::to_vec(value).expect("response types have only string keys").into()
+}
+
+/// Like [`encode`], on a helper thread. The caller must limit the number of values that wait for it.
+pub async fn encode_large(holder: Holder, value: impl serde::Serialize + Send + 'static) -> Bytes {
+    offload(JobQueue::Responses(holder), move || encode(&value)).await
+}
+
+/// Builds the body of a response with `items_count` items, on a helper thread unless they are few.
+///
+/// # Errors
+/// 429 if there is no memory for the items while they wait for that thread.
+pub async fn build_listing(
+    budget_client: &Rc<BudgetClient>,
+    items_count: usize,
+    build: impl FnOnce() -> Bytes + Send + 'static,
+) -> Result<Bytes, ApiError> {
+    if items_count <= INLINE_ITEMS_MAX {
+        return Ok(build());
+    }
+    let charge = budget_client.try_charge(MemoryCategory::Responses, items_count * ITEM_BYTES);
+    let charge = charge.ok_or_else(memory_busy_error)?;
+    Ok(Box::pin(offload(JobQueue::Responses(charge.holder()), build)).await)
 }
 
 /// Returns a response without a body. It has `content-length: 0` if the status allows that header.

@@ -12,7 +12,7 @@ use super::admin::denial_fields;
 use super::coordinator::{Group, ResponseMemory, text};
 use crate::context::RequestContext;
 use crate::permissions::{DESCRIBE_GROUP, check_describe, group_operations};
-use crate::time_slice::{collect_paced, pace};
+use crate::time_slice::pace;
 use crate::topics::{TopicKey, find_topic};
 
 /// Handles ConsumerGroupDescribe. A classic group gets `GROUP_ID_NOT_FOUND`, on which clients send DescribeGroups.
@@ -53,17 +53,20 @@ async fn describe(cx: &RequestContext, id: &str, memory: &mut ResponseMemory) ->
     let GroupResponse::DescribedConsumerGroup(group) = response else {
         return Err(ErrorCode::GroupIdNotFound);
     };
-    let members = group.members.into_iter().map(|member| describe_member(cx, member, memory));
-    let members = collect_paced(members).await.into_iter();
+    let mut members = Vec::new();
+    for member in group.members {
+        pace().await;
+        members.push(describe_member(cx, member, memory).await?);
+    }
     Ok(DescribedGroup::default()
         .with_group_state(text(group.state.name()))
         .with_group_epoch(group.epoch)
         .with_assignment_epoch(group.assignment_epoch)
         .with_assignor_name(text(group.assignor.name()))
-        .with_members(members.collect::<Result<_, _>>()?))
+        .with_members(members))
 }
 
-fn describe_member(
+async fn describe_member(
     cx: &RequestContext,
     member: ConsumerMemberDescription,
     memory: &mut ResponseMemory,
@@ -72,8 +75,8 @@ fn describe_member(
     let texts = texts.chain(&member.identity.instance_id).chain(&member.rack_id).chain(&member.regex);
     memory.add(member.topic_names.iter().map(|name| name.as_str().len()).chain([texts.map(String::len).sum()]))?;
     Ok(Member::default()
-        .with_assignment(assignment(cx, &member.assigned, memory)?)
-        .with_target_assignment(assignment(cx, &member.target, memory)?)
+        .with_assignment(assignment(cx, &member.assigned, memory).await?)
+        .with_target_assignment(assignment(cx, &member.target, memory).await?)
         .with_member_id(text(member.identity.member_id))
         .with_instance_id(member.identity.instance_id.map(text))
         .with_rack_id(member.rack_id.map(text))
@@ -86,13 +89,14 @@ fn describe_member(
 }
 
 /// Names the topics of an assignment, without the deleted ones. As in Kafka, the client must be allowed to see all.
-fn assignment(
+async fn assignment(
     cx: &RequestContext,
     partitions: &BTreeSet<PartitionId>,
     memory: &mut ResponseMemory,
 ) -> Result<Assignment, ErrorCode> {
     let mut topics = Vec::new();
     for (id, indexes) in indexes_by_topic(partitions) {
+        pace().await;
         let Some(topic) = find_topic(cx, TopicKey::Id(id)) else { continue };
         check_describe(cx, &topic.stream(0))?;
         memory.add([topic.name.as_str().len() + size_of_val(&*indexes)].into_iter())?;

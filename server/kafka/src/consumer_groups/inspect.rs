@@ -13,6 +13,7 @@ use api::admin::{
 };
 use api::query::ListQuery;
 use api::{ApiError, Code};
+use bytes::Bytes;
 use coordinators::consumer_groups::limits::PAGE_ITEMS_MAX;
 use coordinators::consumer_groups::{
     self, CONSUMER_PROTOCOL_TYPE, GroupDescription, GroupKey, GroupResponse, GroupState, GroupType, MemberIdentity,
@@ -21,12 +22,14 @@ use coordinators::consumer_groups::{
 use model::grant::AccessTarget;
 use model::kafka::ErrorCode;
 use model::{GroupId, Operation, Slot};
+use node::offload::{JobQueue, offload_if};
 use registry::Topic;
 
 use super::coordinator::{Coordinator, unexpected};
 use super::lag::{Position, partition_lags};
 use crate::inspect::{Inspector, is_in_page};
 use crate::permissions::DESCRIBE_GROUP;
+use crate::time_slice::{collect_paced, extend_paced, pace};
 use crate::topics::visit_data_groups;
 
 /// The maximum number of groups in a page. Each costs a scan of its offsets.
@@ -35,6 +38,8 @@ const PAGE_GROUPS_MAX: usize = 100;
 const CANDIDATES_MAX: usize = 4_096;
 /// The maximum number of topic names in the summary of a group.
 const TOPICS_MAX: usize = 100;
+/// The bytes of assignments that a worker decodes itself.
+const INLINE_ASSIGNMENT_BYTES_MAX: usize = 16 << 10;
 
 /// Lists a page of the groups that the client may see. With `topic`, lists only its consumers, with their lag in it.
 ///
@@ -132,14 +137,19 @@ async fn read_group(
         Err(ErrorCode::GroupIdNotFound) => return Ok(None),
         result => result?,
     };
-    add_assigned_topics(inspector, &described, &mut topics);
+    add_assigned_topics(inspector, &described, &mut topics).await;
     topics.retain(|name, _| topic.is_none_or(|topic| topic == name));
     let mut lags = sum_lags(inspector, &topics, &page).await;
     let (mut group, members) = if let GroupResponse::Described(group) = described {
-        classic_group(group, &mut lags.page)
+        let mut partitions = lags.page;
+        let is_slow = is_large(&group);
+        let describe = move || (classic_group(group, &mut partitions), partitions);
+        let (summary, partitions) = offload_if(is_slow, JobQueue::Responses(inspector.access.holder()), describe).await;
+        lags.page = partitions;
+        summary
     } else {
         let GroupResponse::DescribedConsumerGroup(group) = described else { unexpected(&described) };
-        consumer_group(inspector, group, &mut lags.page)
+        consumer_group(inspector, group, &mut lags.page).await
     };
     group.id = key.id().to_owned();
     group.topics = lags.topics;
@@ -185,8 +195,8 @@ async fn read_offsets(
 }
 
 /// Adds the topics that are assigned to a member. A consumer that fails on its first record never commits an offset.
-fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topics: &mut ConsumedTopics) {
-    let view = inspector.services.router.registry_view();
+async fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topics: &mut ConsumedTopics) {
+    let view = || inspector.services.router.registry_view();
     let basin = inspector.basin.id;
     let mut add = |topic: Option<&Arc<Topic>>| {
         if let Some(topic) = topic.filter(|it| !topics.contains_key(it.name.as_str()) && inspector.sees_topic(it)) {
@@ -196,14 +206,36 @@ fn add_assigned_topics(inspector: Inspector<'_>, described: &GroupResponse, topi
     if let GroupResponse::Described(group) = described
         && group.protocol_type == CONSUMER_PROTOCOL_TYPE
     {
-        for member in &group.members {
-            visit_assignment(&member.assignment, |name, _| add(view.topic(basin, name)));
+        let assignments: Vec<_> = group.members.iter().map(|member| member.assignment.clone()).collect();
+        let queue = JobQueue::Responses(inspector.access.holder());
+        for name in offload_if(is_large(group), queue, move || assigned_names(&assignments)).await {
+            add(view().topic(basin, &name));
+            pace().await;
         }
     } else if let GroupResponse::DescribedConsumerGroup(group) = described {
         for partition in group.members.iter().flat_map(|member| member.assigned.iter()) {
-            add(view.topic_by_id(basin, partition.topic_id));
+            add(view().topic_by_id(basin, partition.topic_id));
+            pace().await;
         }
     }
+}
+
+/// Returns the names of the topics in the assignments of a classic group.
+fn assigned_names(assignments: &[Bytes]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for assignment in assignments {
+        visit_assignment(assignment, |name, _| {
+            if !names.contains(name) {
+                names.insert(name.to_owned());
+            }
+        });
+    }
+    names
+}
+
+/// Returns true if a helper thread must decode the assignments of a classic group.
+fn is_large(group: &GroupDescription) -> bool {
+    group.members.iter().map(|member| member.assignment.len()).sum::<usize>() > INLINE_ASSIGNMENT_BYTES_MAX
 }
 
 /// The totals over the partitions that the client may see, and a page of those partitions.
@@ -219,18 +251,18 @@ async fn sum_lags(inspector: Inspector<'_>, topics: &ConsumedTopics, page: &Rang
     let names = topics.keys().take(TOPICS_MAX).cloned().collect();
     let mut lags = Lags { count: 0, total: Some(0), topics: names, page: Vec::new() };
     let mut positions = topics.values().flat_map(|ConsumedTopic { topic, offsets }| {
-        let visible = (0..topic.ready_count).filter(move |partition| inspector.sees_offsets(topic, *partition));
-        visible.map(|partition| Position {
+        (0..topic.ready_count).map(|partition| Position {
             topic: Arc::clone(topic),
             partition,
             committed_offset: offsets.get(&partition).copied(),
         })
     });
     loop {
-        let part: Vec<_> = positions.by_ref().take(PAGE_ITEMS_MAX).collect();
+        let mut part = collect_paced(positions.by_ref().take(PAGE_ITEMS_MAX)).await;
         if part.is_empty() {
             return lags;
         }
+        part.retain(|position| inspector.sees_offsets(&position.topic, position.partition));
         for partition in partition_lags(inspector.services, inspector.basin, &part).await {
             lags.total = lags.total.zip(partition.lag).map(|(sum, lag)| sum.saturating_add(lag));
             lags.page.extend(page.contains(&lags.count).then_some(partition));
@@ -269,13 +301,14 @@ fn classic_group(
 }
 
 /// Like [`classic_group`], for a group of the `consumer` protocol.
-fn consumer_group(
+async fn consumer_group(
     inspector: Inspector<'_>,
     group: consumer_groups::ConsumerGroupDescription,
     partitions: &mut [PartitionLag],
 ) -> (ConsumerGroup, Vec<ConsumerGroupMember>) {
-    let owners: BTreeMap<_, _> =
-        group.members.iter().flat_map(|it| it.assigned.iter().map(|partition| (partition, &it.identity))).collect();
+    let assigned = group.members.iter().flat_map(|it| it.assigned.iter().map(|partition| (partition, &it.identity)));
+    let mut owners = BTreeMap::<&PartitionId, &MemberIdentity>::new();
+    extend_paced(&mut owners, assigned).await;
     for partition in partitions {
         let topic_id =
             inspector.services.router.registry_view().topic(inspector.basin.id, &partition.topic).map(|it| it.id);

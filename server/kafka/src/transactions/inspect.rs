@@ -13,6 +13,7 @@ use coordinators::transactions::{Participant, TransactionDescription};
 use super::coordinator::Coordinator;
 use crate::inspect::{Inspector, is_in_page};
 use crate::permissions::{DESCRIBE_GROUP, DESCRIBE_TRANSACTION};
+use crate::time_slice::pace;
 use crate::topics::visit_data_groups;
 
 /// The maximum number of transactions in a page.
@@ -30,23 +31,23 @@ pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> R
     let lowest = &RefCell::new(BTreeMap::new());
     let has_more = &Cell::new(false);
     // The IDs are spread over all groups, so this keeps the lowest ones of a complete scan.
-    let keep_lowest = &|items: Vec<TransactionDescription>| {
+    let keep_lowest = &|transaction: OpenTransaction| {
         let mut page = lowest.borrow_mut();
-        let matching = items.iter().filter(|item| is_in_page(query, item.key.id()));
-        for transaction in matching.filter_map(|item| summarize(inspector, item)) {
-            page.insert(transaction.id.clone(), transaction);
-            if page.len() > limit {
-                page.pop_last();
-                has_more.set(true);
-            }
+        page.insert(transaction.id.clone(), transaction);
+        if page.len() > limit {
+            page.pop_last();
+            has_more.set(true);
         }
     };
-    let scan = |data_group| {
-        Coordinator::new(services, access, data_group).visit(basin.id, true, async move |items: Vec<_>| {
-            keep_lowest(items);
-            Ok(())
-        })
+    let visit = async move |items: Vec<TransactionDescription>| {
+        for item in items.iter().filter(|item| is_in_page(query, item.key.id())) {
+            if let Some(transaction) = summarize(inspector, item).await {
+                keep_lowest(transaction);
+            }
+        }
+        Ok(())
     };
+    let scan = |data_group| Coordinator::new(services, access, data_group).visit(basin.id, true, visit);
     visit_data_groups(services, scan).await.map_err(|error| {
         ApiError::new(Code::HotServer, format!("this node cannot read the transactions now ({error}); retry"))
     })?;
@@ -54,18 +55,19 @@ pub async fn list_transactions(inspector: Inspector<'_>, query: &ListQuery) -> R
 }
 
 /// Returns the summary of a transaction, or `None` if it is hidden from the client.
-fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
+async fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> Option<OpenTransaction> {
     inspector.holds(DESCRIBE_TRANSACTION, transaction.key.id()).then_some(())?;
-    let view = inspector.services.router.registry_view();
     let mut topics = BTreeSet::new();
     let mut groups = Vec::new();
     let mut partitions_count = 0;
     for participant in &transaction.participants {
+        pace().await;
         match participant {
             Participant::Partition { topic_id, index } => {
+                let view = inspector.services.router.registry_view();
                 let topic = view.topic_by_id(inspector.basin.id, *topic_id);
                 if let Some(topic) = topic.filter(|topic| inspector.sees_partition(topic, *index)) {
-                    topics.insert(topic.name.as_str());
+                    topics.insert(topic.name.as_str().to_owned());
                     partitions_count += 1;
                 }
             }
@@ -80,7 +82,7 @@ fn summarize(inspector: Inspector<'_>, transaction: &TransactionDescription) -> 
         started_at_ms: transaction.started_at_ms,
         timeout_ms: transaction.timeout_ms,
         partitions_count,
-        topics: topics.into_iter().take(NAMES_MAX).map(str::to_owned).collect(),
+        topics: topics.into_iter().take(NAMES_MAX).collect(),
         groups: groups.into_iter().take(NAMES_MAX).cloned().collect(),
     })
 }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use api::grant::{GrantInfo, GrantQuery, ListGrantsResponse};
+use api::grant::GrantQuery;
 use api::{ApiError, Code};
 use model::grant::{
     AccessTarget, GRANTS_PER_CHANGE_MAX, GrantId, LABEL_BYTES_MAX, ResourceKind, ResourceSet, StoredGrant,
@@ -25,11 +25,12 @@ impl Caller<'_> {
         self.select_grants(None, None, usize::MAX).await
     }
 
-    /// Returns one page of [`Self::list_grants`].
-    pub async fn list_grants_page(&self, query: &GrantQuery) -> Result<ListGrantsResponse, ApiError> {
-        let selected = self.select_grants(query.principal.as_ref(), query.start_after, query.limit + 1).await?;
-        let grants = selected.iter().take(query.limit).map(|stored| GrantInfo::from(&**stored)).collect();
-        Ok(ListGrantsResponse { grants, has_more: selected.len() > query.limit })
+    /// Returns one page of [`Self::list_grants`], and true if there are more.
+    pub async fn list_grants_page(&self, query: &GrantQuery) -> Result<(Vec<Arc<StoredGrant>>, bool), ApiError> {
+        let mut selected = self.select_grants(query.principal.as_ref(), query.start_after, query.limit + 1).await?;
+        let has_more = selected.len() > query.limit;
+        selected.truncate(query.limit);
+        Ok((selected, has_more))
     }
 
     /// Returns the first `count_max` grants that match the parameters of a [`GrantQuery`] and that the client may list.

@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use api::network_policy::{ListNetworkPoliciesResponse, NetworkPolicyInfo};
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use model::grant::AccessTarget;
@@ -16,20 +15,13 @@ use ring::rand::{self, SystemRandom};
 use super::Caller;
 
 impl Caller<'_> {
-    /// Returns a page of the network policies.
-    pub fn list_policies(&self, page: &ListQuery) -> ListNetworkPoliciesResponse {
+    /// Returns a page of the network policies, and true if there are more.
+    pub fn list_policies(&self, page: &ListQuery) -> (Vec<Arc<NetworkPolicy>>, bool) {
         let is_listed = |slug: &str| slug.starts_with(page.prefix.as_str()) && slug > page.start_after.as_str();
         let view = self.services.router.registry_view();
-        let policies: Vec<_> = view.policies().filter(|policy| is_listed(policy.id.slug.as_str())).cloned().collect();
-        drop(view);
-        ListNetworkPoliciesResponse {
-            network_policies: policies
-                .iter()
-                .take(page.limit)
-                .map(|policy| NetworkPolicyInfo::from(&**policy))
-                .collect(),
-            has_more: policies.len() > page.limit,
-        }
+        let mut listed = view.policies().filter(|policy| is_listed(policy.id.slug.as_str()));
+        let policies = listed.by_ref().take(page.limit).cloned().collect();
+        (policies, listed.next().is_some())
     }
 
     /// Returns a network policy.

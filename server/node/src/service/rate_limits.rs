@@ -1,6 +1,6 @@
 //! The rate limits of single principals and basins: list, set and remove (docs/concepts/resource-limits.md).
 
-use api::rate_limit::{ListRateLimitsResponse, RateLimitInfo, SetRateLimitsRequest, SubjectKind};
+use api::rate_limit::{RateLimitInfo, SetRateLimitsRequest, SubjectKind};
 use api::{ApiError, Code};
 use model::principal::OIDC_GROUP;
 use model::token::{AccessTarget, Operation};
@@ -11,16 +11,17 @@ use super::Caller;
 use crate::rate_limit::setting::requested_limits;
 
 impl Caller<'_> {
-    /// Returns the limits that the client may change.
-    pub fn list_rate_limits(&self) -> ListRateLimitsResponse {
+    /// Returns the limits that the client may change. The iterator checks the permissions, on any thread.
+    pub fn list_rate_limits(&self) -> impl Iterator<Item = RateLimitInfo> + Send + use<> {
         let stored = self.services.router.registry_view().limits().clone();
-        let is_visible = |subject: &LimitSubject| match subject {
-            LimitSubject::Principal(name) => self.access.permits(Operation::AlterLimits, AccessTarget::principal(name)),
+        let access = self.access.clone();
+        let is_visible = move |subject: &LimitSubject| match subject {
+            LimitSubject::Principal(name) => access.permits(Operation::AlterLimits, AccessTarget::principal(name)),
             LimitSubject::Basin(name) => BasinName::try_from(name.as_str())
-                .is_ok_and(|basin| self.access.permits(Operation::AlterLimits, AccessTarget::basin(&basin))),
+                .is_ok_and(|basin| access.permits(Operation::AlterLimits, AccessTarget::basin(&basin))),
         };
-        let visible = stored.into_iter().filter(|(subject, _)| is_visible(subject));
-        ListRateLimitsResponse { rate_limits: visible.map(|(subject, limits)| info(subject, limits)).collect() }
+        let visible = stored.into_iter().filter(move |(subject, _)| is_visible(subject));
+        visible.map(|(subject, limits)| info(subject, limits))
     }
 
     /// Replaces the limits of a principal or basin, which need not exist. Every node applies them on return.

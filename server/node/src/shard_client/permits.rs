@@ -1,4 +1,4 @@
-//! Each holder's fixed share of a worker's requests to groups, for the requests of named consumers.
+//! Each holder's fixed share of a worker's requests to groups, for named consumers and expensive reports.
 //!
 //! One commit or query of the lag becomes a request to each of many groups, so a few clients could take all of the
 //! worker's slots. Each pair of a holder and a group therefore has a semaphore. A holder waits only for itself, and an
@@ -31,6 +31,20 @@ enum Queue {
     Heartbeats(GroupId),
     /// The starts of subscriptions.
     Starts,
+    Shared(SharedQueue),
+}
+
+/// A queue for expensive reports, in which all clients wait in the order of their arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SharedQueue {
+    /// The large responses of the Kafka protocol.
+    KafkaResponses,
+    /// The listings and descriptions of Kafka resources in the admin API.
+    KafkaInspections,
+    /// The lookups in the schema registry.
+    Schemas,
+    /// The queries for usage metrics.
+    Usage,
 }
 
 impl AuthorizedClient<'_> {
@@ -59,6 +73,11 @@ impl AuthorizedClient<'_> {
 }
 
 impl ShardClient {
+    /// Waits for the one place that `holder` has in `queue` on this worker. The holders thus take turns.
+    pub async fn place_in(&self, queue: SharedQueue, holder: Holder) -> OwnedSemaphorePermit {
+        self.0.permits.acquire(holder, Queue::Shared(queue), 1).await
+    }
+
     /// Waits until `holder` may start a subscription, which sends requests to every group.
     ///
     /// # Errors

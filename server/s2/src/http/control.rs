@@ -11,6 +11,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use model::{BasinName, ResolvedStreamConfig, StreamName};
 use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
 use node::service::{Caller, request_token};
 use node::worker::Worker;
 
@@ -22,6 +23,8 @@ use crate::route::decode_segment;
 pub(crate) struct ControlRequest<'a> {
     /// The worker that received the request.
     pub(crate) worker: &'a Rc<Worker>,
+    /// The connection on which it arrived.
+    pub(crate) connection: &'a ClientConnection,
     /// The request head.
     pub(crate) parts: &'a Parts,
     /// The request body.
@@ -33,6 +36,16 @@ pub(crate) struct ControlRequest<'a> {
 impl ControlRequest<'_> {
     pub(super) fn caller(&self) -> Caller<'_> {
         Caller { services: &self.worker.services, access: &self.access }
+    }
+
+    /// Responds with a JSON body whose size a client controls. See [`response::build_listing`].
+    pub(super) async fn listing(
+        &self,
+        items_count: usize,
+        build: impl FnOnce() -> Bytes + Send + 'static,
+    ) -> Result<HttpResponse, ApiError> {
+        let budget_client = self.connection.budget_client_for(&self.access, None);
+        Ok(response::json(StatusCode::OK, response::build_listing(&budget_client, items_count, build).await?))
     }
 
     fn headers(&self) -> &HeaderMap {
@@ -59,7 +72,7 @@ impl ControlRequest<'_> {
         if self.parts.method == Method::GET {
             let (basins, has_more) = self.caller().list_basins(ListQuery::parse_basins(self.query())?);
             let basins: Vec<_> = basins.iter().map(|b| self.basin_to_json(b)).collect();
-            return Ok(response::json(StatusCode::OK, json::basin_list(&basins, has_more)));
+            return self.listing(basins.len(), move || json::basin_list(&basins, has_more).into()).await;
         }
         let token = request_token(self.headers())?;
         let spec = json::parse_create_basin(self.required_json()?)?;
@@ -106,7 +119,7 @@ impl ControlRequest<'_> {
         if self.parts.method == Method::GET {
             let page = ListQuery::parse_streams(self.query())?;
             let (streams, has_more) = self.caller().list_streams(basin, page).await?;
-            return Ok(response::json(StatusCode::OK, json::stream_list(&streams, has_more)));
+            return self.listing(streams.len(), move || json::stream_list(&streams, has_more).into()).await;
         }
         let token = request_token(self.headers())?;
         let spec = json::parse_create_stream(self.required_json()?)?;
@@ -141,12 +154,8 @@ impl ControlRequest<'_> {
         basin: Option<BasinName>,
         stream: Option<StreamName>,
     ) -> Result<HttpResponse, ApiError> {
-        let metrics = match (basin, stream) {
-            (None, _) => usage::account(self.caller(), self.query()).await?,
-            (Some(basin), None) => usage::basin(self.caller(), basin, self.query()).await?,
-            (Some(basin), Some(stream)) => usage::stream(self.caller(), &basin, stream, self.query()).await?,
-        };
-        Ok(response::json(StatusCode::OK, api::usage::response(&metrics)))
+        let body = usage::report(Rc::clone(self.worker), self.access.clone(), basin, stream, self.query().to_owned());
+        Ok(response::json(StatusCode::OK, Box::pin(body).await?))
     }
 
     /// Handles `/locations`.

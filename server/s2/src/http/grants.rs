@@ -1,6 +1,6 @@
 //! REST handlers for stored grants: list, add and remove.
 
-use api::grant::{GrantInfo, GrantQuery, parse_add};
+use api::grant::{GrantInfo, GrantQuery, ListGrantsResponse, parse_add};
 use api::{ApiError, Code};
 use http::{Method, StatusCode};
 use model::grant::GrantId;
@@ -16,8 +16,13 @@ impl ControlRequest<'_> {
     /// This and the following handler return the errors in docs/reference/errors.md.
     pub(crate) async fn grants(&self) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
-            let page = self.caller().list_grants_page(&GrantQuery::parse(self.query())?).await?;
-            return Ok(response::serialized(StatusCode::OK, &page));
+            let (grants, has_more) = self.caller().list_grants_page(&GrantQuery::parse(self.query())?).await?;
+            let count = grants.len();
+            let build = move || {
+                let grants = grants.iter().map(|stored| GrantInfo::from(&**stored)).collect();
+                response::encode(&ListGrantsResponse { grants, has_more })
+            };
+            return self.listing(count, build).await;
         }
         let stored = parse_add(self.required_json()?)?;
         self.caller().add_grants(std::slice::from_ref(&stored)).await?;

@@ -1,6 +1,6 @@
 //! REST handlers for network policies: list, create, get and delete.
 
-use api::network_policy::{NetworkPolicyInfo, parse_create};
+use api::network_policy::{ListNetworkPoliciesResponse, NetworkPolicyInfo, parse_create};
 use api::query::ListQuery;
 use api::{ApiError, Code};
 use http::{Method, StatusCode};
@@ -17,8 +17,13 @@ impl ControlRequest<'_> {
     /// This and the following handler return the errors in docs/reference/errors.md.
     pub(crate) async fn network_policies(&self) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
-            let page = self.caller().list_policies(&ListQuery::parse_tokens(self.query())?);
-            return Ok(response::serialized(StatusCode::OK, &page));
+            let (policies, has_more) = self.caller().list_policies(&ListQuery::parse_tokens(self.query())?);
+            let count = policies.len();
+            let build = move || {
+                let network_policies = policies.iter().map(|policy| NetworkPolicyInfo::from(&**policy)).collect();
+                response::encode(&ListNetworkPoliciesResponse { network_policies, has_more })
+            };
+            return self.listing(count, build).await;
         }
         let (slug, cidrs) = parse_create(self.required_json()?)?;
         let policy = self.caller().create_policy(slug, cidrs).await?;

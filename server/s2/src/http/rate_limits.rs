@@ -1,7 +1,7 @@
 //! The REST handler for the rate limits of single principals and basins.
 
 use api::ApiError;
-use api::rate_limit::{parse_set, parse_subject};
+use api::rate_limit::{ListRateLimitsResponse, parse_set, parse_subject};
 use http::{Method, StatusCode};
 
 use super::control::ControlRequest;
@@ -14,7 +14,10 @@ impl ControlRequest<'_> {
     /// The errors in docs/reference/errors.md.
     pub(crate) async fn rate_limits(&self) -> Result<HttpResponse, ApiError> {
         if self.parts.method == Method::GET {
-            return Ok(response::serialized(StatusCode::OK, &self.caller().list_rate_limits()));
+            let limits = self.caller().list_rate_limits();
+            let count_max = limits.size_hint().1.unwrap_or_default();
+            let build = move || response::encode(&ListRateLimitsResponse { rate_limits: limits.collect() });
+            return self.listing(count_max, build).await;
         }
         let (kind, name) = parse_subject(self.query())?;
         if self.parts.method == Method::DELETE {

@@ -16,7 +16,7 @@ impl ControlRequest<'_> {
     /// This and the following handlers return the errors that the S2 API defines.
     pub(crate) async fn list_tokens(&self) -> Result<HttpResponse, ApiError> {
         let (tokens, has_more) = self.caller().list_tokens(&ListQuery::parse_tokens(self.query())?).await;
-        Ok(response::json(StatusCode::OK, json::access_token_list(&tokens, has_more)))
+        self.listing(tokens.len(), move || json::access_token_list(&tokens, has_more).into()).await
     }
 
     /// Handles POST `/access-tokens`. This is the only response that contains a secret.

@@ -1,36 +1,68 @@
 //! S2's metric sets, computed from the usage meters.
 
 use std::num::NonZeroU32;
+use std::rc::Rc;
 
 use api::ApiError;
 use api::usage::{AccountSet, BasinSet, Interval, Metric, MetricSet, StreamSet, Unit, UsageQuery};
 use model::config::MeteredClass::{Express, Native, Standard};
 use model::token::{AccessTarget, Operation};
 use model::{BasinName, Failure, StreamName};
-use node::service::{Caller, Services};
+use node::auth::Access;
+use node::offload::{JobQueue, offload};
+use node::service::Caller;
+use node::shard_client::SharedQueue;
 use node::usage::meter::{MeterScope, minute_now};
 use node::usage::query::{MeterQuery, MeterSelection, UsageSeries};
 use node::usage::{Meter, storage};
+use node::worker::Worker;
+use telemetry::task;
 
-/// Returns a metric set of the account.
+/// Returns a metric set of the account, a basin or a stream as JSON.
 ///
 /// # Errors
 /// This and the following functions return the errors of [`UsageQuery::parse`] and of the usage query.
-pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
+pub(crate) async fn report(
+    worker: Rc<Worker>,
+    access: Access,
+    basin_name: Option<BasinName>,
+    stream_name: Option<StreamName>,
+    query: String,
+) -> Result<String, ApiError> {
+    let place = worker.services.shard_client.place_in(SharedQueue::Usage, access.holder()).await;
+    // A query that has been queued cannot be cancelled, so it keeps its place even if the client leaves.
+    let task = task::spawn("usage report", async move {
+        let _place = place;
+        let caller = Caller { services: &worker.services, access: &access };
+        let metrics = match (basin_name, stream_name) {
+            (None, _) => account(caller, &query).await?,
+            (Some(name), None) => basin(caller, name, &query).await?,
+            (Some(basin_name), Some(name)) => stream(caller, &basin_name, name, &query).await?,
+        };
+        Ok(offload(job_queue(caller), move || api::usage::response(&metrics)).await)
+    });
+    task.await.expect("a query does not panic")
+}
+
+/// Returns a metric set of the account.
+async fn account(caller: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiError> {
     if let Some(ids) = api::usage::parse_token_activity(query)? {
-        return Caller { services, access }.token_activity(ids);
+        return caller.token_activity(ids);
     }
     let query = UsageQuery::<AccountSet>::parse(query, now_s())?;
     match query.set {
         AccountSet::ActiveBasins => {
-            let basins =
-                services.usage_client.run_query(meter_query(&query, None, MeterSelection::Basins)).await?.into_basins();
+            let series =
+                caller.services.usage_client.run_query(meter_query(&query, None, MeterSelection::Basins)).await?;
             // Omit basins outside the token's scope.
-            let is_visible = |basin: &BasinName| access.permits(Operation::AccountMetrics, AccessTarget::basin(basin));
-            let values = basins.iter().filter(|basin| is_visible(basin)).map(ToString::to_string).collect();
+            let access = caller.access.clone();
+            let is_visible =
+                move |basin: &BasinName| access.permits(Operation::AccountMetrics, AccessTarget::basin(basin));
+            let select = move || series.into_basins().into_iter().filter(is_visible).map(|it| it.to_string()).collect();
+            let values = offload(job_queue(caller), select).await;
             Ok(vec![Metric::Label { name: "active_basins", values }])
         }
-        AccountSet::AccountOps => operation_series(services, &query, MeterScope::Account).await,
+        AccountSet::AccountOps => operation_series(caller, &query, MeterScope::Account).await,
         // A self-hosted server has no billing.
         AccountSet::EstimatedBillableUsage => {
             let interval = query.interval;
@@ -41,13 +73,13 @@ pub(crate) async fn account(Caller { services, access }: Caller<'_>, query: &str
 
 /// Returns a metric set of a basin. An unknown basin yields empty metrics, not an error, because it may have been
 /// deleted.
-pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
+async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
     let services = caller.services;
     let scope = MeterScope::Basin(name.clone());
     let rows: &[(&str, Unit, Meter)] = match query.set {
         BasinSet::Storage => return basin_storage(caller, name, &query).await,
-        BasinSet::BasinOps => return operation_series(services, &query, scope).await,
+        BasinSet::BasinOps => return operation_series(caller, &query, scope).await,
         BasinSet::AppendOps => &[
             ("standard", Unit::Operations, Meter::append_ops(Standard)),
             ("express", Unit::Operations, Meter::append_ops(Express)),
@@ -65,12 +97,12 @@ pub(crate) async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> R
     };
     let selection = MeterSelection::Meters(rows.iter().map(|(_, _, meter)| *meter).collect());
     let series = services.usage_client.run_query(meter_query(&query, Some(scope), selection)).await?;
-    Ok(rows.iter().map(|(name, unit, meter)| accumulation(&series, name, *unit, query.interval, *meter)).collect())
+    Ok(accumulations(caller, series, rows.to_vec(), query.interval).await)
 }
 
 /// Returns a metric set of a stream. No storage history is kept per stream, so there is at most one point, for the
 /// current minute.
-pub(crate) async fn stream(
+async fn stream(
     caller: Caller<'_>,
     basin: &BasinName,
     stream: StreamName,
@@ -121,14 +153,16 @@ fn storage_gauge(points: Vec<(u32, u64)>) -> Metric {
 
 /// Returns one series for each operation that was used in the range.
 async fn operation_series<S: MetricSet>(
-    services: &Services,
+    caller: Caller<'_>,
     query: &UsageQuery<S>,
     scope: MeterScope,
 ) -> Result<Vec<Metric>, ApiError> {
     let selection = MeterSelection::Meters(Meter::operations().collect());
-    let series = services.usage_client.run_query(meter_query(query, Some(scope), selection)).await?;
-    let used = Meter::operations().filter(|meter| !series.points(*meter).is_empty());
-    Ok(used.map(|meter| accumulation(&series, meter.name(), Unit::Operations, query.interval, meter)).collect())
+    let series = caller.services.usage_client.run_query(meter_query(query, Some(scope), selection)).await?;
+    let rows = Meter::operations().map(|meter| (meter.name(), Unit::Operations, meter)).collect();
+    let mut metrics = accumulations(caller, series, rows, query.interval).await;
+    metrics.retain(|metric| matches!(metric, Metric::Accumulation { values, .. } if !values.is_empty()));
+    Ok(metrics)
 }
 
 fn meter_query<S: MetricSet>(
@@ -140,8 +174,20 @@ fn meter_query<S: MetricSet>(
     MeterQuery { scope, selection, start_s: query.start_s, end_s: query.end_s, step_s }
 }
 
-fn accumulation(series: &UsageSeries, name: &'static str, unit: Unit, interval: Interval, meter: Meter) -> Metric {
-    Metric::Accumulation { name, unit, interval, values: floats(series.points(meter)) }
+/// Returns a metric for each name, unit and meter in `rows`.
+async fn accumulations(
+    caller: Caller<'_>,
+    series: UsageSeries,
+    rows: Vec<(&'static str, Unit, Meter)>,
+    interval: Interval,
+) -> Vec<Metric> {
+    let metric =
+        move |(name, unit, meter)| Metric::Accumulation { name, unit, interval, values: floats(series.points(meter)) };
+    offload(job_queue(caller), move || rows.into_iter().map(metric).collect()).await
+}
+
+fn job_queue(caller: Caller<'_>) -> JobQueue {
+    JobQueue::Responses(caller.access.holder())
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the API uses f64, which is exact up to 2^53")]
