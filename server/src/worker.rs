@@ -165,13 +165,9 @@ async fn serve(
     let worker = Rc::new(Worker {
         id: WorkerId { index, workers_count: settings.workers },
         runs_shards,
-        origin_policy: OriginPolicy::new(
-            authenticator.is_required(),
-            settings.listen.ip().is_loopback(),
-            !settings.no_cors,
-            settings.cors_origin.clone(),
-        )
-        .with_advertised_host(settings.advertise.host()),
+        origin_policy: OriginPolicy::new(authenticator.is_required(), !settings.no_cors, settings.cors_origin.clone())
+            .with_advertised(settings.advertised_hosts())
+            .with_advertised(cluster.as_ref().map(|context| context.peer_address().to_owned())),
         services: Services {
             shard_client: ShardClient::new(port, peer_connections.clone(), &router, Rc::clone(&memory_budget)),
             router,

@@ -83,6 +83,14 @@ pub struct WorkerClusterContext {
     pub(crate) join_policy: Arc<JoinPolicy>,
 }
 
+impl WorkerClusterContext {
+    /// Returns the HOST:PORT at which other nodes reach this node. By default, clients get the same host.
+    #[must_use]
+    pub fn peer_address(&self) -> &str {
+        &self.facts.address
+    }
+}
+
 impl ClusterMode {
     /// Determines the mode from the settings and the data directory, and updates `config` to match.
     ///

@@ -4,9 +4,9 @@
 //! Every request must have one host. A server that requires no tokens also accepts only non-browser clients and trusted
 //! web pages.
 //!
-//! A browser lets any page send requests to `127.0.0.1`. With DNS rebinding, a page whose name resolves to `127.0.0.1`
-//! can also read the responses. But a page cannot forge the `Origin` or `Host` header, so an open server checks both.
-//! Other clients send no `Origin` and can connect by IP address.
+//! A browser lets any page send requests to a private address. With DNS rebinding, a page whose name resolves to that
+//! address can also read the responses. But a page cannot forge the `Origin` or `Host` header, so an open server checks
+//! both. Other clients send no `Origin` and can connect by IP address.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -27,46 +27,53 @@ pub struct AllowedOrigins(Vec<String>);
 /// The host and origin rules that a worker applies to every request.
 #[derive(Debug)]
 pub struct OriginPolicy {
-    /// If true, the host must be an IP address, a `localhost` name or a listed host.
-    checks_host: bool,
-    /// If true, a request from a web page must have an allowed origin.
+    /// If true, a request must have an allowed host, and one from a web page an allowed origin.
     checks_origin: bool,
     /// If true, responses carry CORS headers that let web pages read them.
     is_cors_enabled: bool,
     listed: AllowedOrigins,
-    /// The host that this node advertises, under which clients address it.
-    advertised_host: Option<String>,
+    /// The hosts that this node advertises, under which clients address it.
+    advertised: Vec<String>,
     /// Cache of the last accepted host, initially empty. Nearly all requests have the same host.
     last_host: RefCell<String>,
 }
 
 impl OriginPolicy {
-    /// Creates the policy. The origin is checked unless the server `requires_tokens`. The host is checked only if the
-    /// server also `is_loopback`, because its valid names are unknown otherwise.
+    /// Creates the policy. Hosts and origins are checked unless the server `requires_tokens`.
     #[must_use]
-    pub const fn new(requires_tokens: bool, is_loopback: bool, is_cors_enabled: bool, listed: AllowedOrigins) -> Self {
+    pub const fn new(requires_tokens: bool, is_cors_enabled: bool, listed: AllowedOrigins) -> Self {
         let last_host = RefCell::new(String::new());
-        Self {
-            checks_host: !requires_tokens && is_loopback,
-            checks_origin: !requires_tokens,
-            is_cors_enabled,
-            listed,
-            advertised_host: None,
-            last_host,
-        }
+        Self { checks_origin: !requires_tokens, is_cors_enabled, listed, advertised: Vec::new(), last_host }
     }
 
-    /// Also accepts the host that this node advertises.
+    /// Also accepts the hosts that this node advertises. Each may have a port.
     #[must_use]
-    pub fn with_advertised_host(self, host: Option<&str>) -> Self {
-        Self { advertised_host: host.map(str::to_owned), ..self }
+    pub fn with_advertised(mut self, hosts: impl IntoIterator<Item = String>) -> Self {
+        self.advertised.extend(hosts.into_iter().filter(|host| !host.is_empty()));
+        self
     }
 
-    /// Checks the host and origin of a request.
+    /// Checks the host and origin of a request. A health check may have any host, because load balancers send theirs.
     ///
     /// # Errors
     /// 400 `bad_header` or 403 `permission_denied`. The message names the setting to change.
     pub fn check(&self, parts: &Parts) -> Result<(), ApiError> {
+        self.check_with_any_host(parts)?;
+        if self.checks_origin
+            && let Some(host) = host_of(parts, parts.headers.get(HOST))
+            && !self.allows_host(host)
+            && !is_health_check(parts.uri.path())
+        {
+            return Err(host_not_allowed(host));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::check`], for a request that has no effect and whose response reveals no more than a health check.
+    ///
+    /// # Errors
+    /// See [`Self::check`].
+    pub fn check_with_any_host(&self, parts: &Parts) -> Result<(), ApiError> {
         let header = parts.headers.get(HOST);
         let has_repeats = parts.headers.len() > parts.headers.keys_len();
         if has_repeats && parts.headers.get_all(HOST).iter().nth(1).is_some() {
@@ -81,15 +88,8 @@ impl OriginPolicy {
         if !self.checks_origin {
             return Ok(());
         }
-        let host = host_of(parts, header);
-        if self.checks_host
-            && let Some(host) = host
-            && !self.allows_host(host)
-        {
-            return Err(host_not_allowed(host));
-        }
         match parts.headers.get(ORIGIN) {
-            Some(origin) if !self.allows_origin(origin, host) => Err(origin_not_allowed(origin)),
+            Some(origin) if !self.allows_origin(origin, host_of(parts, header)) => Err(origin_not_allowed(origin)),
             Some(_) | None => Ok(()),
         }
     }
@@ -113,13 +113,20 @@ impl OriginPolicy {
         if *self.last_host.borrow() == host && !host.is_empty() {
             return true;
         }
-        let is_own =
-            self.advertised_host.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(without_port(host, false)));
-        let is_allowed = is_own || is_rebinding_safe(host) || self.listed.has_host(host);
+        let name = without_port(host, false);
+        // S2's clients put the basin before the host. A parent with one label could be a top-level domain.
+        let parent = name.split_once('.').map(|(_, parent)| parent).filter(|parent| parent.contains('.'));
+        let is_allowed = is_rebinding_safe(name) || self.is_own(name) || parent.is_some_and(|it| self.is_own(it));
         if is_allowed && host.len() <= CACHED_HOST_BYTES_MAX {
             host.clone_into(&mut self.last_host.borrow_mut());
         }
         is_allowed
+    }
+
+    /// Returns true if the settings contain a host name.
+    fn is_own(&self, name: &str) -> bool {
+        self.advertised.iter().any(|own| without_port(own, false).eq_ignore_ascii_case(name))
+            || self.listed.has_host(name)
     }
 
     fn allows_origin(&self, origin: &HeaderValue, host: Option<&str>) -> bool {
@@ -200,11 +207,18 @@ impl fmt::Display for AllowedOrigins {
     }
 }
 
-/// Returns true if `host` (which may include a port) is an IP address, or a name that browsers resolve to this machine
-/// without DNS.
-fn is_rebinding_safe(host: &str) -> bool {
-    let name = without_port(host, false);
-    name.parse::<Ipv4Addr>().is_ok() || address_v6(name).is_some() || is_localhost(name)
+/// Returns true if `name` is an IP address, or a name that no website can have in the public DNS.
+fn is_rebinding_safe(name: &str) -> bool {
+    let is_label = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    is_label
+        || name.parse::<Ipv4Addr>().is_ok()
+        || address_v6(name).is_some()
+        || ["localhost", "svc", "svc.cluster.local"].into_iter().any(|domain| is_in_domain(name, domain))
+}
+
+fn is_health_check(path: &str) -> bool {
+    matches!(path, "/health" | "/ping" | "/livez" | "/readyz" | "/caughtupz")
+        || path.starts_with("/grpc.health.v1.Health/")
 }
 
 /// Returns true if `host` refers to the loopback interface.
@@ -212,14 +226,13 @@ fn is_loopback(host: &str) -> bool {
     let name = without_port(host, false);
     name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
         || address_v6(name).is_some_and(|address| address.is_loopback())
-        || is_localhost(name)
+        || is_in_domain(name, "localhost")
 }
 
-fn is_localhost(name: &str) -> bool {
-    const LOCALHOST: &str = "localhost";
-    let at = name.len().saturating_sub(LOCALHOST.len());
+fn is_in_domain(name: &str, domain: &str) -> bool {
+    let at = name.len().saturating_sub(domain.len());
     let (before, last) = name.as_bytes().split_at(at);
-    last.eq_ignore_ascii_case(LOCALHOST.as_bytes()) && (before.is_empty() || before.ends_with(b"."))
+    last.eq_ignore_ascii_case(domain.as_bytes()) && (before.is_empty() || before.ends_with(b"."))
 }
 
 fn address_v6(name: &str) -> Option<Ipv6Addr> {
@@ -243,9 +256,8 @@ fn without_port(host: &str, only_default: bool) -> &str {
 fn host_not_allowed(host: &str) -> ApiError {
     let host: String = host.chars().take(ECHOED_CHARS_MAX).collect();
     let message = format!(
-        "host `{host}` is not allowed because this server does not require access tokens; use an IP address, \
-         `localhost` or a name that ends in `.localhost`, require tokens (--auth required), or add the page's \
-         origin to --cors-origin"
+        "host `{host}` is not allowed because this server does not require access tokens; add `http://{host}` to \
+         --cors-origin, use an IP address or `localhost`, or require tokens (--auth required)"
     );
     ApiError::new(Code::PermissionDenied, message)
 }
@@ -281,18 +293,21 @@ mod tests {
     }
 
     fn open_policy(listed: &str) -> OriginPolicy {
-        OriginPolicy::new(false, true, true, listed.parse().expect("origins"))
+        OriginPolicy::new(false, true, listed.parse().expect("origins"))
     }
 
     #[test]
     fn advertised_host_is_accepted() {
-        let policy = open_policy("").with_advertised_host(Some("node-a.test"));
+        let policy = open_policy("").with_advertised(["node-a.test:7070", "app", ""].map(str::to_owned));
+        assert_eq!(status(&policy, &[("host", "my-basin.node-a.test")]), 200);
+        assert_eq!(status(&policy, &[("host", "evil.app")]), 403);
+        assert_eq!(status(&policy, &[("host", "")]), 403);
         assert_eq!(status(&policy, &[("host", "node-a.test:8080")]), 200);
         assert_eq!(status(&policy, &[("host", "node-b.test:8080")]), 403);
     }
 
     #[test]
-    fn open_loopback_server_accepts_only_local_hosts() {
+    fn open_server_accepts_only_local_hosts() {
         for host in [
             "127.0.0.1:8080",
             "127.0.0.1",
@@ -301,6 +316,9 @@ mod tests {
             "LocalHost:1",
             "my-basin.localhost:8080",
             "10.1.2.3",
+            "millrace_1:8080",
+            "millrace.prod.svc",
+            "my-basin.millrace.prod.svc.cluster.local:8080",
         ] {
             assert_eq!(status(&open_policy(""), &[("host", host)]), 200, "{host}");
         }
@@ -308,7 +326,9 @@ mod tests {
             "",
             "evil.example",
             "evil.example:8080",
-            "notlocalhost",
+            "evil.notlocalhost",
+            "a.svc.evil.example",
+            "evil.local",
             "localhost.evil.example",
             "127.0.0.1.evil.example",
             "[::1",
@@ -347,13 +367,12 @@ mod tests {
     }
 
     #[test]
-    fn same_origin_is_allowed_on_any_listen_address() {
-        let policy = OriginPolicy::new(false, false, true, AllowedOrigins::default());
+    fn same_origin_is_allowed() {
+        let policy = open_policy("").with_advertised(["box.example".to_owned()]);
         let page = |host, origin| status(&policy, &[("host", host), ("origin", origin)]);
         assert_eq!(page("box.example:8080", "http://box.example:8080"), 200);
         assert_eq!(page("box.example", "https://box.example:443"), 200);
         assert_eq!(page("box.example:8080", "http://box.example:8081"), 403);
-        assert_eq!(status(&policy, &[("host", "box.example")]), 200, "the server's names are unknown");
     }
 
     #[test]
@@ -363,18 +382,18 @@ mod tests {
             let (parts, ()) = request.body(()).expect("a request").into_parts();
             (policy.check(&parts).is_ok(), policy.cors_origin(&parts).is_some())
         };
-        let policy = |listed: &str| OriginPolicy::new(true, true, true, listed.parse().expect("origins"));
+        let policy = |listed: &str| OriginPolicy::new(true, true, listed.parse().expect("origins"));
         assert_eq!(page(&policy("")), (true, true));
         assert_eq!(page(&policy("https://a.example")), (true, true));
         assert_eq!(page(&policy("https://b.example")), (true, false));
-        assert_eq!(page(&OriginPolicy::new(true, true, false, AllowedOrigins::default())), (true, false));
+        assert_eq!(page(&OriginPolicy::new(true, false, AllowedOrigins::default())), (true, false));
         assert_eq!(page(&open_policy("")), (false, false));
         assert_eq!(page(&open_policy("https://a.example, https://evil.example")), (true, true));
     }
 
     #[test]
     fn a_request_has_one_host() {
-        let policy = OriginPolicy::new(true, true, true, AllowedOrigins::default());
+        let policy = OriginPolicy::new(true, true, AllowedOrigins::default());
         assert_eq!(status(&policy, &[]), 400);
         assert_eq!(status(&policy, &[("host", "a"), ("host", "a")]), 400);
     }

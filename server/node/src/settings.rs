@@ -140,8 +140,8 @@ settings! {
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     no_cors: bool = false, "no-cors", "MILLRACE_NO_CORS";
     /// Comma-separated web origins for CORS, or `*` for any. If access tokens are not required, only these origins and
-    /// pages on this machine may use the server. If they are required, only these origins may read responses, and all
-    /// origins may if the list is empty
+    /// pages on this machine may use the server, and requests may name the hosts of these origins. If they are
+    /// required, only these origins may read responses, and all origins may if the list is empty
     cors_origin: AllowedOrigins = AllowedOrigins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
     /// Comma-separated addresses or CIDR ranges of HTTP proxies whose X-Forwarded-For header names the client, for
     /// network policies. Never list a TCP proxy, because it passes on the header that the client sends

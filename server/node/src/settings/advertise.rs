@@ -6,6 +6,7 @@ use std::str::FromStr;
 use anyhow::Context as _;
 use serde::Deserialize;
 
+use super::Settings;
 use super::kafka::{AdvertisedAddress, KafkaAdvertise};
 use super::listen_address::ListenAddress;
 
@@ -51,6 +52,15 @@ impl Advertise {
         if let (Self::Derived, Some(name)) = (&*self, listen.name()) {
             *self = Self::Address(AdvertisedAddress { host: name.to_owned(), port: 0 });
         }
+    }
+}
+
+impl Settings {
+    /// Returns the hosts that the settings advertise to clients of any protocol.
+    #[must_use]
+    pub fn advertised_hosts(&self) -> Vec<String> {
+        let of_kafka = self.all_kafka_listeners().into_iter().filter_map(|listener| listener.advertise.0);
+        of_kafka.map(|address| address.host).chain(self.advertise.host().map(str::to_owned)).collect()
     }
 }
 

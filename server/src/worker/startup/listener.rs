@@ -195,9 +195,12 @@ impl Server {
     /// Returns the response to a health check, a metrics scrape, or a request from a forbidden origin.
     fn respond_immediately(&self, parts: &Parts) -> Option<Response<Full<Bytes>>> {
         let settings = &self.settings;
-        let is_loopback = settings.listen.ip().is_loopback();
-        let origins = OriginPolicy::new(settings.requires_tokens(), is_loopback, false, settings.cors_origin.clone());
-        if let Err(error) = origins.with_advertised_host(settings.advertise.host()).check(parts) {
+        let origins = OriginPolicy::new(settings.requires_tokens(), false, settings.cors_origin.clone())
+            .with_advertised(settings.advertised_hosts());
+        // The node may not know its own name yet, and a client would not retry after a 403.
+        let checked =
+            if parts.uri.path() == "/metrics" { origins.check(parts) } else { origins.check_with_any_host(parts) };
+        if let Err(error) = checked {
             return Some(error_response(parts, &error));
         }
         let route = Route::parse(parts.uri.path()).filter(|_| matches!(parts.method, Method::GET | Method::HEAD))?;
