@@ -162,6 +162,36 @@ def test_only_large_payloads_go_to_a_helper_thread(server, stream, name):
     assert helper_polls_count(server) > before
 
 
+# For each listing, the method, the query and the body of a request that adds an item with a name.
+LISTINGS = {
+    "basins": lambda name: ("POST", "", {"basin": name}),
+    "streams": lambda name: ("POST", "", {"stream": name}),
+    "consumers": lambda name: ("POST", "", {"consumer": name, "prefix": name}),
+    "access-tokens": lambda name: ("POST", "", {"id": name, "scope": {"ops": ["list-basins"]}}),
+    "grants": lambda name: ("POST", "", {"principal": name, "operations": ["list-basins"], "basins": {"prefix": ""}}),
+    "network-policies": lambda name: ("POST", "", {"slug": name, "policy": {"public_net": {"cidrs": ["::1"]}}}),
+    "rate-limits": lambda name: ("PUT", f"?principal={name}", {"sessions": 1}),
+}
+
+
+@pytest.mark.parametrize("name", LISTINGS)
+def test_a_long_listing_is_built_on_a_helper_thread(server, stream, name):
+    for _ in range(33):
+        method, query, item = LISTINGS[name](raw_http.unique("item"))
+        response = stream.basin.send(method, f"/{name}{query}", item)
+        assert response.status < 300, response
+    before = helper_polls_count(server)
+    assert len(stream.basin.send("GET", f"/{name}").json()[name.replace("-", "_")]) >= 33
+    assert helper_polls_count(server) > before
+
+
+@pytest.mark.parametrize("path", ["identity", "kafka/topics", "kafka/groups", "kafka/transactions"])
+def test_a_report_of_the_admin_api_is_encoded_on_a_helper_thread(server, stream, path):
+    before = helper_polls_count(server)
+    assert stream.basin.send("GET", f"/admin/{path}").status == 200
+    assert helper_polls_count(server) > before
+
+
 def test_polls_are_counted_and_named_by_their_request(server, stream):
     append_plain(stream, b"x")
     raw_grpc.call(stream.target, RECORDS + "CheckTail", raw_grpc.framed(b""))

@@ -88,6 +88,18 @@ def test_local_programs_and_pages_are_served(open_server):
             assert response.headers["access-control-allow-origin"] == page["origin"].replace("PORT", str(server.port))
 
 
+def test_only_names_that_no_website_can_have_are_served_but_health_checks_may_have_any(open_server):
+    server, stream = open_server("--advertise", "node.example.org:80", "--cors-origin", "http://listed.example.org")
+    get = lambda path, host: raw_http.request(server.target, "GET", path, {"host": host})
+    assert get("/v1/basins", "millrace:8080").status == get("/v1/basins", "192.0.2.7").status == 200
+    for host in ["millrace.prod.svc", "millrace.prod.svc.cluster.local", "node.example.org", "listed.example.org:81"]:
+        assert get("/v1/basins", host).status == get("/v1/streams", f"{stream.basin.name}.{host}").status == 200, host
+    refusal = get("/v1/basins", "other.example.org")
+    assert refusal.status == 403 and "`http://other.example.org` to --cors-origin" in refusal.json()["message"]
+    for path in ["/health", "/ping", "/livez", "/readyz", "/caughtupz"]:
+        assert get(path, "other.example.org").status == 200, path
+
+
 def test_origin_policy_applies_to_grpc_and_http2(open_server):
     server, stream = open_server()
 
@@ -99,7 +111,8 @@ def test_origin_policy_applies_to_grpc_and_http2(open_server):
     record = raw_grpc.append_request(stream.basin.name, "s", b"x")
     for headers in ({"origin": FOREIGN}, {"authority": "evil.example"}):
         assert call("/millrace.v1.RecordService/Append", record, **headers) == permission_denied
-        assert call("/grpc.health.v1.Health/Check", **headers) == permission_denied
+    assert call("/grpc.health.v1.Health/Check", origin=FOREIGN) == permission_denied
+    assert call("/grpc.health.v1.Health/Check", authority="balancer.example") == 0
     assert stream.tail()["seq_num"] == 0
     assert call("/millrace.v1.RecordService/Append", record, authority="localhost", origin="http://localhost:3000") == 0
 

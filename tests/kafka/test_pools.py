@@ -12,6 +12,7 @@ import select
 
 import pytest
 
+import raw_grpc
 import raw_http
 from millrace_process import wait_until
 from raw_groups import MEMBER_ID_REQUIRED, GroupClient
@@ -218,8 +219,9 @@ class Topics(KafkaState):
         return None if result.error_code else topic["name"]
 
     def free(self, clients, handles):
-        deleted = self.root.kafka().call("DeleteTopics", 5, topic_names=handles[:20], timeout_ms=30_000)
-        assert not any(topic.error_code for topic in deleted.responses)
+        for client, names in [(clients[0], handles[:1]), (self.root, handles[1:20])]:
+            deleted = client.kafka().call("DeleteTopics", 5, topic_names=names, timeout_ms=30_000)
+            assert not any(topic.error_code for topic in deleted.responses)
 
 
 class Offsets(KafkaState):
@@ -232,7 +234,8 @@ class Offsets(KafkaState):
         return None if any(group.commit({(topic["name"], 0): 1}, metadata="m" * 4_000)) else group.group
 
     def free(self, clients, handles):
-        assert not any(GroupClient(None, name, connection=self.root.kafka()).delete() for name in handles[:20])
+        assert not GroupClient(None, handles[0], connection=clients[0].kafka()).delete()
+        assert not any(GroupClient(None, name, connection=self.root.kafka()).delete() for name in handles[1:20])
 
 
 class GroupMembers(KafkaState):
@@ -355,6 +358,48 @@ def test_the_partitions_of_a_topic_count_towards_the_streams_of_its_creator(star
     assert [bool(Streams(root).take(client)) for client in (noisy, quiet)] == [False, True]
 
 
+def follow(client, prefix):
+    return is_taken(client.http.send("POST", "/consumers", {"consumer": client.new_name(), "prefix": prefix}))
+
+
+@pytest.mark.parametrize("follower", ["team", "root"])
+def test_the_positions_in_the_streams_of_one_team_leave_room_in_its_basin(start_node, follower):
+    root = start(start_node, "--streams-max", 400)
+    noisy, quiet = (root.issue(name, f"{name}.") for name in ("noisy", "quiet"))
+    assert all(follow(noisy if follower == "team" else root, "noisy.") for _ in range(24))
+    assert 40 <= len(fill(Streams(root), [noisy])) < 3 * 400 / 24
+    for client in (quiet, root):
+        assert follow(client, client.prefix) and all(Streams(root).take(client) for _ in range(12))
+        assert follow(client, client.prefix)
+
+
+def test_the_consumers_of_a_team_do_not_take_the_streams_that_its_share_leaves(start_node):
+    root = start(start_node, "--streams-max", 100)
+    noisy, quiet = (root.issue(name, f"{name}.") for name in ("noisy", "quiet"))
+    assert all(Streams(root).take(noisy) for _ in range(80))
+    assert not follow(noisy, "noisy."), "its positions would count as the last 20 streams"
+    wait_until(lambda: Streams(root).take(quiet), "the positions are released")
+
+
+def test_the_rate_limits_of_a_lead_bound_the_sum_of_its_tokens(start_node):
+    root = start(start_node, "--token-limits", "bytes-per-second=1")
+    lead, other = (root.issue(name, f"{name}.") for name in ("lead", "other"))
+    first, second, third, fourth = (lead.issue(f"lead.{number}", "lead.") for number in range(4))
+    grandchild = first.issue("lead.grandchild", "lead.")
+
+    def append(client):
+        client.http.send("PUT", f"/streams/{client.prefix}s", {})
+        return client.http.stream(f"{client.prefix}s").append("x" * 10_000).status
+
+    assert [append(client) for client in (first, first, second)] == [200, 429, 200], "the defaults are separate"
+    assert root.http.send("PUT", "/rate-limits?principal=lead", {"bytes_per_second": 1, "sessions": 1}).status == 200
+    assert [append(client) for client in (third, fourth, grandchild, lead, other)] == [200, 429, 429, 429, 200]
+    with Sessions(root).take(first):
+        assert not Sessions(root).take(second)
+    assert root.http.send("DELETE", "/rate-limits?principal=lead").status == 204
+    assert append(fourth) == 200
+
+
 @pytest.mark.full
 def test_requests_that_wait_for_a_lease_have_shares(start_node):
     root = start(start_node)
@@ -384,13 +429,18 @@ def test_shares_apply_on_every_node_of_a_cluster(start_cluster):
     assert not any(map(Basins(root).take, on_each_node)) and Basins(root).take(quiet)
 
 
-def test_a_team_lead_can_revoke_the_token_that_holds_all_its_connections(start_node):
+@pytest.mark.parametrize("protocol", ["http", "grpc"])
+def test_a_team_lead_can_revoke_the_token_that_holds_all_its_connections(start_node, protocol):
     server = start_node("--workers", 1, "--connections-max", 20, root_token=ROOT)
     lead = Client(server, "root", ROOT, "").issue("team.lead", "team.")
     leaked = lead.issue("team.leaked", "team.")
     held = list(iter(lambda: Connections(lead).take(leaked), None))
     assert not is_taken(lead.http.send("GET", "/access-tokens"))
-    assert lead.http.send("DELETE", "/access-tokens/team.leaked").status == 204
+    if protocol == "http":
+        assert lead.http.send("DELETE", "/access-tokens/team.leaked").status == 204
+    else:
+        method, message = "/millrace.v1.AccessTokenService/RevokeAccessToken", raw_grpc.field(1, b"team.leaked")
+        assert raw_grpc.call(server.target, method, raw_grpc.framed(message), lead.headers).status == 0
     wait_until(lambda: is_taken(lead.http.send("GET", "/access-tokens")), "the connections are freed")
     for connection in held:
         connection.close()

@@ -41,7 +41,7 @@ use model::{BasinId, BasinName, GroupId, Holder, Pool, StreamId};
 use slotmap::SlotMap;
 use smallvec::SmallVec;
 
-use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, TokenChange};
+use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, Target, TokenChange};
 use crate::format::checkpoint::Tombstones;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::metadata::Basin;

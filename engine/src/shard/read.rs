@@ -10,7 +10,7 @@ pub(crate) mod reply;
 mod scan;
 pub(crate) mod subscriptions;
 mod tailing;
-mod tier;
+pub(super) mod tier;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

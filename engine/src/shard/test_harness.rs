@@ -387,7 +387,7 @@ impl Rig {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
                     self.writes.push(PendingWrite { lsn, segment, offset: offset as usize, bytes });
                 }
-                Effect::ReadLog { .. } if self.held_log_reads.is_some() => {
+                Effect::ReadLog { .. } | Effect::Tier(TierJob::Read(..)) if self.held_log_reads.is_some() => {
                     self.held_log_reads.as_mut().expect("checked by the guard").push(effect);
                 }
                 Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {

@@ -1,15 +1,16 @@
 //! Tests of tiered storage: upload, eviction, reads from the tier and restore.
 
 use model::config::{BasinConfig, MeteredClass};
-use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig};
+use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig, Unavailable};
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
-use crate::event::{Event, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
+use crate::event::{Effects, Event, Follow, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter, next_piece, open};
 use crate::log::SegmentNo;
 use crate::read::raw_frames::batches_to_frames;
 use crate::shard::groups::group::Group;
+use crate::shard::read::tier::CANCELLED_FETCHES_MAX;
 use crate::shard::recovery::restore::producers::load_recent_batches_with;
 use crate::shard::test_harness::{
     MemoryDisk, Rig, append_op, basin, batch, command, config, find_body, records_of, target,
@@ -315,6 +316,29 @@ fn a_tier_added_after_a_crash_uploads_the_segments_after_the_checkpoint() {
         // With a known last entry, the upload of this segment would cover the later ones.
         assert_eq!((idle.uploads.last_entry(segment), idle.uploads.is_pending(segment)), (None, true), "{segment:?}");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn cancelled_fetches_count_for_their_holder_until_they_end() {
+    let mut rig = rig();
+    fill(&mut rig, 70);
+    let follow = |holder| {
+        let mut op = Op::Follow(Follow { target: target(SMALL), from_seq_num: 0, limits: ReadLimits::default() });
+        op.set_holder(Holder(holder));
+        op
+    };
+    rig.held_log_reads = Some(Vec::new());
+    for _ in 0..CANCELLED_FETCHES_MAX {
+        let token = rig.send(follow(2));
+        rig.send(Op::CancelFollow(token));
+    }
+    let mut fetches = Effects::default();
+    rig.held_log_reads.take().into_iter().flatten().for_each(|fetch| fetches.push(fetch));
+    assert!(matches!(rig.request(follow(2)), Reply::Failed(Failure::Unavailable(Unavailable::Busy { .. }))));
+    assert!(matches!(rig.request(follow(3)), Reply::Read(_)));
+    rig.execute(&mut fetches);
+    assert!(matches!(rig.request(follow(2)), Reply::Read(_)));
 }
 
 #[test]

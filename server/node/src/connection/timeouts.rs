@@ -673,7 +673,6 @@ impl Drop for OpenRequest {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::task::Poll;
 
     use super::*;
 

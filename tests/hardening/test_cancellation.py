@@ -1,0 +1,81 @@
+"""A cancelled request counts towards its tenant's memory until the shard has finished it.
+
+The disk stalls while a file exists, so no test depends on how long a request takes.
+"""
+
+import pytest
+
+import raw_grpc
+import raw_h2
+import raw_http
+from millrace_process import Millrace, faults_binary, wait_until
+
+MIB = 1 << 20
+CANCEL = (8).to_bytes(4, "big")
+
+
+@pytest.fixture(scope="module")
+def server(driver, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("cancellation")
+    server = Millrace(folder / "data", driver, ["--workers", "1", "--shards", "1", "--worker-bytes-max", "128MiB"])
+    server.binary = faults_binary()
+    rules = [f"{point}:stall:while={folder / point}" for point in ("read", "write")]
+    server.environment["MILLRACE_FAULTS"] = ",".join(rules)
+    with server:
+        stream = raw_http.Account(server.target).create_basin(name="noisy-basin").create_stream(name="s")
+        assert stream.append("x").status == 200
+        # The record is no longer in the cache after a restart.
+        server.terminate()
+        yield server.start()
+
+
+@pytest.fixture
+def stall(server):
+    """A function that stalls the reads or the writes until the end of the test. All memory must then be released."""
+    yield lambda point: server.data.with_name(point).touch()
+    for point in ("read", "write"):
+        server.data.with_name(point).unlink(missing_ok=True)
+    wait_until(lambda: not any(charged(server, it) for it in ("reads", "sessions", "appends")), "the work has ended")
+
+
+def charged(server, category):
+    return server.metric(f'millrace_worker_buffered_bytes{{category="{category}"')
+
+
+def cancel(server, category, method, path, headers=(), body=None):
+    """Sends a request, and cancels it once it holds memory of `category`."""
+    before = charged(server, category)
+    with raw_h2.Connection(server.target) as connection:
+        stream_id = connection.open(method, path, {"s2-basin": "noisy-basin", **dict(headers)}, ends=body is None)
+        if body is not None:
+            connection.send(raw_h2.frame(raw_h2.DATA, raw_h2.END_STREAM, stream_id, body))
+        wait_until(lambda: charged(server, category) > before, "the request has started")
+        connection.send(raw_h2.frame(raw_h2.RST_STREAM, 0, stream_id, CANCEL))
+        assert connection.ping()
+    wait_until(lambda: server.metric("millrace_connections ") == 1, "only the request for the metrics is left")
+
+
+def test_cancelled_reads_use_up_only_the_share_of_their_tenant(server, stall):
+    quiet = raw_http.Account(server.target).create_basin().create_stream()
+    assert quiet.append("recent").status == 200
+    stall("read")
+    # The share is 80 % of 16 MiB.
+    for _ in range(13):
+        cancel(server, "reads", "GET", "/v1/streams/s/records?seq_num=0")
+    assert charged(server, "reads") == 13 * MIB
+    assert raw_http.Basin(server.target, "noisy-basin").stream("s").read(seq_num=0).status == 429
+    assert quiet.read(seq_num=0).status == 200
+
+
+def test_a_cancelled_read_session_stays_charged(server, stall):
+    stall("read")
+    cancel(server, "sessions", "GET", "/v1/streams/s/records?seq_num=0", {"content-type": "s2s/proto"})
+    assert charged(server, "sessions") == 4 * MIB
+
+
+@pytest.mark.parametrize("method, category", [("Append", "bodies"), ("AppendSession", "appends")])
+def test_a_cancelled_append_stays_charged(server, stall, method, category):
+    stall("write")
+    body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
+    cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", {"content-type": "application/grpc"}, body)
+    assert charged(server, "appends") > 10_000
