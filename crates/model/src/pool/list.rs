@@ -116,7 +116,7 @@ pools! {
     }
     Positions {
         name: "Reserved positions of consumers",
-        size: "Three times `streams-max` per node. The shares are those of basins",
+        size: "Three times `streams-max` per node. They count for the creator of the consumer",
         at_limit: "403 `quota_exhausted` for a new consumer, and for a new stream that a consumer follows",
         remedy: "Delete consumers or streams",
     }
@@ -216,7 +216,8 @@ pools! {
     Producers {
         name: "Idempotent Kafka producers",
         size: "262,144 per Raft group, beyond 16 for each partition. They count for the creator of the partition, or \
-               for its basin if that was root",
+               for its basin if that was root. The principals that send to such partitions share that part by the \
+               same rule",
         share_percent: 80,
         reserve_percent: 0,
         at_limit: "A retriable error for a new producer",
@@ -236,7 +237,7 @@ pools! {
 pub const EXCEPTIONS: &[Exception] = &[
     Exception {
         name: "[Log space](#disk-space): `log-bytes-max`",
-        protection: "Set [rate limits](#rate-limits) and retention. A full log keeps a \
+        protection: "Only [rate limits](#rate-limits) and retention protect it. A full log keeps a \
                      [reserve](#when-the-log-is-full) for trims, deletions and revocations",
     },
     Exception {
@@ -245,7 +246,8 @@ pub const EXCEPTIONS: &[Exception] = &[
     },
     Exception {
         name: "Connections before authentication: `connections-max`",
-        protection: "They have [timeouts](#timeouts). Limit the connections of each address in a proxy or firewall",
+        protection: "If credentials are required, a new connection \
+                     [replaces one of them](#connections-before-authentication)",
     },
     Exception {
         name: "[Idempotent writers](#idempotent-writers)",
@@ -255,7 +257,8 @@ pub const EXCEPTIONS: &[Exception] = &[
         name: "Queues: [requests to shards](#requests-to-shards), [reads from the disk](#memory), pending changes of \
                the Kafka state, and requests that wait for transaction markers",
         protection: "A client cannot keep a place: the server empties them in order, and a full queue gives a \
-                     retriable error. Each place also counts towards the client's share of worker memory",
+                     retriable error. Each place also counts towards the client's share of worker memory, even if the \
+                     request is cancelled",
     },
     Exception {
         name: "Commits, lag queries and session starts of [named consumers](#named-consumers)",
