@@ -162,13 +162,14 @@ def test_only_large_payloads_go_to_a_helper_thread(server, stream, name):
     assert helper_polls_count(server) > before
 
 
+GRANT = {"ops": ["list-basins"], "basins": {"prefix": ""}}
 # For each listing, the method, the query and the body of a request that adds an item with a name.
 LISTINGS = {
     "basins": lambda name: ("POST", "", {"basin": name}),
     "streams": lambda name: ("POST", "", {"stream": name}),
     "consumers": lambda name: ("POST", "", {"consumer": name, "prefix": name}),
     "access-tokens": lambda name: ("POST", "", {"id": name, "scope": {"ops": ["list-basins"]}}),
-    "grants": lambda name: ("POST", "", {"principal": name, "operations": ["list-basins"], "basins": {"prefix": ""}}),
+    "grants": lambda name: ("POST", "", {"principal": name, "grant": GRANT}),
     "network-policies": lambda name: ("POST", "", {"slug": name, "policy": {"public_net": {"cidrs": ["::1"]}}}),
     "rate-limits": lambda name: ("PUT", f"?principal={name}", {"sessions": 1}),
 }

@@ -142,7 +142,7 @@ pub(crate) struct Rig {
     pub(crate) held_jobs: Option<Vec<TableJob>>,
     /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
-    /// While `Some`, log reads are queued here instead of executed.
+    /// While `Some`, reads of the log and of the tier are queued here instead of executed.
     pub(crate) held_log_reads: Option<Vec<Effect>>,
     /// While `Some`, the results of uploads are queued here instead of delivered.
     pub(crate) held_uploads: Option<Vec<TierDone>>,
