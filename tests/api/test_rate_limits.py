@@ -6,8 +6,9 @@ compare elapsed times only with the minimum that a limit allows, so that a slow 
 
 import base64
 import concurrent.futures
+import contextlib
+import http.client
 import json
-import select
 import socket
 import subprocess
 import time
@@ -325,14 +326,13 @@ def read_body(conversation):
 def test_connection_beyond_the_limit_gets_a_429(start):
     server = start("--workers", "1", "--connections-max", "2")
     address = raw_http.host_and_port(server.target)
-    sockets = [socket.create_connection(address, timeout=RETRY_SECONDS_MAX) for _ in range(4)]
-    try:
-        # No client has sent anything, so only the rejected connections are readable.
-        ready = select.select(sockets, [], [], RETRY_SECONDS_MAX)[0]
-        response = b"".join(iter(lambda: ready[0].recv(65536), b""))
-    finally:
-        for each in sockets:
-            each.close()
+    with contextlib.ExitStack() as held:
+        # A new connection would replace one that has not authenticated.
+        for _ in range(2):
+            connection = held.enter_context(contextlib.closing(http.client.HTTPConnection(*address)))
+            assert raw_http.request_on(connection, "GET", "/v1/basins", server.account()[1]).status == 200
+        rejected = held.enter_context(socket.create_connection(address, timeout=RETRY_SECONDS_MAX))
+        response = b"".join(iter(lambda: rejected.recv(65536), b""))
     head, body = response.split(b"\r\n\r\n", 1)
     assert head.startswith(b"HTTP/1.1 429 ") and b"retry-after-ms: 1000" in head
     assert json.loads(body)["code"] == "rate_limited"

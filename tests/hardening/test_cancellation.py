@@ -11,6 +11,7 @@ import raw_http
 from millrace_process import Millrace, faults_binary, wait_until
 
 MIB = 1 << 20
+GRPC = {"content-type": "application/grpc"}
 CANCEL = (8).to_bytes(4, "big")
 
 
@@ -50,9 +51,9 @@ def cancel(server, category, method, path, headers=(), body=None):
         if body is not None:
             connection.send(raw_h2.frame(raw_h2.DATA, raw_h2.END_STREAM, stream_id, body))
         wait_until(lambda: charged(server, category) > before, "the request has started")
+        open_bytes = charged(server, "requests")
         connection.send(raw_h2.frame(raw_h2.RST_STREAM, 0, stream_id, CANCEL))
-        assert connection.ping()
-    wait_until(lambda: server.metric("millrace_connections ") == 1, "only the request for the metrics is left")
+        wait_until(lambda: charged(server, "requests") < open_bytes, "the handler has ended")
 
 
 def test_cancelled_reads_use_up_only_the_share_of_their_tenant(server, stall):
@@ -76,6 +77,10 @@ def test_a_cancelled_read_session_stays_charged(server, stall):
 @pytest.mark.parametrize("method, category", [("Append", "bodies"), ("AppendSession", "appends")])
 def test_a_cancelled_append_stays_charged(server, stall, method, category):
     stall("write")
-    body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
-    cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", {"content-type": "application/grpc"}, body)
-    assert charged(server, "appends") > 10_000
+    # An idle shard would make a small write on the worker's thread, so a large one must stall first.
+    with raw_http.Session.append(raw_http.Basin(server.target, "noisy-basin").stream("s")) as session:
+        session.send_frame(raw_http.append_input([b"x" * 200_000]))
+        before = wait_until(lambda: charged(server, "appends"), "the large append has started")
+        body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
+        cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", GRPC, body)
+        assert charged(server, "appends") > before + 10_000

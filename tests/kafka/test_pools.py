@@ -12,6 +12,7 @@ import select
 
 import pytest
 
+import grpc_client
 import raw_grpc
 import raw_http
 from millrace_process import wait_until
@@ -439,8 +440,9 @@ def test_a_team_lead_can_revoke_the_token_that_holds_all_its_connections(start_n
     if protocol == "http":
         assert lead.http.send("DELETE", "/access-tokens/team.leaked").status == 204
     else:
-        method, message = "/millrace.v1.AccessTokenService/RevokeAccessToken", raw_grpc.field(1, b"team.leaked")
-        assert raw_grpc.call(server.target, method, raw_grpc.framed(message), lead.headers).status == 0
+        with grpc_client.plain(server.target) as channel:
+            revoke = channel.unary_unary("/millrace.v1.AccessTokenService/RevokeAccessToken")
+            revoke(raw_grpc.field(1, b"team.leaked"), timeout=30, metadata=list(lead.headers.items()))
     wait_until(lambda: is_taken(lead.http.send("GET", "/access-tokens")), "the connections are freed")
     for connection in held:
         connection.close()
