@@ -8,6 +8,7 @@ import pytest
 import raw_grpc
 import raw_h2
 import raw_http
+from millrace_cluster import Cluster, RetryingBasin
 from millrace_process import Millrace, faults_binary, wait_until
 
 MIB = 1 << 20
@@ -84,3 +85,21 @@ def test_a_cancelled_append_stays_charged(server, stall, method, category):
         body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
         cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", GRPC, body)
         assert charged(server, "appends") > before + 10_000
+
+
+@pytest.mark.full
+def test_a_forwarded_read_stays_charged_until_its_leader_is_gone(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ["--shards", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"])
+    leader, entry, _ = cluster.nodes
+    leader.binary = faults_binary()
+    leader.environment["MILLRACE_FAULTS"] = f"read:stall:while={tmp_path / 'stall'}"
+    with cluster:
+        stream = RetryingBasin.create(entry.target, "noisy-basin").create_stream(name="s")
+        # These records push the first one out of the cache.
+        assert all(stream.append("x" * 1_000_000).status == 200 for _ in range(24))
+        cluster.move_leader("noisy-basin/s", leader)
+        (tmp_path / "stall").touch()
+        cancel(entry, "reads", "GET", "/v1/streams/s/records?seq_num=0")
+        assert charged(entry, "reads") == MIB
+        leader.kill()
+        wait_until(lambda: charged(entry, "reads") == 0, "the request has failed")

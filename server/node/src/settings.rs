@@ -129,7 +129,7 @@ settings! {
     /// it on all nodes if a round trip between zones takes over 50 ms. A failover takes up to twice this time
     election_timeout_ms: u32 = 325, "election-timeout-ms", "MILLRACE_ELECTION_TIMEOUT_MS";
     /// Maximum number of client connections per worker, or fewer if the file descriptor limit requires it. Further
-    /// connections get status 429 and are closed
+    /// connections replace one that lacks a required credential, or else get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
