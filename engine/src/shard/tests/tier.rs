@@ -5,7 +5,7 @@ use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig, Unavailabl
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
-use crate::event::{Effects, Event, Follow, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, UsageScope};
+use crate::event::{Effects, Event, Follow, Op, Read, ReadLimits, ReadStart, Reply, StreamSpec, Target, UsageScope};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter, next_piece, open};
 use crate::log::SegmentNo;
 use crate::read::raw_frames::batches_to_frames;
@@ -323,8 +323,10 @@ fn a_tier_added_after_a_crash_uploads_the_segments_after_the_checkpoint() {
 fn cancelled_fetches_count_for_their_holder_until_they_end() {
     let mut rig = rig();
     fill(&mut rig, 70);
+    let Reply::Read(first) = rig.read(SMALL, ReadStart::SeqNum(0)) else { panic!("the tier has the records") };
+    let resolved = Target { stream_id: Some(first.stream), ..target(SMALL) };
     let follow = |holder| {
-        let mut op = Op::Follow(Follow { target: target(SMALL), from_seq_num: 0, limits: ReadLimits::default() });
+        let mut op = Op::Follow(Follow { target: resolved.clone(), from_seq_num: 0, limits: ReadLimits::default() });
         op.set_holder(Holder(holder));
         op
     };
