@@ -142,7 +142,7 @@ pub(crate) struct Rig {
     pub(crate) held_jobs: Option<Vec<TableJob>>,
     /// While `Some`, table reads are queued here instead of executed.
     pub(crate) held_reads: Option<Vec<Effect>>,
-    /// While `Some`, log reads are queued here instead of executed.
+    /// While `Some`, reads of the log and of the tier are queued here instead of executed.
     pub(crate) held_log_reads: Option<Vec<Effect>>,
     /// While `Some`, the results of uploads are queued here instead of delivered.
     pub(crate) held_uploads: Option<Vec<TierDone>>,
@@ -387,7 +387,7 @@ impl Rig {
                     assert!(offset.is_multiple_of(4096) && bytes.len().is_multiple_of(4096));
                     self.writes.push(PendingWrite { lsn, segment, offset: offset as usize, bytes });
                 }
-                Effect::ReadLog { .. } if self.held_log_reads.is_some() => {
+                Effect::ReadLog { .. } | Effect::Tier(TierJob::Read(..)) if self.held_log_reads.is_some() => {
                     self.held_log_reads.as_mut().expect("checked by the guard").push(effect);
                 }
                 Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {

@@ -15,9 +15,8 @@ use model::pool::Usage;
 use model::{BasinId, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
-use self::producers::ProducerTotals;
+use self::producers::{ProducerTotals, Senders};
 use self::reservations::Reservations;
-pub(crate) use self::reservations::positions_holder;
 use self::writers::WriterTotals;
 use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::retention_pace::RetentionPace;
@@ -47,6 +46,7 @@ pub struct StreamTable {
     generation: u32,
     counts: StreamCounts,
     producer_totals: ProducerTotals,
+    senders: Senders,
     backlogs: Backlogs,
     reservations: Reservations,
     writer_totals: WriterTotals,
@@ -335,6 +335,7 @@ impl StreamTable {
         self.compacted.remove(&slot_of(id));
         self.counts.subtract(&stream);
         self.producer_totals.subtract(&stream);
+        self.senders.resize(id, 0);
         self.backlogs.subtract(&stream);
         self.reservations.subtract(&stream);
         self.writer_totals.subtract(&stream);

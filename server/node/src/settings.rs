@@ -129,7 +129,7 @@ settings! {
     /// it on all nodes if a round trip between zones takes over 50 ms. A failover takes up to twice this time
     election_timeout_ms: u32 = 325, "election-timeout-ms", "MILLRACE_ELECTION_TIMEOUT_MS";
     /// Maximum number of client connections per worker, or fewer if the file descriptor limit requires it. Further
-    /// connections get status 429 and are closed
+    /// connections replace one that lacks a required credential, or else get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
@@ -140,8 +140,8 @@ settings! {
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     no_cors: bool = false, "no-cors", "MILLRACE_NO_CORS";
     /// Comma-separated web origins for CORS, or `*` for any. If access tokens are not required, only these origins and
-    /// pages on this machine may use the server. If they are required, only these origins may read responses, and all
-    /// origins may if the list is empty
+    /// pages on this machine may use the server, and requests may name the hosts of these origins. If they are
+    /// required, only these origins may read responses, and all origins may if the list is empty
     cors_origin: AllowedOrigins = AllowedOrigins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
     /// Comma-separated addresses or CIDR ranges of HTTP proxies whose X-Forwarded-For header names the client, for
     /// network policies. Never list a TCP proxy, because it passes on the header that the client sends

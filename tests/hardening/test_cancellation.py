@@ -1,0 +1,105 @@
+"""A cancelled request counts towards its tenant's memory until the shard has finished it.
+
+The disk stalls while a file exists, so no test depends on how long a request takes.
+"""
+
+import pytest
+
+import raw_grpc
+import raw_h2
+import raw_http
+from millrace_cluster import Cluster, RetryingBasin
+from millrace_process import Millrace, faults_binary, wait_until
+
+MIB = 1 << 20
+GRPC = {"content-type": "application/grpc"}
+CANCEL = (8).to_bytes(4, "big")
+
+
+@pytest.fixture(scope="module")
+def server(driver, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("cancellation")
+    server = Millrace(folder / "data", driver, ["--workers", "1", "--shards", "1", "--worker-bytes-max", "128MiB"])
+    server.binary = faults_binary()
+    rules = [f"{point}:stall:while={folder / point}" for point in ("read", "write")]
+    server.environment["MILLRACE_FAULTS"] = ",".join(rules)
+    with server:
+        stream = raw_http.Account(server.target).create_basin(name="noisy-basin").create_stream(name="s")
+        assert stream.append("x").status == 200
+        # The record is no longer in the cache after a restart.
+        server.terminate()
+        yield server.start()
+
+
+@pytest.fixture
+def stall(server):
+    """A function that stalls the reads or the writes until the end of the test. All memory must then be released."""
+    yield lambda point: server.data.with_name(point).touch()
+    for point in ("read", "write"):
+        server.data.with_name(point).unlink(missing_ok=True)
+    wait_until(lambda: not any(charged(server, it) for it in ("reads", "sessions", "appends")), "the work has ended")
+
+
+def charged(server, category):
+    return server.metric(f'millrace_worker_buffered_bytes{{category="{category}"')
+
+
+def cancel(server, category, method, path, headers=(), body=None):
+    """Sends a request, and cancels it once it holds memory of `category`."""
+    before = charged(server, category)
+    with raw_h2.Connection(server.target) as connection:
+        stream_id = connection.open(method, path, {"s2-basin": "noisy-basin", **dict(headers)}, ends=body is None)
+        if body is not None:
+            connection.send(raw_h2.frame(raw_h2.DATA, raw_h2.END_STREAM, stream_id, body))
+        wait_until(lambda: charged(server, category) > before, "the request has started")
+        open_bytes = charged(server, "requests")
+        connection.send(raw_h2.frame(raw_h2.RST_STREAM, 0, stream_id, CANCEL))
+        wait_until(lambda: charged(server, "requests") < open_bytes, "the handler has ended")
+
+
+def test_cancelled_reads_use_up_only_the_share_of_their_tenant(server, stall):
+    quiet = raw_http.Account(server.target).create_basin().create_stream()
+    assert quiet.append("recent").status == 200
+    stall("read")
+    # The share is 80 % of 16 MiB.
+    for _ in range(13):
+        cancel(server, "reads", "GET", "/v1/streams/s/records?seq_num=0")
+    assert charged(server, "reads") == 13 * MIB
+    assert raw_http.Basin(server.target, "noisy-basin").stream("s").read(seq_num=0).status == 429
+    assert quiet.read(seq_num=0).status == 200
+
+
+def test_a_cancelled_read_session_stays_charged(server, stall):
+    stall("read")
+    cancel(server, "sessions", "GET", "/v1/streams/s/records?seq_num=0", {"content-type": "s2s/proto"})
+    assert charged(server, "sessions") == 4 * MIB
+
+
+@pytest.mark.parametrize("method, category", [("Append", "bodies"), ("AppendSession", "appends")])
+def test_a_cancelled_append_stays_charged(server, stall, method, category):
+    stall("write")
+    # An idle shard would make a small write on the worker's thread, so a large one must stall first.
+    with raw_http.Session.append(raw_http.Basin(server.target, "noisy-basin").stream("s")) as session:
+        session.send_frame(raw_http.append_input([b"x" * 200_000]))
+        before = wait_until(lambda: charged(server, "appends"), "the large append has started")
+        body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
+        cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", GRPC, body)
+        assert charged(server, "appends") > before + 10_000
+
+
+@pytest.mark.full
+def test_a_forwarded_read_stays_charged_until_its_leader_is_gone(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, ["--shards", "1", "--segment-bytes", "16MiB", "--cache-bytes-max", "16MiB"])
+    leader, entry, _ = cluster.nodes
+    leader.binary = faults_binary()
+    leader.environment["MILLRACE_FAULTS"] = f"read:stall:while={tmp_path / 'stall'}"
+    with cluster:
+        stream = RetryingBasin.create(entry.target, "noisy-basin").create_stream(name="s")
+        # These records push the first one out of the cache.
+        assert all(stream.append("x" * 1_000_000).status == 200 for _ in range(24))
+        cluster.move_leader("noisy-basin/s", leader)
+        (tmp_path / "stall").touch()
+        cancel(entry, "reads", "GET", "/v1/streams/s/records?seq_num=0")
+        assert charged(entry, "reads") == MIB
+        leader.kill()
+        wait_until(lambda: charged(entry, "reads") == 0, "the request has failed")
