@@ -4764,7 +4764,8 @@ pub struct AppendRequest {
 /// can have been stored either, get a new `known_tail` from Locate and send the batch again.
 ///
 /// A batch fails with `writer_conflict` if its number was used for other records, was already reported as acknowledged,
-/// or skips a batch. This happens when two processes use one ID.
+/// or skips a batch. This happens when two processes use one ID. Outside a session, a batch that only overtakes an
+/// unacknowledged one fails with `rate_limited` instead, and can be sent again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Writer {
     /// A random number other than 0. Choose a new one for each writer, and never store it.
