@@ -56,8 +56,21 @@ fn memory_of(op: &Op) -> (MemoryCategory, usize) {
     {
         (MemoryCategory::Appends, frames.iter().map(|(_, payload)| payload.len()).sum())
     } else {
-        (MemoryCategory::Requests, if op.target().is_some() { REQUEST_BYTES } else { PART_BYTES })
+        (MemoryCategory::Requests, if fans_out(op) { PART_BYTES } else { REQUEST_BYTES })
     }
+}
+
+/// Returns true if one request of a client sends such an operation to many shards or groups.
+const fn fans_out(op: &Op) -> bool {
+    op.target().is_none()
+        && matches!(
+            op,
+            Op::ListStreams { .. }
+                | Op::ListGroupStreams { .. }
+                | Op::MeterStorage(_)
+                | Op::QueryGroup { .. }
+                | Op::Consumer(_)
+        )
 }
 
 /// The memory that a reader reserves for each batch of a reply.
