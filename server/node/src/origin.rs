@@ -113,7 +113,7 @@ impl OriginPolicy {
         if *self.last_host.borrow() == host && !host.is_empty() {
             return true;
         }
-        let name = without_port(host, false);
+        let name = host_name(host);
         // S2's clients put the basin before the host. A parent with one label could be a top-level domain.
         let parent = name.split_once('.').map(|(_, parent)| parent).filter(|parent| parent.contains('.'));
         let is_allowed = is_rebinding_safe(name) || self.is_own(name) || parent.is_some_and(|it| self.is_own(it));
@@ -125,8 +125,7 @@ impl OriginPolicy {
 
     /// Returns true if the settings contain a host name.
     fn is_own(&self, name: &str) -> bool {
-        self.advertised.iter().any(|own| without_port(own, false).eq_ignore_ascii_case(name))
-            || self.listed.has_host(name)
+        self.advertised.iter().any(|own| host_name(own).eq_ignore_ascii_case(name)) || self.listed.has_host(name)
     }
 
     fn allows_origin(&self, origin: &HeaderValue, host: Option<&str>) -> bool {
@@ -149,9 +148,9 @@ impl AllowedOrigins {
     fn has_host(&self, host: &str) -> bool {
         let matches_host = |listed: &str| {
             listed == ANY
-                || listed.split_once("://").is_some_and(|(_, page_host)| {
-                    without_port(page_host, false).eq_ignore_ascii_case(without_port(host, false))
-                })
+                || listed
+                    .split_once("://")
+                    .is_some_and(|(_, page_host)| host_name(page_host).eq_ignore_ascii_case(without_port(host, false)))
         };
         self.0.iter().any(|listed| matches_host(listed))
     }
@@ -239,6 +238,12 @@ fn address_v6(name: &str) -> Option<Ipv6Addr> {
     name.strip_prefix('[')?.strip_suffix(']')?.parse().ok()
 }
 
+/// Strips the port and one final period. A single label keeps its period, which makes it a top-level domain.
+fn host_name(host: &str) -> &str {
+    let name = without_port(host, false);
+    name.strip_suffix('.').filter(|rest| rest.contains('.') && !rest.ends_with('.')).unwrap_or(name)
+}
+
 /// Strips the port from `host`. With `only_default`, strips only an empty port, 80 or 443.
 fn without_port(host: &str, only_default: bool) -> &str {
     match host.rsplit_once(':') {
@@ -318,6 +323,7 @@ mod tests {
             "10.1.2.3",
             "millrace_1:8080",
             "millrace.prod.svc",
+            "millrace.prod.svc.cluster.local.:8080",
             "my-basin.millrace.prod.svc.cluster.local:8080",
         ] {
             assert_eq!(status(&open_policy(""), &[("host", host)]), 200, "{host}");
@@ -335,10 +341,13 @@ mod tests {
             "x@127.0.0.1",
             "127.0.0.1:x",
             "localhost.",
+            "evil.example.",
+            "millrace.prod.svc..",
         ] {
             assert_eq!(status(&open_policy(""), &[("host", host)]), 403, "{host}");
         }
         assert_eq!(status(&open_policy("https://app.example:3000"), &[("host", "app.example")]), 200);
+        assert_eq!(status(&open_policy("https://app.example"), &[("host", "app.example.")]), 200);
     }
 
     #[test]
