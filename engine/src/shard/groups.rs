@@ -416,8 +416,9 @@ impl Groups {
     /// Returns true if the holder of `target` may create a stream that `followers_count` consumers follow, on a shard
     /// that can have `streams_max`.
     ///
-    /// Only the creator's share decides, so that another team's consumers cannot stop it. The consumers may be root's,
-    /// which have no share, so the creator is assumed to hold as many positions in each of its other streams.
+    /// Only the creator's share decides, but `followers_count` includes the consumers of root and of other teams. The
+    /// creator is assumed to hold as many positions in each of its other streams, because root has no share. Another
+    /// team's consumers can therefore stop it, if they follow the new stream.
     pub(crate) fn has_room_for_positions(&self, target: &Target, followers_count: usize, streams_max: u64) -> bool {
         let holder = target.holder.or_basin(target.basin_id);
         let streams_count: usize = self.groups.values().map(|g| g.applied.streams.counts().held(holder)).sum();

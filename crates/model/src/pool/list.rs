@@ -116,7 +116,8 @@ pools! {
     }
     Positions {
         name: "Reserved positions of consumers",
-        size: "Three times `streams-max` per node. They count for the creator of the consumer",
+        size: "Three times `streams-max` per node. They count for the creator of the consumer. A new stream's \
+               creator needs room for all consumers that follow it, as if they followed all its streams",
         at_limit: "403 `quota_exhausted` for a new consumer, and for a new stream that a consumer follows",
         remedy: "Delete consumers or streams",
     }
