@@ -29,15 +29,24 @@ pub(crate) async fn report(
     stream_name: Option<StreamName>,
     query: String,
 ) -> Result<String, ApiError> {
+    // The shards are queried without the place, so that a stalled one does not block the holder's other reports.
+    let caller = Caller { services: &worker.services, access: &access };
+    let live = match (&basin_name, stream_name) {
+        (None, _) => None,
+        (Some(name), None) => live_storage(caller, name, &query).await?,
+        (Some(basin_name), Some(name)) => {
+            let metrics = stream(caller, basin_name, name, &query).await?;
+            return Ok(api::usage::response(&metrics));
+        }
+    };
     let place = worker.services.shard_client.place_in(SharedQueue::Usage, access.holder()).await;
     // A query that has been queued cannot be cancelled, so it keeps its place even if the client leaves.
     let task = task::spawn("usage report", async move {
         let _place = place;
         let caller = Caller { services: &worker.services, access: &access };
-        let metrics = match (basin_name, stream_name) {
-            (None, _) => account(caller, &query).await?,
-            (Some(name), None) => basin(caller, name, &query).await?,
-            (Some(basin_name), Some(name)) => stream(caller, &basin_name, name, &query).await?,
+        let metrics = match basin_name {
+            None => account(caller, &query).await?,
+            Some(name) => basin(caller, name, &query, live).await?,
         };
         Ok(offload(job_queue(caller), move || api::usage::response(&metrics)).await)
     });
@@ -73,12 +82,17 @@ async fn account(caller: Caller<'_>, query: &str) -> Result<Vec<Metric>, ApiErro
 
 /// Returns a metric set of a basin. An unknown basin yields empty metrics, not an error, because it may have been
 /// deleted.
-async fn basin(caller: Caller<'_>, name: BasinName, query: &str) -> Result<Vec<Metric>, ApiError> {
+async fn basin(
+    caller: Caller<'_>,
+    name: BasinName,
+    query: &str,
+    live: Option<LiveStorage>,
+) -> Result<Vec<Metric>, ApiError> {
     let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
     let services = caller.services;
     let scope = MeterScope::Basin(name.clone());
     let rows: &[(&str, Unit, Meter)] = match query.set {
-        BasinSet::Storage => return basin_storage(caller, name, &query).await,
+        BasinSet::Storage => return basin_storage(caller, name, &query, live).await,
         BasinSet::BasinOps => return operation_series(caller, &query, scope).await,
         BasinSet::AppendOps => &[
             ("standard", Unit::Operations, Meter::append_ops(Standard)),
@@ -128,20 +142,37 @@ async fn stream(
     }
 }
 
+/// The size of a basin in the current minute.
+#[derive(Clone, Copy)]
+struct LiveStorage {
+    minute: u32,
+    bytes: u64,
+}
+
+/// Returns the current size of a basin, if it exists and `query` covers that size.
+async fn live_storage(caller: Caller<'_>, name: &BasinName, query: &str) -> Result<Option<LiveStorage>, ApiError> {
+    let query = UsageQuery::<BasinSet>::parse(query, now_s())?;
+    let services = caller.services;
+    let minute = minute_now();
+    let request = meter_query(&query, None, MeterSelection::Meters(vec![Meter::STORED]));
+    let is_covered = matches!(query.set, BasinSet::Storage) && request.minutes().contains(&minute);
+    let Some(basin) = services.router.basins().get(name).filter(|_| is_covered) else { return Ok(None) };
+    let bytes = storage::basin_bytes(caller.shard_client(), &services.router, basin.id).await?;
+    Ok(Some(LiveStorage { minute, bytes }))
+}
+
 /// Returns the recorded hourly storage of a basin. The current hour uses the live size if that is larger.
 async fn basin_storage(
     caller: Caller<'_>,
     name: BasinName,
     query: &UsageQuery<BasinSet>,
+    live: Option<LiveStorage>,
 ) -> Result<Vec<Metric>, ApiError> {
     let services = caller.services;
-    let minute = minute_now();
-    let basin = services.router.basins().get(&name);
     let scope = MeterScope::Basin(name);
     let request = meter_query(query, Some(scope.clone()), MeterSelection::Meters(vec![Meter::STORED]));
     let mut series = services.usage_client.run_query(request.clone()).await?;
-    if let Some(basin) = basin.filter(|_| request.minutes().contains(&minute)) {
-        let bytes = storage::basin_bytes(caller.shard_client(), &services.router, basin.id).await?;
+    if let Some(LiveStorage { minute, bytes }) = live {
         series.add(&request, &(minute, scope, Meter::STORED), bytes)?;
     }
     Ok(vec![storage_gauge(series.points(Meter::STORED))])
