@@ -39,9 +39,7 @@ impl Dispatcher {
             self.check_space(step, produce.target.group, WritePurpose::Data)?;
         }
         if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {
-            step.groups[stream_ref.slot].applied.streams.note_sender(stream_ref.id, produce.target.holder);
-            self.admit_producer(step, stream_ref, producer, produce.follows_unacknowledged)
-                .map_err(|failure| (failure, apply_point))?;
+            self.admit_producer(step, stream_ref, producer, produce).map_err(|failure| (failure, apply_point))?;
         }
         Ok((stream_ref, admission))
     }
@@ -52,7 +50,7 @@ impl Dispatcher {
         step: &mut Step<'_>,
         stream_ref: StreamRef,
         producer: ProducerSequence,
-        follows_unacknowledged: bool,
+        batch: &Produce,
     ) -> Result<(), Failure> {
         let stream = step.groups.stream(stream_ref);
         if stream.applied.producers().contains(producer.id)
@@ -61,10 +59,11 @@ impl Dispatcher {
             return Ok(());
         }
         // The producer would be known if its earlier batch had been accepted.
-        if follows_unacknowledged {
+        if batch.follows_unacknowledged {
             return Err(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber).into());
         }
         let pending_count = stream.pending_events().count();
+        step.groups[stream_ref.slot].applied.streams.note_sender(stream_ref.id, batch.target.holder);
         if step.groups[stream_ref.slot].applied.streams.admit_new_producer(
             stream_ref.id,
             pending_count,

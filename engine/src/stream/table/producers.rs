@@ -31,7 +31,7 @@ impl StreamTable {
         self.find_producer_space(id, pending_count, now_s, BATCH_LIMITS)
     }
 
-    /// Records that the leader has received a batch from `sender`.
+    /// Records that `sender` has sent a batch of an unknown producer. The partition now counts for it.
     pub(crate) fn note_sender(&mut self, id: StreamId, sender: Holder) {
         if sender.has_share()
             && let Some(stream) = self.get(id).filter(|stream| !stream.holder.has_share())
@@ -168,9 +168,9 @@ impl ProducerTotals {
     }
 }
 
-/// The shared producers of the partitions that no principal has created, by the principal that last sent to each.
+/// The shared producers of the partitions that no principal has created, by the principal that last added one to each.
 ///
-/// It is not replicated. A new leader learns it from the next batch of each partition.
+/// It is not replicated. After a restart or an election, a partition counts for no sender until its next new producer.
 #[derive(Debug, Default)]
 pub(super) struct Senders {
     /// The sender of each partition, and its shared producers. No count is 0.
