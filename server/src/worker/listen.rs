@@ -28,6 +28,7 @@ use telemetry::clock;
 use telemetry::task;
 use tokio::io::{AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -75,6 +76,8 @@ pub(crate) struct ClientListener {
     api: PortApi,
     tls: Option<Tls>,
     connections_max: usize,
+    /// The places of the connections that are never replaced. Only the monitoring port has any.
+    reserve: Arc<Semaphore>,
     proxy_protocol_from: ProxyRanges,
     /// Time of the last log line about an invalid PROXY protocol header.
     last_header_logged: Rc<Cell<Option<Instant>>>,
@@ -98,6 +101,7 @@ impl ClientListener {
             api,
             tls,
             connections_max: settings.connections_max.saturating_add(reserve),
+            reserve: Arc::new(Semaphore::new(reserve)),
             proxy_protocol_from,
             last_header_logged: Rc::default(),
             last_failure_logged: Cell::new(None),
@@ -185,8 +189,15 @@ impl ClientListener {
             return;
         }
         let watched = worker.connections.register(peer);
-        let accepted =
-            Accepted { worker, api: self.api.clone(), tls: self.tls.as_ref().map(Tls::handshake), stream, watched };
+        let reserved = Arc::clone(&self.reserve).try_acquire_owned().ok();
+        let accepted = Accepted {
+            worker,
+            api: self.api.clone(),
+            tls: self.tls.as_ref().map(Tls::handshake),
+            stream,
+            watched,
+            reserved,
+        };
         if self.proxy_protocol_from.contains(peer.ip()) {
             accepted.allow_replacement(peer);
             let last_logged = Rc::clone(&self.last_header_logged);
@@ -204,13 +215,15 @@ struct Accepted {
     tls: Option<TlsHandshake>,
     stream: TcpStream,
     watched: ConnectionGuard,
+    /// Its place in the reserve of its port, which prevents its replacement.
+    reserved: Option<OwnedSemaphorePermit>,
 }
 
 impl Accepted {
     /// Lets new connections replace this one until it has authenticated, if the port requires a credential.
     fn allow_replacement(&self, peer: SocketAddr) {
         let requires_certificate = self.tls.as_ref().is_some_and(|tls| tls.client_trust.is_some());
-        if requires_certificate || self.worker.services.authenticator.is_required() {
+        if self.reserved.is_none() && (requires_certificate || self.worker.services.authenticator.is_required()) {
             self.worker.connections.allow_replacement(&self.watched.connection, peer.ip());
         }
     }
@@ -231,12 +244,19 @@ impl Accepted {
     /// Spawns the task that serves the connection. Network policies apply to `client`.
     fn serve(self, peer: SocketAddr, client: Option<SocketAddr>) {
         self.allow_replacement(peer);
-        let Self { worker, api, tls, stream, watched } = self;
+        let Self { worker, api, tls, stream, watched, reserved } = self;
         watched.connection.token_cache.source.address.set(client.map(|client| client.ip()));
         match tls {
-            None => worker.spawn_isolated("connection", api.serve(ClientStream::Plain(stream), watched, peer)),
+            None => {
+                let serving = api.serve(ClientStream::Plain(stream), watched, peer);
+                worker.spawn_isolated("connection", async move {
+                    let _reserved = reserved;
+                    serving.await;
+                });
+            }
             Some(TlsHandshake { acceptor, client_trust }) => {
                 Rc::clone(&worker).spawn_isolated("connection", async move {
+                    let _reserved = reserved;
                     let connection = Rc::clone(&watched.connection);
                     let Some(stream) = accept_tls(stream, &connection, acceptor, api.protocol()).await else { return };
                     if !worker.services.authenticator.is_required() {
@@ -246,7 +266,7 @@ impl Accepted {
                     worker.services.authenticator.accept_certificate(chain, &connection.token_cache);
                     let _watcher = client_trust.zip(chain).map(|(trust, chain)| watch_trust(trust, chain, connection));
                     api.serve(ClientStream::Tls(stream), watched, peer).await;
-                })
+                });
             }
         }
     }
