@@ -4,6 +4,7 @@
 //! connection to a frozen node.
 
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
@@ -21,7 +23,6 @@ use tonic::body::Body;
 
 use crate::config::Address;
 use crate::error::{Error, Outcome, Result};
-use crate::liveness::Liveness;
 use crate::proto::WorkerHint;
 use crate::runtime::lock;
 use crate::socket::{CountingSocket, Traffic};
@@ -34,6 +35,14 @@ pub(crate) struct OpenConnection {
     sender: SendRequest<Body>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) liveness: Liveness,
+}
+
+/// The state of the failure detector for one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Liveness {
+    pub(crate) is_monitored: AtomicBool,
+    /// Each receiver is a call that waits for a response.
+    pub(crate) suspicion: watch::Sender<Option<Error>>,
 }
 
 impl OpenConnection {

@@ -7,11 +7,10 @@
 //! A suspicion closes no connection. Only the calls that wait for [`suspicion`] end, and they are repeated.
 
 use std::future::pending;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::connection::{Connection, OpenConnection};
@@ -19,14 +18,6 @@ use crate::error::{Error, Outcome, Result};
 use crate::error_code::ErrorCode;
 use crate::node::Node;
 use crate::router::{Router, ping};
-
-/// The detector's state in a connection.
-#[derive(Debug, Default)]
-pub(crate) struct Liveness {
-    is_monitored: AtomicBool,
-    /// Each receiver is a call that waits for a response.
-    suspicion: watch::Sender<Option<Error>>,
-}
 
 /// Waits until the node of `connection` is suspected. This function is cancel-safe.
 pub(crate) async fn suspicion(connection: &Weak<OpenConnection>) -> Error {
