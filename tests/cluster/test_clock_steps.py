@@ -73,7 +73,7 @@ def test_a_brief_step_expires_credentials_but_no_records(deployment):
     assert has_first_record(stream) and days_ahead(stream) == 0 and use_token() == 200
 
 
-def test_a_lasting_step_takes_effect_and_its_correction_is_not_delayed(deployment):
+def test_a_lasting_step_takes_effect_and_so_does_its_correction(deployment):
     basin = RetryingBasin.create(deployment.nodes[0].target)
     stream = basin.create_stream()
     assert days_ahead(stream) == 0
@@ -84,6 +84,5 @@ def test_a_lasting_step_takes_effect_and_its_correction_is_not_delayed(deploymen
     assert days_ahead(basin.create_stream()) == 30
     wait_until(lambda: not has_first_record(stream), "the record expires", 90)
 
-    deployment.waited.unlink()
     deployment.ahead.unlink()
     wait_until(lambda: days_ahead(basin.create_stream()) == 0, "new streams have the right time", 90, 0.3)

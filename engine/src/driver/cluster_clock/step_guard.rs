@@ -3,8 +3,8 @@
 //! A forward step expires records, and moves the timestamps of streams into the future. After a backward step, new
 //! records would expire when the clock returns. Either step is therefore trusted only once it has lasted.
 //!
-//! Two steps are probably corrections, and are trusted at once: a backward step soon after the start of the process,
-//! and one that undoes the last trusted step.
+//! That includes a step that looks like a correction. A clock with two competing sources steps back and forth, and
+//! nothing shows which of them is right.
 
 use std::time::Duration;
 
@@ -19,10 +19,6 @@ const PLAUSIBLE_MS_MIN: i64 = 1_735_689_600_000;
 #[derive(Debug, Default)]
 pub struct StepGuard {
     trusted_origin_ms: Option<i64>,
-    /// The origin before the last trusted step, unless that step returned to an earlier origin.
-    previous_origin_ms: Option<i64>,
-    /// The uptime at the first reading.
-    started_ms: Option<i64>,
     step: Option<Step>,
 }
 
@@ -40,19 +36,12 @@ impl StepGuard {
         let is_near = |other_ms: i64| other_ms.abs_diff(origin_ms) <= STEP_MS_MAX;
         let earlier = self.step.take().filter(|step| is_near(step.origin_ms));
         let step = earlier.unwrap_or(Step { origin_ms, since_ms: uptime_ms });
-        let has_lasted = |since_ms: i64| Duration::from_millis(uptime_ms.abs_diff(since_ms)) >= delay;
-        let is_starting = !has_lasted(*self.started_ms.get_or_insert(uptime_ms));
-        let is_backward = self.trusted_origin_ms.is_some_and(|trusted_ms| origin_ms < trusted_ms);
+        let has_lasted = Duration::from_millis(uptime_ms.abs_diff(step.since_ms)) >= delay;
         if system_ms < PLAUSIBLE_MS_MIN {
             return self.trusted_origin_ms;
         }
-        if self.trusted_origin_ms.is_none_or(is_near) {
+        if has_lasted || self.trusted_origin_ms.is_none_or(is_near) {
             self.trusted_origin_ms = Some(origin_ms);
-        } else if self.previous_origin_ms.is_some_and(is_near) {
-            self.previous_origin_ms = None;
-            self.trusted_origin_ms = Some(origin_ms);
-        } else if has_lasted(step.since_ms) || (is_starting && is_backward) {
-            self.previous_origin_ms = self.trusted_origin_ms.replace(origin_ms);
         } else {
             self.step = Some(step);
         }
@@ -85,10 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn a_probable_correction_takes_effect_at_once() {
-        assert_eq!(trusted_errors([(0, DAY_MS), (9, 0)]), [DAY_MS, 0]);
-        assert_eq!(trusted_errors([(0, 0), (1, -DAY_MS), (2, 0)]), [0, -DAY_MS, 0]);
-        assert_eq!(trusted_errors([(0, 0), (1, DAY_MS), (11, DAY_MS), (12, 0), (13, DAY_MS)]), [0, 0, DAY_MS, 0, 0]);
+    fn a_step_that_looks_like_a_correction_is_delayed_too() {
+        assert_eq!(trusted_errors([(0, 0), (1, -DAY_MS), (2, 0)]), [0; 3]);
+        assert_eq!(trusted_errors([(0, DAY_MS), (1, 0), (11, 0), (12, DAY_MS)]), [DAY_MS, DAY_MS, 0, 0]);
     }
 
     #[test]
