@@ -327,7 +327,7 @@ async def test_only_an_append_continues_in_a_later_stream_of_the_same_name(strea
                 await awaitable
 
 
-async def test_read_starts_where_it_is_asked_to(stream):
+async def test_read_starts_at_the_requested_position(stream):
     async with connect(stream) as handle:
         assert await texts(handle.read()) == []
         await handle.append(*(millrace.Record(str(number), timestamp=10 * number) for number in range(4)))
