@@ -68,16 +68,11 @@ pub(super) fn run(context: &Context<'_>) -> Vec<Measurement> {
 
 pub(super) fn create_a_million(context: &Context<'_>) -> Vec<Measurement> {
     let streams = context.settings.streams.unwrap_or(if context.settings.quick { 10_000 } else { 1_000_000 });
-    let before = context.settings.server_processes.resident_bytes();
     let outcome = create(context, streams);
-    let mut measure =
+    let measure =
         Measurement::new("million-streams", outcome.per_second(outcome.load.operations), Unit::STREAMS_PER_SECOND)
             .with_outcome(&outcome)
             .with_extra("streams", streams as f64);
-    let after = context.settings.server_processes.resident_bytes();
-    if let (Some(before), Some(after)) = (before, after) {
-        measure = measure.with_extra("server_bytes_per_stream", after.saturating_sub(before) as f64 / streams as f64);
-    }
     vec![with_memory(context, measure)]
 }
 
