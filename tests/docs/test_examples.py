@@ -67,14 +67,17 @@ def test_chat_tutorial_prints_what_the_page_shows(guide, tmp_path):
     port = free_port()
     ports = f"--port {port} --kafka-port {free_port()} --peer-port 0"
     sizes = "--raft-groups 6 --shards 1 --workers 1 --segment-bytes 16MiB --log-bytes-max 256MiB"
-    replacements = {"$(mktemp -d)": tmp_path, "--detach": f"--detach {ports} -- {sizes}"}
+    work = tmp_path / "work"
+    work.mkdir()
+    replacements = {"$(mktemp -d)": work, "--detach": f"--detach {ports} -- {sizes}"}
     environment = GO_ENVIRONMENT | {"S2_ACCOUNT_ENDPOINT": f"http://127.0.0.1:{port}"}
     # The build above has filled Go's cache, so the page's own build fits into this time.
     script = f"timeout --foreground 150 bash -euo pipefail -c {shlex.quote(guide.script())}"
     try:
         output = guides.shell(script, ROOT, replacements, environment)
     finally:
-        subprocess.run([os.path.abspath(binary()), "cluster", "dev", "down"], cwd=tmp_path, check=False)
+        if work.exists():
+            subprocess.run([os.path.abspath(binary()), "cluster", "dev", "down"], cwd=work, check=False)
     # Background commands print at any time, so the order is not checked.
     shown = "".join(blocks(CHAT_TUTORIAL, "text")[1:]).splitlines()
     printed = [line for line in output.splitlines() if re.match(r"\S+ #\d+ <", line)]
