@@ -25,8 +25,8 @@ SMALL = (
     "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi "
     "--set settings.raft-groups=24,settings.segment-bytes=16MiB"
 )
-# The commit of version 0.5.0.
-OLD_COMMIT = "475e487f"
+# The commit of version 0.6.0.
+OLD_COMMIT = "a416902a"
 UPGRADE = "helm upgrade millrace deploy/helm/millrace --reset-then-reuse-values"
 # Appends ascending numbers to the stream $0, and prints those that are acknowledged.
 WRITER = 'n=0; while sleep 0.2; do n=$((n + 1)); echo $n | millrace append $0 && echo "acknowledged $n"; done'
@@ -341,17 +341,17 @@ def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
 
 
 @pytest.mark.guide("guides/upgrade.md", "Upgrade to 0.7.0 on Kubernetes")
-def test_upgrade_from_0_5_0_keeps_the_records_and_the_nodes(own_namespace, pytestconfig):
+def test_upgrade_from_0_6_0_keeps_the_records_and_the_nodes(own_namespace, pytestconfig):
     release = own_namespace
     old_tag = pytestconfig.getoption("kubernetes_old_tag") or pytest.skip("needs --kubernetes-old-tag")
     release.shell(f"git archive {OLD_COMMIT} deploy/helm | tar -x -C {release.folder}")
-    install = release.guide("Install")[0].splitlines()[0].replace("raft-groups", "groups")
+    install = release.guide("Install")[0].splitlines()[0]
     release.shell(f"cd {release.folder}; {install} --set image.tag={old_tag}")
     members = release.wait_until_healthy()
 
     def old_pods_count():
         versions = release.shell("for n in 0 1 2; do kubectl exec millrace-$n -- millrace --version; done")
-        return versions.count("millrace 0.5.0")
+        return versions.count("millrace 0.6.0")
 
     def new_pod_is_refused():
         return "incompatible versions" in release.attempt("kubectl logs millrace-2").stdout
