@@ -1,6 +1,7 @@
 //! Fuzzes the parsers of query strings, headers and cursors.
 
 use api::query::{ListQuery, ReadQuery, ReadStart};
+use api::resume::ResumeQuery;
 use api::sse::EventId;
 use api::subscription::{Cursor, SubscribeQuery};
 use api::{json, negotiate};
@@ -27,6 +28,7 @@ pub fn query(input: &[u8]) {
         assert_eq!(id.resume(all).count, Some(5u64.saturating_sub(id.count)));
         assert_eq!(EventId::parse(&format!("{},{},{}", id.seq_num, id.count, id.bytes)), Ok(id));
     }
+    let _ = ResumeQuery::parse(text);
     let _ = SubscribeQuery::parse(text);
     let _ = api::consumer::parse_streams_limit(text);
     let _ = json::stream_config_header(text);
