@@ -19,10 +19,11 @@ NOT_CODE = re.compile(
     | b?'(?:[^'\\\n]|\\[^\n]|\\u\{[0-9a-fA-F]+\}|\\x[0-9a-fA-F]{2})'""",
     re.S | re.X,
 )
-ATTRIBUTES = r"((?:\#!?\[(?:[^\[\]]|\[[^\]]*\])*\]\s*)*)"
+ATTRIBUTE = r"\#!?\[(?:[^\[\]]|\[[^\]]*\])*\]\s*"
 VISIBILITY = r"(pub(?:\s*\([^)]*\))?\s+)?"
-MODULE = re.compile(ATTRIBUTES + VISIBILITY + r"\bmod\s+(\w+)\s*([;{])")
-USE = re.compile(ATTRIBUTES + VISIBILITY + r"\buse\s+([^;]+);")
+MODULE = re.compile(r"\bmod\s+(\w+)\s*;")
+MODULE_WITH_PATH = re.compile(rf'#\[path\s*=\s*"([^"]+)"\]\s*(?:{ATTRIBUTE})*{VISIBILITY}{MODULE.pattern}')
+USE = re.compile(rf"\b{VISIBILITY}use\s+([^;]+);")
 TEST_ITEM = re.compile(r"#\[cfg\((?:test|(?:any|all)\(\s*test\b[^\]]*)\)\]")
 DEFINED = re.compile(r"\b(?:fn|struct|enum|union|trait|const|static|type|macro_rules!)\s+(?:mut\s+)?(\w+)")
 PATH = re.compile(r"(?<![\w:])(?:r#)?(\w+)((?:\s*::\s*\w+)+)")
@@ -119,11 +120,12 @@ def read_crate(crate_root):
         yield from read_items(module, folder)
 
     def read_items(module, folder):
-        for attributes, _, name, kind in MODULE.findall(module.code):
-            if kind == "{":
-                continue
-            given = re.search(r'path\s*=\s*"([^"]+)"', raw_attributes(module.path, name))
-            candidates = [module.path.parent / given[1]] if given else [folder / f"{name}.rs", folder / name / "mod.rs"]
+        # `Module.code` has no string literals.
+        source = module.path.read_text(encoding="utf-8")
+        given_paths = {name: path for path, _, name in MODULE_WITH_PATH.findall(source)}
+        for name in MODULE.findall(module.code):
+            given = given_paths.get(name)
+            candidates = [module.path.parent / given] if given else [folder / f"{name}.rs", folder / name / "mod.rs"]
             path = next((path for path in candidates if path.exists()), None)
             if path is None or is_test(path) or is_generated(path):
                 continue
@@ -135,12 +137,6 @@ def read_crate(crate_root):
 
     crate = crate_root.parent.parent.name
     yield from read(crate, None, crate_root, crate_root.parent)
-
-
-def raw_attributes(path, name):
-    """Returns the attributes of `mod name;` from the source file, because `Module.code` has no string literals."""
-    found = re.search(ATTRIBUTES + VISIBILITY + rf"mod\s+{name}\s*;", path.read_text(encoding="utf-8"))
-    return found[1] if found else ""
 
 
 def is_test(path):
@@ -161,7 +157,7 @@ def code_of(path):
 
 
 def blank(text):
-    return re.sub(r"[^\n]", " ", text)
+    return "\n".join(" " * len(line) for line in text.split("\n"))
 
 
 def end_of_item(code, start):
@@ -182,9 +178,7 @@ def end_of_item(code, start):
 def imports_of(module):
     """Yields the defining module, the name and the line number of each import in `module`."""
     parse_uses(module)
-    code = module.code
-    for found in USE.finditer(code):
-        code = code[: found.start()] + blank(found[0]) + code[found.end() :]
+    code = USE.sub(lambda found: blank(found[0]), module.code)
     for path, line, is_reexport in module.uses:
         if is_reexport and not re.search(rf"(?<![\w:]){path[-1]}\b", code):
             continue
@@ -205,13 +199,13 @@ def parse_uses(module):
         return
     module.defined = set(DEFINED.findall(module.code))
     for found in USE.finditer(module.code):
-        line = module.code.count("\n", 0, found.start(3)) + 1
-        for path, alias in flatten_use_tree(re.sub(r"\s+", " ", found[3]).strip()):
+        line = module.code.count("\n", 0, found.start(2)) + 1
+        for path, alias in flatten_use_tree(re.sub(r"\s+", " ", found[2]).strip()):
             if path[-1] == "*":
                 module.globs.append(path[:-1])
                 continue
             module.imports.setdefault(alias, path)
-            module.uses.append((path, line, bool(found[2])))
+            module.uses.append((path, line, bool(found[1])))
 
 
 def flatten_use_tree(tree, prefix=()):
