@@ -26,6 +26,8 @@ def pytest(binaries, *arguments, workers=None, driver=None, on_disk=False, first
     environment = binaries | {
         "PATH": ":".join(map(str, filter(None, path))),
         "MILLRACE_DRIVER": driver or os.environ.get("MILLRACE_DRIVER", "inline"),
+        # Without cached bytecode, each worker rewrites the assertions of all test files, which takes about 10 s.
+        "PYTHONDONTWRITEBYTECODE": "",
     }
     if os.environ.get("S2_TARGET"):
         environment["S2_TARGET_KIND"] = os.environ.get("S2_TARGET_KIND", "peer")
