@@ -487,12 +487,17 @@ pub(crate) fn continue_read_with(
             send_read_reply(step.cx, read.to, reply, step.effects);
             return None;
         }
-        if !is_readable || collected.next_seq_num == read.next_seq_num {
+        if is_readable && collected.next_seq_num != read.next_seq_num {
+            read.next_seq_num = collected.next_seq_num;
+            read.seek = read.seek.filter(|_| collected.seeking);
+        } else if read.next_seq_num < stream.trim_point {
+            // Each replica has its own trim grace period, so another may have dropped these records without uploading
+            // them. The read sees the trim, like a new one.
+            read.is_continuation = false;
+        } else {
             step.effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
             return None;
         }
-        read.next_seq_num = collected.next_seq_num;
-        read.seek = read.seek.filter(|_| collected.seeking);
     }
     read.forget_location();
     Some(read)

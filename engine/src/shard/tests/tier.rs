@@ -378,6 +378,32 @@ fn trimmed_records_are_deleted_from_the_tier() {
 }
 
 #[test]
+fn reader_in_the_grace_period_sees_the_trim_if_the_tier_lacks_the_records() {
+    let mut rig = rig();
+    fill(&mut rig, 3);
+    rig.advance_time(300_000);
+    let mut rig = Rig::recover_with(tiered(), restored(&rig.disk, 0).0).expect("the restored log recovers").0;
+    let Reply::Read(first) = rig.read(SMALL, ReadStart::SeqNum(0)) else { panic!("the tier has the records") };
+    let follow = |rig: &mut Rig| {
+        let target = Target { stream_id: Some(first.stream), ..target(SMALL) };
+        let limits = ReadLimits::default();
+        match rig.request(Op::Follow(Follow { target, from_seq_num: 1, limits })) {
+            Reply::Read(reply) => records_of(&reply)[0].0.seq_num,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!(follow(&mut rig), 1);
+    rig.request(Op::Append(append_op(SMALL, command("trim", &3u64.to_be_bytes()))));
+    assert_eq!(follow(&mut rig), 1, "the grace period has begun");
+
+    let group = target(SMALL).group;
+    for (chunk, _) in rig.disk.tier.load_chunks(group).expect("intact") {
+        rig.disk.tier.delete(group, chunk.id);
+    }
+    assert_eq!(follow(&mut rig), 3);
+}
+
+#[test]
 #[ignore = "slow"]
 fn lost_log_is_restored_from_the_tier() {
     let mut rig = rig();
