@@ -111,7 +111,7 @@ impl Dispatcher {
 
     /// Performs the next step of an adoption.
     fn adopt(&mut self, step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind) -> Option<u64> {
-        if step.groups[slot].has_records_to_upload() {
+        if self.awaits_upload(step, slot) {
             self.close_segment_for_rewinds(step, slot);
             return Some(step.now.mono_us + WAIT_US);
         }
@@ -127,6 +127,17 @@ impl Dispatcher {
                 next_us
             }
         }
+    }
+
+    /// Returns true if a group that this node leads may have records that the tier lacks.
+    ///
+    /// In a log that has gained a tier, every earlier segment may have some. Those without any records are never
+    /// indexed, however, so no upload passes them.
+    fn awaits_upload(&self, step: &Step<'_>, slot: GroupSlot) -> bool {
+        let group = &step.groups[slot];
+        let tables = self.indexer.tables();
+        let is_stored = tables.is_flushed() && group.has_uploaded_through(tables.indexed_through());
+        group.has_records_to_upload() && !is_stored
     }
 
     /// Closes the current segment if it has records of a group. That waits for the skips of the shard's other groups,

@@ -3,6 +3,7 @@
 use model::{GroupId, Halt};
 
 use crate::format::lineage::LineageOp;
+use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lineage_work::TierCheck;
@@ -44,6 +45,11 @@ impl Group {
     /// Returns true if this replica leads, and its log may have records that are in no listed chunk.
     pub(crate) fn has_records_to_upload(&self) -> bool {
         self.leader_state.as_ref().is_some_and(|it| self.uploads.last_pending() > Some(it.uploaded_through))
+    }
+
+    /// Returns true if this replica leads, and has uploaded its records in all segments up to this one.
+    pub(crate) fn has_uploaded_through(&self, segment: SegmentNo) -> bool {
+        self.leader_state.as_ref().is_some_and(|it| it.uploaded_through >= segment)
     }
 
     /// Returns true if the group must not serve reads, because its tails are about to skip.

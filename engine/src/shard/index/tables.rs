@@ -167,6 +167,11 @@ impl Tables {
         self.unflushed.get(&segment).is_some_and(|streams| streams.len() > 0)
     }
 
+    /// Returns true if all index entries are in tables.
+    pub(crate) fn is_flushed(&self) -> bool {
+        self.unflushed.is_empty()
+    }
+
     /// Returns true if the index entries of all earlier segments are in tables. A segment without entries gets no table,
     /// so [`Self::indexed_through`] may stay before it.
     pub(crate) fn is_flushed_before(&self, segment: SegmentNo) -> bool {

@@ -2,6 +2,7 @@
 
 use model::lineage::RESTORE_TERM_STEP;
 use model::{Failure, Halt, Unavailable};
+use registry::RegistryRequest;
 
 use super::tier::{rig, tiered};
 use crate::event::{Abandonment, GroupQuery, Op, Reply};
@@ -80,6 +81,23 @@ fn a_rewind_accepts_no_append_before_the_tier_has_its_skip() {
         rig.advance_time(2);
     }
     assert_ne!(rig.disk.catalogs.get(&target("s").group).cloned(), catalog_before);
+}
+
+#[test]
+fn a_rewind_ends_in_a_log_that_has_gained_a_tier_and_has_no_records() {
+    let mut rig = Rig::new();
+    for _ in 0..4 {
+        let mut effects = rig.with_step(|_, step| assert!(step.log.roll_segment()));
+        rig.execute(&mut effects);
+        rig.request(Op::registry(RegistryRequest::AllocateProducerId));
+        rig.advance_time(1000);
+    }
+    let config = ShardConfig { accept_data_loss: true, ..tiered() };
+    let mut rig = Rig::recover_with(config, rig.disk).expect("the log is intact").0;
+    rig.settle();
+    rig.advance_time(2 * FLUSH_MS);
+    let reply = rig.append("s", &[b"new"]);
+    assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::log::SegmentNo;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
@@ -23,7 +24,7 @@ impl Tier {
         let is_log_idle = self.filling.1.is_none()
             && step.log.segments().current().is_some_and(|current| indexer.tables().is_flushed_before(current));
         let is_idle = |slot: &GroupSlot| {
-            is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through().0, &self.uploads)
+            is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through(), &self.uploads)
         };
         let mut idle_groups = step.groups.slots().filter(is_idle).peekable();
         if !step.cx.config.membership.has_peers || idle_groups.peek().is_none() {
@@ -40,9 +41,8 @@ impl Tier {
 
 /// Returns true if all records of a group that this node leads are in the tier, but its tiered index does not show that
 /// yet.
-fn needs_idle_entry(group: &Group, indexed_through: u64, uploads: &BTreeMap<GroupId, UploadState>) -> bool {
+fn needs_idle_entry(group: &Group, indexed_through: SegmentNo, uploads: &BTreeMap<GroupId, UploadState>) -> bool {
     let is_ready = group.applied_term == group.replica.term() && group.is_exact();
-    let is_stored =
-        group.leader_state.as_ref().is_some_and(|leader_state| leader_state.uploaded_through.0 >= indexed_through);
+    let is_stored = group.has_uploaded_through(indexed_through);
     is_ready && is_stored && !uploads.contains_key(&group.id) && group.applied_index > group.applied.tiered.up_to
 }
