@@ -212,7 +212,9 @@ impl History {
         let mut check = || {
             stream.check_events(read.seq_num, events, subscriber.is_kafka)?;
             if subscriber.sharing.is_sought(key) {
-                cluster.counts.replays += u64::from(subscriber.sharing.check_replay(read, last.next_seq_num())?);
+                let is_in_gap = |target| stream.is_in_gap_before(target, read.seq_num);
+                let is_first = subscriber.sharing.check_replay(read, last.next_seq_num(), is_in_gap)?;
+                cluster.counts.replays += u64::from(is_first);
                 return Ok(());
             }
             let repeated_from = if delivery.may_fail { read.seq_num.min(*next) } else { *next };
@@ -328,6 +330,11 @@ impl StreamHistory {
     /// Returns true if the sequence numbers from `from` to `to` may be the gap of a rewind.
     fn may_be_skipped(&self, from: u64, to: u64) -> bool {
         self.may_have_gaps && from < to && self.attempts.range(from..to).next().is_none()
+    }
+
+    /// Returns true if the gap of a rewind may contain `seq_num` and end at `end`. No batch is nearly as long as a gap.
+    fn is_in_gap_before(&self, seq_num: u64, end: u64) -> bool {
+        seq_num < end && self.may_be_skipped(seq_num.saturating_sub((SKIPPED_COUNT / 2).into()), end)
     }
 
     fn place(&mut self, seq_num: u64, attempt: Attempt) -> Result<(), ScenarioViolation> {

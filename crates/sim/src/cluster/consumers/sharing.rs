@@ -2,7 +2,8 @@
 //!
 //! - a stream goes to another member only after a commit of everything that the previous one has received, and
 //!   continues there, unless the group has changed its leader or that member may be gone;
-//! - after an acknowledged seek, the stream is delivered again from exactly its target.
+//! - after an acknowledged seek, the stream is delivered again from exactly its target, or from the next record if a
+//!   recovery has skipped that sequence number.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -90,14 +91,20 @@ impl Sharing {
     }
 
     /// Verifies a delivery of a stream that has had a seek. Returns true if it is the first after the seek.
-    pub(super) fn check_replay(&mut self, read: &TurnRead, end_seq_num: u64) -> Result<bool, ScenarioViolation> {
+    /// `is_in_gap` tests whether a sequence number is in a gap that directly precedes the delivery.
+    pub(super) fn check_replay(
+        &mut self,
+        read: &TurnRead,
+        end_seq_num: u64,
+        is_in_gap: impl FnOnce(u64) -> bool,
+    ) -> Result<bool, ScenarioViolation> {
         let seek = self.seeks.get_mut(&key_of(read)).expect("the stream has had a seek");
         let cursor = seek.cursors.entry(read.generation).or_default();
         *cursor = end_seq_num.max(*cursor);
         seek.recent.push_front((read.generation, end_seq_num));
         seek.recent.truncate(3);
         let is_first = read.generation != 0 && !std::mem::replace(&mut seek.is_replayed, true);
-        if is_first && read.seq_num != seek.target {
+        if is_first && read.seq_num != seek.target && !is_in_gap(seek.target) {
             return Err(violation!("a seek to {} has been undone", seek.target));
         }
         Ok(is_first)
