@@ -48,6 +48,12 @@ def split_seeds(mode, first, default_end, end):
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         # It found a void order for a recovery, but its history has changed since; see the next test.
         pytest.param("--swarm --consumers --seed 650001002 --minutes 2", marks=pytest.mark.full),
+        # A new leader has a trim grace period for records that its predecessor has not uploaded.
+        pytest.param("--swarm --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
+        # Group 0 is recovered on a shard of its own, after the cluster has gained a tier.
+        pytest.param("--swarm --tier --seed 1798825662006 --minutes 3", marks=pytest.mark.full),
+        # The target of a seek is a sequence number that a recovery has skipped.
+        pytest.param("--operator recover --kafka --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
         # A recovery leaves four nodes for five replicas.
         pytest.param("--swarm --kafka --tier --seed 1798741488008 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
