@@ -707,6 +707,16 @@ impl Tier {
     }
 }
 
+/// Returns true if a group that this node leads may have applied records that the tier lacks.
+///
+/// In a log that has gained a tier, every earlier segment may have some. Those without any records are never indexed,
+/// however, so no upload passes them.
+pub(crate) fn awaits_upload(group: &Group, indexer: &Indexer) -> bool {
+    let tables = indexer.tables();
+    let is_stored = tables.is_flushed() && group.has_uploaded_through(tables.indexed_through());
+    group.has_records_to_upload() && !is_stored
+}
+
 /// Returns the groups that this node leads, except for those that cannot commit the entries that record their chunks.
 fn uploading_groups<'a>(step: &'a Step<'_>) -> impl Iterator<Item = &'a Group> {
     let groups = &*step.groups;

@@ -34,6 +34,7 @@ use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::shard::recovery::restore::BASIN_IDS_SKIPPED;
 use crate::shard::step_budget::StepKind;
+use crate::shard::tier::awaits_upload;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::state::{Lifecycle, Stream};
@@ -111,7 +112,7 @@ impl Dispatcher {
 
     /// Performs the next step of an adoption.
     fn adopt(&mut self, step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind) -> Option<u64> {
-        if self.awaits_upload(step, slot) {
+        if awaits_upload(&step.groups[slot], &self.indexer) {
             self.close_segment_for_rewinds(step, slot);
             return Some(step.now.mono_us + WAIT_US);
         }
@@ -127,17 +128,6 @@ impl Dispatcher {
                 next_us
             }
         }
-    }
-
-    /// Returns true if a group that this node leads may have records that the tier lacks.
-    ///
-    /// In a log that has gained a tier, every earlier segment may have some. Those without any records are never
-    /// indexed, however, so no upload passes them.
-    fn awaits_upload(&self, step: &Step<'_>, slot: GroupSlot) -> bool {
-        let group = &step.groups[slot];
-        let tables = self.indexer.tables();
-        let is_stored = tables.is_flushed() && group.has_uploaded_through(tables.indexed_through());
-        group.has_records_to_upload() && !is_stored
     }
 
     /// Closes the current segment if it has records of a group. That waits for the skips of the shard's other groups,

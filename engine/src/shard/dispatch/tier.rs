@@ -34,7 +34,7 @@ impl Dispatcher {
         }
         self.close_segment_if_due(step);
         self.tier.poll_catalogs(step, &self.checkpointer);
-        if self.tier.poll_unsaved(step) {
+        if self.tier.poll_unsaved(step, &self.indexer) {
             self.lineage.wake();
         }
         let orphans = self.tier.collect_garbage(step, &self.indexer);

@@ -83,8 +83,8 @@ fn a_rewind_accepts_no_append_before_the_tier_has_its_skip() {
     assert_ne!(rig.disk.catalogs.get(&target("s").group).cloned(), catalog_before);
 }
 
-#[test]
-fn a_rewind_ends_in_a_log_that_has_gained_a_tier_and_has_no_records() {
+/// Returns a log of five segments without records, which was written without a tier.
+fn untiered_log_without_records() -> MemoryDisk {
     let mut rig = Rig::new();
     for _ in 0..4 {
         let mut effects = rig.with_step(|_, step| assert!(step.log.roll_segment()));
@@ -92,8 +92,20 @@ fn a_rewind_ends_in_a_log_that_has_gained_a_tier_and_has_no_records() {
         rig.request(Op::registry(RegistryRequest::AllocateProducerId));
         rig.advance_time(1000);
     }
+    rig.disk
+}
+
+#[test]
+fn a_log_that_has_gained_a_tier_and_has_no_records_has_a_recovery_point() {
+    let mut rig = start(untiered_log_without_records());
+    rig.advance_time(2 * FLUSH_MS);
+    assert_eq!(unsaved_age_ms(&mut rig), Some(0));
+}
+
+#[test]
+fn a_rewind_ends_in_a_log_that_has_gained_a_tier_and_has_no_records() {
     let config = ShardConfig { accept_data_loss: true, ..tiered() };
-    let mut rig = Rig::recover_with(config, rig.disk).expect("the log is intact").0;
+    let mut rig = Rig::recover_with(config, untiered_log_without_records()).expect("the log is intact").0;
     rig.settle();
     rig.advance_time(2 * FLUSH_MS);
     let reply = rig.append("s", &[b"new"]);

@@ -12,8 +12,9 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, LogEntry};
 use crate::shard::groups::step::Step;
+use crate::shard::index::Indexer;
 use crate::shard::log::stage::StagedOp;
-use crate::shard::tier::{Tier, leader_uploaded_through};
+use crate::shard::tier::{Tier, awaits_upload, leader_uploaded_through};
 
 /// The changes that a leader has yet to save, other than its own records. The times are in Unix milliseconds.
 #[derive(Debug, Clone, Copy, Default)]
@@ -90,7 +91,7 @@ impl Tier {
 
     /// Notices which leaders have saved what they inherited, and keeps the times in the groups' logs current. Returns
     /// true if a leader has queued an operation for that.
-    pub(crate) fn poll_unsaved(&mut self, step: &mut Step<'_>) -> bool {
+    pub(crate) fn poll_unsaved(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> bool {
         let now = step.now;
         if now.mono_us < self.unsaved_check_us {
             return false;
@@ -100,7 +101,7 @@ impl Tier {
         let mut has_queued = false;
         for group in step.groups.iter_mut().filter(|group| group.needs_tier_check(&step.cx.config)) {
             let Some(leader_state) = &group.leader_state else { continue };
-            let has_records = group.applied.tiered.up_to >= leader_state.start_index || !group.has_records_to_upload();
+            let has_records = group.applied.tiered.up_to >= leader_state.start_index || !awaits_upload(group, indexer);
             if has_records && self.has_catalog_of(group) {
                 self.per_group[group.slot].unsaved.inherited_since_ms = None;
             }
