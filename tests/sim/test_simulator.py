@@ -54,6 +54,8 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--swarm --tier --seed 1798825662006 --minutes 3", marks=pytest.mark.full),
         # The target of a seek is a sequence number that a recovery has skipped.
         pytest.param("--operator recover --kafka --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
+        # A client gets the generation of its lost lease again, while a batch with the old token is in flight.
+        pytest.param("--operator recover --seed 1798827491007 --minutes 2", marks=pytest.mark.full),
         # A recovery leaves four nodes for five replicas.
         pytest.param("--swarm --kafka --tier --seed 1798741488008 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),

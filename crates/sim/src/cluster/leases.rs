@@ -51,6 +51,8 @@ pub(super) struct PendingLeaseOp {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FenceContext {
     generation: u64,
+    /// Identifies the grant, because a rewind can repeat a generation. See [`HeldLease::since_us`].
+    since_us: u64,
     /// True if some client already knew that this lease had ended.
     has_ended: bool,
 }
@@ -117,6 +119,7 @@ impl Cluster {
         append.fencing_token = Some(held.token.clone());
         let fence = FenceContext {
             generation: held.generation,
+            since_us: held.since_us,
             has_ended: self.streams[stream].lease > (held.generation, false),
         };
         self.streams[stream].fenced.insert(attempt, held.token);
@@ -132,7 +135,7 @@ impl Cluster {
         outcome: &AppendOutcome,
     ) -> Result<(), ScenarioViolation> {
         let LeaseClient { stream, ref held, .. } = self.lease_clients[context.client];
-        let FenceContext { generation, has_ended } = fence;
+        let FenceContext { generation, since_us, has_ended } = fence;
         let is_fenced_out = match outcome {
             AppendOutcome::Appended if has_ended => {
                 return Err(violation!(
@@ -147,7 +150,7 @@ impl Cluster {
             self.lease_clients[context.client].node = self.entry_node();
             return Ok(());
         }
-        match held.as_ref().filter(|held| held.generation == generation && held.until_us > self.now_us) {
+        match held.as_ref().filter(|held| held.since_us == since_us && held.until_us > self.now_us) {
             Some(held) => Err(violation!("s{stream} rejected the token of the valid lease {held:?}")),
             None => Ok(()),
         }
