@@ -11,8 +11,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::Failure;
 use model::planted_bugs::planted;
+use model::{Failure, Unavailable};
 
 use crate::event::{Effects, Reply, ReplyTo};
 use crate::shard::config::ShardConfig;
@@ -84,7 +84,9 @@ impl ReadIndexTracker {
         if *round == NO_ROUND && !is_usable(*slot) {
             *round = DEPOSED_ROUND;
         }
-        let needs_no_confirmation = matches!(reply, Reply::Failed(Failure::Unavailable(_)));
+        // A batch can seem early to a deposed leader because its successor has accepted the previous one.
+        let needs_no_confirmation =
+            matches!(reply, Reply::Failed(Failure::Unavailable(reason)) if *reason != Unavailable::EarlyBatch);
         let rounds = per_group.get(*slot).and_then(|state| state.read_index.rounds.as_ref());
         let confirmed = rounds.map_or(0, |rounds| rounds.confirmed);
         if planted!(!needs_no_confirmation && confirmed < *round, DeposedLeaderReads => false) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coordinators::producers::Producers;
 use model::config::{PartitionBinding, ResolvedStreamConfig};
 use model::kafka::{BatchHeader, Compression, ErrorCode, ProducerSequence, TopicId};
-use model::{Position, Rejected};
+use model::{Failure, Position, Rejected, Unavailable};
 use records::{NewRecord, Rules, build_batch, validate};
 use registry::{PartitionAction, StreamChange};
 
@@ -142,6 +142,17 @@ fn a_gap_is_retriable_only_while_the_leader_is_new() {
     pair.advance_time(50);
     assert_eq!(rejected(pair.request(numbered(4)).expect("a reply")), OUT_OF_ORDER);
     assert_eq!(appended(pair.request(numbered(3)).expect("a reply")).start.seq_num, 3);
+}
+
+#[test]
+fn a_deposed_leader_redirects_a_batch_instead_of_reporting_a_gap() {
+    let mut pair = Pair::new();
+    pair.request(create_op("p"));
+    let leader = &mut pair.0[0];
+    let token = leader.send(numbered(1));
+    leader.settle();
+    leader.advance_time(2_500);
+    assert!(matches!(leader.replies[&token], Reply::Failed(Failure::Unavailable(Unavailable::NotLeader))));
 }
 
 #[test]
