@@ -327,9 +327,11 @@ impl Dispatcher {
     }
 
     fn prepare_segment(&mut self, step: &mut Step<'_>) {
+        let is_cleaner_stuck = self.indexer.cleaner_lacks_space(&step.cx.config, step.log)
+            && !self.indexer.cleaner_awaits_table(&step.cx.config, step.log, step.groups)
+            && !self.is_reclaiming_space(step);
         // Votes must always be persisted: a replica that cannot write them blocks the other replicas.
-        let is_stuck = (self.indexer.cleaner_lacks_space(&step.cx.config, step.log) && !self.is_reclaiming_space(step))
-            || (step.log.segments().is_awaited() && step.cx.config.membership.has_peers);
+        let is_stuck = is_cleaner_stuck || (step.log.segments().is_awaited() && step.cx.config.membership.has_peers);
         step.log.prepare_next_segment(&step.cx.config, step.now, is_stuck, step.effects);
     }
 

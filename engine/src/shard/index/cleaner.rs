@@ -529,6 +529,15 @@ impl Indexer {
         }
     }
 
+    /// Returns true if rows were relocated to a closed segment, whose table will free their sources without more space.
+    ///
+    /// The cleaner must not take a spare segment meanwhile. A crash loses all relocations that have no table, so it
+    /// could otherwise waste the reserve and the spare segments at once.
+    pub(crate) fn cleaner_awaits_table(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> bool {
+        self.cleaner.moved.keys().any(|segment| Some(*segment) != log.segments().current())
+            && !is_indexing_blocked_on_commit(config, log, groups)
+    }
+
     /// Returns true if the records of a row are still live.
     fn is_row_live(&self, log: &Log, groups: &Groups, row: &Row) -> bool {
         let stream_key = (row.key.group, row.key.stream);

@@ -195,6 +195,21 @@ fn full_log_is_packed_although_most_of_each_segment_is_live() {
 
 #[test]
 #[ignore = "slow"]
+fn cleaner_takes_no_spare_segment_while_it_waits_for_a_table() {
+    let mut log = MixedLog::new(14);
+    log.fill(200_000, usize::MAX);
+    trim_all(&mut log.rig, "dropped", u64::MAX >> 1);
+    log.rig.held_jobs = Some(Vec::new());
+    log.rig.advance_time(20_000);
+    let shard = &log.rig.shard;
+    assert!(shard.dispatcher.indexer.cleaner_lacks_space(&shard.cx.config, &shard.log), "{}", shard.debug_state());
+    assert_eq!(shard.stats().segments_count, 14);
+    log.rig.run_held_jobs();
+    log.assert_has_space_and_all_records();
+}
+
+#[test]
+#[ignore = "slow"]
 fn log_is_packed_only_when_it_becomes_full() {
     let mut log = MixedLog::new(14);
     log.fill(200_000, 300);
