@@ -99,6 +99,9 @@ impl Dispatcher {
         let is_diverged = group.applied.lineage.conflict.is_some() && !group.is_paused;
         if std::mem::replace(&mut self.lineage.is_diverged, is_diverged) != is_diverged {
             step.effects.push(Effect::Tier(TierJob::SetDiverged(is_diverged)));
+            // A restart applies only entries that the log knows as committed, so it would otherwise undo this change.
+            step.log.request_applied_indexes();
+            self.lineage.wake();
         }
     }
 

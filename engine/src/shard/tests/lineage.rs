@@ -4,8 +4,10 @@ use model::lineage::RESTORE_TERM_STEP;
 use model::{Failure, Halt, Unavailable};
 use registry::RegistryRequest;
 
+use super::replication::Pair;
 use super::tier::{rig, tiered};
 use crate::event::{Abandonment, GroupQuery, Op, Reply};
+use crate::format::lineage::{Conflict, LineageOp};
 use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, spec, target};
 
@@ -56,6 +58,31 @@ fn an_old_copy_that_abandons_the_other_history_skips_its_numbers() {
     assert!(!is_halted(&mut rig));
     let records: Vec<_> = start(rig.disk).read_all("s", 0).into_iter().map(|(at, body)| (at.seq_num, body)).collect();
     assert_eq!(records, [(0, b"kept".to_vec()), (101, b"new".to_vec())]);
+}
+
+#[test]
+fn a_restart_of_a_follower_undoes_neither_the_start_nor_the_end_of_a_halt() {
+    let mut pair = Pair::with_config(&tiered());
+    pair.advance_time(10);
+    // The leader must reach no verdict of its own.
+    pair.0[0].is_tier_down = true;
+    let group = pair.0[0].shard.groups.metadata();
+    // The rewind stays in this term, because a new one would also write the commit index.
+    let term = group.replica.term();
+    let order = Abandonment { term, skipped_count: 100 };
+    let abandon = LineageOp::Abandon { order, term, generation: group.applied.streams.generation() };
+    for (op, halt) in [(LineageOp::SetConflict(Conflict::Diverged(term)), Some(Halt::Diverged)), (abandon, None)] {
+        let shard = &mut pair.0[0].shard;
+        let group = shard.groups.metadata_mut();
+        let applied_index = group.applied_index;
+        assert!(group.leader_state().lineage.try_queue(applied_index, op));
+        shard.dispatcher.lineage.wake();
+        pair.advance_time(5);
+        let Rig { shard, disk, now, .. } = &pair.0[1];
+        assert_eq!(shard.cx.halt, halt);
+        let restarted = Rig::recover_at(shard.cx.config.clone(), disk.clone(), *now).expect("the log is intact").0;
+        assert_eq!(restarted.shard.cx.halt, halt, "after a restart");
+    }
 }
 
 #[test]
