@@ -36,13 +36,13 @@ pub(super) struct Job {
     pub(super) group: GroupId,
     pub(super) term: u32,
     end: StreamPosition,
-    delivery: Delivery,
+    pub(super) delivery: Delivery,
     origin: EventOrigin,
 }
 
 /// The result of a job.
 pub(super) enum Outcome {
-    Handled,
+    Handled(Job),
     Failed(Job),
     Crashed,
 }
@@ -99,7 +99,7 @@ impl Handler {
         // An event that has failed often fails again.
         let is_bad = has_faults && self.may_fail && rng.one_in(if job.delivery.attempt > 1 { 4 } else { 60 });
         Some(match is_bad.then(|| rng.one_in(4)) {
-            None => Outcome::Handled,
+            None => Outcome::Handled(job),
             Some(false) => Outcome::Failed(job),
             Some(true) => Outcome::Crashed,
         })

@@ -241,6 +241,14 @@ impl ConsumerWorkload {
         chosen.chain(sought).take(StreamPosition::PER_COMMIT_MAX).collect()
     }
 
+    /// Commits the streams of a group whose delivery has failed, unless the consumer is being deleted.
+    pub(super) fn commit_retried(&mut self, cluster: &mut Cluster, node: usize, number: u64, group: GroupId) {
+        if self.history.subscribers.contains_key(&number) {
+            let cursors = self.choose_cursors(cluster, number, group, true);
+            self.commit(cluster, node, number, group, cursors);
+        }
+    }
+
     fn commit(
         &mut self,
         cluster: &mut Cluster,

@@ -156,12 +156,21 @@ impl ConsumerWorkload {
     }
 
     /// Finishes the jobs of a member that are due, and sends its heartbeat.
+    ///
+    /// After the faults, it commits and reports an urgent event at once, as the clients do. Each probe waits for both.
     fn run_handler(&mut self, cluster: &mut Cluster, number: u64) {
+        let mut has_committed = false;
         loop {
             let session = self.sessions.get_mut(&number).expect("the session is open");
             let Some(handler) = session.handler.as_mut().filter(|_| !session.is_abandoned) else { return };
             match handler.finish_next(cluster.now_us, cluster.has_faults, &mut self.rng) {
-                Some(Outcome::Handled) => {}
+                Some(Outcome::Handled(job)) if job.delivery.is_urgent && !cluster.has_faults => {
+                    let node = session.node;
+                    let subscriber = session.subscriber();
+                    self.commit_retried(cluster, node, subscriber, job.group);
+                    has_committed = true;
+                }
+                Some(Outcome::Handled(_)) => {}
                 Some(Outcome::Failed(job)) => self.fail(cluster, number, &job),
                 Some(Outcome::Crashed) => return self.close_session(cluster, number),
                 None => break,
@@ -169,7 +178,7 @@ impl ConsumerWorkload {
         }
         let session = self.sessions.get_mut(&number).expect("the session is open");
         let Some((handler, member)) = session.handler.as_mut().zip(session.member.as_ref()) else { return };
-        let is_due = handler.is_report_due() || self.rng.one_in(TICKS_PER_HEARTBEAT);
+        let is_due = has_committed || handler.is_report_due() || self.rng.one_in(TICKS_PER_HEARTBEAT);
         if is_due && !(session.is_silent && cluster.has_faults) {
             let report = Some(handler.report(cluster.now_us));
             // Any group relays a report if the home group does not respond.
