@@ -62,6 +62,10 @@ pub enum SnapshotMessage {
         first: (StreamId, u64),
         /// Streams that the sender cannot supply, each from this sequence number on.
         unavailable: Vec<(StreamId, u64)>,
+        /// The sender's applied index. A gap frame may stand for records that an entry up to this index has trimmed.
+        applied_index: u64,
+        /// The sender's term.
+        term: u64,
     },
 }
 
@@ -160,12 +164,13 @@ impl PeerMessage {
                     w.u64(range.stream.0).u64(range.from).u64(range.end);
                 }
             }
-            Self::Snapshot(SnapshotMessage::Ranges { first, unavailable }) => {
+            Self::Snapshot(SnapshotMessage::Ranges { first, unavailable, applied_index, term }) => {
                 w.u8(RANGES).u64(first.0.0).u64(first.1);
                 w.u16(u16::try_from(unavailable.len()).expect("at most RANGES_MAX"));
                 for (stream, from) in unavailable {
                     w.u64(stream.0).u64(*from);
                 }
+                w.u64(*applied_index).u64(*term);
             }
         }
         w.finish()
@@ -202,7 +207,8 @@ impl PeerMessage {
             RANGES => {
                 let first = (StreamId(r.u64()?), r.u64()?);
                 let unavailable = (0..r.u16()?).map(|_| Ok((StreamId(r.u64()?), r.u64()?)));
-                SnapshotMessage::Ranges { first, unavailable: unavailable.collect::<Result<_, Malformed>>()? }
+                let unavailable = unavailable.collect::<Result<_, Malformed>>()?;
+                SnapshotMessage::Ranges { first, unavailable, applied_index: r.u64()?, term: r.u64()? }
             }
             _ => return Message::decode(bytes).map(Self::Raft).map_err(|_| Malformed),
         };
@@ -250,8 +256,11 @@ mod tests {
         let a_range = (a_start(), any::<u64>()).prop_map(|((stream, from), end)| RecordRange { stream, from, end });
         prop_oneof![
             prop::collection::vec(a_range, 1..4).prop_map(SnapshotMessage::FetchRanges),
-            (a_start(), prop::collection::vec(a_start(), 0..4))
-                .prop_map(|(first, unavailable)| SnapshotMessage::Ranges { first, unavailable }),
+            (a_start(), prop::collection::vec(a_start(), 0..4), any::<u64>(), any::<u64>()).prop_map(
+                |(first, unavailable, applied_index, term)| {
+                    SnapshotMessage::Ranges { first, unavailable, applied_index, term }
+                }
+            ),
             arbitrary_cursor().prop_map(SnapshotMessage::FetchRows),
             (
                 arbitrary_cursor(),

@@ -61,8 +61,8 @@ pub(crate) struct Group {
     /// The hard state last written to the log.
     pub(crate) written_hard_state: HardState,
     pub(crate) applied: AppliedState,
-    /// Stream rows may reflect entries up to this index, even if those are not all applied. See
-    /// [`Group::should_apply`].
+    /// Stream rows, and the gaps from a snapshot, may reflect entries up to this index, even if those are not all
+    /// applied. See [`Group::should_apply`].
     pub(crate) rows_as_of: u64,
     /// All basins and access tokens reflect the entries up to this index.
     pub(crate) basins_as_of: u64,

@@ -499,8 +499,12 @@ impl Replicator {
                 install.next = next;
                 return Some(SnapshotResponse::Page { slot, from, as_of: applied_index, page });
             }
-            SnapshotMessage::Ranges { first, unavailable } => {
-                self.receive_snapshot_records(step.groups, step.now, first, &unavailable, frames)?
+            SnapshotMessage::Ranges { first, unavailable, applied_index, term } => {
+                // As for rows, recovery may treat the entries up to this index as committed.
+                if term > step.groups[slot].replica.term() {
+                    return None;
+                }
+                self.receive_snapshot_records(step, first, &unavailable, applied_index, frames)?
             }
             SnapshotMessage::FetchRows(_)
             | SnapshotMessage::Rows { .. }
@@ -514,14 +518,20 @@ impl Replicator {
     /// Queues the frames of a response for the log. Returns `None` if they are unexpected or corrupt.
     fn receive_snapshot_records(
         &mut self,
-        groups: &Groups,
-        now: Now,
+        step: &mut Step<'_>,
         first: (StreamId, u64),
         unavailable: &[(StreamId, u64)],
+        as_of: u64,
         frames: &Bytes,
     ) -> Option<()> {
         let install = self.snapshots.install.as_mut().filter(|install| install.fetcher.missing_count() > 0)?;
-        let frames = install.fetcher.take_frames(groups[install.slot].id, frames)?;
+        let now = step.now;
+        let group = &mut step.groups[install.slot];
+        let frames = install.fetcher.take_frames(group.id, frames)?;
+        if frames.iter().any(|(header, _)| header.is_gap()) {
+            // Until this replica has applied the trim behind a gap, its readers would skip the records unnoticed.
+            group.rows_as_of = group.rows_as_of.max(as_of);
+        }
         install.fetcher.complete(now.mono_us, first, unavailable);
         if !frames.is_empty() {
             self.snapshots.advanced_us = Some(now.mono_us);

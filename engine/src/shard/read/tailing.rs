@@ -156,6 +156,11 @@ impl Reader {
         if !self.has_active_reader(step.groups, stream_key, step.now.mono_us) {
             return false;
         }
+        // A snapshot has a gap in place of the records that were trimmed during its transfer.
+        let group = step.groups.slot(stream_key.0).map(|slot| &step.groups[slot]);
+        if group.is_some_and(|group| group.applied_index <= group.rows_as_of) {
+            return false;
+        }
         let needs_space = step.log.needs_trimmed_space();
         step.cx.stats.trim_grace_aborts_total += u64::from(needs_space);
         !needs_space

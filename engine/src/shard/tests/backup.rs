@@ -409,11 +409,9 @@ fn records_that_are_trimmed_during_a_disk_read_are_unavailable_and_not_a_gap() {
     trim(&mut rig, "s", 2);
     rig.run_held_reads();
     let Some(Reply::Backup(response)) = rig.replies.remove(&token) else { panic!("no response") };
-    let start = (range.stream, 0);
-    assert_eq!(
-        (response.message, response.frames),
-        (SnapshotMessage::Ranges { first: start, unavailable: vec![start] }, vec![])
-    );
+    let SnapshotMessage::Ranges { unavailable, .. } = response.message else { panic!("not a response with records") };
+    assert_eq!(unavailable, [(range.stream, 0)]);
+    assert!(response.frames.is_empty());
 }
 
 #[test]

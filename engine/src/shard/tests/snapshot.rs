@@ -277,6 +277,34 @@ fn a_snapshot_transfers_the_writers_and_the_log_continues_them() {
 }
 
 #[test]
+fn a_replica_does_not_serve_the_gap_that_a_trim_has_left_in_its_snapshot() {
+    let mut pair = Pair::new(&config(), 1);
+    let append = pair.load[0].clone();
+    let limits = ReadLimits { reports_trim_point: true, ..ReadLimits::default() };
+    let read_from = |seq_num| Read::continuation(append.target.clone(), seq_num, limits);
+    let requests_records = |event: &Event| {
+        matches!(event, Event::Peer { message: PeerMessage::Snapshot(SnapshotMessage::FetchRanges(_)), .. })
+    };
+    pair.append_unseen(50);
+    while !pair.in_transit.iter().any(|(.., event)| requests_records(event)) {
+        pair.tick();
+    }
+    pair.leader.request(Op::Append(Append { batch: command("trim", &20_u64.to_be_bytes()), ..append.clone() }));
+    pair.catch_up(1500, |_| {});
+    let is_exact = |rig: &Rig| rig.shard.groups[rig.slot(GROUP.0)].is_exact();
+    assert!(pair.lag() > 0, "the learner has yet to apply the trim");
+    assert!(!is_exact(&pair.learner));
+
+    // A recent reader would otherwise give the trim a grace period.
+    read_locally(&mut pair.learner, read_from(40));
+    (0..500).for_each(|_| pair.tick());
+    assert!(is_exact(&pair.learner));
+    assert!(pair.learner.shard.dispatcher.indexer.trim_grace().next_us().is_none());
+    let reply = read_locally(&mut pair.learner, read_from(0));
+    assert_eq!((reply.trim_point, records_of(&reply)[0].0.seq_num), (20, 20));
+}
+
+#[test]
 fn a_snapshot_completes_while_a_stream_is_trimmed_faster_than_a_round_trip() {
     let mut pair = Pair::new(&config(), 8);
     pair.append_unseen(50);

@@ -16,6 +16,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, TIERED};
 use crate::format::peer::{RecordRange, SnapshotMessage};
 use crate::log::index_job::join_rows;
 use crate::read::raw_frames::{batches_to_frames, gap_frames};
+use crate::shard::groups::group::Group;
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// The kind of request that a response belongs to.
@@ -159,7 +160,7 @@ impl RecordsResponse {
     }
 
     /// Returns the message and its frames, or `None` if all reads failed transiently.
-    pub(super) fn finish(mut self) -> Option<(SnapshotMessage, Vec<Bytes>)> {
+    pub(super) fn finish(mut self, source: &Group) -> Option<(SnapshotMessage, Vec<Bytes>)> {
         let first = self.parts.first().map(|part| (part.range.stream, part.range.from))?;
         let mut frames = Vec::new();
         let mut unavailable = Vec::new();
@@ -172,7 +173,12 @@ impl RecordsResponse {
         }
         let has_result = !frames.is_empty() || !unavailable.is_empty();
         let message = match self.kind {
-            RequestKind::Ranges => SnapshotMessage::Ranges { first, unavailable },
+            RequestKind::Ranges => SnapshotMessage::Ranges {
+                first,
+                unavailable,
+                applied_index: source.applied_index,
+                term: source.replica.term(),
+            },
             RequestKind::Records => SnapshotMessage::Records(first.0, first.1),
         };
         has_result.then_some((message, frames))

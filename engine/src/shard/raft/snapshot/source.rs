@@ -231,7 +231,7 @@ impl Replicator {
         for (_, OpenResponse { to, slot, response }) in complete {
             match to {
                 Recipient::Replica(to) => {
-                    if let Some((message, frames)) = response.finish() {
+                    if let Some((message, frames)) = response.finish(&step.groups[slot]) {
                         send_snapshot_message(step.groups, to, slot, message, frames, step.effects);
                     }
                 }
@@ -339,7 +339,7 @@ fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
     let streams = &group.applied.streams;
     response.discard_unless(|range| streams.get(range.stream).is_some_and(|stream| stream.trim_point <= range.from));
     let reply = |(message, frames)| Reply::Backup(Box::new(BackupMessage { group: group.id, message, frames }));
-    response.finish().map_or_else(busy_reply, reply)
+    response.finish(group).map_or_else(busy_reply, reply)
 }
 
 fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
