@@ -56,6 +56,12 @@ def split_seeds(mode, first, default_end, end):
         pytest.param("--operator recover --kafka --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
         # A client gets the generation of its lost lease again, while a batch with the old token is in flight.
         pytest.param("--operator recover --seed 1798827491007 --minutes 2", marks=pytest.mark.full),
+        # A stream has a hundred probes left when the faults end.
+        pytest.param("--operator recover --kafka --consumers --seed 1798837012013 --minutes 2", marks=pytest.mark.full),
+        # A stream is trimmed during a snapshot, and a subscriber then reads from that follower.
+        pytest.param("--swarm --consumers --seed 1798837012008 --minutes 2", marks=pytest.mark.full),
+        # The cleaner of a full log waits for a slow merge.
+        pytest.param("--nodes 3 --seed 1798837012011 --minutes 1", marks=pytest.mark.full),
         # A recovery leaves four nodes for five replicas.
         pytest.param("--swarm --kafka --tier --seed 1798741488008 --minutes 2", marks=pytest.mark.full),
         pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
