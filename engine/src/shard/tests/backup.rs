@@ -409,7 +409,8 @@ fn records_that_are_trimmed_during_a_disk_read_are_unavailable_and_not_a_gap() {
     trim(&mut rig, "s", 2);
     rig.run_held_reads();
     let Some(Reply::Backup(response)) = rig.replies.remove(&token) else { panic!("no response") };
-    let SnapshotMessage::Ranges { unavailable, .. } = response.message else { panic!("not a response with records") };
+    let SnapshotMessage::Ranges { first, unavailable, .. } = response.message else { panic!("no records") };
+    assert_eq!(first, (range.stream, 0));
     assert_eq!(unavailable, [(range.stream, 0)]);
     assert!(response.frames.is_empty());
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use coordinators::producers::Producers;
 use model::config::{PartitionBinding, ResolvedStreamConfig};
 use model::kafka::{BatchHeader, Compression, ErrorCode, ProducerSequence, TopicId};
-use model::{Failure, Position, Rejected, Unavailable};
+use model::{Position, Rejected};
 use records::{NewRecord, Rules, build_batch, validate};
 use registry::{PartitionAction, StreamChange};
 
+use super::forwarded::is_not_leader;
 use super::replication::Pair;
 use super::tier::{request_and_wait, restored, rig, tiered};
 use super::writers::is_early;
@@ -152,7 +153,7 @@ fn a_deposed_leader_redirects_a_batch_instead_of_reporting_a_gap() {
     let token = leader.send(numbered(1));
     leader.settle();
     leader.advance_time(2_500);
-    assert!(matches!(leader.replies[&token], Reply::Failed(Failure::Unavailable(Unavailable::NotLeader))));
+    assert!(is_not_leader(leader.replies.get(&token)));
 }
 
 #[test]

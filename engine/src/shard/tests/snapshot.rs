@@ -305,6 +305,25 @@ fn a_replica_does_not_serve_the_gap_that_a_trim_has_left_in_its_snapshot() {
 }
 
 #[test]
+fn a_replica_ignores_snapshot_records_from_a_term_that_it_has_not_reached() {
+    let mut pair = Pair::new(&config(), 1);
+    let is_partial = |rig: &Rig| rig.shard.groups[rig.slot(GROUP.0)].is_partial;
+    pair.append_unseen(50);
+    pair.link = |mut message| {
+        if let PeerMessage::Snapshot(SnapshotMessage::Ranges { term, .. }) = &mut message {
+            *term += 1;
+        }
+        Some(message)
+    };
+    (0..1500).for_each(|_| pair.tick());
+    assert!(is_partial(&pair.learner));
+
+    pair.link = Some;
+    pair.catch_up(10_000, |_| {});
+    assert!(!is_partial(&pair.learner));
+}
+
+#[test]
 fn a_snapshot_completes_while_a_stream_is_trimmed_faster_than_a_round_trip() {
     let mut pair = Pair::new(&config(), 8);
     pair.append_unseen(50);
