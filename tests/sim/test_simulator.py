@@ -112,7 +112,8 @@ def test_standard_streams_survive_recoveries():
 @pytest.mark.full
 def test_a_group_recovers_although_its_order_becomes_void():
     """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
-    assert re.search(r"^[1-9]\d* orders for a recovery were repeated", simulate("--swarm --seed 11 --minutes 1"), re.M)
+    output = simulate("--swarm --seed 232 --minutes 1")
+    assert re.search(r"^[1-9]\d* orders for a recovery were repeated", output, re.M)
 
 
 @pytest.mark.full
