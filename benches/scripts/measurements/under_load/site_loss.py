@@ -167,7 +167,9 @@ def fill(deployment, settings, stored_mib):
     basin_of(deployment.servers).create_basin({"create_stream_on_append": True}, BASIN)
     append_to_streams(deployment.nodes, settings.streams)
     deployment.store(deployment.create_streams("stored", settings.groups_count), stored_mib * MIB)
-    is_uploaded = lambda: deployment.metric("millrace_shard_tier_pending_upload_bytes") == 0
+    stored_at = time.monotonic()
+    # The lag is in whole seconds.
+    is_uploaded = lambda: time.monotonic() - stored_at > reported_lag_seconds(deployment.nodes) + 1
     wait_until(is_uploaded, "the records are in the tier", RECOVERY_SECONDS_MAX, 1)
 
 
