@@ -338,7 +338,7 @@ const TIER: &[ShardMetric] = &[
     metric(
         "millrace_shard_tier_pending_upload_bytes",
         Gauge,
-        "Log data that has not been uploaded to the tier yet, in bytes.",
+        "Size of the indexed segments that are not completely in the tier, in bytes. It omits the newest records.",
         |s| s.tier_pending_upload_bytes,
     ),
     metric(
