@@ -112,11 +112,13 @@ def test_reload_continues_where_the_page_was(page, open_run):
     assert stream.trim(2).status == 200
     page.call("reload")
     stream.append_records([{"body": "c"}, {"headers": [["status", "finished"]]}])
-    for _ in range(2):
-        page.wait_for_text("#status", "finished")
-        assert page.text("#output") == "abc"
-        page.call("reload")
+    page.wait_for_text("#status", "finished")
+    assert page.text("#output") == "abc"
+    page.call("reload")
+    page.wait_for_text("#status", "finished")
+    assert page.text("#output") == "abc"
     wait_until(lambda: "seq_num=4&stream_id=" in page.requests("reload/records")[-1], "a read from the saved position")
+    # A finished page has stopped reading, so the next one is the first to notice the deletion.
     stream.send("DELETE")
     page.call("reload")
     page.wait_for_text("#status", "deleted")
