@@ -123,7 +123,8 @@ class Namespace:
         script = f"millrace basin create test-basin; millrace stream create {stream}; {WRITER}"
         container = {
             "name": "writer",
-            "image": self.image,
+            # During an upgrade this is the old version, because servers are upgraded before their clients.
+            "image": node["containers"][0]["image"],
             "imagePullPolicy": "IfNotPresent",
             "command": ["sh", "-c", script, stream],
             "env": [*variables, {"name": "S2_ACCESS_TOKEN", "valueFrom": token}],
