@@ -270,7 +270,7 @@ impl Cluster {
                 "attempt {attempt} was acknowledged after an earlier input of its session was rejected"
             ));
         }
-        if let Some(seen_end) = history.skips.find_reissue(attempt, first) {
+        if let Some(seen_end) = history.skips.find_reissue(attempt, appended.stream, first) {
             return Err(violation!(
                 "s{stream} assigned {first} after a rewind, although clients had seen the numbers up to {seen_end}"
             ));
@@ -279,6 +279,7 @@ impl Cluster {
             return Err(violation!("s{stream} assigned sequence number {first} to both {other} and {attempt}"));
         }
         history.acked_end = history.acked_end.max(appended.end.seq_num);
+        history.skips.on_ack(appended.stream, appended.end.seq_num);
         Ok(AppendOutcome::Appended)
     }
 
