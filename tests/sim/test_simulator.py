@@ -44,6 +44,8 @@ def split_seeds(mode, first, default_end, end):
         # All nodes are lost again before the gaps of a restore are in the tier. A listed chunk has abandoned records.
         "--operator copies --seed 1798751311016 --minutes 3",
         pytest.param("--operator copies --nodes 3 --seed 1798751311003 --minutes 3", marks=pytest.mark.full),
+        # Old copies bring back a stream that a recovery had lost, and a restore then brings back its successor.
+        pytest.param("--swarm --tier --seed 1798871970007 --minutes 3", marks=pytest.mark.full),
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
         *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
         # It found a void order for a recovery, but its history has changed since; see the next test.
@@ -78,6 +80,8 @@ def split_seeds(mode, first, default_end, end):
         *split_seeds("--stalled-group --tier", 1, 2, 4),
         pytest.param("--races --seeds 1..2 --minutes 1", marks=pytest.mark.full),
         *split_seeds("--restore --minutes 1 --twice", 1, 3, 9),
+        # The chunk with a gap is lost, and a listed chunk has an abandoned record with a number in that gap.
+        "--restore --seed 1798871970012 --minutes 1",
         *split_seeds("--writers --nodes 3 --minutes 1", 1, 2, 4),
         pytest.param("--writers --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
         *split_seeds("--consumers --nodes 3 --minutes 1", 1, 2, 4),

@@ -25,6 +25,7 @@ use crate::event::{Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply,
 use crate::format::frame::FrameHeader;
 use crate::log::{Lsn, SegmentNo};
 use crate::read::collect::Collector;
+use crate::read::raw_frames::skip_frames;
 use crate::read::start_position::resolve_start;
 use crate::read::waiters::{Waiter, Waiters};
 use crate::read::watches::Watches;
@@ -480,7 +481,8 @@ pub(crate) fn continue_read_with(
     if let Some((owner, stream)) = streams {
         let mut collector = Collector::new(read.next_seq_num, read.seek, stream.tail.seq_num, read.limits);
         collector.begin_buffer(memory_bytes);
-        let is_readable = collector.offer_all(frames);
+        let gap = missing_gap(stream, &read, frames);
+        let is_readable = collector.offer_all(gap.as_ref().map_or(frames, std::slice::from_ref));
         let collected = collector.finish();
         if collected.has_reply() {
             let reply = with_trim_point(read_reply(owner, collected), owner, read.limits);
@@ -501,6 +503,24 @@ pub(crate) fn continue_read_with(
     }
     read.forget_location();
     Some(read)
+}
+
+/// Returns a gap to serve in place of the fetched `frames`, if the read is at a skipped number and they lack its gap.
+///
+/// The chunk with the gap may be lost. A chunk that a restore has kept for another stream may also have abandoned
+/// records with these numbers. The read cannot just move on, because Kafka fetches and compaction take that for a trim.
+///
+/// The gap's timestamp is unknown, so there is no result for a replica or a backup, which would store it.
+fn missing_gap(stream: &Stream, read: &PendingRead, frames: &[(FrameHeader, Bytes)]) -> Option<(FrameHeader, Bytes)> {
+    let seq_num = read.next_seq_num;
+    let skipped_count = stream.skipped.next_unskipped(seq_num) - seq_num;
+    let next_frame = frames.iter().map(|(frame, _)| frame).find(|frame| frame.end_seq_num() > seq_num);
+    if skipped_count == 0 || read.limits.split_by_age || next_frame.is_some_and(FrameHeader::is_gap) {
+        return None;
+    }
+    let first = Position { seq_num, timestamp: 0 };
+    let gap = skip_frames(read.target.group, stream.id, first, skipped_count, read.arrived_s).next()?;
+    Some((gap, Bytes::new()))
 }
 
 fn record_frames_scanned(cx: &mut Context, scan_budget: u32) {

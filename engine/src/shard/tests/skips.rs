@@ -9,7 +9,7 @@ use super::indivisible::stage_frame;
 use super::produce::create_partition;
 use super::stream_restore::{copy_of, records, row_of};
 use super::{appended, rejected, tail, tier};
-use crate::event::{Op, ReadLimits, ReadStart, Reply, StreamSpec};
+use crate::event::{Op, Read, ReadLimits, ReadStart, Reply, StreamSpec};
 use crate::read::raw_frames::skip_frames;
 use crate::read::view;
 use crate::shard::RestoredStream;
@@ -133,6 +133,28 @@ fn a_restore_keeps_earlier_skips_whether_the_chunks_or_the_catalog_have_them() {
         assert_eq!(tail(&mut restored, "s"), 4 * SKIP + 2);
         assert_eq!(row_of(&restored, "s").records_from(0), 2 - missing_count);
     }
+}
+
+#[test]
+fn a_read_passes_a_skip_whose_chunk_is_lost() {
+    let mut rig = tier::rig();
+    let group = target("s").group;
+    appended(rig.append("s", &[b"old"]));
+    upload(&mut rig);
+    skip(&mut rig, SKIP);
+    let gap_chunk = upload(&mut rig).tier.chunk_ids(group).max().unwrap();
+    appended(rig.append("s", &[b"new"]));
+    let uploaded = upload(&mut rig);
+    let (mut restored, _) = restore(&uploaded, &uploaded);
+    restored.disk.tier.delete(group, gap_chunk);
+    assert_eq!(records(&mut restored, "s"), records(&mut rig, "s"));
+
+    // Without a frame at its offset, a Kafka consumer would reset that offset.
+    let limits = ReadLimits { whole_frames: true, ..ReadLimits::default() };
+    let read = Read::new(target("s"), ReadStart::SeqNum(5), limits);
+    let Reply::Read(reply) = restored.request(Op::Read(read)) else { panic!("no read") };
+    assert_eq!((reply.frames.from_seq_num, reply.next_seq_num), (5, SKIP + 1));
+    assert!(reply.frames.list[0].0.is_gap());
 }
 
 #[test]
