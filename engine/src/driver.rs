@@ -38,10 +38,12 @@ mod helper_threads;
 mod housekeeper;
 mod index_builder;
 mod inline;
+mod invalid_messages;
 mod io;
 mod isolation;
 mod journal;
 mod leaders;
+mod level_store;
 mod listeners;
 mod mailbox;
 mod node;
@@ -51,6 +53,7 @@ mod slot_pool;
 mod snapshot_events;
 mod start_error;
 mod startup_report;
+mod supported_level;
 #[cfg(test)]
 mod test_machine;
 mod tier;
@@ -68,17 +71,21 @@ pub use drives::{Drive, DriveStatus, Drives};
 pub use inline::{HostedIdleAction, HostedShard, RunningShard};
 pub use journal::{ClassShardError, CommitCallback, CreateDir, CreateJournal, FileChange, Journal, JournalHandle};
 pub use leaders::Leaders;
+pub use level_store::LevelStore;
 pub use node::{Node, SelectedDriver, choose_driver};
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
 pub use startup_report::{DriverKind, MemoryBudget, NodeReport, pluralize};
+pub use supported_level::supported_level;
 pub use tier::{TierHandle, TierRequest};
 pub use tokens::{LiveToken, TokenDirectory};
 pub use worker_port::WorkerPort;
 
 pub use crate::driver::datadir::attach::METADATA_LOG_FACTOR;
 pub use crate::driver::datadir::clear::clear_directory;
-pub use crate::driver::datadir::directory::{check_has_no_log, init_directory, set_groups_count};
+pub use crate::driver::datadir::directory::{
+    check_has_no_log, directory_level, init_directory, set_directory_level, set_groups_count,
+};
 pub use crate::driver::datadir::inspect::{Inspection, inspect_directory};
 pub use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry, Target as DriveTarget};
 pub use crate::driver::datadir::lock::{DirectoryUser, directory_user, holds_directory_lock};

@@ -73,12 +73,14 @@ pub use crate::shard::raft::status::{
 };
 use crate::shard::read::Reader;
 use crate::shard::read::subscriptions::Subscriptions;
+pub use crate::shard::recovery::formats::FormatReport;
 pub use crate::shard::recovery::inspect::{
     BasinReport, ExtentReport, MemberReport, ReplicaReport, SegmentReport, ShardReport, StreamReport, inspect,
 };
 pub use crate::shard::recovery::recover::RecoverySummary;
 pub use crate::shard::recovery::restore::{
-    RestoredLog, RestoredStream, Skip, TieredGroup, load_recent_batches, noted_basins, restore, tiered_streams,
+    RestoredLog, RestoredStream, Skip, TieredGroup, load_recent_batches, noted_basins, restore, restored_level,
+    tiered_streams,
 };
 use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};

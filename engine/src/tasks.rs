@@ -4,6 +4,7 @@
 //! the rest of the core, they perform no I/O: the caller sends their requests, and passes in the replies and the time.
 
 pub mod consumer_reconciler;
+pub mod finalization;
 pub mod rewinds;
 pub mod stream_restore;
 pub mod subscription;

@@ -13,12 +13,13 @@ use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
-use engine::driver::{DriverKind, Node, NodeConfig, StartError};
+use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level};
 use model::config::MeteredClass;
 use node::auth::network::NetworkGuard;
 use node::auth::{Authenticator, ExternalIdentities};
 use node::health::Health;
 use node::init_file::InitFile;
+use node::level_writer::LevelWriter;
 use node::rate_limit;
 use node::root_token::{self, RootTokenOutcome};
 use node::root_token_output::RootTokenOutput;
@@ -96,6 +97,10 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     log_start(loaded);
     #[cfg(feature = "faults")]
     install_fault_plan().map_err(exit(EXIT_SETTINGS))?;
+    // The checks of the tier and of the cluster write files and objects. Other errors are reported by the start.
+    if let Err(error @ StartError::UnsupportedVersion { .. }) = directory_level(&settings.data) {
+        return Err(exit_with_error(start_error_status(&error), &error));
+    }
     let mut ports = Ports::bind(settings).map_err(exit(EXIT_ADDRESS))?;
     let startup = StartupListener::start(&ports, &tls, settings)
         .context("cannot serve health checks during startup")
@@ -519,6 +524,7 @@ fn start_workers(
     let limits = [&settings.token_limits, &settings.basin_limits, &settings.stream_limits];
     let limits = rate_limit::SharedLimits::new(limits, node.cluster_directory());
     let map_memory = MapMemory::new(settings, node.report().placement.shards_count);
+    let level_writer = LevelWriter::new(node.level_store(), Arc::clone(&shared.tier_health));
     let mut contexts = contexts.into_iter();
     let mut steering = Steering::for_workers(settings.workers).into_iter();
     let mut workers = Vec::new();
@@ -540,6 +546,7 @@ fn start_workers(
             usage_client: shared.aggregator.client(),
             exporter: Arc::clone(&exporter),
             health: health.clone(),
+            level_writer: level_writer.clone(),
             admin: Arc::clone(&admin),
             phase: receiver.clone(),
         };

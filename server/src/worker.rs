@@ -24,6 +24,7 @@ use node::auth::jwt::cache::JwtCache;
 use node::connection::timeouts::ConnectionMonitor;
 use node::health::Health;
 use node::health::caught_up::CaughtUpCheck;
+use node::level_writer::LevelWriter;
 use node::memory::WorkerMemoryBudget;
 use node::origin::OriginPolicy;
 use node::pool::Permits;
@@ -95,6 +96,7 @@ pub(crate) struct WorkerConfig {
     pub(crate) exporter: Arc<Exporter>,
     /// Health of the node.
     pub(crate) health: Health,
+    pub(crate) level_writer: LevelWriter,
     /// The state of the admin API.
     pub(crate) admin: Arc<AdminState>,
     /// The current shutdown phase. The worker exits when the sender is dropped.
@@ -144,6 +146,7 @@ async fn serve(
         usage_client,
         exporter,
         health,
+        level_writer,
         admin,
         mut phase,
     } = config;
@@ -186,6 +189,7 @@ async fn serve(
             shutdown: ShutdownState::default(),
         },
         health,
+        level_writer,
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
         connection_permits: Permits::new(Pool::Connections, settings.connections_max),
         sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
@@ -245,6 +249,8 @@ async fn serve(
         let router = worker.services.router.clone();
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
         kafka::tasks::start_for_node(&worker);
+        let own = Rc::clone(&worker);
+        spawn_essential("feature level", async move { own.level_writer.follow_commits(&own.services.router).await });
         let own = Rc::clone(&worker);
         spawn_essential("consumer reconciler", async move {
             own.services.run_consumer_reconciler(&own.metrics.consumers).await;

@@ -57,6 +57,7 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
         "transfer-leadership": ["move-leader", "1", second.peer],
         "drain-node": ["drain", third.peer],
         "cancel-removal": ["remove", "--cancel", third.peer],
+        "finalize-upgrade": ["finalize", "--yes"],
     }
 
     def run(command, token):
@@ -79,6 +80,7 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
         {"group": 1, "to": second.peer},
         {"node": third.peer, "is_drained": True},
         {"nodes": [third.peer]},
+        {"feature_level": 4},
     ]:
         wait_until(lambda: expected in details(), f"a record has {expected}")
     denied = lambda: audited_operations(second, "denials", "team-lead")

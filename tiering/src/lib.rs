@@ -58,8 +58,9 @@ pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, create};
 pub use lookup::{
-    ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError, TierQuery,
-    catalog_name, chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames, read_rows,
+    CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError,
+    TierQuery, catalog_name, chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames,
+    read_rows,
 };
 pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;

@@ -467,4 +467,4 @@ pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) 
 /// permanently, because a retry would search the same chunks.
 const DISTANT_CHUNKS_MAX: usize = 512;
 /// The folder of catalogs and notes.
-pub(crate) const CATALOGS: &str = "catalog";
+pub const CATALOGS: &str = "catalog";

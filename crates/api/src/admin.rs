@@ -13,7 +13,7 @@ mod placement;
 
 pub use cluster::{
     ClusterCondition, ClusterEvent, ClusterHealth, ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica,
-    NodeDrive, RaftGroup, TierBacklog,
+    NodeDrive, RaftGroup, TierBacklog, UpgradeStatus,
 };
 pub use consumers::{UnhealthyConsumer, UnhealthyConsumers};
 pub use history::{History, HistoryPoint, HistoryQuery, LatencyPercentiles};

@@ -8,6 +8,7 @@ pub mod config;
 pub mod consumer;
 pub mod encrypted;
 pub mod error;
+mod feature_level;
 mod fields;
 pub mod forwarded;
 pub mod grant;
@@ -35,6 +36,7 @@ pub mod writer;
 
 pub use config::{BasinConfig, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
 pub use error::{Failure, Halt, Outcome, Rejected, Unavailable};
+pub use feature_level::{Feature, FeatureLevel, NodeLevel, UnsupportedLevel};
 pub use grant::{Grant, Principal};
 pub use info::{BasinChange, BasinInfo, StreamInfo};
 pub use lease::LeaseInfo;

@@ -517,6 +517,8 @@ mutations! {
     LowerReplicaIdWins, "lower-replica-id-wins", "replication/src/control/shard.rs", "A replica on a drive that has returned takes precedence over its successor on another drive";
     LostMemberCreated, "lost-member-created", "replication/src/control/agent/reconciler.rs", "An agent creates a learner again whose ID a lost drive has used";
     DriveLossKeepsEpoch, "drive-loss-keeps-epoch", "replication/src/control/agent/epoch.rs", "A node that has lost a drive stays in its epoch";
+    SkipTimesIgnoreLevel, "skip-times-ignore-level", "engine/src/stream/checkpoint_row.rs", "A stream's row has the times of its skips before the upgrade is finalized";
+    LevelCommittedEarly, "level-committed-early", "engine/src/tasks/finalization.rs", "A finalization commits the feature level before the members require it";
 }
 
 #[cfg(feature = "mutations")]

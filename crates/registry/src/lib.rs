@@ -28,6 +28,7 @@ mod topic;
 mod topic_changes;
 mod view;
 
+use model::FeatureLevel;
 use prost::Message as _;
 
 pub use self::config::{ConfigEdit, EditKind, TopicConfig};
@@ -41,10 +42,10 @@ pub use self::network_policies::has_policy;
 pub use self::refusal::{RefusalReason, RegistryRefusal};
 use self::rewinds::rewind_report_key;
 pub use self::rewinds::{AbortedPart, RewindReport, TrimmedStreams};
-pub use self::rows::{Broker, DEFAULT_LISTENER, ListenerAddress};
-use self::rows::{
-    broker_key, broker_prefix, feature_level_key, last_backup_key, next_counter, read, removed_broker_id_key,
+pub use self::rows::{
+    Broker, DEFAULT_LISTENER, ListenerAddress, decode_feature_level, feature_level_key, feature_level_row,
 };
+use self::rows::{broker_key, broker_prefix, last_backup_key, next_counter, read, removed_broker_id_key};
 pub use self::s2_change::check_s2_change;
 pub use self::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, TOPIC_SETTINGS};
 use self::store::RowStore;
@@ -55,9 +56,6 @@ pub use self::token_activity::TokenUse;
 pub use self::topic::{PARTITIONS_MAX, Topic};
 pub use self::topic_changes::shortens_retention;
 pub use self::view::RegistryView;
-
-/// The feature level of version 0.5.0. It applies to all data that stores no level or a lower one.
-pub const FEATURE_LEVEL_BASE: u32 = 3;
 
 /// Executes a request on the leader of the metadata group. A refused request has no effect.
 pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> RegistryResponse {
@@ -106,7 +104,8 @@ pub fn handle(store: &mut dyn RowStore, now: Time, request: RegistryRequest) -> 
 
 fn raise_feature_level(store: &mut dyn RowStore, level: u32) -> Result<RegistryResponse, RegistryRefusal> {
     if read::<u32>(store, &feature_level_key())?.unwrap_or(0) < level {
-        store.put(feature_level_key(), level.encode_to_vec().into());
+        let (key, value) = feature_level_row(FeatureLevel(level));
+        store.put(key, value);
     }
     Ok(RegistryResponse::Done)
 }

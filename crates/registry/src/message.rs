@@ -259,11 +259,12 @@ impl RegistryRequest {
         }
     }
 
-    /// Returns true for the steps of deleting a topic, a consumer or grants, which must work in a full log.
+    /// Returns true for the steps of deleting a topic, a consumer or grants, which must work in a full log. So must a
+    /// finalization, which writes one small row after it has ended the way back.
     #[must_use]
     pub const fn reclaims_space(&self) -> bool {
         matches!(self, Self::Topic(TopicRequest { change: TopicChange::Delete | TopicChange::MarkSynced { .. }, .. }))
-            || matches!(self, Self::RemoveGrants { .. })
+            || matches!(self, Self::RemoveGrants { .. } | Self::RaiseFeatureLevel { .. })
             || matches!(
                 self,
                 Self::Consumer {

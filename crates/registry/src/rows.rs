@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::BasinId;
+use model::{BasinId, FeatureLevel};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -123,8 +123,22 @@ pub(super) fn split_key(key: &[u8]) -> Option<(u8, BasinId, &[u8])> {
     Some((*kind, BasinId(u64::from_be_bytes(*basin)), suffix))
 }
 
-pub(super) fn feature_level_key() -> Bytes {
+/// Returns the key of the level that the latest finalization has committed.
+#[must_use]
+pub fn feature_level_key() -> Bytes {
     key(RowKind::Cluster, NO_BASIN, &[1])
+}
+
+/// Returns the key and the value of the row that commits `level`.
+#[must_use]
+pub fn feature_level_row(level: FeatureLevel) -> (Bytes, Bytes) {
+    (feature_level_key(), level.0.encode_to_vec().into())
+}
+
+/// Decodes the value of [`feature_level_key`]. Without the row, the result is the base level.
+#[must_use]
+pub fn decode_feature_level(value: Option<&[u8]>) -> FeatureLevel {
+    FeatureLevel(value.and_then(|value| u32::decode(value).ok()).unwrap_or(0)).max(FeatureLevel::BASE)
 }
 
 /// Returns the key of the highest ID of any broker whose row was deleted.

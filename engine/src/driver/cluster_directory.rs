@@ -4,11 +4,11 @@
 //! Guarantee: a change is visible here before any reply that the shard sends after the change.
 
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
-use model::Routes;
 use model::placement::Placement;
+use model::{FeatureLevel, NodeLevel, Routes};
 use registry::{GrantsView, RegistryView};
 use replication::control::ClusterMap;
 
@@ -27,6 +27,9 @@ pub struct ClusterDirectory {
     view_generation: AtomicU64,
     grants_version: AtomicU64,
     map_generation: AtomicU64,
+    /// The two fields of [`Self::stored_level`]. Every shard reads the first before each burst.
+    active_level: AtomicU32,
+    required_level: AtomicU32,
     leaders: Arc<Leaders>,
     listeners: Listeners,
 }
@@ -45,6 +48,8 @@ impl ClusterDirectory {
             view_generation,
             grants_version,
             map_generation,
+            active_level: AtomicU32::new(FeatureLevel::BASE.0),
+            required_level: AtomicU32::new(FeatureLevel::BASE.0),
             leaders,
             listeners,
         }
@@ -59,6 +64,31 @@ impl ClusterDirectory {
     #[must_use]
     pub fn map(&self) -> ClusterMap {
         self.map.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the levels that are durable in this node's data directory.
+    #[must_use]
+    pub fn stored_level(&self) -> NodeLevel {
+        let active = FeatureLevel(self.active_level.load(Ordering::Acquire));
+        NodeLevel { active, required: FeatureLevel(self.required_level.load(Ordering::Acquire)) }
+    }
+
+    /// Returns the level that the deployment is known to use. This node may not have stored it yet.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.stored_level().active.max(FeatureLevel(self.view().feature_level()))
+    }
+
+    /// Returns the level that every peer of this node must support.
+    #[must_use]
+    pub fn required_level(&self) -> FeatureLevel {
+        self.stored_level().required.max(self.feature_level())
+    }
+
+    /// Raises the result of [`Self::stored_level`].
+    pub(super) fn publish_level(&self, level: NodeLevel) {
+        self.required_level.fetch_max(level.required.0, Ordering::Release);
+        self.active_level.fetch_max(level.active.0, Ordering::Release);
     }
 
     /// Returns a counter that increases with each change of the view, before the change can be read.

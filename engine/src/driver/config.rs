@@ -6,7 +6,7 @@ use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::{MeteredClass, RetentionPolicy};
 use model::placement::Placement;
-use model::{GroupId, NodeId, Routes, ShardId};
+use model::{FeatureLevel, GroupId, NodeId, Routes, ShardId};
 use replication::control::ClusterMap;
 
 use super::journal::JournalHandle;
@@ -272,6 +272,7 @@ impl NodeConfig {
             default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,
             skipped_after_loss: self.skipped_after_loss,
+            feature_level: FeatureLevel::BASE,
         }
     }
 

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{GroupId, Halt, NodeId, ShardId};
+use model::{FeatureLevel, GroupId, Halt, NodeId, ShardId};
 use replication::control::ShardReplicas;
 
 use super::clock::Stopwatch;
@@ -21,6 +21,7 @@ use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
 use super::heartbeats::{HeartbeatSender, carrying_worker};
 use super::housekeeper::{Housekeeper, HousekeeperJob};
+use super::invalid_messages::InvalidMessageLog;
 use super::io::read_buffers::ReadBuffers;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::io::segment_files::ReadSource;
@@ -164,6 +165,7 @@ pub(super) struct EventLoop<M, D> {
     blocking_write_requests_max: usize,
     is_drain_delivered: bool,
     delivered_halt: Option<Halt>,
+    delivered_level: FeatureLevel,
     stats_published_us: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
@@ -177,6 +179,7 @@ pub(super) struct EventLoop<M, D> {
     /// The health conditions that were logged last.
     health: Conditions,
     failure_log: FailureLogLimiter,
+    invalid_messages: InvalidMessageLog,
     /// The number of consecutive segments that the drive has failed to prepare.
     broken_segments_count: u32,
     profiler: StepProfiler,
@@ -232,6 +235,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             blocking_write_requests_max: usize::MAX,
             is_drain_delivered: false,
             delivered_halt: None,
+            delivered_level: FeatureLevel::BASE,
             stats_published_us: 0,
             are_stats_current: false,
             renewed_usage: None,
@@ -240,6 +244,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             snapshot: SnapshotProgress::default(),
             health: Conditions::default(),
             failure_log: FailureLogLimiter::default(),
+            invalid_messages: InvalidMessageLog::default(),
             broken_segments_count: 0,
             profiler: StepProfiler::default(),
             context,
@@ -374,6 +379,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if conditions != previous {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
+        self.invalid_messages.report(self.context.shard, stats.invalid_peer_messages_total, now_us);
         self.context.published_stats().publish(stats, drained);
         if self.context.shared.peers.is_some() {
             self.context.shared.leaders.publish_status(self.context.shard, self.machine.replication_status());
@@ -416,6 +422,10 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         inbox.heartbeats.drain().for_each(&mut step);
         if let Some(event) = context.shared.tier.as_ref().and_then(|tier| tier.halt_event(&mut self.delivered_halt)) {
             step(event);
+        }
+        let level = context.shared.cluster.stored_level().active;
+        if std::mem::replace(&mut self.delivered_level, level) != level {
+            step(Event::FeatureLevel(level));
         }
         device.reap(completions);
         let tier_events = std::iter::from_fn(|| inbox.tier_events.pop()).map(Completion::Event);

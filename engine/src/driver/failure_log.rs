@@ -74,6 +74,7 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::Peer { .. }
         | Event::Heartbeat { .. }
         | Event::Halt(_)
+        | Event::FeatureLevel(_)
         | Event::Drain => None,
     }
 }

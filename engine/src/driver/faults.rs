@@ -15,6 +15,8 @@
 //!         step                     the delay of a large step of that clock
 //!         watchdog                 the detection of stalled drives
 //!         protocol level           the peer protocol version, and the highest feature level, that the node supports
+//!         formats                  a planted bug: the level whose formats the shards write, whatever the node's level is
+//!         mark                     storing a higher feature level; a failed attempt stores nothing
 //! KIND    eio enospc emfile enfile enomem
 //!                                  the operation is performed, but reports this error
 //!         short                    the operation is performed, but reports only half of its bytes
@@ -26,7 +28,7 @@
 //!         ahead=SECONDS            for `clock`: the clock runs ahead by SECONDS
 //!         limit=MS                 for `watchdog`: an operation fails its drive after MS milliseconds, not 30 s
 //!                                  for `step`: a step takes effect after MS milliseconds, not ten minutes
-//!         is=N                     for `protocol` and `level`: the node pretends to be a version that has N
+//!         is=N                     for `protocol`, `level` and `formats`: the version or the level
 //! WHEN    at=N                     only the N-th operation at this point (counted across all shards, from 1)
 //!         after=N                  every operation after the N-th
 //!         p=PERCENT seed=N         at random; the same seed selects the same operations
@@ -45,6 +47,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use io_uring::cqueue::Entry;
+use model::FeatureLevel;
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 
@@ -68,6 +71,8 @@ pub(super) enum FaultPoint {
     Watchdog,
     Protocol,
     Level,
+    Formats,
+    Mark,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,10 +156,9 @@ pub fn peer_protocol() -> Option<u16> {
     version(FaultPoint::Protocol)
 }
 
-/// Returns the highest feature level that this node pretends to support.
-#[must_use]
-pub fn feature_level() -> Option<u16> {
-    version(FaultPoint::Level)
+/// Returns the level of the point `level` or `formats`.
+pub(super) fn feature_level(point: FaultPoint) -> Option<FeatureLevel> {
+    version(point).map(|level| FeatureLevel(level.into()))
 }
 
 fn version(point: FaultPoint) -> Option<u16> {
@@ -345,6 +349,8 @@ fn parse(text: &str) -> Result<FaultRule, FaultPlanError> {
         "watchdog" => FaultPoint::Watchdog,
         "protocol" => FaultPoint::Protocol,
         "level" => FaultPoint::Level,
+        "formats" => FaultPoint::Formats,
+        "mark" => FaultPoint::Mark,
         other => return Err(invalid(other)),
     };
     let kind = parts.next().unwrap_or_default();

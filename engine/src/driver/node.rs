@@ -34,6 +34,7 @@ use super::io::segment_files::{LogDir, SegmentFiles, is_out_of_space};
 use super::io::uring::LogRing;
 use super::isolation;
 use super::leaders::Leaders;
+use super::level_store::LevelStore;
 use super::mailbox::{Inbox, Lane};
 use super::peers::PeerLanes;
 use super::start_error::StartError;
@@ -56,7 +57,7 @@ pub struct Node {
     /// With the inline driver, the shards that their workers have not taken yet.
     hosted: Mutex<Vec<HostedShard>>,
     /// Dropped after the shards have stopped, and before the directory is closed.
-    _label_writers: LabelWriters,
+    label_writers: LabelWriters,
     /// Keeps the drives locked.
     _attachment: AttachedDrives,
     /// Keeps the directory locked while any thread may write to it.
@@ -81,13 +82,14 @@ impl Node {
         config.check()?;
         let driver = choose_driver(config.driver)?;
         let directory = DataDirectory::open(config)?;
-        let mut attachment = match AttachedDrives::new(&directory, config) {
-            Ok(attachment) => attachment,
-            Err(error) => {
-                directory.remove_created();
-                return Err(error);
-            }
-        };
+        let mut attachment =
+            match directory.choose_first_level(config).and_then(|()| AttachedDrives::new(&directory, config)) {
+                Ok(attachment) => attachment,
+                Err(error) => {
+                    directory.remove_created();
+                    return Err(error);
+                }
+            };
         // Log the warnings first, because they may explain a startup failure.
         for warning in directory.warnings.iter().chain(attachment.online().flat_map(|drive| &drive.warnings)) {
             tracing::warn!(detail = %warning, "data directory warning");
@@ -116,7 +118,7 @@ impl Node {
             report,
             threads: shards.threads,
             hosted: Mutex::new(shards.hosted),
-            _label_writers: label_writers,
+            label_writers,
             _attachment: attachment,
             directory,
         })
@@ -167,6 +169,16 @@ impl Node {
     #[must_use]
     pub fn cluster_directory(&self) -> Arc<ClusterDirectory> {
         Arc::clone(&self.shared.cluster)
+    }
+
+    /// Returns the handle that raises the node's feature level.
+    #[must_use]
+    pub fn level_store(&self) -> LevelStore {
+        LevelStore {
+            superblock: Arc::clone(&self.directory.file),
+            labels: self.label_writers.refresh_handle(),
+            directory: self.cluster_directory(),
+        }
     }
 
     /// Returns the directory of committed access tokens.
@@ -341,6 +353,7 @@ fn create_shared_state(
     let leaders = Arc::new(Leaders::new(config.membership.store, &routes));
     let peers = config.membership.has_peers.then(|| Arc::new(PeerLanes::new(config.workers)));
     let cluster = Arc::new(ClusterDirectory::new(config.cluster_map.clone(), Arc::clone(&leaders)));
+    cluster.publish_level(directory.file.contents().level);
     let ledger = create_ledger(config, &superblock, attachment);
     let clock = Clock::start();
     Ok(Arc::new(SharedState {
@@ -415,6 +428,9 @@ fn shard_setups(
     shared: &Arc<SharedState>,
 ) -> Vec<Option<ShardSetup>> {
     let superblock = directory.superblock();
+    let feature_level = shared.cluster.stored_level().active;
+    #[cfg(feature = "faults")]
+    let feature_level = super::faults::feature_level(super::faults::FaultPoint::Formats).unwrap_or(feature_level);
     let setup = |shard: ShardId| {
         let context = ShardContext { shard, shared: Arc::clone(shared) };
         let drive = attachment.drive_of(shard);
@@ -430,6 +446,7 @@ fn shard_setups(
             segments_max: online.log_bytes_max / superblock.segment_bytes / drive.shards.len() as u64,
             initial_segments_max: Some(context.ledger().initial_segments_max(shard)),
             drive_shards_count: Some(drive.shards.len() as u64),
+            feature_level,
             ..config.shard_config(shard, shared.routes.clone(), &superblock, 0)
         };
         Some(ShardSetup { log: attachment.log_dir(shard), config, direct: online.device.direct, context })

@@ -11,7 +11,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Halt, ShardId};
+use model::{FeatureLevel, Halt, ShardId};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use table::{Block, BlockId, Table, TableId};
@@ -30,6 +30,7 @@ use crate::log::buffer::BufferPool;
 pub struct TierHandle {
     submit: Arc<dyn Fn(TierRequest) + Send + Sync>,
     halt: Arc<dyn Fn() -> Option<Halt> + Send + Sync>,
+    level: Arc<dyn Fn() -> FeatureLevel + Send + Sync>,
 }
 
 /// A shard's tier job, with the context needed to execute it. Dropping an unfinished request reports a failure to the
@@ -50,18 +51,24 @@ pub struct TierRequest {
 }
 
 impl TierHandle {
-    /// Returns a handle that passes requests to `submit`. Each shard calls `halt` before each burst of events. Both
-    /// functions run on shard threads and must not block.
+    /// Returns a handle that passes requests to `submit`. Each shard calls `halt` before each burst of events. `level`
+    /// returns the feature level that the tier is known to be marked with. All functions
+    /// run on shard threads and must not block.
     #[must_use]
     pub fn new(
         submit: impl Fn(TierRequest) + Send + Sync + 'static,
         halt: impl Fn() -> Option<Halt> + Send + Sync + 'static,
+        level: impl Fn() -> FeatureLevel + Send + Sync + 'static,
     ) -> Self {
-        Self { submit: Arc::new(submit), halt: Arc::new(halt) }
+        Self { submit: Arc::new(submit), halt: Arc::new(halt), level: Arc::new(level) }
     }
 
     pub(super) fn submit(&self, request: TierRequest) {
         (self.submit)(request);
+    }
+
+    pub(super) fn feature_level(&self) -> FeatureLevel {
+        (self.level)()
     }
 
     pub(super) fn halt(&self) -> Option<Halt> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::{BasinChange, BasinId, GroupId, Halt, NodeId, ShardId, TokenChange};
+use model::{BasinChange, BasinId, FeatureLevel, GroupId, Halt, NodeId, ShardId, TokenChange};
 use table::TableId;
 
 use super::reply::Reply;
@@ -125,6 +125,8 @@ pub enum Event {
     /// The node has halted, or resumes. A halted shard rejects the writes of clients, changes nothing in the tier, and
     /// neither expires nor evicts records. Raft, the controller and reads continue.
     Halt(Option<Halt>),
+    /// The shard may write the formats of this level from now on. It ignores a level that it has already reached.
+    FeatureLevel(FeatureLevel),
     /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
     Drain,
 }

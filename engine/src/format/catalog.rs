@@ -2,24 +2,47 @@
 //! restored from the bucket alone.
 //!
 //! ```text
-//! catalog  magic "MRCATLG1" | groups u32: total number of data groups | checkpoint pieces, ending with an end piece
+//! catalog  magic "MRCATLG1" | groups u32: total number of data groups | [level piece] | checkpoint pieces | end piece
 //! ```
+//!
+//! A catalog above the base level starts with a piece that holds its feature level. Version 0.7.0 finds such a catalog
+//! intact, and then rejects the unknown piece. With another magic number, it would restore an older catalog instead.
 
 use bytes::Bytes;
-use model::GroupId;
+use model::{FeatureLevel, GroupId};
 use tiering::Chunk;
 use tiering::inventory::CatalogSummary;
 
 use crate::format::checkpoint::{CheckpointEnd, PieceKind, PieceWriter, next_piece};
 use crate::format::chunk::get_chunks;
-use crate::format::codec::{Malformed, Reader};
+use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::Lsn;
+
+/// The number of bytes at the start of a catalog that determine its [`feature_level`]. No catalog is shorter.
+pub const LEVEL_PREFIX_BYTES: u64 = 25;
+
+/// The properties of a deployment that each of its catalogs records.
+#[derive(Debug, Clone, Copy)]
+pub struct Deployment {
+    /// The number of data groups.
+    pub groups_count: usize,
+    /// The size of a segment in bytes.
+    pub segment_bytes: u64,
+    /// The level whose formats the catalog may have.
+    pub feature_level: FeatureLevel,
+}
 
 /// Returns the header of a catalog.
 #[must_use]
-pub fn begin(groups_count: usize) -> Vec<u8> {
-    let groups_count = u32::try_from(groups_count).expect("the number of groups fits in 32 bits");
-    [&MAGIC[..], &groups_count.to_le_bytes()].concat()
+pub fn begin(deployment: Deployment) -> Vec<u8> {
+    let groups_count = u32::try_from(deployment.groups_count).expect("the number of groups fits in 32 bits");
+    let mut pieces = PieceWriter::default();
+    if deployment.feature_level > FeatureLevel::BASE {
+        let mut w = Writer::new();
+        w.u32(deployment.feature_level.0);
+        pieces.push(PieceKind::FeatureLevel, w);
+    }
+    [&MAGIC[..], &groups_count.to_le_bytes(), &pieces.finish()].concat()
 }
 
 /// Returns the final piece of a catalog that was started at `applied_index`.
@@ -35,28 +58,34 @@ pub fn end(group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
 
 /// Returns a complete catalog with these pieces. The other arguments are those of [`begin`] and [`end`].
 #[must_use]
-pub fn wrap(pieces: &[u8], groups_count: usize, group: GroupId, applied_index: u64, segment_bytes: u64) -> Bytes {
-    [&begin(groups_count)[..], pieces, &end(group, applied_index, segment_bytes)].concat().into()
+pub fn wrap(pieces: &[u8], deployment: Deployment, group: GroupId, applied_index: u64) -> Bytes {
+    [&begin(deployment)[..], pieces, &end(group, applied_index, deployment.segment_bytes)].concat().into()
+}
+
+/// Returns the feature level of a catalog or a note, of which the first [`LEVEL_PREFIX_BYTES`] suffice. A corrupt one
+/// has the base level.
+#[must_use]
+pub fn feature_level(catalog: &[u8]) -> FeatureLevel {
+    Header::decode(catalog).map_or(FeatureLevel::BASE, |header| header.feature_level)
 }
 
 /// Decodes the header fields of a catalog or a note. Returns `None` if it is corrupt or incomplete.
 #[must_use]
 pub fn summarize(catalog: &[u8]) -> Option<CatalogSummary> {
     let (groups_count, pieces) = open(catalog).ok()?;
-    let (_, end) = next_piece(&mut Reader::new(&catalog[MAGIC.len() + size_of::<u32>() + pieces.len()..])).ok()?;
+    let (_, end) = next_piece(&mut Reader::new(&Header::decode(catalog).ok()?.rest[pieces.len()..])).ok()?;
     let segment_bytes = Some(CheckpointEnd::decode(end).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
     Some(CatalogSummary { groups_count, segment_bytes, chunks: chunks(catalog).ok()? })
 }
 
-/// Returns the number of data groups, and all pieces except the end piece.
+/// Returns the number of data groups, and all pieces except those of the level and the end.
 ///
 /// # Errors
 ///
 /// If the catalog is corrupt or incomplete.
 pub fn open(catalog: &[u8]) -> Result<(u32, &[u8]), Malformed> {
-    let mut r = Reader::new(catalog.strip_prefix(MAGIC).ok_or(Malformed)?);
-    let groups_count = r.u32()?;
-    let pieces = r.rest();
+    let Header { groups_count, rest: pieces, .. } = Header::decode(catalog)?;
+    let mut r = Reader::new(pieces);
     loop {
         let before = r.rest().len();
         let (kind, _) = next_piece(&mut r)?;
@@ -85,6 +114,27 @@ pub fn chunks(catalog: &[u8]) -> Result<Vec<Chunk>, Malformed> {
         }
     }
     Ok(chunks)
+}
+
+/// The start of a catalog. Later versions must keep its layout, so that this one can refuse their catalogs.
+struct Header<'a> {
+    groups_count: u32,
+    feature_level: FeatureLevel,
+    /// The bytes that follow.
+    rest: &'a [u8],
+}
+
+impl<'a> Header<'a> {
+    fn decode(catalog: &'a [u8]) -> Result<Self, Malformed> {
+        let mut r = Reader::new(catalog.strip_prefix(MAGIC).ok_or(Malformed)?);
+        let groups_count = r.u32()?;
+        let mut feature_level = FeatureLevel::BASE;
+        if r.rest().first() == Some(&(PieceKind::FeatureLevel as u8)) {
+            let (_, payload) = next_piece(&mut r)?;
+            feature_level = FeatureLevel(Reader::new(payload).u32()?);
+        }
+        Ok(Self { groups_count, feature_level, rest: r.rest() })
+    }
 }
 
 const MAGIC: &[u8; 8] = b"MRCATLG1";

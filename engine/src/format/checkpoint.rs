@@ -67,6 +67,8 @@ pub enum PieceKind {
     KeyedRows = 20,
     /// The replicas that have been removed.
     Tombstones = 21,
+    /// The feature level of a catalog. No checkpoint has this piece.
+    FeatureLevel = 30,
 }
 
 /// An encoder for a sequence of pieces.

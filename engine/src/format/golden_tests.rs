@@ -4,7 +4,7 @@
 //! wrote. The other files were built from docs/contributors/formats.md, without the engine.
 
 use model::writer::WriterTag;
-use model::{BasinId, ShardId, StreamId};
+use model::{BasinId, FeatureLevel, ShardId, StreamId};
 use replication::{Descriptor, HardState};
 
 use crate::format::batch::BatchPayload;
@@ -73,7 +73,7 @@ fn format_2_checkpoint_decodes() {
                 while !rows.is_empty() {
                     let before = rows.rest();
                     let mut encoded = Writer::new();
-                    put_row(&mut encoded, &get_row(&mut rows).expect("a row"));
+                    put_row(&mut encoded, &get_row(&mut rows).expect("a row"), FeatureLevel::BASE);
                     assert_eq!(encoded.finish(), before[..before.len() - rows.rest().len()]);
                 }
             }

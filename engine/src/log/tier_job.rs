@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{BasinId, BasinInfo, GroupId, Holder, StreamId, StreamName};
+use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Holder, StreamId, StreamName};
 use table::{Key, Row, Table};
 use tiering::inventory::CatalogObject;
 use tiering::{
@@ -262,6 +262,8 @@ pub enum AdoptedChange {
     Claim(AdoptedClaim),
     /// Creates a basin.
     Basin(BasinInfo),
+    /// Commits the feature level that the lost history had reached.
+    FeatureLevel(FeatureLevel),
 }
 
 /// A claim that the tier has, and the rewound group lacks.

@@ -5,9 +5,10 @@ use std::fmt::Display;
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::transactions::TransactionConfig;
 use model::config::{MeteredClass, ResolvedStreamConfig, RetentionPolicy};
-use model::{GroupId, Routes, ShardId};
+use model::{FeatureLevel, GroupId, Routes, ShardId};
 
 use crate::format::FORMAT;
+use crate::format::catalog::Deployment;
 use crate::format::segment::SegmentHeader;
 use crate::log::SegmentNo;
 use crate::log::writer::seal_bytes_max;
@@ -78,6 +79,8 @@ pub struct ShardConfig {
     /// The sequence numbers that each stream skips at a start with [`Self::accept_data_loss`]. Every shard rewinds then,
     /// even an intact one, because a Kafka transaction can span shards.
     pub skipped_after_loss: u32,
+    /// The level whose formats the shard writes, until an `Event::FeatureLevel` raises it.
+    pub feature_level: FeatureLevel,
 }
 
 impl ShardConfig {
@@ -115,6 +118,7 @@ impl ShardConfig {
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
             skipped_after_loss: model::lineage::SKIPPED_DEFAULT,
+            feature_level: FeatureLevel::LATEST,
         }
     }
 
@@ -178,6 +182,11 @@ impl Display for RecoveryError {
 impl std::error::Error for RecoveryError {}
 
 impl ShardConfig {
+    /// Returns what this shard's catalogs of `feature_level` record about the deployment.
+    pub(crate) fn deployment(&self, feature_level: FeatureLevel) -> Deployment {
+        Deployment { groups_count: self.routes.data_groups().len(), segment_bytes: self.segment_bytes, feature_level }
+    }
+
     /// Returns the class's group if this is a storage-class shard.
     pub(crate) fn class_group(&self) -> Option<GroupId> {
         self.routes.data_groups().first().copied().filter(|group| group.is_class_group())

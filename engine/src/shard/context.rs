@@ -1,6 +1,6 @@
 //! The configuration and accounting that every component of a shard may use.
 
-use model::Halt;
+use model::{FeatureLevel, Halt};
 use replication::control::ClusterMap;
 
 use crate::shard::config::ShardConfig;
@@ -23,6 +23,8 @@ pub(crate) struct Context {
     pub(crate) is_draining: bool,
     /// Set while the node is halted. See `Event::Halt`.
     pub(crate) halt: Option<Halt>,
+    /// The node's active feature level. Writers use `Group::feature_level`.
+    pub(crate) feature_level: FeatureLevel,
     /// True if the status of the replicas must be published at the end of the burst.
     pub(crate) has_replica_news: bool,
 }
@@ -32,6 +34,7 @@ impl Context {
         Self {
             streams_max: config.streams_max as u64,
             data_rows_bytes_max: config.keyed_rows_bytes_max,
+            feature_level: config.feature_level,
             config,
             map: None,
             stats: ShardStats::default(),

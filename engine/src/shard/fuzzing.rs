@@ -1,7 +1,7 @@
 //! Entry points that let the fuzz targets reach the shard's private recovery parsers. Compiled only with the `fuzzing`
 //! feature.
 
-use model::ShardId;
+use model::{FeatureLevel, ShardId};
 
 use crate::format::codec::Writer;
 use crate::format::frame::FrameHeader;
@@ -18,7 +18,7 @@ pub fn checkpoint_rows(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<V
     let loaded = load(bytes, expected)?;
     let rows = loaded.streams.iter().map(|(_, _, stream)| {
         let mut w = Writer::new();
-        put_row(&mut w, stream);
+        put_row(&mut w, stream, FeatureLevel::LATEST);
         w.finish()
     });
     Ok(rows.collect())

@@ -43,6 +43,7 @@ use crate::shard::read::scan::{ReadProgress, scan_log, trim_grace_for};
 use crate::shard::step_budget::READ_COST;
 use crate::stream::index::IndexEntry;
 use crate::stream::pending::{PendingStatus, StreamView};
+use crate::stream::skipped::SkipTime;
 use crate::stream::state::Stream;
 
 /// The readers of a shard: those that wait for new records, and those that wait for a device.
@@ -351,8 +352,7 @@ impl Reader {
                 }
                 ReadProgress::Tiered => {
                     record_frames_scanned(step.cx, scan_budget);
-                    self.read_tier(step, read);
-                    return None;
+                    read = self.read_tier(step, indexer, read)?;
                 }
                 ReadProgress::Retry => {}
                 ReadProgress::Fetch(ranges) => {
@@ -510,16 +510,18 @@ pub(crate) fn continue_read_with(
 /// The chunk with the gap may be lost. A chunk that a restore has kept for another stream may also have abandoned
 /// records with these numbers. The read cannot just move on, because Kafka fetches and compaction take that for a trim.
 ///
-/// The gap's timestamp is unknown, so there is no result for a replica or a backup, which would store it.
+/// If the row lacks the time of the skip, there is no result for a replica or a backup, which would store that time.
 fn missing_gap(stream: &Stream, read: &PendingRead, frames: &[(FrameHeader, Bytes)]) -> Option<(FrameHeader, Bytes)> {
     let seq_num = read.next_seq_num;
     let skipped_count = stream.skipped.next_unskipped(seq_num) - seq_num;
     let next_frame = frames.iter().map(|(frame, _)| frame).find(|frame| frame.end_seq_num() > seq_num);
-    if skipped_count == 0 || read.limits.split_by_age || next_frame.is_some_and(FrameHeader::is_gap) {
+    if skipped_count == 0 || next_frame.is_some_and(FrameHeader::is_gap) {
         return None;
     }
-    let first = Position { seq_num, timestamp: 0 };
-    let gap = skip_frames(read.target.group, stream.id, first, skipped_count, read.arrived_s).next()?;
+    let estimate = (!read.limits.split_by_age).then_some(SkipTime { timestamp: 0, arrived_s: read.arrived_s });
+    let SkipTime { timestamp, arrived_s } = stream.skipped.time_at(seq_num).or(estimate)?;
+    let first = Position { seq_num, timestamp };
+    let gap = skip_frames(read.target.group, stream.id, first, skipped_count, arrived_s).next()?;
     Some((gap, Bytes::new()))
 }
 

@@ -12,6 +12,7 @@ mod deletion;
 mod disk_pressure;
 mod disk_reads;
 mod encryption;
+mod feature_level;
 mod follower_reads;
 mod format;
 mod forwarded;

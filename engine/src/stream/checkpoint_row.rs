@@ -3,7 +3,7 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
-//!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*]
+//!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
 //!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
@@ -14,7 +14,7 @@
 
 use coordinators::producers::Producers;
 use model::planted_bugs::planted;
-use model::{BasinId, FencingToken, Position, StreamId, StreamName};
+use model::{BasinId, Feature, FeatureLevel, FencingToken, Position, StreamId, StreamName};
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::{Lsn, SegmentNo};
@@ -28,17 +28,17 @@ use crate::stream::skipped::SkippedRanges;
 use crate::stream::state::{Lifecycle, Stream, seconds};
 use crate::stream::writers::Writers;
 
-/// Writes a row.
-pub(crate) fn put_row(w: &mut Writer, stream: &Stream) {
-    put_row_with(w, stream, &stream.index);
+/// Writes a row in the format of `level`.
+pub(crate) fn put_row(w: &mut Writer, stream: &Stream, level: FeatureLevel) {
+    put_row_with(w, stream, &stream.index, level);
 }
 
 /// Writes a row without its index, for use in another log where this log's positions are meaningless.
-pub(crate) fn put_row_without_index(w: &mut Writer, stream: &Stream) {
-    put_row_with(w, stream, &StreamIndex::default());
+pub(crate) fn put_row_without_index(w: &mut Writer, stream: &Stream, level: FeatureLevel) {
+    put_row_with(w, stream, &StreamIndex::default(), level);
 }
 
-fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
+fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex, level: FeatureLevel) {
     w.u64(stream.id.0).u64(stream.basin.0).bytes(stream.name.as_str().as_bytes()).u64(stream.created_ms);
     w.option_u64(stream.request_key);
     let is_deleted = planted!(stream.lifecycle == Lifecycle::Deleting, DeletionNotInCheckpoint => false);
@@ -47,9 +47,7 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex) {
     let token = planted!(stream.token.as_ref(), FenceNotInCheckpoint => None);
     w.bytes(token.map_or("", FencingToken::as_str).as_bytes());
     w.u32(planted!(stream.written_s, AgeNotInCheckpoint => 0));
-    if !stream.skipped.is_empty() {
-        stream.skipped.encode(w.u8(HAS_SKIPPED));
-    }
+    put_skipped(w, &stream.skipped, level);
     if let Some(positions) = planted!(&stream.positions, PositionsNotInCheckpoint => &None) {
         positions.encode(w.u8(HAS_POSITIONS));
     }
@@ -97,11 +95,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let token = FencingToken::try_from(r.str()?).map_err(|_| Malformed)?;
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
-    let mut skipped = SkippedRanges::default();
-    if r.rest().first() == Some(&HAS_SKIPPED) {
-        r.u8()?;
-        skipped = SkippedRanges::decode(r)?;
-    }
+    let skipped = get_skipped(r)?;
     let positions = get_positions(r, created_ms)?.below(tail.seq_num, &skipped).map(Box::new);
     let mut base = None;
     if matches!(r.rest().first(), Some(&(HAS_BASE | HAS_DIVIDED_BASE))) {
@@ -170,6 +164,30 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     Ok(stream)
 }
 
+fn put_skipped(w: &mut Writer, skipped: &SkippedRanges, level: FeatureLevel) {
+    if skipped.is_empty() {
+        return;
+    }
+    skipped.encode(w.u8(HAS_SKIPPED));
+    let times = skipped.encode_times();
+    if planted!(level.enables(Feature::SkipTimes), SkipTimesIgnoreLevel => true) && !times.is_empty() {
+        w.u8(HAS_SKIP_TIMES).bytes(&times);
+    }
+}
+
+fn get_skipped(r: &mut Reader<'_>) -> Result<SkippedRanges, Malformed> {
+    if r.rest().first() != Some(&HAS_SKIPPED) {
+        return Ok(SkippedRanges::default());
+    }
+    r.u8()?;
+    let mut skipped = SkippedRanges::decode(r)?;
+    if r.rest().first() == Some(&HAS_SKIP_TIMES) {
+        r.u8()?;
+        skipped.decode_times(r.bytes()?)?;
+    }
+    Ok(skipped)
+}
+
 fn get_positions(r: &mut Reader<'_>, created_ms: u64) -> Result<Positions, Malformed> {
     if !matches!(r.rest().first(), Some(&(HAS_POSITIONS | HAS_UNTIMED_POSITIONS))) {
         return Ok(Positions::default());
@@ -180,6 +198,8 @@ fn get_positions(r: &mut Reader<'_>, created_ms: u64) -> Result<Positions, Malfo
 
 /// The marker byte that precedes the skipped ranges, at the position of the cipher.
 const HAS_SKIPPED: u8 = 0xc8;
+/// The marker byte that precedes the times of the skipped ranges, which directly follow the ranges.
+const HAS_SKIP_TIMES: u8 = 0xd0;
 /// The marker byte that precedes the positions of consumers, at the position of the cipher.
 const HAS_POSITIONS: u8 = 0xc0;
 /// The same for the positions of version 0.5.0.
@@ -199,7 +219,7 @@ const HAS_WRITERS: u8 = 0xa8;
 #[cfg(test)]
 pub(crate) fn round_trip_row(stream: &Stream) -> Stream {
     let mut w = Writer::new();
-    put_row(&mut w, stream);
+    put_row(&mut w, stream, FeatureLevel::LATEST);
     let bytes = w.finish();
     let mut r = Reader::new(&bytes);
     let read = get_row(&mut r).expect("the row was just encoded");

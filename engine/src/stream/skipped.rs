@@ -2,6 +2,10 @@
 //!
 //! A skip is a gap frame in the log, and usually covers billions of numbers. The stream's row lists its skips, so that
 //! lag, tail offsets and limits can count records without reading the log.
+//!
+//! From feature level 4 on, the row also stores the time of each skip. A read can then rebuild the gap frame, so it does
+//! not depend on the chunk that has the original. A replica knows no time for a skip that it has loaded from an earlier
+//! row, so the replicas of a stream may differ in this respect.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,6 +26,17 @@ struct SkippedRange {
     end: u64,
     /// The skipped numbers in the range. These are all of its numbers, unless ranges were merged at [`RANGES_MAX`].
     count: u64,
+    /// `None` if the range comes from a row without times.
+    time: Option<SkipTime>,
+}
+
+/// The times in the gap frames of a skip. Adjacent skips share those of the latest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SkipTime {
+    /// The timestamp of the stream's last record before the skip.
+    pub(crate) timestamp: u64,
+    /// The time of the skip, in Unix seconds.
+    pub(crate) arrived_s: u32,
 }
 
 impl SkippedRanges {
@@ -50,6 +65,12 @@ impl SkippedRanges {
         self.exact_ranges().find(|range| range.contains(&seq_num)).map_or(seq_num, |range| range.end)
     }
 
+    /// Returns the time of the skip that covers `seq_num`, if there is one and its time is known.
+    pub(crate) fn time_at(&self, seq_num: u64) -> Option<SkipTime> {
+        let covers = |range: &&SkippedRange| range.records_count() == 0 && (range.start..range.end).contains(&seq_num);
+        self.ranges().iter().find(covers)?.time
+    }
+
     /// Returns the start of the first skip after `seq_num`.
     pub(crate) fn next_skip(&self, seq_num: u64) -> Option<u64> {
         self.exact_ranges().map(|range| range.start).find(|start| *start > seq_num)
@@ -72,7 +93,7 @@ impl SkippedRanges {
     }
 
     /// Adds a skip. It replaces whatever was skipped from its start on.
-    pub(crate) fn push(&mut self, numbers: Range<u64>) {
+    pub(crate) fn push(&mut self, numbers: Range<u64>, time: SkipTime) {
         if numbers.is_empty() {
             return;
         }
@@ -82,7 +103,7 @@ impl SkippedRanges {
             start = last.start;
             list.pop();
         }
-        list.push(SkippedRange { start, end: numbers.end, count: numbers.end - start });
+        list.push(SkippedRange { start, end: numbers.end, count: numbers.end - start, time: Some(time) });
         if list.len() > RANGES_MAX {
             let oldest = list.remove(0);
             list[0].start = oldest.start;
@@ -96,6 +117,7 @@ impl SkippedRanges {
         *self = Self::of(self.ranges_below(end));
     }
 
+    /// Encodes the ranges without their times.
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.u8(u8::try_from(self.ranges().len()).expect("a stream has few ranges"));
         for range in self.ranges() {
@@ -106,7 +128,7 @@ impl SkippedRanges {
     pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let mut list = RangeList::new();
         for _ in 0..r.u8()? {
-            let range = SkippedRange { start: r.u64()?, end: r.u64()?, count: r.u64()? };
+            let range = SkippedRange { start: r.u64()?, end: r.u64()?, count: r.u64()?, time: None };
             let is_in_order = list.last().is_none_or(|last| last.end <= range.start);
             if !is_in_order || !(1..=range.end.saturating_sub(range.start)).contains(&range.count) {
                 return Err(Malformed);
@@ -114,6 +136,28 @@ impl SkippedRanges {
             list.push(range);
         }
         Ok(Self::of(list))
+    }
+
+    /// Encodes each known time with the position of its range. The result is empty if there is none.
+    pub(crate) fn encode_times(&self) -> Vec<u8> {
+        let mut w = Writer::new();
+        for (range, position) in self.ranges().iter().zip(0..=u8::MAX) {
+            if let Some(SkipTime { timestamp, arrived_s }) = range.time {
+                w.u8(position).u64(timestamp).u32(arrived_s);
+            }
+        }
+        w.finish()
+    }
+
+    /// Adds the result of [`Self::encode_times`] to the ranges.
+    pub(crate) fn decode_times(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        let list = Arc::make_mut(self.0.as_mut().ok_or(Malformed)?);
+        let mut r = Reader::new(bytes);
+        while !r.is_empty() {
+            let range = list.get_mut(usize::from(r.u8()?)).ok_or(Malformed)?;
+            range.time = Some(SkipTime { timestamp: r.u64()?, arrived_s: r.u32()? });
+        }
+        Ok(())
     }
 
     fn of(list: RangeList) -> Self {
@@ -130,11 +174,8 @@ impl SkippedRanges {
     }
 
     fn ranges_below(&self, end: u64) -> RangeList {
-        let cut = |range: &SkippedRange| SkippedRange {
-            start: range.start,
-            end: range.end.min(end),
-            count: range.count_in(&(0..end)),
-        };
+        let cut =
+            |range: &SkippedRange| SkippedRange { end: range.end.min(end), count: range.count_in(&(0..end)), ..*range };
         self.ranges().iter().map(cut).filter(|range| range.count > 0).collect()
     }
 }
@@ -159,10 +200,14 @@ const RANGES_MAX: usize = 8;
 mod tests {
     use super::*;
 
+    const fn time(timestamp: u64) -> SkipTime {
+        SkipTime { timestamp, arrived_s: 7 }
+    }
+
     /// Returns `count` skips of 90 numbers, each after 10 records.
     fn skips(count: u64) -> SkippedRanges {
         let mut skipped = SkippedRanges::default();
-        (0..count).for_each(|n| skipped.push(100 * n + 10..100 * n + 100));
+        (0..count).for_each(|n| skipped.push(100 * n + 10..100 * n + 100, time(n)));
         skipped
     }
 
@@ -184,7 +229,7 @@ mod tests {
     #[test]
     fn skips_without_records_between_them_are_one_range() {
         let mut skipped = skips(1);
-        (1..20).for_each(|n| skipped.push(100 * n..100 * n + 100));
+        (1..20).for_each(|n| skipped.push(100 * n..100 * n + 100, time(n)));
         assert_eq!((skipped.ranges().len(), skipped.next_unskipped(10)), (1, 2000));
     }
 
@@ -205,7 +250,7 @@ mod tests {
         let mut skipped = skips(3);
         skipped.truncate(150);
         assert_eq!(skipped.total(), 130);
-        skipped.push(105..1000);
+        skipped.push(105..1000, time(0));
         assert_eq!(skipped.records_in(0..1000), 15);
         skipped.truncate(10);
         assert!(skipped.is_empty());
@@ -215,6 +260,16 @@ mod tests {
     fn ranges_survive_their_encoding() {
         let mut w = Writer::new();
         skips(20).encode(&mut w);
-        assert_eq!(SkippedRanges::decode(&mut Reader::new(&w.finish())).ok(), Some(skips(20)));
+        let mut decoded = SkippedRanges::decode(&mut Reader::new(&w.finish())).unwrap();
+        assert!(decoded.time_at(1950).is_none() && decoded.encode_times().is_empty());
+        decoded.decode_times(&skips(20).encode_times()).unwrap();
+        assert_eq!(decoded, skips(20));
+        assert!(skips(1).decode_times(&skips(2).encode_times()).is_err(), "a time needs its range");
+    }
+
+    #[test]
+    fn only_numbers_that_are_certainly_skipped_have_a_time() {
+        let times = [5, 50, 1905, 1950].map(|seq_num| skips(20).time_at(seq_num));
+        assert_eq!(times, [None, None, None, Some(time(19))]);
     }
 }

@@ -17,7 +17,7 @@ use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
 use crate::stream::positions::{ConsumerPosition, Positions};
 use crate::stream::retention_pace::RetentionPace;
-use crate::stream::skipped::SkippedRanges;
+use crate::stream::skipped::{SkipTime, SkippedRanges};
 use crate::stream::writers::Writers;
 
 /// The lifecycle state of a stream.
@@ -289,7 +289,8 @@ impl Stream {
         assert!(op.end.timestamp >= self.tail.timestamp, "timestamps never decrease");
         self.tail = op.end;
         if op.is_gap && !self.is_base {
-            self.skipped.push(op.first.seq_num..op.end.seq_num);
+            let time = SkipTime { timestamp: op.end.timestamp, arrived_s: op.arrived_s };
+            self.skipped.push(op.first.seq_num..op.end.seq_num, time);
         } else {
             self.written_s = self.written_s.max(op.arrived_s);
         }

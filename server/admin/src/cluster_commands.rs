@@ -16,7 +16,7 @@ pub(super) async fn serve(worker: &Worker, access: &Access, body: &[u8]) -> Resu
     let request = serde_json::from_slice(body).map_err(|error| {
         ApiError::new(Code::BadJson, format!("{error}. Use the same version of `millrace` as the server"))
     })?;
-    Ok(operator::execute(&worker.services, access, request).await)
+    Ok(operator::execute(worker, access, request).await)
 }
 
 /// Rejects a request from a browser. With DNS rebinding, any page could otherwise change a cluster without tokens.

@@ -18,9 +18,10 @@ use cli::skip::SkipArgs;
 use commands::output::{self, OutputArgs};
 use engine::driver::pluralize;
 use engine::shard::RestoredStream;
-use model::GroupId;
 use model::lineage::restores_between;
+use model::{FeatureLevel, GroupId};
 use serde_json::json;
+use tier::feature_level::read_level;
 use tier::listing::GroupListing;
 use tier::rebuild::rebuild;
 use tier::{open_express, takeover};
@@ -185,7 +186,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
     failure.map_or(ExitCode::SUCCESS, |reason| exit_with_error(EXIT_CORRUPT, &reason))
 }
 
-/// Opens a tier for a command-line tool, with a runtime for its requests.
+/// Opens a tier for a command-line tool, with a runtime for its requests. Refuses one of a later feature level.
 ///
 /// # Errors
 ///
@@ -198,6 +199,10 @@ pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
     let bucket = Bucket::open(url).map_err(|reason| exit_with_error(EXIT_SETTINGS, &reason))?;
     let runtime = Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| exit_with_error(EXIT_SYSTEM, &format!("cannot start threads: {error}")))?;
+    let level = runtime.block_on(read_level(&bucket)).map_err(|reason| exit_with_error(EXIT_SYSTEM, &reason))?;
+    if let Err(error) = FeatureLevel::LATEST.check_supports(level) {
+        return Err(exit_with_error(EXIT_CORRUPT, &format!("cannot use the tier: {error}. Nothing was modified")));
+    }
     Ok((Arc::new(bucket), runtime))
 }
 

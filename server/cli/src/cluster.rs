@@ -3,6 +3,7 @@
 mod client;
 pub mod command;
 mod dev;
+mod finalize;
 mod kubernetes;
 mod leadership;
 mod leave;

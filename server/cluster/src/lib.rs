@@ -7,6 +7,7 @@
 //! | [`member`] | The tasks of a running member: its peer server and its agent |
 //! | [`startup`] | Finding or creating the node's cluster |
 //! | [`operator`] | The server's half of the `millrace cluster` commands, which are in the `cli` crate |
+//! | [`finalization`] | Raising the feature level after an upgrade |
 //! | [`status`] | The status report and the metrics |
 //! | `checks` | The checks that the nodes are configured consistently |
 //! | [`peer_port`] | The parts of the peer port that waiting nodes, members and commands share |
@@ -14,6 +15,7 @@
 //! Outgoing peer connections are in the `peers` crate. See ADR 0070 and docs/guides/deploy-cluster.md.
 
 mod checks;
+pub mod finalization;
 pub mod member;
 pub mod operator;
 pub mod peer_port;

@@ -6,10 +6,11 @@
 //! The HTTP bodies are an [`OperatorRequest`] and the [`CallResult`] of its reply, as JSON.
 
 use anyhow::{Context as _, anyhow};
-use model::{Failure, NodeId, Principal};
+use model::{Failure, FeatureLevel, NodeId, Principal};
 use node::audit::Change;
 use node::auth::Access;
 use node::service::Services;
+use node::worker::Worker;
 use peers::call::{Call as _, CallError, CallResult, Done, Drain, EncodedResponse, TransferLeadership};
 use peers::exchange::call;
 use peers::identity::Fingerprint;
@@ -20,6 +21,7 @@ use replication::control::{ClusterMap, ClusterRequest, ClusterResponse, NodeFact
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::finalization::{self, FinalizationPlan, Finalized};
 use crate::peer_port::client::fetch_member_status;
 
 peers::calls! {
@@ -29,6 +31,8 @@ peers::calls! {
         GetMemberStatus -> NodeStatus,
         CallController -> ClusterResponse,
         ChangeLeadership -> Done,
+        PlanFinalization -> FinalizationPlan,
+        Finalize -> Finalized,
     }
 }
 
@@ -89,30 +93,43 @@ pub enum LeadershipChange {
     },
 }
 
+/// Checks that every member supports the receiving node's highest feature level. A single server accepts it too.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct PlanFinalization {}
+
+/// Raises the feature level. A single server accepts it too.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Finalize {
+    /// The level that the operator has confirmed.
+    pub level: FeatureLevel,
+}
+
 /// Executes a request. The caller must have checked that `access` is that of an administrator.
-pub async fn execute(services: &Services, access: &Access, request: OperatorRequest) -> EncodedResponse {
-    let Some(peers) = services.shard_client.peers() else {
-        return CallError::Rejected("the server does not belong to a cluster".to_owned()).into();
-    };
-    match request {
-        OperatorRequest::GetMap(call) => {
+pub async fn execute(worker: &Worker, access: &Access, request: OperatorRequest) -> EncodedResponse {
+    let services = &worker.services;
+    match (request, services.shard_client.peers()) {
+        (OperatorRequest::PlanFinalization(call), _) => call.reply(finalization::plan(worker).await),
+        (OperatorRequest::Finalize(call), _) => call.reply(finalization::finalize(worker, access, call.level).await),
+        (_, None) => CallError::Rejected("the server does not belong to a cluster".to_owned()).into(),
+        (OperatorRequest::GetMap(call), Some(peers)) => {
             let map = Some(peers.map()).filter(|map| map.digest() != call.digest);
             call.reply(Ok(CurrentMap { cluster: peers.initial_cluster.cluster, node: peers.me, map }))
         }
-        OperatorRequest::GetMemberStatus(call) => {
+        (OperatorRequest::GetMemberStatus(call), Some(peers)) => {
             call.reply(fetch_status(peers, call.node).await.map_err(CallError::unavailable))
         }
-        OperatorRequest::CallController(call) if needs_node_key(&call.request) => {
+        (OperatorRequest::CallController(call), Some(_)) if needs_node_key(&call.request) => {
             CallError::Rejected("only a cluster member may send this request".to_owned()).into()
         }
-        OperatorRequest::CallController(call) => {
+        (OperatorRequest::CallController(call), Some(_)) => {
             call.reply(call_controller(services, access, call.request.clone()).await)
         }
-        OperatorRequest::ChangeLeadership(call) => match change_leadership(peers, access, call.node, call.change).await
-        {
-            Ok(response) => call.reply(response),
-            Err(error) => CallError::unavailable(error).into(),
-        },
+        (OperatorRequest::ChangeLeadership(call), Some(peers)) => {
+            match change_leadership(peers, access, call.node, call.change).await {
+                Ok(response) => call.reply(response),
+                Err(error) => CallError::unavailable(error).into(),
+            }
+        }
     }
 }
 

@@ -9,14 +9,14 @@ pub mod free_space;
 mod log_usage;
 pub(crate) mod readiness;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use api::admin::NodeDrive;
-use engine::driver::Node;
+use engine::driver::{Node, supported_level};
 use engine::shard::ShardStats;
 use model::NodeId;
 use replication::control::{Group, Reason, ReplicaPhase, ReplicaState};
@@ -45,8 +45,8 @@ pub struct Health {
     /// The certificates whose expiry is reported.
     pub certificates: CertificateWatcher,
     jwt: Option<Arc<JwtVerifier>>,
-    /// The value of `default-retention`, which `cluster status` compares with that of the other nodes.
-    pub default_retention: String,
+    /// The part of [`Self::shared_settings`] that does not change.
+    shared_settings: Arc<BTreeMap<String, String>>,
     /// The value of `streams-max`.
     streams_max: u64,
     /// The latest events of this node.
@@ -76,7 +76,7 @@ impl Health {
             tier,
             certificates,
             jwt,
-            default_retention: settings.default_retention.to_string(),
+            shared_settings: Arc::new(settings.shared_values()),
             streams_max: settings.streams_max as u64,
             events,
             writes,
@@ -181,6 +181,16 @@ impl Health {
         map.groups_of(store.node).filter(is_expected).filter(|group| !voting.contains(&group.id)).count() as u64
     }
 
+    /// Returns the settings that must be equal on all nodes, by name. A setting without a value is empty.
+    #[must_use]
+    pub fn shared_settings(&self) -> BTreeMap<String, String> {
+        let checksum = self.jwt.as_ref().and_then(|jwt| jwt.application_keys_checksum());
+        let keys = checksum.map(|checksum| format!("a file with checksum {checksum:08x}")).unwrap_or_default();
+        let mut settings = BTreeMap::clone(&self.shared_settings);
+        settings.insert("application-keys".to_owned(), keys);
+        settings
+    }
+
     /// Writes the health metrics.
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
@@ -191,6 +201,11 @@ impl Health {
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;
         let backup_ms = self.node.upgrade().map_or(0, |node| node.cluster_directory().view().last_backup_started_ms());
         page.single(&catalog::LAST_BACKUP_TIMESTAMP_SECONDS, backup_ms / 1000)?;
+        if let Some(directory) = self.node.upgrade().map(|node| node.cluster_directory()) {
+            page.single(&catalog::FEATURE_LEVEL, u64::from(directory.stored_level().active.0))?;
+            page.single(&catalog::FEATURE_LEVEL_MAX, u64::from(supported_level().0))?;
+            page.single(&catalog::ROLLBACK_POSSIBLE, directory.required_level() < supported_level())?;
+        }
         drives::collect(page, &self.sample_drives())?;
         self.certificates.collect(page)
     }

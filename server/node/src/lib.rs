@@ -8,6 +8,7 @@ pub mod auth;
 pub mod connection;
 pub mod health;
 pub mod init_file;
+pub mod level_writer;
 pub mod memory;
 pub mod offload;
 pub mod origin;

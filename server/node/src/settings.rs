@@ -20,6 +20,7 @@ mod print;
 #[cfg(test)]
 mod reference;
 pub mod schema_registry;
+mod shared;
 mod warnings;
 
 use std::path::{Path, PathBuf};

@@ -17,6 +17,7 @@ use telemetry::{log, task};
 use crate::auth::Access;
 use crate::connection::timeouts::{ClientConnection, ConnectionMonitor};
 use crate::health::Health;
+use crate::level_writer::LevelWriter;
 use crate::memory::{MemoryPool, memory_busy_error};
 use crate::origin::OriginPolicy;
 use crate::pool::Permits;
@@ -37,6 +38,8 @@ pub struct Worker {
     pub metrics: Arc<WorkerMetrics>,
     /// Health of the node.
     pub health: Health,
+    /// Raises the node's feature level.
+    pub level_writer: LevelWriter,
     /// Open connections and their timeouts.
     pub connections: Rc<ConnectionMonitor>,
     /// The pool of authenticated connections.

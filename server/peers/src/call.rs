@@ -8,7 +8,7 @@
 
 use std::io;
 
-use model::NodeId;
+use model::{NodeId, NodeLevel};
 use registry::{RewindReport, TrimmedStreams};
 use replication::control::{ClusterMap, ClusterRequest, ClusterResponse};
 use serde::de::DeserializeOwned;
@@ -70,6 +70,7 @@ calls! {
         GetHistory -> Vec<Sample>,
         GetRewindReport -> RewindReport,
         GetTrimmedStreams -> Option<TrimmedStreams>,
+        StoreLevel -> Done,
     }
 }
 
@@ -89,6 +90,9 @@ pub struct Join {
     pub proof: Option<String>,
     /// The number of data groups, unless the cluster has an origin.
     pub groups_count: u32,
+    /// The cluster's feature levels. Version 0.7.0 omits them.
+    #[serde(default)]
+    pub level: NodeLevel,
 }
 
 /// Requests that a member add the caller, which is a waiting node, to its cluster.
@@ -158,6 +162,13 @@ pub struct GetTrimmedStreams {
     pub groups: Vec<u32>,
 }
 
+/// Raises the node's feature levels during a finalization. It replies once they are durable. Members only.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct StoreLevel {
+    /// The levels that the node must have at least.
+    pub level: NodeLevel,
+}
+
 /// The reply to a call that has been carried out or is under way.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Done {}
@@ -168,6 +179,9 @@ pub struct Admitted {
     /// The cache of a map that has the new node.
     #[serde(with = "super::map_text")]
     pub map: Option<ClusterMap>,
+    /// The member's feature levels after the admission. Version 0.7.0 omits them.
+    #[serde(default)]
+    pub level: NodeLevel,
 }
 
 /// The response to a call.

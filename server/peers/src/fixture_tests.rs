@@ -12,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The directory of each recorded protocol, and the CRC-32C of its files without their labels and decoded forms.
-const PROTOCOLS: [(&str, u32); 1] = [("protocol-12", 0xac11_952f)];
+const PROTOCOLS: [(&str, u32); 2] = [("protocol-12", 0xac11_952f), ("protocol-13", 0)];
 const BINARY_FILES: [&str; 3] = ["frames.txt", "control-ops.txt", "maps.txt"];
 const ADVICE: &str = "see \"Changing the peer protocol\" in docs/contributors/formats.md";
 
@@ -90,8 +90,10 @@ fn fixtures_of(protocol: &str, file: &str) -> Vec<Fixture> {
     lines.chunks(4).enumerate().map(parse).collect()
 }
 
+/// A later protocol has only the files to which it adds something. The checksum detects any other missing file.
 fn read_fixture(protocol: &str, file: &str) -> String {
-    read(format!("tests/fixtures/{protocol}/{file}"))
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(protocol).join(file);
+    if path.exists() { read(path) } else { String::new() }
 }
 
 /// Reads a file whose path is relative to this crate.

@@ -4,7 +4,7 @@
 //! The handshake is sent like a [call](super::call). After it, the connection stays open, and carries the binary
 //! messages of `engine::peer_codec`.
 
-use model::NodeId;
+use model::{FeatureLevel, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::clock_sync::ClockReading;
@@ -25,7 +25,10 @@ pub struct Handshake {
     /// The node that the caller expects to reach.
     pub to: NodeId,
     /// The highest feature level that the caller supports.
-    pub feature_level_max: u32,
+    pub feature_level_max: FeatureLevel,
+    /// The level whose formats the caller may send. Version 0.7.0 omits it.
+    #[serde(default)]
+    pub feature_level: FeatureLevel,
     /// The caller's own incarnations.
     pub incarnations: Vec<Incarnation>,
 }
@@ -47,7 +50,7 @@ pub enum HandshakeReply {
     /// The peer connection is accepted.
     Connected {
         /// The highest feature level that the responder supports.
-        feature_level_max: u32,
+        feature_level_max: FeatureLevel,
         /// The responder's clock.
         time: ClockReading,
         /// The number of shards of each storage class.

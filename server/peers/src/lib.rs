@@ -39,7 +39,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::driver::{ClusterDirectory, Leaders};
+use engine::driver::{ClusterDirectory, Leaders, supported_level};
 use model::NodeId;
 use replication::control::{ClusterMap, ControllerStatus, NodeFacts};
 use telemetry::process;
@@ -52,7 +52,7 @@ use self::cluster_file::SharedClusterFile;
 use self::compression::PeerCompression;
 use self::connectivity::Connectivity;
 use self::exchange::call;
-use self::feature_level::{UnsupportedPeer, rejection_reason};
+use self::feature_level::rejection_reason;
 use self::handshake::{ConnectionKind, Handshake, HandshakeReply};
 use self::identity::{Fingerprint, Identity};
 use self::incarnation::{Incarnation, IncarnationCheck, Incarnations};
@@ -114,29 +114,6 @@ impl Peers {
     #[must_use]
     pub fn map(&self) -> ClusterMap {
         self.directory.map()
-    }
-
-    /// Returns the feature level that the cluster is known to have reached.
-    #[must_use]
-    pub fn feature_level(&self) -> u32 {
-        feature_level::active(&self.directory.view())
-    }
-
-    /// Checks that every other member supports the feature level `level`.
-    ///
-    /// # Errors
-    ///
-    /// A member that does not, or that is down and so may return with an older version.
-    pub async fn check_support(&self, level: u32) -> Result<(), UnsupportedPeer> {
-        let map = self.map();
-        for node in map.nodes().map(|node| &node.facts).filter(|node| node.id != self.me) {
-            match self.fetch_status(node, None).await {
-                Ok(status) if status.feature_level_max >= level => {}
-                Ok(_) => return Err(UnsupportedPeer::Outdated(node.id, level)),
-                Err(_) => return Err(UnsupportedPeer::Unreachable(node.id, level)),
-            }
-        }
-        Ok(())
     }
 
     /// Creates the outbox for a connection to or from a peer.
@@ -233,7 +210,7 @@ impl Peers {
             Ok(HandshakeReply::Connected { time, feature_level_max, class_shards }) => {
                 let clock_check = self.clocks.record_and_check(map, to, time, sent_at.elapsed());
                 clock_check.map_err(|skew| rejected(skew.to_string()))?;
-                match rejection_reason(to, feature_level_max, self.feature_level()) {
+                match rejection_reason(to, feature_level_max, self.directory.required_level()) {
                     Some(reason) => Err(rejected(reason)),
                     None => Ok((stream, class_shards)),
                 }
@@ -254,7 +231,8 @@ impl Peers {
             from: self.me,
             address: self.address.to_string(),
             to,
-            feature_level_max: feature_level::supported(),
+            feature_level_max: supported_level(),
+            feature_level: self.directory.feature_level(),
             incarnations: self.incarnations.own_history(),
         }
     }

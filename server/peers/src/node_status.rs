@@ -1,9 +1,11 @@
 //! The status that a node reports about itself. Its JSON form is part of the peer protocol.
 
+use std::collections::BTreeMap;
+
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
+use engine::driver::supported_level;
 use engine::shard::LedGroupStatus;
-use model::NodeId;
-use registry::FEATURE_LEVEL_BASE;
+use model::{FeatureLevel, NodeId, NodeLevel};
 use replication::control::{ClusterMap, ControllerStatus};
 use serde::{Deserialize, Serialize};
 use telemetry::version;
@@ -71,16 +73,23 @@ pub struct NodeStatus {
     pub address_hints: Vec<(Fingerprint, AddressHint)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     pub tier: Option<String>,
-    /// The node's value of `default-retention`, once it serves.
+    /// The node's value of `default-retention`, once it serves. Version 0.7.0 compares only this setting.
     pub default_retention: Option<String>,
+    /// The settings that must be equal on all nodes, by name. Anyone can request them, so they contain no secret.
+    #[serde(default)]
+    pub shared_settings: BTreeMap<String, String>,
     /// The groups that the node leads and serves.
     pub led_groups: Vec<LedGroup>,
     /// The groups for which the node is installing a snapshot.
     pub installing_snapshots: Vec<u32>,
-    /// The feature level that the node's data may need.
-    pub feature_level: u32,
+    /// The feature level that the node's data may need, and that its peers must support.
+    #[serde(rename = "feature_level")]
+    pub required_level: FeatureLevel,
+    /// The feature level whose formats the node writes. Version 0.7.0 omits it.
+    #[serde(default)]
+    pub active_level: FeatureLevel,
     /// The highest feature level that the node supports.
-    pub feature_level_max: u32,
+    pub feature_level_max: FeatureLevel,
     /// The start time of the process, in Unix milliseconds.
     pub started_at_ms: Option<u64>,
     /// The number of streams on the node.
@@ -156,10 +165,12 @@ impl NodeStatus {
             unreachable_secs: Vec::new(),
             tier: None,
             default_retention: None,
+            shared_settings: BTreeMap::new(),
             led_groups: Vec::new(),
             installing_snapshots: Vec::new(),
-            feature_level: FEATURE_LEVEL_BASE,
-            feature_level_max: feature_level::supported(),
+            required_level: FeatureLevel::BASE,
+            active_level: FeatureLevel::BASE,
+            feature_level_max: supported_level(),
             started_at_ms: None,
             streams_count: None,
             disk: None,
@@ -170,6 +181,12 @@ impl NodeStatus {
             proof: None,
         }
     }
+
+    /// Returns the node's feature levels.
+    #[must_use]
+    pub const fn level(&self) -> NodeLevel {
+        NodeLevel { active: self.active_level, required: self.required_level }
+    }
 }
 
 /// Checks that each of `nodes` can read the data of all others, which it must do to form a cluster with them.
@@ -179,7 +196,7 @@ impl NodeStatus {
 /// A message for the operator, if a node is too old.
 pub fn require_feature_support<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> anyhow::Result<()> {
     let nodes: Vec<_> = nodes.into_iter().collect();
-    let active = nodes.iter().map(|node| node.feature_level).max().unwrap_or(0);
-    let reason = nodes.iter().find_map(|it| feature_level::rejection_reason(it.id, it.feature_level_max, active));
+    let required = nodes.iter().map(|node| node.required_level).max().unwrap_or_default();
+    let reason = nodes.iter().find_map(|it| feature_level::rejection_reason(it.id, it.feature_level_max, required));
     reason.map_or(Ok(()), |reason| Err(anyhow::anyhow!(reason)))
 }

@@ -14,6 +14,7 @@ use telemetry::version;
 /// - 10: Millrace 0.5.0.
 /// - 11: Millrace 0.6.0.
 /// - 12: Millrace 0.7.0. Later versions must still support it, which `fixture_tests` checks.
+/// - 13: Millrace 0.8.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct ProtocolVersions {
     min: u16,
@@ -51,7 +52,7 @@ impl ProtocolVersions {
         if let Some(version) = engine::driver::faults::peer_protocol() {
             return Self { min: version, max: version };
         }
-        Self { min: 12, max: 12 }
+        Self { min: 12, max: 13 }
     }
 
     fn overlaps(self, other: Self) -> bool {
@@ -105,7 +106,7 @@ impl VersionRefusal {
     }
 }
 
-const REMEDY: &str = "Stop all nodes, and start them with the same version (see docs/guides/upgrade.md)";
+const REMEDY: &str = "Stop all nodes, and start them with the same version (see CHANGELOG.md)";
 const VERSION_CHARS_MAX: usize = 64;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use model::Halt;
+use model::{FeatureLevel, Halt};
 use tokio::sync::watch;
 
 /// The kind of a tier operation.
@@ -32,6 +32,10 @@ pub struct TierHealth {
     is_diverged: AtomicBool,
     /// The latest recovery point that this node has determined, in Unix milliseconds.
     recovery_point_ms: watch::Sender<u64>,
+    /// The feature level that the tier is known to be marked with.
+    marked_level: watch::Sender<FeatureLevel>,
+    /// The deployment's feature level, with which the leader of group 0 will mark the tier.
+    expected_level: watch::Sender<FeatureLevel>,
     /// Set while another node of the cluster has a different tier, or none.
     mismatch: Mutex<Option<TierMismatch>>,
 }
@@ -54,6 +58,32 @@ impl TierHealth {
     /// Returns a receiver for the values of [`Self::set_recovery_point`].
     pub fn recovery_points(&self) -> watch::Receiver<u64> {
         self.recovery_point_ms.subscribe()
+    }
+
+    /// Records that earlier versions refuse the tier, because it is marked with `level`.
+    pub fn set_marked_level(&self, level: FeatureLevel) {
+        self.marked_level.send_modify(|marked| *marked = level.max(*marked));
+    }
+
+    /// Returns the highest value of [`Self::set_marked_level`].
+    pub fn marked_level(&self) -> FeatureLevel {
+        *self.marked_level.borrow()
+    }
+
+    /// Waits until the tier is known to be marked with `level`.
+    pub async fn marked_with(&self, level: FeatureLevel) {
+        let _ = self.marked_level.subscribe().wait_for(|marked| *marked >= level).await;
+    }
+
+    /// Records that the deployment has reached `level`, so that the tier will be marked with it.
+    pub fn expect_level(&self, level: FeatureLevel) {
+        self.expected_level.send_modify(|expected| *expected = level.max(*expected));
+    }
+
+    /// Waits until a higher level is expected than the tier is known to be marked with, and returns that level.
+    pub async fn next_expected_level(&self) -> FeatureLevel {
+        let _ = self.expected_level.subscribe().wait_for(|expected| *expected > self.marked_level()).await;
+        *self.expected_level.borrow()
     }
 
     /// Records the identity of the tier bucket, or an empty string if there is no tier.

@@ -1,8 +1,9 @@
 //! The checks that a bucket must pass before its first use, whenever it first becomes reachable.
 //!
 //! 1. Every bucket is probed for conditional writes, ranged reads and listings.
-//! 2. The tier bucket must not need more class shards than are configured. If it has no owner yet, a cluster may claim
-//!    it only after this node has compared its identity with the other nodes' ([`TierHealth::confirm_bucket`]).
+//! 2. The tier bucket must not need a later feature level, or more class shards than are configured. If it has no owner
+//!    yet, a cluster may claim it only after this node has compared its identity with the other nodes'
+//!    ([`TierHealth::confirm_bucket`]).
 //! 3. An Express bucket must carry the identity of this tier, so that two deployments never share a journal.
 //!
 //! The [`BucketGate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
@@ -11,12 +12,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::driver::supported_level;
 use peers::identity::random;
 use telemetry::tier_health::TierHealth;
 use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::gate::BucketGate;
 use tokio::sync::watch;
 
+use super::feature_level::read_level;
 use super::listing::class_shards_count;
 use super::ownership::TierClaim;
 
@@ -110,6 +113,9 @@ impl BucketCheck {
         let nonce = format!("{:016x}", u64::from_le_bytes(random().map_err(unavailable)?));
         self.bucket.probe(&format!("probe/{nonce}")).await?;
         let Some(class_shards) = class_shards else { return Ok(()) };
+        let level = read_level(&self.bucket).await.map_err(unavailable)?;
+        supported_level().check_supports(level).map_err(|error| BucketCheckError::Incompatible(error.to_string()))?;
+        self.health.set_marked_level(level);
         let used_count = class_shards_count(&self.bucket).await.map_err(unavailable)?;
         if used_count > class_shards {
             return Err(BucketCheckError::Incompatible(format!(

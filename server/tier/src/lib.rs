@@ -4,6 +4,7 @@
 mod catalog;
 mod check;
 mod concurrency;
+pub mod feature_level;
 mod health_probe;
 mod journal;
 mod lineage;
@@ -44,6 +45,7 @@ use tokio_rustls::rustls::crypto::ring::default_provider;
 use crate::catalog::CatalogWriters;
 use crate::check::BucketCheck;
 use crate::concurrency::ConcurrencyLimiter;
+use crate::feature_level::watch_level;
 use crate::health_probe::LastProbe;
 use crate::listing::SMALL_READ_CONCURRENCY;
 use crate::low_priority::{ChunkUploader, run_at_low_priority};
@@ -214,6 +216,7 @@ impl Tier {
         let poll_secs = settings.tier_flush_secs.clamp(OWNER_POLL_SECS_MIN, OWNER_POLL_SECS_MAX);
         threads.spawn(Arc::clone(&context).poll_owner(Duration::from_secs(poll_secs)));
         threads.spawn(Arc::clone(&context).store_recovery_points());
+        threads.spawn(watch_level(context.read_cache.bucket().clone(), Arc::clone(&context.health)));
         for zone in zones {
             let context = Arc::clone(&context);
             threads.spawn(async move { zone.admit_express(&context.claim, context.read_cache.bucket()).await });
@@ -225,6 +228,9 @@ impl Tier {
             move |group, begin, dir| context.open_journal(threads.runtime(), group, begin, dir)
         });
         let health = Arc::clone(&context.health);
+        let halt = move || health.halt();
+        let health = Arc::clone(&context.health);
+        let level = move || health.marked_level();
         let submit = move |request: TierRequest| {
             let context = Arc::clone(&context);
             match request.job.clone() {
@@ -257,7 +263,7 @@ impl Tier {
                 TierJob::Delete(group, chunks) => threads.spawn(context.delete(group, chunks)),
             }
         };
-        Ok((TierHandle::new(submit, move || health.halt()), journals))
+        Ok((TierHandle::new(submit, halt, level), journals))
     }
 }
 

@@ -32,6 +32,8 @@ pub struct ClusterStatus {
     pub queried_count: Option<u32>,
     /// The placement of the replicas, or null on a single server.
     pub placement: Option<ReplicaPlacement>,
+    /// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+    pub upgrade: Option<UpgradeStatus>,
     /// The number of Raft groups, including the metadata group.
     pub groups_count: u32,
     /// The number of groups that have a leader.
@@ -40,6 +42,21 @@ pub struct ClusterStatus {
     pub groups: Vec<RaftGroup>,
     /// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
     pub events: Vec<ClusterEvent>,
+}
+
+/// The stage of an upgrade, according to the nodes that responded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UpgradeStatus {
+    /// The feature level, which determines the formats that the nodes write.
+    pub feature_level: u32,
+    /// The highest level that any node supports. `millrace cluster finalize` raises the feature level to it.
+    pub feature_level_max: u32,
+    /// True if an upgrade has begun and its finalization has not, so that each node can return to the earlier version.
+    pub can_roll_back: bool,
+    /// True if a finalization has begun, but is not complete on every node. If that lasts, repeat the command.
+    pub is_finalizing: bool,
+    /// A description of each feature that waits for the finalization. The wording may change.
+    pub pending_features: Vec<String>,
 }
 
 /// The overall health of a cluster.
@@ -85,6 +102,10 @@ pub struct ClusterNode {
     pub zone: Option<String>,
     /// The version of Millrace.
     pub version: Option<String>,
+    /// The feature level whose formats the node writes.
+    pub feature_level: Option<u32>,
+    /// The highest feature level that the node's version supports.
+    pub feature_level_max: Option<u32>,
     /// True if an operator has drained the node.
     pub is_drained: Option<bool>,
     /// The number of groups in which the node does not vote until it has caught up.

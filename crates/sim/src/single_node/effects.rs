@@ -132,6 +132,7 @@ impl SingleNodeSim {
             | Event::Peer { .. }
             | Event::Heartbeat { .. }
             | Event::Halt(_)
+            | Event::FeatureLevel(_)
             | Event::Drain => None,
         };
         let machine = sim_shard.shard.as_mut().expect("only a running node receives events");

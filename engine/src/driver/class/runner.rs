@@ -14,10 +14,11 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use model::{Halt, ShardId};
+use model::{FeatureLevel, Halt, ShardId};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::ClassShardSetup;
+use crate::driver::cluster_directory::ClusterDirectory;
 use crate::driver::doorbell::Doorbell;
 use crate::driver::index_builder::IndexBuilder;
 use crate::driver::io::limit::IoLimit;
@@ -47,6 +48,8 @@ pub(super) struct ClassRunner {
     inbox: Arc<Inbox>,
     tier: (TierHandle, ShardId),
     delivered_halt: Option<Halt>,
+    cluster: Arc<ClusterDirectory>,
+    delivered_level: FeatureLevel,
     io_limit: IoLimit,
     files: SegmentFiles,
     read_buffers: ReadBuffers,
@@ -149,6 +152,8 @@ impl ClassRunner {
             completions: Arc::default(),
             tier: (setup.context.shared.tier.clone().expect("a storage class requires a tier"), setup.context.shard),
             delivered_halt: None,
+            cluster: Arc::clone(&setup.context.shared.cluster),
+            delivered_level: FeatureLevel::BASE,
             io_limit: setup.context.drive().io_limit.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
             read_buffers: ReadBuffers::new(setup.context.shared.idle_read_bytes_max),
@@ -201,6 +206,11 @@ impl ClassRunner {
     pub(super) fn deliver_completions(&mut self, now: Now) {
         if let Some(event) = self.tier.0.halt_event(&mut self.delivered_halt) {
             self.step(now, event);
+        }
+        // A journal records no level, so a new format waits until earlier versions refuse the whole tier.
+        let level = self.cluster.stored_level().active.min(self.tier.0.feature_level());
+        if std::mem::replace(&mut self.delivered_level, level) != level {
+            self.step(now, Event::FeatureLevel(level));
         }
         while let Some(completion) = self.completions.pop() {
             match completion {

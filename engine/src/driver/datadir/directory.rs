@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use model::NodeLevel;
 use model::placement::Placement;
 
 use crate::driver::config::{NodeConfig, Superblock};
@@ -31,6 +32,7 @@ use crate::driver::datadir::version::check_version;
 use crate::driver::io::probe::file_system_warning;
 use crate::driver::io::segment_files::{LogDir, SUPERBLOCK, create_private_dir};
 use crate::driver::start_error::StartError;
+use crate::driver::supported_level::supported_level;
 
 /// An open data directory. No other process can open it until this value is dropped.
 #[derive(Debug)]
@@ -125,6 +127,25 @@ impl DataDirectory {
         self.file.contents().superblock
     }
 
+    /// Gives a new single server the highest feature level. A cluster node gets its level when it joins.
+    pub(crate) fn choose_first_level(&self, config: &NodeConfig) -> Result<(), StartError> {
+        if config.membership.has_peers || !self.is_unused()? {
+            return Ok(());
+        }
+        self.set_level(NodeLevel::at(supported_level()))
+    }
+
+    /// Replaces the levels of an unused directory, which an interrupted start may have left. Only raises any others.
+    pub(super) fn set_level(&self, level: NodeLevel) -> Result<(), StartError> {
+        let level_min = if self.is_unused()? { NodeLevel::default() } else { self.file.contents().level };
+        self.file.update(|contents| contents.level = level_min.raised_to(level)).map_err(self.file.failed())
+    }
+
+    /// Returns true if the log has never been written.
+    fn is_unused(&self) -> Result<bool, StartError> {
+        Ok(!has_log(&self.dir).map_err(StartError::io("list", &self.dir))?)
+    }
+
     /// Records a clean shutdown.
     pub(crate) fn mark_clean_shutdown(&self) -> io::Result<()> {
         self.lock.mark_clean_shutdown()
@@ -134,7 +155,7 @@ impl DataDirectory {
     pub(crate) fn remove_created(self) {
         // Only empty directories are removed. Anything that remains is harmless.
         if self.created.shards {
-            let Contents { superblock, layout } = self.file.contents();
+            let Contents { superblock, layout, .. } = self.file.contents();
             let unused = Contents::without_shards(superblock.directory_id, layout.drives);
             if self.created.superblock {
                 let _ = fs::remove_file(self.dir.join(SUPERBLOCK));
@@ -189,9 +210,29 @@ impl Drop for DataDirectory {
 /// See [`StartError`].
 pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartError> {
     let directory = DataDirectory::open(config)?;
-    let is_unused = !has_log(&directory.dir).map_err(StartError::io("list", &directory.dir))?;
+    let is_unused = directory.is_unused()?;
     directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))?;
     Ok((directory.superblock(), is_unused))
+}
+
+/// Returns the feature levels of the data directory `dir`, which need not exist. Modifies nothing.
+///
+/// # Errors
+///
+/// If the superblock is unreadable, or this version cannot use the directory.
+pub fn directory_level(dir: &Path) -> Result<NodeLevel, StartError> {
+    Ok(Contents::read(dir)?.map(|contents| contents.level).unwrap_or_default())
+}
+
+/// Gives a data directory the levels of the cluster that it joins. If it has a log, its levels are never lowered.
+///
+/// # Errors
+///
+/// See [`StartError`].
+pub fn set_directory_level(config: &NodeConfig, level: NodeLevel) -> Result<(), StartError> {
+    let directory = DataDirectory::open(config)?;
+    directory.set_level(level)?;
+    directory.mark_clean_shutdown().map_err(StartError::io("clear the lock file in", &directory.dir))
 }
 
 /// Changes the number of groups of a data directory to match the cluster that it joins. Its log must never have been
@@ -203,7 +244,7 @@ pub fn init_directory(config: &NodeConfig) -> Result<(Superblock, bool), StartEr
 /// See [`StartError`].
 pub fn set_groups_count(config: &NodeConfig, groups_count: u32) -> Result<Superblock, StartError> {
     let directory = DataDirectory::open(config)?;
-    let Contents { superblock, layout } = directory.file.contents();
+    let Contents { superblock, layout, .. } = directory.file.contents();
     directory.lay_out(placement::adopt(config, layout.data_shards_count(), groups_count)?, superblock.segment_bytes)?;
     let kept_count = directory.file.layout().shards_on(DriveId::DATA).len();
     for shard in layout.shards_on(DriveId::DATA).into_iter().skip(kept_count) {
@@ -242,7 +283,7 @@ pub fn check_has_no_log(dir: &Path) -> Result<(), StartError> {
 /// Compares the settings with the superblock. Rejects fewer shards or other groups, which would route streams
 /// wrongly, and adds a warning for each ignored setting.
 fn check_settings(config: &NodeConfig, contents: &Contents, warnings: &mut Vec<String>) -> Result<(), StartError> {
-    let Contents { superblock, layout } = contents;
+    let Contents { superblock, layout, .. } = contents;
     warnings.extend(placement::check_recorded(config, superblock.placement.groups_count, layout)?);
     if config.segment_bytes != superblock.segment_bytes {
         warnings.push(format!(
@@ -270,7 +311,7 @@ mod tests {
     }
 
     fn plain(superblock: Superblock) -> Contents {
-        Contents { superblock, layout: Layout::new(Vec::new(), superblock.placement) }
+        Contents { superblock, layout: Layout::new(Vec::new(), superblock.placement), level: NodeLevel::default() }
     }
 
     #[test]
@@ -353,10 +394,31 @@ mod tests {
                 assert_eq!(parse(&text.as_bytes()[..at]), Err(SuperblockError::Corrupt));
             }
             assert_eq!(
-                parse(replaced(&text, "format = 2", "format = 4").as_bytes()),
-                Err(SuperblockError::NewerFormat(4, Some(version.to_owned())))
+                parse(replaced(&text, "format = 2", "format = 5").as_bytes()),
+                Err(SuperblockError::NewerFormat(5, Some(version.to_owned())))
             );
         }
+    }
+
+    #[test]
+    fn only_a_directory_without_a_log_gets_a_level_without_a_finalization() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path());
+        let start_alone = || DataDirectory::open(&config).unwrap().choose_first_level(&config).unwrap();
+        let text = || fs::read_to_string(config.dir.join(SUPERBLOCK)).unwrap();
+        start_alone();
+        assert_eq!(directory_level(&config.dir).unwrap(), NodeLevel::at(supported_level()));
+        set_directory_level(&config, NodeLevel::default()).unwrap();
+        fs::write(LogDir::new(&config.dir, ShardId(0)).segment(SegmentNo(1)), b"").unwrap();
+        start_alone();
+        assert!(text().contains("format = 2") && !text().contains("level"), "version 0.7.0 can open it");
+
+        let required = NodeLevel::requiring(supported_level());
+        [required, NodeLevel::default()].into_iter().for_each(|level| set_directory_level(&config, level).unwrap());
+        assert!(text().contains("format = 4") && directory_level(&config.dir).unwrap() == required);
+        let later = replaced(&text(), "required_feature_level = 4", "unknown = 1\nrequired_feature_level = 5");
+        assert!(matches!(parse(later.as_bytes()), Err(SuperblockError::LaterLevel(_))));
+        assert_eq!(parse(text().replace("level = 4", "level = 5").as_bytes()), Err(SuperblockError::Corrupt));
     }
 
     /// Returns the file as another version might write it: with `new` instead of `old`, and a valid checksum.
@@ -370,7 +432,7 @@ mod tests {
     fn the_error_for_a_newer_format_names_the_required_version() {
         let dir = tempfile::tempdir().unwrap();
         let superblock = DataDirectory::open(&config(dir.path())).unwrap().superblock();
-        let newer = replaced(&render(&plain(superblock), "7.1.0"), "format = 2", "format = 4");
+        let newer = replaced(&render(&plain(superblock), "7.1.0"), "format = 2", "format = 5");
         fs::write(dir.path().join("data").join(SUPERBLOCK), newer).unwrap();
         let error = DataDirectory::open(&config(dir.path())).unwrap_err();
         assert!(matches!(error, StartError::UnsupportedVersion { .. }), "{error}");

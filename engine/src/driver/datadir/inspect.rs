@@ -94,7 +94,7 @@ fn offline_config(directory: &DataDirectory, initial_members: &[NodeId]) -> Node
 }
 
 fn shard_config(config: &NodeConfig, contents: &Contents, shard: ShardId) -> ShardConfig {
-    let Contents { superblock, layout } = contents;
+    let Contents { superblock, layout, .. } = contents;
     let routes = layout.routes(superblock.placement);
     // Do not report segments that exist only in the tier as missing.
     ShardConfig { has_tier: true, ..config.shard_config(shard, routes, superblock, u64::MAX) }

@@ -1,4 +1,4 @@
-//! The label of a drive, `millrace-drive.toml`: its node, its ID and its incarnation.
+//! The label of a drive, `millrace-drive.toml`: its node, its ID, its incarnation and its feature level.
 //!
 //! The incarnation detects an old copy of either the drive or the data directory. It advances in three durable steps,
 //! so the label is within the superblock's range wherever a crash occurs:
@@ -13,8 +13,13 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use model::FeatureLevel;
+
 use crate::driver::datadir::layout::DriveId;
-use crate::driver::datadir::superblock::{SuperblockFile, random_id, sync_dir, with_checksum, write_atomically};
+use crate::driver::datadir::superblock::{
+    REQUIRED_LEVEL, SuperblockFile, check_required_level, level_in, random_id, sync_dir, with_checksum,
+    write_atomically,
+};
 use crate::driver::io::segment_files::{is_out_of_space, remove_if_exists};
 use crate::driver::start_error::StartError;
 
@@ -26,6 +31,8 @@ pub(super) struct Label {
     pub(super) id: DriveId,
     /// 0 until the node first uses the drive.
     pub(super) incarnation: u64,
+    /// The level that the node required when it wrote the label. The base level is not written.
+    required_level: FeatureLevel,
 }
 
 impl Label {
@@ -33,18 +40,23 @@ impl Label {
     pub(super) fn create(path: &Path, directory_id: u128) -> Result<DriveId, StartError> {
         // The top bit distinguishes the ID from that of the data directory.
         let id = DriveId(u64::try_from(random_id()? >> 64).expect("the upper half fits in 64 bits") | 1 << 63);
-        Self { directory_id, id, incarnation: 0 }.write(path).map_err(StartError::io("label the drive", path))?;
+        Self { directory_id, id, incarnation: 0, required_level: FeatureLevel::BASE }
+            .write(path)
+            .map_err(StartError::io("label the drive", path))?;
         Ok(id)
     }
 
     /// Reads the label in the directory `path`. Returns `None` if there is none.
+    ///
+    /// The error for a label of a later feature level wraps an [`UnsupportedLevel`](model::UnsupportedLevel).
     pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
         let bytes = match fs::read(path.join(LABEL)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes?,
         };
-        let label = std::str::from_utf8(&bytes).ok().and_then(Self::parse);
-        label.map(Some).ok_or_else(|| io::Error::other(format!("{LABEL} is corrupt")))
+        let text = String::from_utf8_lossy(&bytes);
+        check_required_level(&text).map_err(io::Error::other)?;
+        Self::parse(&text).map(Some).ok_or_else(|| io::Error::other(format!("{LABEL} is corrupt")))
     }
 
     pub(super) fn write(self, path: &Path) -> io::Result<()> {
@@ -57,12 +69,18 @@ impl Label {
     }
 
     fn render(self) -> String {
-        let Self { directory_id, id, incarnation } = self;
+        let Self { directory_id, id, incarnation, required_level } = self;
+        let level = if required_level > FeatureLevel::BASE {
+            format!("{REQUIRED_LEVEL} = {required_level}\n")
+        } else {
+            String::new()
+        };
         with_checksum(format!(
             "# The label of a Millrace drive. Changing it makes the drive unreadable.\n\
              directory_id = \"{directory_id:032x}\"\n\
              drive_id = \"{id}\"\n\
-             incarnation = {incarnation}\n"
+             incarnation = {incarnation}\n\
+             {level}"
         ))
     }
 
@@ -72,6 +90,7 @@ impl Label {
             directory_id: u128::from_str_radix(values.next()?, 16).ok()?,
             id: DriveId::parse(values.next()?)?,
             incarnation: values.next()?.parse().ok()?,
+            required_level: level_in(text, REQUIRED_LEVEL),
         };
         (label.render() == text).then_some(label)
     }
@@ -87,7 +106,7 @@ pub(super) fn advance_incarnation(file: &SuperblockFile, id: DriveId, path: &Pat
             entry.incarnation_max += 1;
             entry.incarnation_max
         })?;
-        Label { incarnation, ..label }.write(path)?;
+        Label { incarnation, required_level: file.contents().level.required, ..label }.write(path)?;
         file.update_drive(id, |entry| entry.incarnation_min = incarnation)
     };
     advance().or_else(|error| if is_out_of_space(&error) { Ok(()) } else { Err(error) })

@@ -90,7 +90,7 @@ pub struct RecordedGroups {
 /// Reads the groups from the superblock in `data`, without a lock. Returns `None` if it has none or is unreadable.
 #[must_use]
 pub fn recorded_groups(data: &Path) -> Option<RecordedGroups> {
-    let Contents { superblock, layout } = Contents::read(data).ok()??;
+    let Contents { superblock, layout, .. } = Contents::read(data).ok()??;
     let count = superblock.placement.groups_count;
     (!layout.shards.is_empty()).then(|| RecordedGroups { count, is_data_metadata_only: layout.is_data_metadata_only() })
 }

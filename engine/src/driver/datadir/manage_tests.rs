@@ -295,7 +295,7 @@ fn a_lost_drive_is_replaced_only_after_its_release_and_can_never_return() {
     machine.config.drives.pop();
     machine.add_drive("b");
     assert_eq!(machine.shards(), [Some(vec![0]), Some(vec![1, 3]), Some(vec![2, 4])]);
-    let Contents { superblock, layout } = Contents::read(&machine.config.dir).unwrap().unwrap();
+    let Contents { superblock, layout, .. } = Contents::read(&machine.config.dir).unwrap().unwrap();
     assert_eq!(layout.routes(superblock.placement).initial_groups_of(ShardId(2)).count(), 0);
     machine.config.drives.push(machine.path("old"));
     machine.assert_refused("old", "was removed from this node");

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use bytes::Bytes;
 use model::placement::Placement;
-use model::{NodeId, Routes, ShardId};
+use model::{FeatureLevel, NodeId, NodeLevel, Routes, ShardId};
 
 use crate::driver::cluster_clock;
 use crate::driver::config::{NodeConfig, Superblock};
@@ -18,7 +18,9 @@ use crate::driver::datadir::superblock::sync_dir;
 use crate::driver::io::segment_files::{LogDir, create_private_dir, create_private_file};
 use crate::driver::journal::FileChange;
 use crate::driver::start_error::StartError;
-use crate::shard::{CheckpointCopy, RestoredLog, RestoredStream, Skip, TieredGroup, noted_basins, restore};
+use crate::shard::{
+    CheckpointCopy, RestoredLog, RestoredStream, ShardConfig, Skip, TieredGroup, noted_basins, restore, restored_level,
+};
 use crate::stream::state::seconds;
 
 /// A locked data directory that awaits its logs. No server starts on it before [`restore_directory`] has finished.
@@ -62,6 +64,11 @@ pub fn restore_directory(
     let reject = |reason: String| StartError::Directory { dir: directory.dir.clone(), reason };
     let superblock = directory.superblock();
     let noted = noted_basins(&groups).map_err(reject)?;
+    let feature_level = restored_level(&groups);
+    FeatureLevel::LATEST
+        .check_supports(feature_level)
+        .map_err(|error| reject(format!("cannot restore the tier: {error}")))?;
+    directory.set_level(NodeLevel::at(feature_level))?;
     let routes = directory.file.layout().routes(superblock.placement);
     let mut by_shard: Vec<Vec<TieredGroup>> = routes.shards().iter().map(|_| Vec::new()).collect();
     for group in groups {
@@ -72,7 +79,7 @@ pub fn restore_directory(
     }
     let mut streams = Vec::new();
     for (shard, groups) in (0..).map(ShardId).zip(by_shard) {
-        let config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        let config = ShardConfig { feature_level, ..config.shard_config(shard, routes.clone(), &superblock, u64::MAX) };
         let (files, restored) = restore(&config, groups, &noted, skip_now(skipped)).map_err(reject)?;
         let log = attachment.log_dir(shard);
         write_log(&log, &files, superblock.segment_bytes)
@@ -182,7 +189,8 @@ pub fn restore_class(
     skipped: u32,
 ) -> Result<(Vec<FileChange>, Vec<RestoredStream>), RestoreClassError> {
     let log = LogDir::at(dir.to_owned());
-    let config = NodeConfig::new(dir.to_owned()).class_config(group.id);
+    let feature_level = restored_level(std::slice::from_ref(&group));
+    let config = ShardConfig { feature_level, ..NodeConfig::new(dir.to_owned()).class_config(group.id) };
     let (files, streams) = restore(&config, vec![group], &[], skip_now(skipped)).map_err(RestoreClassError::Corrupt)?;
     let written = create_private_dir(dir).and_then(|()| write_log(&log, &files, config.segment_bytes));
     written.map_err(|error| RestoreClassError::Write(dir.to_owned(), error))?;

@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use model::ShardId;
+use model::{FeatureLevel, NodeLevel, ShardId};
 use replication::control::Part;
 use replication::membership::Store;
 
@@ -27,7 +27,7 @@ pub enum RestoreBackupError {
 
 /// Creates the data directory of `config` from `groups`, which are the metadata group and all data groups in order.
 /// The directory gets those in `part`. `read` returns an object of the backup. Each stream skips `skipped` sequence
-/// numbers after its last record.
+/// numbers after its last record. `feature_level` is that of the backup.
 ///
 /// # Errors
 ///
@@ -35,11 +35,13 @@ pub enum RestoreBackupError {
 pub fn restore_directory_from_backup(
     config: &NodeConfig,
     groups: &[BackupGroup],
+    feature_level: FeatureLevel,
     part: Part,
     skipped: u32,
     read: &mut dyn FnMut(&str) -> io::Result<Bytes>,
 ) -> Result<(), RestoreBackupError> {
     let (directory, attachment) = open_for_restore(config, groups.len() - 1)?;
+    directory.set_level(NodeLevel::at(feature_level))?;
     let superblock = directory.superblock();
     let routes = directory.file.layout().routes(superblock.placement);
     for shard in (0..superblock.placement.shards_count).map(ShardId) {
@@ -47,6 +49,7 @@ pub fn restore_directory_from_backup(
             |id| routes.initial_shard(id) == Some(shard) && part.contains(id, superblock.placement.groups_count);
         let groups: Vec<_> = groups.iter().filter(|group| is_here(group.id)).cloned().collect();
         let mut config = config.shard_config(shard, routes.clone(), &superblock, u64::MAX);
+        config.feature_level = feature_level;
         if part.number > 1 {
             // The node of the first part is the only initial member.
             config.membership = NodeMembership::new(Store { node: superblock.replica_id(), epoch: 0 }, Vec::new());

@@ -1,7 +1,8 @@
 //! The superblock file, `millrace.toml`: the fixed parameters of a data directory, and its layout.
 //!
 //! A directory that has no drives and never gained a shard has format 2. Format 3 adds one line for
-//! each drive and each shard.
+//! each drive and each shard. Format 4 adds the feature levels, and is written only above the base level, because
+//! version 0.7.0 refuses it.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -10,11 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use model::placement::Placement;
+use model::{FeatureLevel, NodeLevel, UnsupportedLevel};
 
 use crate::driver::config::Superblock;
 use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, ShardEntry};
 use crate::driver::io::segment_files::{SUPERBLOCK, create_private_file};
 use crate::driver::start_error::StartError;
+use crate::driver::supported_level::supported_level;
 use crate::format::FORMAT;
 
 /// Everything that the superblock file records.
@@ -22,6 +25,7 @@ use crate::format::FORMAT;
 pub(crate) struct Contents {
     pub(crate) superblock: Superblock,
     pub(crate) layout: Layout,
+    pub(crate) level: NodeLevel,
 }
 
 /// The superblock file of a locked data directory. Any thread may update it.
@@ -43,7 +47,7 @@ impl Contents {
     pub(super) const fn without_shards(directory_id: u128, drives: Vec<DriveEntry>) -> Self {
         let placement = Placement { groups_count: 0, shards_count: 0 };
         let superblock = Superblock { directory_id, placement, segment_bytes: 0 };
-        Self { superblock, layout: Layout { drives, shards: Vec::new() } }
+        Self { superblock, layout: Layout { drives, shards: Vec::new() }, level: NodeLevel::at(FeatureLevel::BASE) }
     }
 
     /// Returns true if the node has no drives, and only the shards with which it was created.
@@ -105,6 +109,11 @@ impl SuperblockFile {
         changed.ok_or_else(|| io::Error::other(format!("there is no drive {id}")))
     }
 
+    /// Durably raises the feature levels to at least `level`.
+    pub(crate) fn raise_level(&self, level: NodeLevel) -> io::Result<()> {
+        self.update(|contents| contents.level = contents.level.raised_to(level))
+    }
+
     /// Returns a function for `map_err` that reports a failed update.
     pub(super) fn failed(&self) -> impl FnOnce(io::Error) -> StartError + use<> {
         let path = self.dir.join(SUPERBLOCK);
@@ -154,9 +163,12 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 
 /// Renders the superblock file as `version` writes it.
 pub(super) fn render(contents: &Contents, version: &str) -> String {
-    let Contents { superblock, layout } = contents;
+    let Contents { superblock, layout, level } = contents;
     let Placement { groups_count, shards_count } = superblock.placement;
-    let (format, comment, layout) = if contents.is_plain() {
+    let (format, comment, further_lines) = if level.required > FeatureLevel::BASE {
+        let levels = format!("{ACTIVE_LEVEL} = {}\n{REQUIRED_LEVEL} = {}\n", level.active, level.required);
+        (LEVEL_FORMAT, "Written by Millrace", levels + &render_layout(layout))
+    } else if contents.is_plain() {
         (FORMAT, "Written once, when this data directory was made", String::new())
     } else {
         (LAYOUT_FORMAT, "Written by Millrace", render_layout(layout))
@@ -169,7 +181,7 @@ pub(super) fn render(contents: &Contents, version: &str) -> String {
          shards_count = {shards_count}\n\
          groups_count = {groups_count}\n\
          segment_bytes = {}\n\
-         {layout}",
+         {further_lines}",
         superblock.directory_id, superblock.segment_bytes,
     ))
 }
@@ -203,6 +215,8 @@ pub(super) enum SuperblockError {
     OlderVersion,
     /// The file is intact but has a newer format. Holds the format, and the version that wrote it if that is recorded.
     NewerFormat(u64, Option<String>),
+    /// The file is intact but requires a later feature level.
+    LaterLevel(UnsupportedLevel),
 }
 
 impl SuperblockError {
@@ -222,12 +236,15 @@ impl SuperblockError {
                 );
                 StartError::UnsupportedVersion { dir, reason }
             }
+            Self::LaterLevel(error) => {
+                StartError::UnsupportedVersion { dir, reason: format!("{error}. Nothing was modified") }
+            }
             Self::NewerFormat(format, version) => {
                 let version =
                     version.map_or_else(|| "the version that wrote it".to_owned(), |v| format!("version {v}"));
                 let reason = format!(
                     "it uses format {format}, but this version of Millrace supports only formats up to \
-                     {LAYOUT_FORMAT}. Nothing was modified. Run {version} or a newer one"
+                     {LEVEL_FORMAT}. Nothing was modified. Run {version} or a newer one"
                 );
                 StartError::UnsupportedVersion { dir, reason }
             }
@@ -258,9 +275,10 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Contents, SuperblockError> {
     let number = |key: &str| value(key)?.parse::<u64>().map_err(|_| SuperblockError::Corrupt);
     let format = number("format")?;
     let version = value("version").ok();
-    if format > LAYOUT_FORMAT.into() && has_valid_checksum(text) {
+    if format > LEVEL_FORMAT.into() && has_valid_checksum(text) {
         return Err(SuperblockError::NewerFormat(format, version.map(str::to_owned)));
     }
+    check_required_level(text).map_err(SuperblockError::LaterLevel)?;
     let is_older = format < FORMAT.into() || version.and_then(major_and_minor).is_some_and(|it| it < VERSION_MIN);
     if is_older && text.contains(CHECKSUM) && has_valid_checksum(text) {
         return Err(SuperblockError::OlderVersion);
@@ -275,8 +293,20 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Contents, SuperblockError> {
     let layout =
         if format == u64::from(FORMAT) { Some(Layout::new(Vec::new(), placement)) } else { parse_layout(text) };
     let layout = layout.filter(|layout| is_consistent(layout, placement)).ok_or(SuperblockError::Corrupt)?;
-    let contents = Contents { superblock, layout };
+    let level = NodeLevel { active: level_in(text, ACTIVE_LEVEL), required: level_in(text, REQUIRED_LEVEL) };
+    let contents = Contents { superblock, layout, level };
     if render(&contents, version) == text { Ok(contents) } else { Err(SuperblockError::Corrupt) }
+}
+
+/// Rejects an intact superblock or label that requires a later level. Its other lines may be unknown to this version.
+pub(super) fn check_required_level(text: &str) -> Result<(), UnsupportedLevel> {
+    if has_valid_checksum(text) { supported_level().check_supports(level_in(text, REQUIRED_LEVEL)) } else { Ok(()) }
+}
+
+/// Returns the level with this key in a superblock or a label, or the base level if there is no valid one.
+pub(super) fn level_in(text: &str, key: &str) -> FeatureLevel {
+    let number = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(" = ")?.parse().ok());
+    number.map_or(FeatureLevel::BASE, FeatureLevel)
 }
 
 /// Parses the lines of drives and shards. The caller checks their syntax by rendering them again.
@@ -326,6 +356,11 @@ fn has_valid_checksum(text: &str) -> bool {
 
 /// The format of a superblock that lists drives and shards. The formats of all other files are the same as in 2.
 const LAYOUT_FORMAT: u32 = 3;
+/// The format of a superblock that also has feature levels.
+const LEVEL_FORMAT: u32 = 4;
+/// The keys of the two fields of [`NodeLevel`].
+const ACTIVE_LEVEL: &str = "feature_level";
+pub(super) const REQUIRED_LEVEL: &str = "required_feature_level";
 /// The major and minor number of the oldest version whose data directories version 0.5.0 could upgrade.
 const VERSION_MIN: (u32, u32) = (0, 4);
 /// The advice appended to errors about missing or corrupt files.

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::bounded;
+use model::UnsupportedLevel;
 
 use crate::driver::datadir::label::Label;
 use crate::driver::datadir::layout::{DriveEntry, DriveId, Layout, Target};
@@ -42,6 +43,8 @@ pub(super) enum Condition {
     NoDirectory,
     /// Holds the cause.
     Unreadable(String),
+    /// A later version has finalized an upgrade on this drive.
+    Unsupported(UnsupportedLevel),
     OldCopy,
     /// The label has an incarnation that the superblock never issued.
     Newer,
@@ -87,7 +90,12 @@ pub(super) fn survey(data: &Path, contents: Option<&Contents>, paths: &[PathBuf]
                 seen.push((inode, path.clone()));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => sighting.condition = Condition::Unreadable(error.to_string()),
+            Err(error) => {
+                sighting.condition = match error.downcast() {
+                    Ok(unsupported) => Condition::Unsupported(unsupported),
+                    Err(error) => Condition::Unreadable(error.to_string()),
+                }
+            }
         }
         if sightings.iter().any(|other| other.path == *path) {
             sighting.id = None;
@@ -170,6 +178,7 @@ impl Sighting {
             Condition::Blank => format!("it has no label, so it is blank or not mounted. {remedy}"),
             Condition::NoDirectory => format!("it has no label, because the directory does not exist. {remedy}"),
             Condition::Unreadable(cause) => format!("it cannot be read: {cause}. {remedy}"),
+            Condition::Unsupported(error) => error.to_string(),
             Condition::OldCopy => format!("it is an old copy, which may lack acknowledged records. {remedy}"),
             Condition::Newer => "it is newer than the data directory, which is therefore an old copy. Put the current \
                                  data directory back, or restore the node from a backup"

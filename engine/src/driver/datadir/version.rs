@@ -4,8 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use model::ShardId;
-use registry::FEATURE_LEVEL_BASE;
+use model::{FeatureLevel, ShardId};
 
 use crate::driver::config::{NodeConfig, Superblock};
 use crate::driver::datadir::lock::DirectoryLock;
@@ -25,14 +24,16 @@ pub(super) fn check_version(dir: &Path) -> Result<bool, StartError> {
     let error = match parse(&bytes) {
         Ok(contents) if has_older_segment(dir, &contents.superblock) => SuperblockError::OlderVersion,
         Ok(contents) if predates_base_level(&bytes) => return require_upgraded(dir, &contents).map(|()| true),
-        Err(error @ (SuperblockError::OlderVersion | SuperblockError::NewerFormat(..))) => error,
+        Err(
+            error @ (SuperblockError::OlderVersion | SuperblockError::NewerFormat(..) | SuperblockError::LaterLevel(_)),
+        ) => error,
         Ok(_) | Err(SuperblockError::Corrupt) => return Ok(false),
     };
     Err(error.into_start_error(dir))
 }
 
 /// Checks that the log shows the base feature level, which only version 0.5.0 can have raised.
-fn require_upgraded(dir: &Path, Contents { superblock, layout }: &Contents) -> Result<(), StartError> {
+fn require_upgraded(dir: &Path, Contents { superblock, layout, .. }: &Contents) -> Result<(), StartError> {
     let _lock = DirectoryLock::acquire_read_only(dir)?;
     let routes = layout.routes(superblock.placement);
     // Such a directory has no drives, and its first shard has the metadata group.
@@ -41,14 +42,14 @@ fn require_upgraded(dir: &Path, Contents { superblock, layout }: &Contents) -> R
     let config = NodeConfig::new(dir.to_owned()).shard_config(shard, routes, superblock, u64::MAX);
     // Segments may exist only in the tier.
     let problem = match Shard::recover(ShardConfig { has_tier: true, ..config }, &image) {
-        Ok((shard, _)) if shard.feature_level() >= FEATURE_LEVEL_BASE => return Ok(()),
+        Ok((shard, _)) if shard.feature_level() >= FeatureLevel::BASE.0 => return Ok(()),
         Ok(_) => "version 0.5.0 has not finished upgrading it".to_owned(),
         Err(error) => format!("either version 0.5.0 has not finished upgrading it, or its log is corrupt ({error})"),
     };
     let reason = format!(
         "version 0.4.0 created it, and {problem}. Nothing was modified. Run version 0.5.0 on it first: in a cluster \
          until all nodes run it and are healthy, and on a single server until `millrace append` has stored a record. \
-         See docs/guides/upgrade.md"
+         See CHANGELOG.md"
     );
     Err(StartError::UnsupportedVersion { dir: dir.to_owned(), reason })
 }

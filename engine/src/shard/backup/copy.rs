@@ -10,11 +10,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use model::{GroupId, StreamId};
+use model::{FeatureLevel, GroupId, StreamId};
 use registry::RegistryView;
 use tiering::{ChunkOptions, compress_object};
 
-use crate::format::catalog;
+use crate::format::catalog::{self, Deployment};
 use crate::format::checkpoint::PieceWriter;
 use crate::format::frame::FrameHeader;
 use crate::format::peer::{RecordRange, SnapshotCursor};
@@ -31,6 +31,8 @@ use crate::stream::state::{Lifecycle, Stream};
 pub struct Backup {
     /// The segment size of the server in bytes.
     pub segment_bytes: u64,
+    /// The server's feature level at the end of the cut. The backup has only the formats of this level.
+    pub feature_level: FeatureLevel,
     /// The size in bytes of the objects that a restore reads, including the chunks of earlier backups.
     pub bytes: u64,
     /// The metadata group and all data groups, in order.
@@ -70,10 +72,12 @@ pub async fn back_up<I: BackupIo>(
             Some(_) => {}
         }
     };
-    let server = Server { registry, groups_count: groups_count as usize, segment_bytes };
+    let feature_level = copies.iter().map(|copy| copy.cut.feature_level).max().unwrap_or_default();
+    let deployment = Deployment { groups_count: groups_count as usize, segment_bytes, feature_level };
+    let server = Server { registry, deployment };
     for_each(ios, &mut copies, async |io: &mut I, copy: &mut GroupCopy| copy.finish(io, &server).await).await?;
     let bytes = copies.iter().map(|copy| copy.bytes).sum();
-    Ok(Backup { segment_bytes, bytes, groups: copies.into_iter().map(|copy| copy.group).collect() })
+    Ok(Backup { segment_bytes, feature_level, bytes, groups: copies.into_iter().map(|copy| copy.group).collect() })
 }
 
 /// Copies the records of the current cut. Returns the name of a stream that has left the cut, if there is one.
@@ -91,8 +95,7 @@ async fn copy_cut<I: BackupIo>(ios: &mut [I], copies: &mut [GroupCopy]) -> Resul
 /// The properties of the server that the catalogs depend on.
 struct Server {
     registry: RegistryView,
-    groups_count: usize,
-    segment_bytes: u64,
+    deployment: Deployment,
 }
 
 /// The progress of one group.
@@ -263,7 +266,7 @@ impl GroupCopy {
         let GroupCut { id, head, streams, applied_index, .. } =
             std::mem::replace(&mut self.cut, GroupCut::new(self.group.id));
         let encode = |batch: &[CutStream]| {
-            let mut encoder = RowEncoder::new(id, applied_index);
+            let mut encoder = RowEncoder::new(id, applied_index, server.deployment.feature_level);
             let mut pieces = PieceWriter::default();
             batch.iter().for_each(|stream| encoder.push(&stream.to_stored_row(&server.registry), &mut pieces));
             encoder.end(&mut pieces);
@@ -299,7 +302,7 @@ impl GroupCopy {
                 pieces.extend_from_slice(&page);
             }
             let name = self.group.catalog_name(self.group.catalogs_count);
-            let catalog = catalog::wrap(&pieces, server.groups_count, self.group.id, 0, server.segment_bytes);
+            let catalog = catalog::wrap(&pieces, server.deployment, self.group.id, 0);
             self.group.catalogs_count += 1;
             self.store_state(io, name, compress_object(&catalog)).await?;
         }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use coordinators::transactions::CommitStatus;
 use coordinators::transactions::limits::COMMIT_PAUSE_MS_MAX;
 use model::consumer::{ConsumerId, ConsumerKey};
-use model::{GroupId, StreamId};
+use model::{FeatureLevel, GroupId, StreamId};
 use registry::RegistryView;
 
 use crate::consumers::Installations;
@@ -33,6 +33,8 @@ pub(super) struct GroupCut {
     pub(super) id: GroupId,
     /// The pieces of everything except the streams, page by page.
     pub(super) head: Vec<Bytes>,
+    /// The highest level of those pages.
+    pub(super) feature_level: FeatureLevel,
     /// The streams without their bases, in the order of their slots.
     pub(super) streams: Vec<CutStream>,
     /// The applied index at which the last page of streams was read.
@@ -170,6 +172,7 @@ impl GroupCut {
         Self {
             id,
             head: Vec::new(),
+            feature_level: FeatureLevel::BASE,
             streams: Vec::new(),
             applied_index: 0,
             status: None,
@@ -205,6 +208,7 @@ impl GroupCut {
                 on_keyed_row(key, value.as_deref());
             }
             self.head.push(page.pieces);
+            self.feature_level = self.feature_level.max(page.feature_level);
             next = page.next;
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::io;
 
 use bytes::Bytes;
 use model::lineage::RESTORE_TERM_STEP;
-use model::{GroupId, Position, StreamId};
+use model::{FeatureLevel, GroupId, Position, StreamId};
 use replication::HardState;
 use replication::membership::MemberState;
 
@@ -53,7 +53,7 @@ pub fn restore_backup(
         let mut restoring = RestoringGroup::open(&mut |name| io.read(name), group, &mut pieces)?;
         copy_records(io, &mut writer, &mut restoring)?;
         let RestoringGroup { row, streams, .. } = restoring;
-        let final_frames = encode_streams(&row, streams, skip, &mut pieces);
+        let final_frames = encode_streams(&row, streams, skip, config.feature_level, &mut pieces);
         restored.push((GroupRow { member: member.clone(), ..row }, final_frames));
     }
     let WrittenLog { mut log, cold, tables } = writer.finish(io)?;
@@ -184,8 +184,14 @@ fn copy_records(
 
 /// Adds the rows of `streams` to `checkpoint`. Returns the frames that make them skip sequence numbers, and that
 /// abort their open transactions.
-fn encode_streams(group: &GroupRow, streams: Streams, skip: Skip, checkpoint: &mut PieceWriter) -> FinalFrames {
-    let mut encoder = RowEncoder::new(group.id, group.applied_index);
+fn encode_streams(
+    group: &GroupRow,
+    streams: Streams,
+    skip: Skip,
+    level: FeatureLevel,
+    checkpoint: &mut PieceWriter,
+) -> FinalFrames {
+    let mut encoder = RowEncoder::new(group.id, group.applied_index, level);
     let mut final_frames = FinalFrames::new(group.id);
     for Restoring { mut row, arrived_s } in streams.into_values() {
         let next = row.tail.seq_num;

@@ -7,7 +7,7 @@ use std::future::Future;
 use bytes::Bytes;
 use coordinators::transactions::CommitStatus;
 use futures_util::future::try_join_all;
-use model::{GroupId, StreamId};
+use model::{FeatureLevel, GroupId, StreamId, UnsupportedLevel};
 
 use crate::event::BackupMessage;
 use crate::format::catalog;
@@ -46,6 +46,9 @@ pub enum BackupError {
     /// A response is corrupt or does not match its request.
     #[error("the server sent an invalid response; use the same version of Millrace as the server")]
     InvalidResponse,
+    /// The server has finalized an upgrade to a later version than that of the command.
+    #[error("cannot back up the server's data: {0}")]
+    UnsupportedLevel(UnsupportedLevel),
     /// The leader cannot read records that it should have.
     #[error(
         "the leader of Raft group {} cannot read stream `{stream}` from sequence number {seq_num}, because the \
@@ -102,21 +105,34 @@ pub(super) struct Page {
     /// The number of data groups, unless the page is from a storage class.
     pub(super) groups_count: u32,
     pub(super) segment_bytes: u64,
+    pub(super) feature_level: FeatureLevel,
 }
 
 impl Page {
     pub(super) async fn fetch<I: BackupIo>(io: &mut I, group: GroupId, from: SnapshotCursor) -> Result<Self, I::Error> {
         let message = SnapshotMessage::FetchRows(from);
         let response = io.fetch(BackupMessage { group, message, frames: Vec::new() }).await?;
-        Ok(Self::decode(group, response.message).map_err(BackupError::from)?)
+        Ok(Self::decode(group, response.message)?)
     }
 
-    fn decode(group: GroupId, message: SnapshotMessage) -> Result<Self, Malformed> {
-        let SnapshotMessage::Rows { next, applied_index, pieces: page, .. } = message else { return Err(Malformed) };
+    fn decode(group: GroupId, message: SnapshotMessage) -> Result<Self, BackupError> {
+        let SnapshotMessage::Rows { next, applied_index, pieces: page, .. } = message else {
+            return Err(BackupError::InvalidResponse);
+        };
+        let feature_level = catalog::feature_level(&page);
+        FeatureLevel::LATEST.check_supports(feature_level).map_err(BackupError::UnsupportedLevel)?;
         let (groups_count, pieces) = catalog::open(&page)?;
         let segment_bytes = catalog::summarize(&page).and_then(|summary| summary.segment_bytes).ok_or(Malformed)?;
         let contents = SnapshotPage::decode(pieces, group)?;
-        Ok(Self { pieces: page.slice_ref(pieces), contents, applied_index, next, groups_count, segment_bytes })
+        Ok(Self {
+            pieces: page.slice_ref(pieces),
+            contents,
+            applied_index,
+            next,
+            groups_count,
+            segment_bytes,
+            feature_level,
+        })
     }
 }
 

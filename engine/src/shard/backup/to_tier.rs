@@ -7,9 +7,10 @@
 use std::io;
 
 use bytes::Bytes;
+use model::FeatureLevel;
 use tiering::{ChunkId, ChunkOptions, catalog_name, chunk_name};
 
-use crate::format::catalog;
+use crate::format::catalog::{self, Deployment};
 use crate::format::checkpoint::{PieceKind, PieceWriter};
 use crate::shard::backup::objects::{BackupGroup, build_chunk};
 use crate::shard::backup::reader::RestoreError;
@@ -34,12 +35,19 @@ pub trait TierCopyIo {
     fn write(&mut self, name: &str, object: Bytes) -> io::Result<()>;
 }
 
-/// Writes the chunks and catalogs of `groups`, which are the metadata group and all data groups.
+/// Writes the chunks and catalogs of `groups`, which are the metadata group and all data groups. The tier
+/// gets the segment size and the feature level of the backup.
 ///
 /// # Errors
 ///
 /// See [`RestoreError`].
-pub fn copy_to_tier(groups: &[BackupGroup], segment_bytes: u64, io: &mut dyn TierCopyIo) -> Result<(), RestoreError> {
+pub fn copy_to_tier(
+    groups: &[BackupGroup],
+    segment_bytes: u64,
+    feature_level: FeatureLevel,
+    io: &mut dyn TierCopyIo,
+) -> Result<(), RestoreError> {
+    let deployment = Deployment { groups_count: groups.len() - 1, segment_bytes, feature_level };
     let mut catalogs = Vec::new();
     for group in groups {
         let mut pieces = PieceWriter::default();
@@ -58,10 +66,10 @@ pub fn copy_to_tier(groups: &[BackupGroup], segment_bytes: u64, io: &mut dyn Tie
         }
         pieces.push(PieceKind::Group, restoring.row.encode());
         put_tiered(&mut pieces, group.id, index, &chunks);
-        let mut encoder = RowEncoder::new(group.id, index);
+        let mut encoder = RowEncoder::new(group.id, index, feature_level);
         restoring.streams.values().for_each(|stream| encoder.push(&stream.row, &mut pieces));
         encoder.end(&mut pieces);
-        let catalog = catalog::wrap(&pieces.finish(), groups.len() - 1, group.id, index, segment_bytes);
+        let catalog = catalog::wrap(&pieces.finish(), deployment, group.id, index);
         catalogs.push((catalog_name(group.id, index, term), catalog));
     }
     // Without catalogs, an incomplete copy does not pass for a tier.

@@ -136,7 +136,7 @@ pub(super) fn get_tiered(p: &mut Reader<'_>) -> Result<(GroupId, u64, Vec<Chunk>
     Ok((GroupId(p.u32()?), p.u64()?, get_chunks(p)?))
 }
 
-pub(super) fn get_rows(p: &mut Reader<'_>, streams: &mut Vec<(GroupId, u64, Box<Stream>)>) -> Result<(), Malformed> {
+pub(crate) fn get_rows(p: &mut Reader<'_>, streams: &mut Vec<(GroupId, u64, Box<Stream>)>) -> Result<(), Malformed> {
     let group = GroupId(p.u32()?);
     let applied_index = p.u64()?;
     for _ in 0..p.u32()? {

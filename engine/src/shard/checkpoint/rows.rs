@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{BasinName, GroupId, TokenId};
+use model::{BasinName, FeatureLevel, GroupId, TokenId};
 use tiering::Chunk;
 
 use crate::format::checkpoint::{PieceKind, PieceWriter};
@@ -147,8 +147,9 @@ pub(super) fn put_rows(
     group: &Group,
     file: &mut PieceWriter,
     slots: Range<usize>,
-    put: impl Fn(&mut Writer, &Stream),
+    put: impl Fn(&mut Writer, &Stream, FeatureLevel),
 ) -> Option<usize> {
+    let level = group.feature_level(cx);
     let is_last = slots.end >= group.applied.streams.slots_count();
     let mut next = (!is_last).then_some(slots.end);
     // All rows of a piece are current to the same entry.
@@ -176,7 +177,7 @@ pub(super) fn put_rows(
             push(std::mem::replace(&mut rows, Writer::new()), std::mem::take(&mut count), as_of);
             as_of = group.row_as_of(stream);
         }
-        put(&mut rows, stream);
+        put(&mut rows, stream, level);
         count += 1;
         all_count += 1;
     }

@@ -43,9 +43,9 @@ impl Dispatcher {
         let (rows, next) = self.checkpointer.encode_rows_from(step.cx, step.groups, slot, &from)?;
         let group = step.groups[slot].id;
         let applied_index = step.groups[slot].applied_index;
-        let config = &step.cx.config;
-        let pieces =
-            catalog::wrap(&rows, config.routes.data_groups().len(), group, applied_index, config.segment_bytes);
+        // The command of an earlier version rejects a page with a level that it lacks.
+        let deployment = step.cx.config.deployment(step.groups[slot].feature_level(step.cx));
+        let pieces = catalog::wrap(&rows, deployment, group, applied_index);
         let message = SnapshotMessage::Rows { from, next, applied_index, pieces };
         Some(Reply::Backup(Box::new(BackupMessage { group, message, frames: Vec::new() })))
     }

@@ -105,6 +105,7 @@ impl Dispatcher {
             }
             Event::Heartbeat { from, arrived_us, heartbeat } => self.on_heartbeat(step, from, arrived_us, &heartbeat),
             Event::Halt(halt) => self.on_halt(step, halt),
+            Event::FeatureLevel(level) => step.cx.feature_level = step.cx.feature_level.max(level),
             Event::Drain => {
                 self.drain(step);
                 self.lineage.wake();

@@ -132,9 +132,16 @@ impl Dispatcher {
         // A coalesced row locates no frames, even if the file of its segment has survived a failed removal.
         let is_coalesced = step.log.geometry().offset(ranges[0].start) == 0;
         if step.cx.config.has_tier && (is_coalesced || !step.log.segments().contains(segment)) {
-            return self.reader.read_tier(step, read);
+            return self.read_tier(step, read);
         }
         self.reader.read_log(step, read, ranges);
+    }
+
+    /// Continues a read whose next frames are in the tier.
+    pub(super) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
+        if let Some(read) = self.reader.read_tier(step, &self.indexer, read) {
+            self.run_read(step, read);
+        }
     }
 
     /// Serves woken readers within the step's budget.

@@ -26,7 +26,7 @@ impl Dispatcher {
         step.cx.stats.corrupt_reads_total += 1;
         let uploaded_through = step.groups.uploaded_through(read.target().group);
         if step.cx.config.has_tier && segment.is_some_and(|segment| segment <= uploaded_through) {
-            return self.reader.read_tier(step, read);
+            return self.read_tier(step, read);
         }
         let stream_ref = step.groups.find_stream(step.cx, read.target()).ok().flatten();
         // A read on behalf of another replica fails here. That replica then tries the next one itself.

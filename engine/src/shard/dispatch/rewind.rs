@@ -14,7 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{BasinInfo, GroupId, Position, StreamId};
+use model::{BasinInfo, FeatureLevel, GroupId, Position, StreamId};
 
 use crate::event::{AdoptedChange, AdoptedClaim, AdoptionJob, Effect, LeaderId, TierJob};
 use crate::format::frame::FRAME_HEADER_BYTES;
@@ -232,7 +232,24 @@ fn stage_change(step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind, change: &A
         }
         AdoptedChange::Claim(claim) => return stage_claim(step, slot, claim),
         AdoptedChange::Basin(info) => stage_basin(step, rewind, info),
+        AdoptedChange::FeatureLevel(level) => return stage_feature_level(step, slot, *level),
     }
+    true
+}
+
+/// Stages the row of a higher feature level. Returns false while earlier writes of rows are still queued.
+fn stage_feature_level(step: &mut Step<'_>, slot: GroupSlot, level: FeatureLevel) -> bool {
+    if step.groups[slot].committed_level() >= level {
+        return true;
+    }
+    let rows = &mut step.groups[slot].leader_state().coordinators.rows;
+    if rows.next_queued().is_some() {
+        return false;
+    }
+    let (key, value) = registry::feature_level_row(level);
+    rows.push(vec![(key, Some(value))]);
+    let changes = rows.pop_queued().expect("the write was just queued");
+    step.stage_control(slot, ControlOp::ChangeRows(changes), None);
     true
 }
 

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use coordinators::consumer_groups::GroupConfig;
 use model::planted_bugs::planted;
 use model::pool::{Occupancy, Usage};
-use model::{BasinId, GroupId, Holder, Pool, Rejected};
+use model::{BasinId, FeatureLevel, GroupId, Holder, Pool, Rejected};
 
 use crate::event::{Effect, Effects, RowChange};
 use crate::format::map_rows::MAP_PREFIX;
@@ -49,6 +50,18 @@ impl RowSchedule {
 }
 
 impl Group {
+    /// Returns the level in whose formats the group's state is written.
+    ///
+    /// Group 0 uses a level as soon as it has applied its row. A copy with that row is thus always marked with it.
+    pub(crate) fn feature_level(&self, cx: &Context) -> FeatureLevel {
+        if self.id == GroupId::METADATA { cx.feature_level.max(self.committed_level()) } else { cx.feature_level }
+    }
+
+    /// Returns the level in the applied rows of group 0.
+    pub(crate) fn committed_level(&self) -> FeatureLevel {
+        registry::decode_feature_level(self.applied.keyed_rows.get(&registry::feature_level_key()).map(Bytes::as_ref))
+    }
+
     /// Returns when a coordinator next has work, in monotonic milliseconds, if this replica leads a data group.
     pub(crate) fn coordinator_deadline_ms(&self) -> Option<u64> {
         let leader_state = self.leader_state.as_ref().filter(|_| self.id != GroupId::METADATA)?;

@@ -12,7 +12,24 @@ use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
 
 impl Reader {
     /// Starts fetching a read's records from the tier.
-    pub(crate) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
+    ///
+    /// A skip whose time is in the stream's row needs no fetch. Returns the read if it must then continue locally.
+    #[must_use]
+    pub(crate) fn read_tier(
+        &mut self,
+        step: &mut Step<'_>,
+        indexer: &Indexer,
+        read: PendingRead,
+    ) -> Option<PendingRead> {
+        if is_at_timed_skip(step, &read) {
+            let problem = format!("shard {}: cannot rebuild the gap of a skip", step.cx.config.shard.0);
+            return continue_read_with(step, indexer, read, &[], 0, problem);
+        }
+        self.fetch_from_tier(step, read);
+        None
+    }
+
+    fn fetch_from_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
         if self.cancelled_fetches.held(read.holder()) >= CANCELLED_FETCHES_MAX {
             return step.effects.reply(read.to, busy_reply());
         }
@@ -82,6 +99,13 @@ impl Reader {
         }
         None
     }
+}
+
+/// Returns true if the read is at a retained skip of its stream, and the row has the time of that skip.
+fn is_at_timed_skip(step: &Step<'_>, read: &PendingRead) -> bool {
+    let Ok(Some(stream_ref)) = step.groups.find_stream(step.cx, &read.target) else { return false };
+    let stream = step.groups.stream(stream_ref).applied;
+    read.base.is_none() && stream.trim_point <= read.next_seq_num && stream.skipped.time_at(read.next_seq_num).is_some()
 }
 
 /// The maximum number of batches per tier read. Their frames, with the rows at both ends, fit a step's scan

@@ -11,22 +11,23 @@
 //! - **In a newer base**, after key compaction. Its records are copied into the group's streams.
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
-//! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. See ADR 0088.
+//! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. Group 0
+//! takes the feature level, because the adopted objects may have its formats. See ADR 0088.
 
 mod chunks;
 mod copy;
 mod holes;
 mod names;
 
-use model::GroupId;
 use model::planted_bugs::planted;
+use model::{FeatureLevel, GroupId};
 use tiering::inventory::InventoryStore;
 use tiering::{ChunkId, Compression, TierError};
 
 use self::chunks::ChunkAdoption;
 use crate::log::tier_job::{AdoptedChange, AdoptionJob, SurvivingStream};
 use crate::shard::checkpoint::page::SnapshotPage;
-use crate::shard::recovery::restore::decode_catalog;
+use crate::shard::recovery::restore::{check_catalog_level, decode_catalog};
 use crate::stream::state::Stream;
 
 impl AdoptionJob {
@@ -42,9 +43,11 @@ impl AdoptionJob {
         compression: Compression,
         upload: impl FnMut(ChunkId, Vec<u8>) -> F,
     ) -> Result<Vec<AdoptedChange>, TierError> {
-        let (position, catalog) = self.newest_catalog(store).await?;
+        let NewestCatalog { position, level, page: catalog } = self.newest_catalog(store).await?;
         if self.leader.group == GroupId::METADATA {
-            return names::find_basins(store, catalog).await;
+            let mut changes = names::find_basins(store, catalog).await?;
+            changes.extend((level > FeatureLevel::BASE).then_some(AdoptedChange::FeatureLevel(level)));
+            return Ok(changes);
         }
         let mut changes = Vec::new();
         let is_newer = Some(position) > self.rewind.kept && catalog.group.is_some();
@@ -56,17 +59,26 @@ impl AdoptionJob {
         Ok(changes)
     }
 
-    /// Returns the newest intact catalog with its term and index, or an empty one.
-    async fn newest_catalog(&self, store: &impl InventoryStore) -> Result<((u64, u64), SnapshotPage), TierError> {
+    /// Returns the newest intact catalog, or an empty one.
+    async fn newest_catalog(&self, store: &impl InventoryStore) -> Result<NewestCatalog, TierError> {
         let (catalogs, _) = store.list_catalogs(self.leader.group).await?;
         for catalog in catalogs {
-            let bytes = store.read(vec![catalog.name]).await?.pop();
-            if let Some(page) = bytes.and_then(|(_, bytes)| decode_catalog(self.leader.group, &bytes).ok()) {
-                return Ok(((catalog.term, catalog.index), page));
+            let Some((_, bytes)) = store.read(vec![catalog.name]).await?.pop() else { continue };
+            let level = check_catalog_level(self.leader.group, &bytes).map_err(TierError::Unavailable)?;
+            if let Ok(page) = decode_catalog(self.leader.group, &bytes) {
+                return Ok(NewestCatalog { position: (catalog.term, catalog.index), level, page });
             }
         }
-        Ok(((0, 0), SnapshotPage::default()))
+        Ok(NewestCatalog::default())
     }
+}
+
+#[derive(Default)]
+struct NewestCatalog {
+    /// The term and the index at which it was started.
+    position: (u64, u64),
+    level: FeatureLevel,
+    page: SnapshotPage,
 }
 
 impl SurvivingStream {

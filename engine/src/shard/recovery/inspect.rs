@@ -8,6 +8,7 @@ use registry::store::RowKind;
 use replication::membership::MemberState;
 
 use crate::format::FORMAT;
+use crate::format::codec::Writer;
 use crate::format::extent::{ExtentHeader, verify_frames};
 use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
@@ -152,7 +153,10 @@ impl Shard {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
             if !s.skipped.is_empty() {
-                add(format!("{:?}", s.skipped));
+                // Replicas may differ in the times that they know.
+                let mut ranges = Writer::new();
+                s.skipped.encode(&mut ranges);
+                add(format!("{:?}", ranges.finish()));
             }
             // Replicas may differ in the positions of a consumer that is being removed, until they all drop them.
             let state_of = |id| keyed_rows.consumers().state_of(ConsumerKey { basin: s.basin, id });

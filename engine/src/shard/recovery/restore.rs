@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::lineage::{RESTORE_TERM_STEP, restores_between};
 use model::planted_bugs::planted;
-use model::{BasinInfo, GroupId, Position, StreamId, StreamName};
+use model::{BasinInfo, FeatureLevel, GroupId, Position, StreamId, StreamName};
 use replication::HardState;
 use table::{FileId, FileOffset, Manifest, ManifestEdit, Row, TableBuilder, TableId};
 use tiering::{Chunk, ChunkId};
@@ -92,17 +92,18 @@ pub struct RestoredStream {
 pub(crate) struct RowEncoder {
     group: GroupId,
     index: u64,
+    level: FeatureLevel,
     count: u32,
     rows: Writer,
 }
 
 impl RowEncoder {
-    pub(crate) const fn new(group: GroupId, index: u64) -> Self {
-        Self { group, index, count: 0, rows: Writer::new() }
+    pub(crate) const fn new(group: GroupId, index: u64, level: FeatureLevel) -> Self {
+        Self { group, index, level, count: 0, rows: Writer::new() }
     }
 
     pub(crate) fn push(&mut self, stream: &Stream, to: &mut PieceWriter) {
-        put_row(&mut self.rows, stream);
+        put_row(&mut self.rows, stream, self.level);
         self.count += 1;
         if self.rows.len() >= PIECE_BYTES {
             self.end(to);
@@ -137,6 +138,13 @@ pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
     Ok(by_name.into_values().collect())
 }
 
+/// Returns the level of a deployment that is restored from `groups`: the highest of their catalogs and notes.
+#[must_use]
+pub fn restored_level(groups: &[TieredGroup]) -> FeatureLevel {
+    let objects = groups.iter().flat_map(|group| group.catalog.iter().chain(&group.notes).chain(&group.earlier_notes));
+    objects.map(|object| catalog::feature_level(object)).max().unwrap_or_default()
+}
+
 /// Returns the streams of a group that a restore keeps, as its catalog and its notes describe them.
 ///
 /// # Errors
@@ -152,7 +160,7 @@ pub fn tiered_streams(group: &TieredGroup) -> Result<impl Iterator<Item = Box<St
 /// Builds the log of a shard from all of its groups, and reports on the restored streams.
 ///
 /// `noted` lists the basins from the notes of all groups. Each stream continues `skip.count` sequence numbers after
-/// the last one that it is known to have used.
+/// the last one that it is known to have used. `config` must have the [`restored_level`] of all groups.
 ///
 /// # Errors
 /// Fails if a catalog is corrupt.
@@ -271,7 +279,7 @@ pub fn restore(
             let has_lost_all_frames = kept.is_empty() && first < catalog_tail;
             streams.push((stream, report, abandoned, has_lost_all_frames));
         }
-        let mut pieces = RowEncoder::new(id, index);
+        let mut pieces = RowEncoder::new(id, index, config.feature_level);
         let mut final_frames = FinalFrames::new(id);
         for (mut stream, report, abandoned, has_lost_all_frames) in streams {
             // A chunk that is adopted for another stream still contains the abandoned rows. Reads and compaction
@@ -330,7 +338,15 @@ fn base_report(report: RestoredStream, owner: Option<&StreamName>) -> Option<Res
     owner.filter(|_| has_losses).map(|owner| RestoredStream { name: format!("{owner} (compacted records)"), ..report })
 }
 
+/// Returns the level of a catalog or a note, unless it is too high for this version.
+pub(super) fn check_catalog_level(id: GroupId, catalog: &[u8]) -> Result<FeatureLevel, String> {
+    let level = catalog::feature_level(catalog);
+    let checked = FeatureLevel::LATEST.check_supports(level);
+    checked.map(|()| level).map_err(|error| format!("cannot use the catalog of Raft group {}: {error}", id.0))
+}
+
 pub(super) fn decode_catalog(id: GroupId, catalog: &[u8]) -> Result<SnapshotPage, String> {
+    check_catalog_level(id, catalog)?;
     let corrupt =
         |_| format!("the catalog of Raft group {} is corrupt or was written by a newer version of Millrace", id.0);
     let (_, pieces) = catalog::open(catalog).map_err(corrupt)?;

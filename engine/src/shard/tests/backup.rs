@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coordinators::CoordinatorResponse;
 use coordinators::transactions::{CommitStatus, TransactionRequest, TransactionResponse};
 use futures_util::FutureExt as _;
-use model::{Failure, GroupId, Unavailable};
+use model::{Failure, FeatureLevel, GroupId, Unavailable};
 use registry::{RegistryRequest, TopicChange, TopicRequest};
 use replication::membership::MemberState;
 use tiering::{ChunkId, ChunkOptions, chunk_name, expect_ready};
@@ -35,7 +35,7 @@ use crate::stream::state::Stream;
 /// A complete backup in memory.
 #[derive(Debug, Clone)]
 pub(super) struct Stored {
-    backup: Backup,
+    pub(super) backup: Backup,
     /// The number of earlier backups, which is also the name.
     number: u32,
     /// Its own objects and those of the earlier backups, under the names by which it refers to them.
@@ -165,7 +165,7 @@ pub(super) fn row_bytes(rig: &Rig, name: &str) -> Vec<u8> {
     let mut row = stream(rig, name).unwrap().clone();
     let mut w = Writer::new();
     row.base.iter_mut().flat_map(|link| &mut link.parts).for_each(|part| part.id = row.id);
-    put_row_without_index(&mut w, &row);
+    put_row_without_index(&mut w, &row, FeatureLevel::LATEST);
     w.finish()
 }
 

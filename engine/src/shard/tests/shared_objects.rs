@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use model::GroupId;
+use model::{FeatureLevel, GroupId};
 use tiering::Compression;
 
 use super::claim_notes::create_ready_claim;
-use super::tier::rig;
+use super::tier::rig_at;
 use crate::format::catalog;
 use crate::format::checkpoint::{
     self, CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, next_piece,
@@ -60,8 +60,11 @@ fn the_pieces_of_version_0_7_are_encoded_to_the_same_bytes() {
 const _: fn(PieceKind, FrameKind) = |piece, frame| {
     use FrameKind::{Batch, Control, Entry, HardState, Moved, Relocated, Unknown};
     use PieceKind::{Basins, Cold, End, Group, Header, KeyedRows, Rows, Tiered, TieredSegments, Tokens, Tombstones};
-    let (Header | Group | Rows | Cold | Basins | End | Tokens | Tiered | TieredSegments | KeyedRows | Tombstones) =
-        piece;
+    match piece {
+        Header | Group | Rows | Cold | Basins | End | Tokens | Tiered | TieredSegments | KeyedRows | Tombstones => {}
+        // Written only after a finalization.
+        PieceKind::FeatureLevel => {}
+    }
     let (Batch | Control | Entry | HardState | Moved | Relocated | Unknown(_)) = frame;
 };
 
@@ -70,7 +73,7 @@ fn fixtures(folder: &str) -> PathBuf {
 }
 
 fn write_objects() -> BTreeMap<&'static str, Vec<u8>> {
-    let mut rig = rig();
+    let mut rig = rig_at(FeatureLevel::BASE);
     // Compression would make the size of the chunk, which the catalog lists, depend on the version of zstd.
     rig.packing.compression = Compression::None;
     rig.append("s", &[b"first", b"second"]);
@@ -116,7 +119,7 @@ fn encode_again(kind: u8, payload: &[u8]) -> Result<Writer, Malformed> {
         9 => {
             w.u32(r.u32()?).u64(r.u64()?).u32(r.u32()?);
             while !r.is_empty() {
-                put_row(&mut w, &get_row(r)?);
+                put_row(&mut w, &get_row(r)?, FeatureLevel::BASE);
             }
         }
         10 => put_chunks(w.u32(r.u32()?).u64(r.u64()?), &get_chunks(r)?),

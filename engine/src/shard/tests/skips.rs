@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use model::config::StreamConfig;
 use model::lineage::SKIPPED_DEFAULT;
-use model::{Rejected, RetentionPolicy};
+use model::{FeatureLevel, Rejected, RetentionPolicy};
 
+use super::backup::back_up_while;
 use super::indivisible::stage_frame;
 use super::produce::create_partition;
 use super::stream_restore::{copy_of, records, row_of};
@@ -13,6 +14,7 @@ use crate::event::{Op, Read, ReadLimits, ReadStart, Reply, StreamSpec};
 use crate::read::raw_frames::skip_frames;
 use crate::read::view;
 use crate::shard::RestoredStream;
+use crate::shard::backup::BackupError;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, records_of, target};
 
 pub(super) const SKIP: u64 = SKIPPED_DEFAULT as u64;
@@ -135,9 +137,9 @@ fn a_restore_keeps_earlier_skips_whether_the_chunks_or_the_catalog_have_them() {
     }
 }
 
-#[test]
-fn a_read_passes_a_skip_whose_chunk_is_lost() {
-    let mut rig = tier::rig();
+/// Returns a shard at `level` whose stream `s` has a skip, and a restored copy that has lost the chunk of that skip.
+fn with_lost_gap(level: FeatureLevel) -> (Rig, Rig) {
+    let mut rig = tier::rig_at(level);
     let group = target("s").group;
     appended(rig.append("s", &[b"old"]));
     upload(&mut rig);
@@ -147,14 +149,44 @@ fn a_read_passes_a_skip_whose_chunk_is_lost() {
     let uploaded = upload(&mut rig);
     let (mut restored, _) = restore(&uploaded, &uploaded);
     restored.disk.tier.delete(group, gap_chunk);
-    assert_eq!(records(&mut restored, "s"), records(&mut rig, "s"));
+    (rig, restored)
+}
 
-    // Without a frame at its offset, a Kafka consumer would reset that offset.
-    let limits = ReadLimits { whole_frames: true, ..ReadLimits::default() };
-    let read = Read::new(target("s"), ReadStart::SeqNum(5), limits);
-    let Reply::Read(reply) = restored.request(Op::Read(read)) else { panic!("no read") };
-    assert_eq!((reply.frames.from_seq_num, reply.next_seq_num), (5, SKIP + 1));
-    assert!(reply.frames.list[0].0.is_gap());
+#[test]
+fn a_backup_needs_the_chunk_of_a_skip_only_if_the_row_lacks_its_time() {
+    let (_, mut untimed) = with_lost_gap(FeatureLevel::BASE);
+    assert!(matches!(back_up_while(&mut untimed, |_, _| {}), Err(BackupError::Unreadable { seq_num: 1, .. })));
+    let (mut rig, mut timed) = with_lost_gap(FeatureLevel::LATEST);
+    let mut copy = back_up_while(&mut timed, |_, _| {}).unwrap().restore();
+    assert_eq!(records(&mut copy, "s"), records(&mut rig, "s"));
+}
+
+#[test]
+fn a_replica_gets_the_original_gap_without_a_request_to_the_tier() {
+    let (mut rig, mut restored) = with_lost_gap(FeatureLevel::LATEST);
+    let gap_of = |rig: &mut Rig| {
+        let limits = ReadLimits { split_by_age: true, ..ReadLimits::default() };
+        let read = Read::new(target("s"), ReadStart::SeqNum(1), limits);
+        let Reply::Read(reply) = rig.request(Op::Read(read)) else { panic!("no read") };
+        reply.frames.list[0].0
+    };
+    assert_eq!(gap_of(&mut restored), gap_of(&mut rig));
+    assert_eq!(restored.shard.stats().tier_reads_total, 0);
+}
+
+#[test]
+fn a_read_passes_a_skip_whose_chunk_is_lost() {
+    for level in [FeatureLevel::BASE, FeatureLevel::LATEST] {
+        let (mut rig, mut restored) = with_lost_gap(level);
+        assert_eq!(records(&mut restored, "s"), records(&mut rig, "s"));
+
+        // Without a frame at its offset, a Kafka consumer would reset that offset.
+        let limits = ReadLimits { whole_frames: true, ..ReadLimits::default() };
+        let read = Read::new(target("s"), ReadStart::SeqNum(5), limits);
+        let Reply::Read(reply) = restored.request(Op::Read(read)) else { panic!("no read") };
+        assert_eq!((reply.frames.from_seq_num, reply.next_seq_num), (5, SKIP + 1));
+        assert!(reply.frames.list[0].0.is_gap());
+    }
 }
 
 #[test]

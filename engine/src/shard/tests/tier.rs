@@ -1,7 +1,7 @@
 //! Tests of tiered storage: upload, eviction, reads from the tier and restore.
 
 use model::config::{BasinConfig, MeteredClass};
-use model::{Failure, GroupId, Holder, Position, ResolvedStreamConfig, Unavailable};
+use model::{Failure, FeatureLevel, GroupId, Holder, Position, ResolvedStreamConfig, Unavailable};
 use tiering::{Chunk, expect_ready};
 
 use super::indivisible;
@@ -25,8 +25,13 @@ pub(super) fn tiered() -> ShardConfig {
 }
 
 pub(super) fn rig() -> Rig {
+    rig_at(FeatureLevel::LATEST)
+}
+
+pub(super) fn rig_at(feature_level: FeatureLevel) -> Rig {
     assert_ne!(target(SMALL).group, target("bulk").group);
-    let mut rig = Rig::recover_with(tiered(), MemoryDisk::default()).expect("an empty log").0;
+    let mut rig =
+        Rig::recover_with(ShardConfig { feature_level, ..tiered() }, MemoryDisk::default()).expect("an empty log").0;
     rig.request(Op::CreateBasin {
         basin: basin(),
         config: BasinConfig::default(),

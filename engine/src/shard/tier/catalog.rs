@@ -7,6 +7,7 @@
 //! while only records are appended and expire, until it costs little compared with their upload (ADR 0065).
 
 use bytes::Bytes;
+use model::{FeatureLevel, GroupId};
 use tiering::TierError;
 
 use crate::event::{CatalogPart, Effect, Now, TierJob};
@@ -43,6 +44,8 @@ pub(super) struct LastCatalog {
     next_us: u64,
     /// The time until which the next catalog may wait if only records have changed.
     overdue_us: u64,
+    /// The level in its header.
+    feature_level: FeatureLevel,
 }
 
 /// The changes that a group has applied since its latest catalog started.
@@ -81,6 +84,8 @@ struct CatalogUpload {
     chunks: ChunkListEncoder,
     /// The last entry whose records are in those chunks.
     listed_index: u64,
+    /// The level in the header. If the group reaches another, the upload starts again.
+    feature_level: FeatureLevel,
     bytes: u64,
 }
 
@@ -130,7 +135,7 @@ impl Tier {
         self.catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
         let is_due = |group: &&Group| {
-            let LastCatalog { index, next_us, .. } = last_of(group).unwrap_or_default();
+            let LastCatalog { index, next_us, feature_level, .. } = last_of(group).unwrap_or_default();
             let is_ready = group.may_maintain_tier() && group.applied_term == group.replica.term() && group.is_exact();
             // The group accepts no writes until then.
             let completes_rewind = group.applied.lineage.rewind.is_some() && !self.has_catalog_of(group);
@@ -138,7 +143,10 @@ impl Tier {
             let has_backlog = is_behind(step.log, group.uploads.uploaded_through());
             let may_wait =
                 !has_backlog && self.per_group[group.slot].may_defer_catalog(group.replica.term(), step.now.mono_us);
-            is_ready && (completes_rewind || (group.applied_index > index && step.now.mono_us >= next_us && !may_wait))
+            // Earlier versions refuse the tier from this catalog on, and a finalization waits for it.
+            let marks_tier = group.id == GroupId::METADATA && feature_level < group.feature_level(step.cx);
+            let is_time = marks_tier || (step.now.mono_us >= next_us && !may_wait);
+            is_ready && (completes_rewind || (group.applied_index > index && is_time))
         };
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
         let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
@@ -157,12 +165,13 @@ impl Tier {
         let next = Some(SnapshotCursor::Start);
         chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
         let slot = group.slot;
+        let feature_level = group.feature_level(step.cx);
         let needs_check = group.needs_tier_check(&step.cx.config);
         let newest = &mut step.groups[slot].leader_state().lineage.newest_catalog;
         let predecessor = needs_check.then_some(*newest);
         *newest = (term, index).max(*newest);
         self.catalogs.upload =
-            Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, bytes: 0 });
+            Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, feature_level, bytes: 0 });
         self.write_catalog(step, checkpointer);
     }
 
@@ -179,7 +188,7 @@ impl Tier {
         let Some((pieces, next)) = rows else { return };
         let mut bytes = Vec::new();
         if from == SnapshotCursor::Start {
-            bytes = catalog::begin(step.cx.config.routes.data_groups().len());
+            bytes = catalog::begin(step.cx.config.deployment(upload.feature_level));
         }
         bytes.extend_from_slice(&pieces);
         let (chunks, processed_bytes) = upload.chunks.next_part();
@@ -208,8 +217,13 @@ impl Tier {
         checkpointer: &Checkpointer,
         result: Result<(), TierError>,
     ) {
-        let Some(CatalogUpload { slot, term, index, next, bytes, .. }) = &self.catalogs.upload else { return };
-        if result.is_ok() && next.is_some() && step.groups.leads_in(step.cx, *slot, *term) {
+        let Some(CatalogUpload { slot, term, index, next, feature_level, bytes, .. }) = &self.catalogs.upload else {
+            return;
+        };
+        let is_current = || {
+            step.groups.leads_in(step.cx, *slot, *term) && step.groups[*slot].feature_level(step.cx) == *feature_level
+        };
+        if result.is_ok() && next.is_some() && is_current() {
             return self.write_catalog(step, checkpointer);
         }
         // Rate-limit large catalogs.
@@ -217,7 +231,14 @@ impl Tier {
         let overdue_us = step.now.mono_us + DEFERRED_US_MAX.min(bytes * 1_000_000 / DEFERRED_BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         if let Some(state) = self.per_group.get_mut(*slot) {
-            state.last_catalog = Some(LastCatalog { index, term: *term, bytes: *bytes, next_us, overdue_us });
+            state.last_catalog = Some(LastCatalog {
+                index,
+                term: *term,
+                bytes: *bytes,
+                next_us,
+                overdue_us,
+                feature_level: *feature_level,
+            });
             if index > 0 {
                 state.unsaved.changes_since_ms = state.catalog_changes.urgent_since_ms;
                 self.unsaved_check_us = 0;

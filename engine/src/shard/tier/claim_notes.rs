@@ -170,22 +170,21 @@ impl WaitingRequest {
 ///
 /// A restore needs those names, because the note may reach the tier before the metadata catalog that has the basin.
 fn encode_note(cx: &Context, group: &Group, claims: &BTreeMap<StreamId, &BasinName>) -> Bytes {
+    let level = group.feature_level(cx);
     let mut pieces = PieceWriter::default();
     let mut basins = BTreeMap::new();
     for (id, &basin_name) in claims {
         let Some(stream) = group.applied.streams.get(*id) else { continue };
         let mut w = Writer::new();
         w.u32(group.id.0).u64(group.row_as_of(stream)).u32(1);
-        put_row_without_index(&mut w, stream);
+        put_row_without_index(&mut w, stream, level);
         pieces.push(PieceKind::Rows, w);
         basins
             .entry(stream.basin)
             .or_insert_with(|| BasinInfo::new(stream.basin, basin_name.clone(), stream.created_ms));
     }
     pieces.push(PieceKind::Basins, basins_payload(0, 0, basins.values()));
-    let begin = catalog::begin(cx.config.routes.data_groups().len());
-    let end = catalog::end(group.id, group.applied_index, cx.config.segment_bytes);
-    [begin, pieces.finish().to_vec(), end.to_vec()].concat().into()
+    catalog::wrap(&pieces.finish(), cx.config.deployment(level), group.id, group.applied_index)
 }
 
 /// Returns the time for which a request of `group` waits for the tier, in microseconds, and the reason of its failure

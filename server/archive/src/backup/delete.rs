@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::Context as _;
 use bytes::Bytes;
 use commands::output::warn;
+use model::UnsupportedLevel;
 
 use super::location::{BackupLocation, DELETED, MANIFEST, STARTED, State, object_name};
 use super::manifest::{OutdatedBackup, is_backup_name};
@@ -32,6 +33,13 @@ struct Plan {
 
 /// Deletes the backups `names`, whose folders must exist.
 pub(super) async fn delete(location: &BackupLocation, names: &[String]) -> anyhow::Result<Deletion> {
+    for name in names {
+        if let Err(error) = location.state(name).await
+            && error.is::<UnsupportedLevel>()
+        {
+            return Err(error.context("nothing was deleted"));
+        }
+    }
     for name in names {
         location.write(name, DELETED, Bytes::new()).await?;
         // A running backup checks for the first object after it has written the second.
@@ -80,7 +88,7 @@ impl Plan {
         let state = match location.state(name).await {
             Ok(State::Incomplete | State::Deleted) if !is_backup_name(name) => return Ok(()),
             Err(error) if error.is::<OutdatedBackup>() => return Ok(()),
-            Err(error) if !is_backup_name(name) => {
+            Err(error) if !is_backup_name(name) && !error.is::<UnsupportedLevel>() => {
                 warn(&format!("assuming that folder {name} is not a backup: {error:#}"));
                 return Ok(());
             }

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, ensure};
 use api::json::parse_rfc3339;
 use engine::shard::backup::{Backup, BackupChunk, BackupGroup};
-use model::GroupId;
+use model::{FeatureLevel, GroupId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use telemetry::version;
@@ -16,6 +16,9 @@ use telemetry::version;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     format: u32,
+    /// The level whose formats the backup has. Version 0.7.0 omits and ignores it.
+    #[serde(default)]
+    pub(crate) feature_level: FeatureLevel,
     /// The version of the command that took the backup.
     version: String,
     /// The URL of the server.
@@ -83,11 +86,25 @@ impl Manifest {
         let bytes = backup.bytes;
         let copied_bytes = copied;
         let segment_bytes = backup.segment_bytes;
-        Self { format: FORMAT, version, source, started_at, finished_at, bytes, copied_bytes, segment_bytes, groups }
+        let feature_level = backup.feature_level;
+        let format = if feature_level > FeatureLevel::BASE { FORMAT } else { BASE_FORMAT };
+        Self {
+            format,
+            feature_level,
+            version,
+            source,
+            started_at,
+            finished_at,
+            bytes,
+            copied_bytes,
+            segment_bytes,
+            groups,
+        }
     }
 
     pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
         let value: Value = serde_json::from_slice(bytes).context("it is corrupt")?;
+        FeatureLevel::LATEST.check_supports(FeatureLevel::deserialize(&value["feature_level"]).unwrap_or_default())?;
         let is_newer = value["format"].as_u64().is_some_and(|format| format > FORMAT.into());
         ensure!(!is_newer, "it has a newer format; use Millrace {}", value["version"].as_str().unwrap_or("(unknown)"));
         ensure!(value["format"] != 1, OutdatedBackup);
@@ -164,4 +181,6 @@ pub(super) fn is_backup_name(name: &str) -> bool {
     name.len() == pattern.len() && name.bytes().zip(pattern).all(matches)
 }
 
-const FORMAT: u32 = 2;
+/// The format of a backup above the base level. Version 0.7.0 refuses it, which is its only purpose.
+const FORMAT: u32 = 3;
+const BASE_FORMAT: u32 = 2;

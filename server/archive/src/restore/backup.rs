@@ -79,7 +79,10 @@ pub(super) fn restore_backup(
     let progress = progress::bytes("restoring", part.is_none().then_some(manifest.bytes));
     let reader = BackupReader { runtime, backup, progress };
     config.groups_default = Some(manifest.data_groups_count());
-    let restored = restore_directory_from_backup(&config, &groups, share, skipped, &mut |object| reader.read(object));
+    let restored =
+        restore_directory_from_backup(&config, &groups, manifest.feature_level, share, skipped, &mut |object| {
+            reader.read(object)
+        });
     reader.progress.finish_and_clear();
     match restored {
         Ok(()) => {}

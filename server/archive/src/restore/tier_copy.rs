@@ -23,7 +23,7 @@ pub(super) fn copy_backup(runtime: &Runtime, backup: &FoundBackup, url: &str) ->
     runtime.block_on(claim(&bucket, url, &owner)).map_err(|error| exit_with_error(EXIT_SETTINGS, &error))?;
     let progress = progress::bytes("copying to the tier", Some(manifest.bytes));
     let mut io = TierCopy { reader: BackupReader { runtime, backup, progress }, bucket };
-    let copied = copy_to_tier(&manifest.groups(), manifest.segment_bytes, &mut io);
+    let copied = copy_to_tier(&manifest.groups(), manifest.segment_bytes, manifest.feature_level, &mut io);
     io.reader.progress.finish_and_clear();
     copied.map_err(|error| exit_with_restore_error(error, &backup.name))
 }

@@ -2,7 +2,7 @@
 //!
 //! Most commands use the admin API and an access token. `recover` and `leave` run beside a node, and use its key.
 
-mod endpoint;
+pub(super) mod endpoint;
 mod member_key;
 mod retry;
 

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::leave::leave;
 use crate::cluster::dev::{self, DevArgs};
+use crate::cluster::finalize::finalize;
 use crate::cluster::kubernetes;
 use crate::cluster::leadership::{drain, move_leader};
 use crate::cluster::placement::{self, Balancing, MoveReplicaArgs, SettingName};
@@ -143,6 +144,18 @@ enum Command {
         /// Peer address of the new leader, which must have a replica of the Raft group
         node: String,
     },
+    /// Complete an upgrade: enable the formats of the new version, and end the way back to the old one
+    ///
+    /// Until then, a new version writes nothing that the previous one cannot use. All nodes must be running the new
+    /// version. The command first prints what becomes impossible, and prompts for confirmation. It also serves a single
+    /// server. Safe to rerun if interrupted.
+    Finalize {
+        #[command(flatten)]
+        connection: ConnectionArgs,
+        /// Do not prompt for confirmation
+        #[arg(short, long)]
+        yes: bool,
+    },
     /// Show the health of the cluster, its nodes, and the replicas that are moving
     ///
     /// Without an address, the command requests the status from the server at --endpoint, which may be a single server.
@@ -182,6 +195,9 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         }
         Command::Recover { data, args: recover_args } => {
             return recover(data, recover_args, args.output).await.map(|()| ExitCode::SUCCESS);
+        }
+        Command::Finalize { connection, yes } => {
+            return finalize(connection, *yes, args.output).await.map(|()| ExitCode::SUCCESS);
         }
         Command::Status(status_args) => {
             return Ok(if status(status_args, args.output).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE });

@@ -68,7 +68,7 @@ pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Res
     Ok(status.health == ClusterHealth::Healthy)
 }
 
-async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {
+pub(super) async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {
     let response = connection.client()?.json(&Request::get(CLUSTER_PATH)).await;
     response.context(CommandError::new("cannot get the cluster status").hint(
         "check --endpoint, and that the access token permits `account-metrics`. To see the status without a quorum \

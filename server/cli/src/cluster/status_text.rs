@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use api::admin::{ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica, RaftGroup, ReplicaPlacement};
+use api::admin::{
+    ClusterNode, ClusterStatus, DiskUsage, DriveHealth, GroupReplica, RaftGroup, ReplicaPlacement, UpgradeStatus,
+};
 use cluster::status::report::QUERIED_NODES_MAX;
 use commands::node_names::NodeNames;
 use commands::output::{Table, escape, format_bytes, format_count, format_timestamp};
@@ -24,6 +26,7 @@ pub(super) fn render(status: &ClusterStatus, is_complete: bool) -> String {
     text.extend(status.cluster.iter().map(|cluster| format!("\ncluster {}\n", escape(cluster))));
     text.extend(status.placement.iter().map(|placement| render_settings(status, placement)));
     text.extend(render_recovery_point(&status.nodes));
+    text.extend(status.upgrade.iter().map(|upgrade| render_upgrade(upgrade, &status.nodes)));
     text += &render_zones(&status.nodes);
     let mut nodes: Vec<_> = status.nodes.iter().collect();
     nodes.sort_by(|a, b| a.zone.cmp(&b.zone));
@@ -69,6 +72,23 @@ fn render_settings(status: &ClusterStatus, placement: &ReplicaPlacement) -> Stri
         format_count(status.groups_count.into(), "Raft group"),
         format_bytes(placement.move_bytes_per_sec)
     )
+}
+
+/// Renders the feature level, and what waits for a finalization.
+fn render_upgrade(upgrade: &UpgradeStatus, nodes: &[ClusterNode]) -> String {
+    let rollback = match upgrade.can_roll_back {
+        true if nodes.iter().all(|node| node.is_up) => "possible",
+        true => "possible, unless a finalization has begun on a node that is down",
+        false => "not possible",
+    };
+    let mut text = format!("feature level {}; a rollback is {rollback}\n", upgrade.feature_level);
+    if upgrade.is_finalizing {
+        text += "the finalization is not complete; run `millrace cluster finalize` again\n";
+    }
+    for feature in &upgrade.pending_features {
+        text += &format!("waiting for `millrace cluster finalize`: {}\n", escape(feature));
+    }
+    text
 }
 
 /// Renders what a restore would lose, if there is a tier.

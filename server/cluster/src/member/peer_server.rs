@@ -10,12 +10,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::driver::supported_level;
 use engine::event::{LeadershipCommand, Op, Reply};
-use model::{GroupId, ShardId};
+use model::{GroupId, NodeLevel, ShardId};
 use node::audit;
 use node::auth::Access;
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
+use peers::Peers;
 use peers::address_hints::{self, AddressHint};
 use peers::call::{Admit, Admitted, Call as _, CallError, CallResult, Done, EncodedResponse, GetStatus, PeerRequest};
 use peers::channel::{self, Caller, Channel};
@@ -25,7 +27,6 @@ use peers::handshake::{Handshake, HandshakeReply};
 use peers::identity::Fingerprint;
 use peers::node_status::NodeStatus;
 use peers::steering::SteeredListener;
-use peers::{Peers, feature_level};
 use replication::control::{ClusterRequest, ClusterResponse};
 use telemetry::metrics::history::MetricHistory;
 use tokio::net::TcpStream;
@@ -33,6 +34,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::connection::PeerConnection;
+use crate::finalization::store_level;
 use crate::operator::call_controller;
 use crate::peer_port::join_policy::JoinPolicy;
 use crate::peer_port::unauthenticated::UnauthenticatedConnections;
@@ -102,6 +104,7 @@ impl PeerServer {
                 let groups = call.groups.iter().copied().map(GroupId).collect();
                 call.reply(Ok(services.trimmed_by_rewinds(groups).await))
             }
+            PeerRequest::StoreLevel(call) => call.reply(store_level(&self.worker, call.level).await),
             PeerRequest::GetHistory(call) => call.reply(Ok(self.history.samples(call.since_ms))),
             PeerRequest::QueryUsage(call) => {
                 send_response(&mut stream, call.reply(Ok(Done {}))).await?;
@@ -150,12 +153,18 @@ impl PeerServer {
             &peers.map(),
         )
         .inspect_err(|reason| audit::authentication_failed(PROTOCOL, &reason.to_string(), Some(source)))
-        .and_then(|()| admission::require_level(&request, peers.feature_level()));
+        .and_then(|()| admission::require_level(&request, peers.directory.required_level()));
         if let Err(reason) = admitted {
             send_response(&mut stream, rejection(&reason.to_string()).into()).await?;
-            return Err(io::Error::other(format!("peer rejected: {reason}")));
+            return Err(io::Error::other(peers.map().with_node_names(&format!("peer rejected: {reason}"))));
         }
         self.unauthenticated.unregister(connection_id);
+        // This directory may be a copy from before the finalization. It must have the level before any of its formats.
+        if request.feature_level > peers.directory.stored_level().required
+            && let Err(error) = store_level(&self.worker, NodeLevel::at(request.feature_level)).await
+        {
+            return send_response(&mut stream, error.into()).await;
+        }
         if let Some(incarnation) = peers.check_incarnations(request.from, &request.incarnations).await {
             return send_response(&mut stream, request.reply(Ok(HandshakeReply::StaleDirectory { incarnation }))).await;
         }
@@ -163,7 +172,7 @@ impl PeerServer {
             let hint = AddressHint { advertised: request.address.clone(), source: Some(source.to_canonical()) };
             address_hints::record(Fingerprint(member.facts.key), hint);
         }
-        let feature_level_max = feature_level::supported();
+        let feature_level_max = supported_level();
         let time = ClockReading::now();
         let class_shards = services.shard_client.class_shards_count();
         let reply = HandshakeReply::Connected { feature_level_max, time, class_shards };

@@ -3,6 +3,7 @@
 use std::io;
 
 use anyhow::bail;
+use model::NodeLevel;
 use peers::call::{Admit, GetStatus};
 use peers::channel;
 use peers::exchange::call;
@@ -107,7 +108,8 @@ pub(crate) fn check_secret(address: &str, status: &NodeStatus, secret: Option<&J
     Ok(())
 }
 
-/// Sends [`Admit`] to the member with this address and key, and returns a map that has the new node.
+/// Sends [`Admit`] to the member with this address and key, and returns a map that has the new node, with the
+/// cluster's feature levels.
 ///
 /// # Errors
 ///
@@ -117,9 +119,10 @@ pub(crate) async fn request_admission(
     key: Fingerprint,
     me: Option<&Identity>,
     request: Admit,
-) -> io::Result<ClusterMap> {
+) -> io::Result<(ClusterMap, NodeLevel)> {
     let admitted = call(&mut channel::open_to(address, key, me).await?, request).await??;
-    admitted.map.ok_or_else(|| io::Error::other("the member sent no cluster map"))
+    let map = admitted.map.ok_or_else(|| io::Error::other("the member sent no cluster map"))?;
+    Ok((map, admitted.level))
 }
 
 fn has_port(address: &str) -> bool {

@@ -141,6 +141,7 @@ impl Bootstrap {
                 | PeerRequest::Drain(_)
                 | PeerRequest::TransferLeadership(_)
                 | PeerRequest::GetHistory(_)
+                | PeerRequest::StoreLevel(_)
                 | PeerRequest::QueryUsage(_)
                 | PeerRequest::GetRewindReport(_)
                 | PeerRequest::GetTrimmedStreams(_)
@@ -156,7 +157,7 @@ impl Bootstrap {
     async fn join(&self, call: &Join, caller: Caller) -> CallResult<Done> {
         self.policy.authorize(caller, call.proof.as_deref()).map_err(|error| CallError::Rejected(error.to_string()))?;
         let file = ClusterFile::new(call.initial_cluster.clone(), None);
-        self.node.join(&file, call.groups_count).await.map_err(CallError::rejected)?;
+        self.node.join(&file, call.groups_count, call.level).await.map_err(CallError::rejected)?;
         // This task may be aborted while it responds, so the admission comes first. A small write does not yield, so
         // the response precedes the end of the bootstrap. If it is lost, a retry finds the node serving as a member.
         let _ = self.joined.try_send(file);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
+use model::NodeLevel;
 use peers::call::Join;
 use peers::channel::{self, is_loopback};
 use peers::exchange::call;
@@ -41,6 +42,7 @@ pub async fn create_dev_cluster(addresses: Vec<String>, data: &Path, secret_file
 
 /// Creates a cluster, unless some of `nodes` have one. The initial members among `nodes` record the cluster in reverse
 /// order, so the first node is the last to stop waiting. With a `secret`, the cluster is encrypted even on loopback.
+/// A new cluster starts at the highest feature level that all of `nodes` support.
 ///
 /// # Errors
 ///
@@ -58,8 +60,10 @@ pub(crate) async fn found(
         None => new_initial_cluster(nodes, replication_factor, secret.is_some())?,
     };
     let groups_count = member.or(nodes.first()).map_or(0, |node| node.status.groups_count);
+    let common_level = nodes.iter().map(|node| node.status.feature_level_max).min().unwrap_or_default();
+    let level = member.map_or(NodeLevel::at(common_level), |node| node.status.level());
     let proof = secret.map(|secret| secret.proof(me.fingerprint()));
-    let request = Join { initial_cluster: initial_cluster.clone(), proof, groups_count };
+    let request = Join { initial_cluster: initial_cluster.clone(), proof, groups_count, level };
     for node in nodes.iter().rev() {
         if node.status.cluster.is_none() && initial_cluster.has_initial_member(node.status.id, node.status.key) {
             send_join(node, me, request.clone()).await?;

@@ -71,6 +71,7 @@ impl<'a> AutoJoin<'a> {
         let me = node.status();
         let (member_address, member, initial_cluster) = choose_member(responses, self.attempts_count)?;
         let mut file = ClusterFile::new(initial_cluster.clone(), None);
+        let mut level = member.level();
         // An initial member that has missed the request of the first seed needs no admission.
         if !initial_cluster.has_initial_member(me.id, me.key) {
             let listed = responses.iter().find(|(_, status)| status.as_ref().is_ok_and(|status| status.id == me.id));
@@ -81,11 +82,12 @@ impl<'a> AutoJoin<'a> {
             node.prepare(&file, &address, member.groups_count).await?;
             let request = Admit { address, proof: me.proof };
             let admitted = request_admission(member_address, member.key, Some(&node.identity), request).await;
-            file.map = Some(
-                admitted.map_err(|error| anyhow!("the member at {member_address} did not admit this node: {error}"))?,
-            );
+            let (map, admitted_level) =
+                admitted.map_err(|error| anyhow!("the member at {member_address} did not admit this node: {error}"))?;
+            file.map = Some(map);
+            level = admitted_level;
         }
-        node.join(&file, member.groups_count).await?;
+        node.join(&file, member.groups_count, level).await?;
         Ok(file)
     }
 

@@ -15,8 +15,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
-use engine::driver::{Drives, Node, NodeConfig, Superblock, init_directory, pluralize};
-use model::NodeId;
+use engine::driver::{Drives, Node, NodeConfig, Superblock, directory_level, init_directory, pluralize};
+use model::{NodeId, NodeLevel};
 use node::settings::Settings;
 use node::settings::listen_address::bind;
 use peers::Peers;
@@ -156,6 +156,7 @@ impl ClusterMode {
             JoinPolicy::new(seeds.secret.clone(), own_address.listen, settings.authenticates_clients());
         let part = load_part(&settings.data, is_unused)?;
         let is_origin = !is_unused && part.as_ref().is_none_or(|part| part.number == 1);
+        let level = if is_unused { NodeLevel::default() } else { directory_level(&settings.data)? };
         let status = NodeStatus {
             proof: join_policy.proof(key),
             zone: settings.zone.clone(),
@@ -163,6 +164,8 @@ impl ClusterMode {
             part: part.clone(),
             is_origin,
             groups_setting: config.groups,
+            active_level: level.active,
+            required_level: level.required,
             ..NodeStatus::new(me, key, directory.placement.groups_count)
         };
         let node = Rc::new(WaitingNode::new(status, Arc::clone(&identity), config.clone(), settings.tier.clone()));

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
-use engine::driver::{NodeConfig, set_groups_count};
+use engine::driver::{NodeConfig, set_directory_level, set_groups_count};
+use model::NodeLevel;
 use peers::cluster_file::ClusterFile;
+use peers::feature_level::rejection_reason;
 use peers::identity::Identity;
 use peers::mtls::PeerCertificates;
 use peers::node_status::NodeStatus;
@@ -58,14 +60,18 @@ impl WaitingNode {
     /// # Errors
     ///
     /// A message for the operator, if the node cannot join that cluster.
-    pub(crate) async fn join(&self, file: &ClusterFile, groups_count: u32) -> anyhow::Result<()> {
+    pub(crate) async fn join(&self, file: &ClusterFile, groups_count: u32, level: NodeLevel) -> anyhow::Result<()> {
+        if let Some(reason) = rejection_reason(self.status.id, self.status.feature_level_max, level.required) {
+            bail!(reason);
+        }
         let mut has_joined = self.has_joined.lock().await;
         let address = self.address_in(file, groups_count)?;
         if file.map.is_none() {
             check_tier_owner(&self.tier_url, file.initial_cluster.cluster).await?;
         }
-        // This precedes the file, so that a member never has the wrong number of groups after a crash.
+        // These precede the file, so that a member never has the wrong number of groups or the wrong level after a crash.
         self.prepare_locked(*has_joined, file, &address, groups_count)?;
+        set_directory_level(&self.config, level)?;
         file.record(&self.config.dir).context("the node cannot write cluster.toml")?;
         *has_joined = true;
         Ok(())

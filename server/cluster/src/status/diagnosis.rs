@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use api::admin::{ClusterCondition, ClusterHealth, DriveHealth, ReplicaPlacement};
 use commands::output::format_count;
 use model::NodeId;
+use peers::feature_level::rejection_reason;
 use peers::node_status::NodeStatus;
 use replication::control::Node;
 use telemetry::clock::now_ms;
@@ -71,11 +72,10 @@ impl Findings<'_> {
         let lines = [
             self.describe_missing_nodes(),
             self.describe_missing_zones(),
-            self.describe_retention_mismatch(),
             self.describe_idle_shards(),
             self.describe_uneven_drives(),
         ];
-        lines.into_iter().flatten().collect()
+        self.describe_different_settings().chain(lines.into_iter().flatten()).collect()
     }
 
     /// Returns a warning if a cluster is too small for replication, as after a recovery. A single server has none.
@@ -89,15 +89,22 @@ impl Findings<'_> {
         })
     }
 
-    /// Returns a warning if the retention of a new basin depends on the node that leads group 0.
-    fn describe_retention_mismatch(&self) -> Option<String> {
-        let values: BTreeSet<_> = self.survey.statuses().filter_map(|node| node.default_retention.as_deref()).collect();
-        (values.len() > 1).then(|| {
-            let values = Vec::from_iter(values).join(", ");
-            format!(
-                "the nodes have different values of `default-retention` ({values}), and a new basin may get any of \
-                 them. Restart the nodes with the same value"
-            )
+    /// Returns a warning for each setting that must be equal on all nodes, and is not. That is no condition, because a
+    /// rolling restart that changes the setting waits for a healthy cluster after each node.
+    fn describe_different_settings(&self) -> impl Iterator<Item = String> {
+        let mut settings = BTreeMap::<&str, BTreeMap<&str, BTreeSet<NodeId>>>::new();
+        for node in self.survey.statuses() {
+            let shared = node.shared_settings.iter().map(|(name, value)| (name.as_str(), value));
+            for (name, value) in shared.chain(node.default_retention.iter().map(|value| ("default-retention", value))) {
+                settings.entry(name).or_default().entry(value).or_default().insert(node.id);
+            }
+        }
+        let describe = |(value, nodes): (&str, BTreeSet<NodeId>)| {
+            Some(format!("{} on {}", if value.is_empty() { "not set" } else { value }, name_nodes(nodes.into_iter())?))
+        };
+        settings.into_iter().filter(|(_, values)| values.len() > 1).map(move |(name, values)| {
+            let values = values.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ");
+            format!("the nodes have different values of `{name}` ({values}). Give all nodes the same value")
         })
     }
 
@@ -168,7 +175,13 @@ impl Findings<'_> {
                 let count = status.non_voting_count;
                 let silent = (count > 0)
                     .then(|| format!("node {id} is non-voting in {count} Raft groups until it has caught up"));
-                silent.into_iter().chain(status.conditions.iter().map(|line| format!("node {id}: {line}"))).collect()
+                let required = self.survey.statuses().map(|node| node.required_level).max().unwrap_or_default();
+                let outdated = rejection_reason(id, status.feature_level_max, required);
+                outdated
+                    .into_iter()
+                    .chain(silent)
+                    .chain(status.conditions.iter().map(|line| format!("node {id}: {line}")))
+                    .collect()
             }
             Some(Contact::CertificateRejected(reason)) => vec![format!("node {id}: {reason}")],
             Some(Contact::Foreign) => {

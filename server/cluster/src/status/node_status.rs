@@ -8,7 +8,7 @@ use node::health::Health;
 use node::shard_client::router::Router;
 use peers::identity::Fingerprint;
 use peers::node_status::{LedGroup, NodeStatus};
-use peers::{Peers, address_hints, feature_level};
+use peers::{Peers, address_hints};
 use replication::control::{ReplicaPhase, ReplicaStatus};
 use telemetry::process;
 
@@ -74,6 +74,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
     let leaders = router.leaders();
     let shards = health.shards();
     let drives = health.drives();
+    let shared_settings = health.shared_settings();
     let groups_count = u32::try_from(leaders.groups().count() - 1).expect("group IDs have 32 bits");
     NodeStatus {
         leaders: leaders.groups().filter_map(|group| Some((group.0, leaders.leader_of(group)?))).collect(),
@@ -84,8 +85,10 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),
-        default_retention: Some(health.default_retention.clone()),
-        feature_level: feature_level::active(&router.registry_view()),
+        default_retention: shared_settings.get("default-retention").cloned(),
+        shared_settings,
+        active_level: router.cluster_directory().stored_level().active,
+        required_level: router.cluster_directory().required_level(),
         started_at_ms: process::started_at_ms(),
         streams_count: Some(shards.iter().map(|shard| shard.streams_count).sum()),
         disk: Some(total_usage(&drives)),

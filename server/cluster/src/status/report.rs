@@ -7,11 +7,12 @@ mod tests;
 use std::cmp::Reverse;
 
 use anyhow::bail;
-use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup};
-use model::{GroupId, NodeId};
+use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup, UpgradeStatus};
+use model::{GroupId, NodeId, NodeLevel};
 use node::health::Health;
 use node::shard_client::router::Router;
 use peers::identity::Fingerprint;
+use peers::node_status::NodeStatus;
 use peers::{Peers, address_hints};
 use replication::control::{ClusterMap, Group, InitialMember, Node};
 use replication::membership::Role;
@@ -86,6 +87,7 @@ fn build(survey: &Survey) -> ClusterStatus {
         nodes,
         queried_count: u32::try_from(survey.contacts.len()).ok(),
         placement: survey.cluster.is_some().then_some(placement),
+        upgrade: Some(describe_upgrade(survey)),
         groups_count: survey.map.groups_count() + 1,
         leaders_count: u32::try_from(leaders_count).expect("group IDs have 32 bits"),
         groups,
@@ -93,6 +95,19 @@ fn build(survey: &Survey) -> ClusterStatus {
     };
     name_nodes(&mut status, &survey.map);
     status
+}
+
+fn describe_upgrade(survey: &Survey) -> UpgradeStatus {
+    let level = survey.statuses().map(NodeStatus::level).fold(NodeLevel::default(), NodeLevel::raised_to);
+    let level_max = survey.statuses().map(|node| node.feature_level_max).max().unwrap_or_default();
+    let is_behind = |node: &NodeStatus| node.active_level < level.required && node.feature_level_max >= level.required;
+    UpgradeStatus {
+        feature_level: level.active.0,
+        feature_level_max: level_max.0,
+        can_roll_back: level.required < level_max,
+        is_finalizing: survey.statuses().any(is_behind),
+        pending_features: level.active.features_up_to(level_max).map(|it| it.description().to_owned()).collect(),
+    }
 }
 
 /// Replaces the node IDs in all messages of the report with names.
@@ -130,6 +145,8 @@ fn describe_node(survey: &Survey, node: &Node, groups: &[RaftGroup]) -> ClusterN
         error: error.map(str::to_owned),
         zone: survey.zone(id).map(str::to_owned),
         version: status.map(|status| status.version.clone()),
+        feature_level: status.map(|status| status.active_level.0),
+        feature_level_max: status.map(|status| status.feature_level_max.0),
         is_drained: status.map(|status| status.is_drained),
         recovering_groups: status.map(|status| status.non_voting_count),
         lag_entries: status.and_then(|status| status.lag_entries),

@@ -71,6 +71,11 @@ impl JwtVerifier {
         provider.into_iter().chain(self.applications.as_ref().and_then(Applications::condition))
     }
 
+    /// Returns a checksum of the application keys in use, or `None` without `application-keys`.
+    pub(crate) fn application_keys_checksum(&self) -> Option<u32> {
+        self.applications.as_ref().map(Applications::checksum)
+    }
+
     /// Returns the parameters for signing in to the console, or the reason that they are unknown. Returns `None` if
     /// that is not configured.
     pub fn console_sign_in(&self) -> Option<Result<ConsoleSignIn, &'static str>> {

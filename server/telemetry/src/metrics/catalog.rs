@@ -38,6 +38,12 @@ catalog! {
     ["Server", "Every node has these metrics."]
     BUILD_INFO: Gauge "millrace_build_info" ["version", "commit"]
         "Always 1. The labels give the version and commit of the running binary.";
+    FEATURE_LEVEL: Gauge "millrace_feature_level" []
+        "Feature level whose formats this node writes. `millrace cluster finalize` raises it.";
+    FEATURE_LEVEL_MAX: Gauge "millrace_feature_level_max" []
+        "Highest feature level that the running binary supports.";
+    ROLLBACK_POSSIBLE: Gauge "millrace_rollback_possible" []
+        "1 while this node can return to the version of its feature level, because no finalization has begun, else 0.";
     READY: Gauge "millrace_ready" []
         "1 while requests for Native streams succeed through this node, else 0.";
     STREAMS_USED: Gauge "millrace_streams_used" []

@@ -9,6 +9,7 @@ use model::stored::PayloadKind;
 
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::read::raw_frames::skip_frames;
+use crate::stream::skipped::SkipTime;
 use crate::stream::state::{Lifecycle, Stream};
 
 /// The sequence numbers that a restore skips in each stream.
@@ -52,7 +53,7 @@ impl FinalFrames {
             let gaps = skip_frames(self.group, stream.id, tail, end - tail.seq_num, skip.at_s);
             self.frames.extend(gaps.map(|gap| (gap, Vec::new())));
         } else {
-            stream.skipped.push(tail.seq_num..end);
+            stream.skipped.push(tail.seq_num..end, SkipTime { timestamp: tail.timestamp, arrived_s: skip.at_s });
             stream.trim_point = end;
             stream.tail.seq_num = end;
         }

@@ -20,6 +20,7 @@ use crate::format::catalog;
 use crate::format::codec::{Reader, Writer};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::shard::checkpoint::page::SnapshotPage;
+use crate::stream::skipped::SkipTime;
 use crate::stream::state::Stream;
 
 /// Reads the chunks with records that are newer than their streams' rows, and keeps the batch headers of Kafka
@@ -131,7 +132,8 @@ impl RecentBatches {
             batches.filter(|it| it.frame.is_gap() && is_adopted(rows, &it.frame, it.location)).collect();
         gaps.sort_by_key(|gap| gap.frame.first_seq_num);
         for gap in gaps {
-            stream.skipped.push(gap.frame.first_seq_num..gap.frame.end_seq_num());
+            let time = SkipTime { timestamp: gap.frame.last_timestamp, arrived_s: gap.frame.arrived_s };
+            stream.skipped.push(gap.frame.first_seq_num..gap.frame.end_seq_num(), time);
         }
         stream.skipped.truncate(stream.tail.seq_num);
     }

@@ -31,7 +31,8 @@ fn records_that_only_the_tier_has_are_restored_into_another_tier() {
     trim(&mut rig, "bulk", 3);
     let stored = back_up_idle(&mut rig);
     let mut destination = Destination(&stored, MemoryDisk::default());
-    copy_to_tier(&stored.backup.groups, stored.backup.segment_bytes, &mut destination).unwrap();
+    copy_to_tier(&stored.backup.groups, stored.backup.segment_bytes, stored.backup.feature_level, &mut destination)
+        .unwrap();
     let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&destination.1, 0).0).unwrap().0;
     for (name, from) in [("bulk", 3), ("s", 0)] {
         assert_eq!(row_bytes(&restored, name), row_bytes(&rig, name), "{name}");

@@ -12,7 +12,7 @@ use commands::ConnectionArgs;
 use commands::http::{HttpError, Request};
 use commands::output::CommandError;
 use node::settings::is_loopback_url;
-use peers::call::{Call, CallResult};
+use peers::call::{Call, CallError, CallResult};
 use peers::channel::is_loopback;
 use peers::initial_cluster::ClusterId;
 use replication::control::ClusterMap;
@@ -25,14 +25,14 @@ pub(super) const NO_QUORUM_HINT: &str = "the cluster may have no quorum. To see 
     token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT`";
 
 /// A client of the admin API.
-pub(super) struct EndpointClient {
+pub(crate) struct EndpointClient {
     connection: ConnectionArgs,
     /// The URLs that take turns with the current one while [`Self::refresh`] fails.
     fallback_urls: VecDeque<String>,
 }
 
 impl EndpointClient {
-    pub(super) fn new(connection: &ConnectionArgs) -> Self {
+    pub(crate) fn new(connection: &ConnectionArgs) -> Self {
         Self { connection: connection.clone(), fallback_urls: VecDeque::new() }
     }
 
@@ -48,8 +48,13 @@ impl EndpointClient {
     /// Fetches the node's cluster map. Waits for a while if the node responds as unavailable,
     /// because it cannot confirm an issued token during an election.
     pub(super) async fn fetch_first_map(&self) -> anyhow::Result<CurrentMap> {
-        let digest = ClusterMap::default().digest();
-        match retry_while(is_unavailable, async || self.fetch_map(digest).await).await {
+        self.call(GetMap { digest: ClusterMap::default().digest() }).await
+    }
+
+    /// Sends a request, and repeats it for a while if the node responds as unavailable. Fails at once if the node is
+    /// unreachable.
+    pub(crate) async fn call<C: Call<OperatorRequest>>(&self, request: C) -> anyhow::Result<C::Reply> {
+        match retry_while(is_unavailable, async || Ok(self.send(request.clone()).await??)).await {
             Err(error) if is_unavailable(&error) => {
                 Err(error.context(CommandError::new("the cluster is unavailable").hint(NO_QUORUM_HINT)))
             }
@@ -108,7 +113,11 @@ impl EndpointClient {
 }
 
 fn is_unavailable(error: &anyhow::Error) -> bool {
-    error.downcast_ref().and_then(HttpError::response).is_some_and(|response| matches!(response.status, 502..=504))
+    matches!(error.downcast_ref(), Some(CallError::Unavailable(_)))
+        || error
+            .downcast_ref()
+            .and_then(HttpError::response)
+            .is_some_and(|response| matches!(response.status, 502..=504))
 }
 
 /// Longer than the time for which a node waits for the controller or for another node.

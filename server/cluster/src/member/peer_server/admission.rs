@@ -1,7 +1,7 @@
 //! The decision whether to accept a peer connection. A peer is admitted by its key in this node's cluster map.
 
 use anyhow::{anyhow, bail};
-use model::NodeId;
+use model::{FeatureLevel, NodeId};
 use peers::channel::Caller;
 use peers::feature_level::rejection_reason;
 use peers::handshake::Handshake;
@@ -51,12 +51,12 @@ pub(super) fn authenticate(
     Ok(())
 }
 
-/// Checks that a member can read the data of a cluster that has reached `feature_level`.
+/// Checks that a member can read the data of a cluster that requires `feature_level`.
 ///
 /// # Errors
 ///
 /// A message for the operator, if the member is too old.
-pub(super) fn require_level(request: &Handshake, feature_level: u32) -> anyhow::Result<()> {
+pub(super) fn require_level(request: &Handshake, feature_level: FeatureLevel) -> anyhow::Result<()> {
     rejection_reason(request.from, request.feature_level_max, feature_level).map_or(Ok(()), |it| Err(anyhow!(it)))
 }
 
@@ -86,7 +86,8 @@ mod tests {
             from: NodeId(from),
             address: String::new(),
             to: NodeId(1),
-            feature_level_max: 3,
+            feature_level_max: FeatureLevel::BASE,
+            feature_level: FeatureLevel::BASE,
             incarnations: Vec::new(),
         }
     }

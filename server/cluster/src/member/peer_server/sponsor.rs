@@ -46,7 +46,9 @@ pub(super) async fn admit(
     match call_controller(services, &Access::INTERNAL, request).await? {
         ClusterResponse::Joined(map) => {
             tracing::info!(node = %address, %id, "admitted a new node");
-            Ok(Admitted { map: Some(cache_of(&map)) })
+            // A concurrent finalization either finds the new node in the map, or has reached this node by now.
+            let level = peers.directory.stored_level();
+            Ok(Admitted { map: Some(cache_of(&map)), level })
         }
         ClusterResponse::Refused(refusal) => Err(CallError::Rejected(refusal.to_string())),
         ClusterResponse::Done | ClusterResponse::Status(_) | ClusterResponse::Recovery(_) => {

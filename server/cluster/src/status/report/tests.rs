@@ -2,7 +2,6 @@
 
 use api::admin::{ClusterHealth, DriveHealth, NodeDrive};
 use peers::initial_cluster::{ClusterId, InitialCluster};
-use peers::node_status::NodeStatus;
 use replication::control::{
     ClusterRequest, ClusterResponse, Controller, ControllerStatus, DriveReport, Heartbeat, Install, LoadSample,
     NodeFacts, NodeUsage, Now, Setting,
@@ -223,7 +222,10 @@ fn different_default_retentions_cause_a_warning() {
         survey.record(NodeId(3), Ok(NodeStatus { default_retention: Some(retention.into()), ..cluster.status(3) }));
         assert_eq!(build(&survey).warnings.len(), warnings_count);
     }
-    assert!(build(&survey).warnings[0].contains("`default-retention` (7d, infinite)"));
+    assert!(
+        build(&survey).warnings[0]
+            .contains("`default-retention` (7d on node node-2:7070; infinite on node node-3:7070)")
+    );
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ use super::keys::{
 pub(super) struct Applications {
     path: PathBuf,
     keys: KeySet<Application>,
+    /// A checksum of the contents in use, without comments and layout. They hold only public keys and limits.
+    checksum: AtomicU32,
     /// The reason that the file's current contents are not in use.
     reload_error: Mutex<Option<String>>,
 }
@@ -54,7 +57,8 @@ struct ApplicationToml {
 
 impl Applications {
     pub(super) fn load(path: PathBuf) -> anyhow::Result<Self> {
-        let applications = Self { path, keys: KeySet::new(), reload_error: Mutex::default() };
+        let applications =
+            Self { path, keys: KeySet::new(), checksum: AtomicU32::new(0), reload_error: Mutex::default() };
         applications.reload(&mut None)?;
         Ok(applications)
     }
@@ -95,6 +99,10 @@ impl Applications {
         }
     }
 
+    pub(super) fn checksum(&self) -> u32 {
+        self.checksum.load(Ordering::Relaxed)
+    }
+
     /// Returns a line for `/health` if the last reload failed.
     pub(super) fn condition(&self) -> Option<String> {
         let has_failed = self.reload_error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
@@ -109,6 +117,9 @@ impl Applications {
             return Ok(false);
         }
         let keys = parse(&text).with_context(context)?;
+        let mut contents: Value = toml::from_str(&text).with_context(context)?;
+        contents.sort_all_objects();
+        self.checksum.store(crc32c::crc32c(contents.to_string().as_bytes()), Ordering::Relaxed);
         *loaded_text = Some(text);
         Ok(self.keys.replace(keys))
     }

@@ -1,0 +1,133 @@
+//! Feature levels, which keep new formats out of a deployment until its operator has finalized an upgrade.
+//!
+//! A level names a set of formats, and includes those of the lower levels. A binary writes and sends only the formats
+//! of its deployment's level, so the previous version can replace it at any time. Only writers consult the level:
+//! readers accept every format that they know, and applying an entry never depends on it.
+//!
+//! The model is Kafka's `metadata.version` (KIP-778). See ADR 0087.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A set of stored formats and peer messages. A value from a disk or a peer may exceed [`Self::LATEST`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FeatureLevel(pub u32);
+
+/// A change that waits for finalization. Every gate in the code names one, in a call of [`FeatureLevel::enables`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    /// A stream's row stores the time of each skip, so that a read can rebuild the gap without its chunk.
+    SkipTimes,
+}
+
+/// The feature levels that a node stores in its data directory. They differ only during a finalization.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLevel {
+    /// The level whose formats the node writes.
+    pub active: FeatureLevel,
+    /// The level that a binary must support to open the directory, or to connect to the node. At least `active`.
+    pub required: FeatureLevel,
+}
+
+/// The error for data that only a later version of Millrace can use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UnsupportedLevel {
+    required: FeatureLevel,
+    supported: FeatureLevel,
+}
+
+impl FeatureLevel {
+    /// The level of versions 0.5.0 to 0.7.0. It applies to all data that stores no level or a lower one.
+    pub const BASE: Self = Self(3);
+    /// The highest level that this version supports.
+    pub const LATEST: Self = Self(4);
+
+    /// Returns true if a deployment at this level may use `feature`.
+    #[must_use]
+    pub const fn enables(self, feature: Feature) -> bool {
+        self.0 >= feature.level().0
+    }
+
+    /// Checks that a binary whose highest level is `self` can use data of the level `required`.
+    ///
+    /// # Errors
+    ///
+    /// If `required` is higher.
+    pub const fn check_supports(self, required: Self) -> Result<(), UnsupportedLevel> {
+        if required.0 <= self.0 { Ok(()) } else { Err(UnsupportedLevel { required, supported: self }) }
+    }
+
+    /// Returns the features that a finalization from this level to `target` enables.
+    pub fn features_up_to(self, target: Self) -> impl Iterator<Item = Feature> {
+        Feature::ALL.into_iter().filter(move |feature| !self.enables(*feature) && target.enables(*feature))
+    }
+}
+
+impl Feature {
+    /// All features above [`FeatureLevel::BASE`].
+    pub const ALL: [Self; 1] = [Self::SkipTimes];
+
+    /// Returns the first level that has the feature.
+    #[must_use]
+    pub const fn level(self) -> FeatureLevel {
+        match self {
+            Self::SkipTimes => FeatureLevel(4),
+        }
+    }
+
+    /// Returns a noun phrase for the operator.
+    #[must_use]
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::SkipTimes => "copying skipped sequence numbers to replicas and backups without the tier",
+        }
+    }
+}
+
+impl NodeLevel {
+    /// Returns the levels of a node that writes the formats of `level`.
+    #[must_use]
+    pub const fn at(level: FeatureLevel) -> Self {
+        Self { active: level, required: level }
+    }
+
+    /// Returns the lowest levels with which a node refuses the versions that lack `level`.
+    #[must_use]
+    pub const fn requiring(level: FeatureLevel) -> Self {
+        Self { active: FeatureLevel::BASE, required: level }
+    }
+
+    /// Returns the higher value of each level.
+    #[must_use]
+    pub fn raised_to(self, other: Self) -> Self {
+        let active = self.active.max(other.active);
+        Self { active, required: self.required.max(other.required).max(active) }
+    }
+}
+
+impl Default for FeatureLevel {
+    fn default() -> Self {
+        Self::BASE
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl fmt::Display for UnsupportedLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { required, supported } = self;
+        write!(
+            f,
+            "it has feature level {required}, but this version of Millrace supports only levels up to {supported}. \
+             Use the version that wrote it, or a later one"
+        )
+    }
+}
+
+impl std::error::Error for UnsupportedLevel {}

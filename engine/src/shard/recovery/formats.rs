@@ -1,0 +1,52 @@
+//! Finds the formats of feature levels in encoded checkpoint pieces, so that tests can check when each first appears.
+
+use model::{Feature, FeatureLevel};
+
+use crate::format::checkpoint::{PieceKind, next_piece};
+use crate::format::codec::{Malformed, Reader};
+use crate::shard::checkpoint::load::get_rows;
+use crate::stream::state::Stream;
+
+/// The formats in a part of a checkpoint, a snapshot or a catalog.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct FormatReport {
+    /// The lowest feature level that has all of the formats.
+    pub level: FeatureLevel,
+    /// The number of stream rows with skipped sequence numbers.
+    pub rows_with_skips: u64,
+}
+
+impl FormatReport {
+    /// Decodes a sequence of whole pieces.
+    ///
+    /// # Errors
+    ///
+    /// If a piece is truncated or corrupt.
+    pub fn of_pieces(pieces: &[u8]) -> Result<Self, Malformed> {
+        let mut report = Self::default();
+        let mut r = Reader::new(pieces);
+        while !r.is_empty() {
+            let (kind, payload) = next_piece(&mut r)?;
+            let mut p = Reader::new(payload);
+            if kind == PieceKind::FeatureLevel as u8 {
+                report.level = report.level.max(FeatureLevel(p.u32()?)).max(LEVEL_PIECE_SINCE);
+            } else if kind == PieceKind::Rows as u8 {
+                let mut rows = Vec::new();
+                get_rows(&mut p, &mut rows)?;
+                rows.iter().for_each(|(_, _, stream)| report.add_row(stream));
+            }
+        }
+        Ok(report)
+    }
+
+    fn add_row(&mut self, stream: &Stream) {
+        let is_used = |feature: &Feature| match feature {
+            Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
+        };
+        self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
+        self.rows_with_skips += u64::from(!stream.skipped.is_empty());
+    }
+}
+
+/// The first level that has [`PieceKind::FeatureLevel`], whatever the piece contains.
+const LEVEL_PIECE_SINCE: FeatureLevel = FeatureLevel(4);
