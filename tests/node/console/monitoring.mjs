@@ -97,6 +97,17 @@ browserTest("the cluster page shows nodes, conditions, events and redacted setti
   await page.sees("1 node down; the others:");
 });
 
+browserTest("the cluster page shows the feature level and the stage of an upgrade", async (page) => {
+  await page.open("/cluster");
+  await page.sees("A rollback is not possible");
+  const json = { ...(await api("GET", "/admin/cluster")), warnings: ["the settings differ"] };
+  Object.assign(json.upgrade, { feature_level: 3, can_roll_back: true, pending_features: ["a new format"] });
+  await page.route("**/admin/cluster", (route) => route.fulfill({ json }));
+  for (const text of ["A rollback is possible", "a new format", "the settings differ"]) await page.sees(text);
+  Object.assign(json.upgrade, { can_roll_back: false, is_finalizing: true });
+  await page.sees("The finalization of an upgrade is not complete.");
+});
+
 browserTest("the cluster page lists a failed drive before the others", async (page) => {
   const status = await api("GET", "/admin/cluster");
   const [{ drives }] = status.nodes;

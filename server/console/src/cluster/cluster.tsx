@@ -6,7 +6,7 @@ import { usePermissions } from "../api/identity";
 import { MISSING, formatBytes, formatCount, formatDuration, formatNumber } from "../lib/format";
 import { useLoad } from "../lib/load";
 import { useParameter } from "../lib/router";
-import { Await, Empty, NotPermitted } from "../ui/feedback";
+import { Await, Empty, NotPermitted, Notice } from "../ui/feedback";
 import { Age, Badge, Card, Name, Page, Stat, Tabs } from "../ui/layout";
 import { SearchBox } from "../ui/listing";
 import { LongTable, Table, type Column } from "../ui/table";
@@ -15,6 +15,7 @@ import { Groups, formatLag } from "./groups";
 import { Placement } from "./placement";
 import { Conditions, HealthStat, nodeName, useClusterStatus } from "./status";
 import type { ClusterEvent, ClusterNode, ClusterStatus } from "./status";
+import { FeatureLevelStat, UpgradeNotice } from "./upgrade";
 
 export function ClusterPage() {
   const loaded = useClusterStatus();
@@ -28,7 +29,14 @@ export function ClusterPage() {
   return (
     <Page title="Cluster" description="Nodes, replicas, storage and recent events.">
       {usePermissions()("account-metrics") ? (
-        <Await loaded={loaded}>{(status) => [<Conditions status={status} />, <Tabs tabs={tabs(status)} />]}</Await>
+        <Await loaded={loaded}>
+          {(status) => [
+            <Conditions status={status} />,
+            status.warnings?.map((warning) => <Notice tone="warning">{warning}</Notice>),
+            status.upgrade && <UpgradeNotice {...status.upgrade} />,
+            <Tabs tabs={tabs(status)} />,
+          ]}
+        </Await>
       ) : (
         <NotPermitted operation="account-metrics" />
       )}
@@ -70,6 +78,7 @@ function Nodes({ status }: { status: ClusterStatus }) {
         </Stat>
         <LagStat status={status} />
         <TierStat status={status} />
+        {status.upgrade && <FeatureLevelStat {...status.upgrade} />}
       </div>
       <Card title="Nodes" note={isPartial && `Details are from ${formatCount(status.queried_count, "node")}`}>
         <LongTable columns={NODE_COLUMNS} rows={nodes} limit={50} />

@@ -1,7 +1,6 @@
 // The drives of all nodes, with their state, space and sync latency.
 
 import { MISSING, formatBytes, formatMicroseconds, formatNumber } from "../lib/format";
-import { Notice } from "../ui/feedback";
 import { Badge, Card, Meter, Name } from "../ui/layout";
 import { LongTable, type Column } from "../ui/table";
 import type { ClusterStatus, DiskUsage, NodeDrive } from "./status";
@@ -37,14 +36,9 @@ export function Drives({ status }: { status: ClusterStatus }) {
   const isWell = ({ state, disk }: Row) => Number(state === "online" && !problemOf(disk));
   const isPartial = status.nodes.some((node) => !node.drives);
   return (
-    <>
-      {status.warnings?.map((warning) => (
-        <Notice tone="warning">{warning}</Notice>
-      ))}
-      <Card title="Drives" note={isPartial && "Only of the nodes that reported them"}>
-        <LongTable columns={COLUMNS} rows={rows.toSorted((a, b) => isWell(a) - isWell(b))} limit={50} />
-      </Card>
-    </>
+    <Card title="Drives" note={isPartial && "Only of the nodes that reported them"}>
+      <LongTable columns={COLUMNS} rows={rows.toSorted((a, b) => isWell(a) - isWell(b))} limit={50} />
+    </Card>
   );
 }
 

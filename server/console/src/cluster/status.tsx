@@ -88,6 +88,14 @@ export interface ClusterEvent {
   message: string;
 }
 
+export interface UpgradeStatus {
+  feature_level: number;
+  feature_level_max: number;
+  can_roll_back: boolean;
+  is_finalizing: boolean;
+  pending_features: string[];
+}
+
 export interface ClusterStatus {
   health: "healthy" | "degraded" | "unavailable";
   summary: string;
@@ -97,6 +105,8 @@ export interface ClusterStatus {
   nodes: ClusterNode[];
   queried_count: number;
   placement: ReplicaPlacement | null;
+  /** Absent if a node of version 0.7.0 has served the request. */
+  upgrade?: UpgradeStatus;
   groups_count: number;
   leaders_count: number;
   groups: RaftGroup[];
