@@ -1,23 +1,21 @@
-"""Nodes of different versions: the refusal in the handshake, the upgrade guide, and the feature level.
+"""Nodes with different peer protocols: the refusal in the handshake, and the upgrade to 0.7.0 in the changelog.
 
-Fault injection makes a node pretend to have the peer protocol or the feature level of another version.
+Fault injection makes a node pretend to have an earlier protocol. tests/upgrade runs two real versions together.
 """
 
 import re
 import shlex
 
-import pytest
-
 from harness.checks.acknowledged_records import Acknowledged
 from harness.commands.backups import finish, spawn
-from harness.protocols import raw_http, raw_peer
-from harness.servers.millrace_cluster import Cluster, RetryingBasin
+from harness.protocols import raw_peer
+from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_drives import fingerprint
 from harness.servers.millrace_process import ROOT, faults_binary, wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 STREAMS = {f"stream-{number}": {} for number in range(4)}
-OLD_PROTOCOL, NEXT_LEVEL, THIS_VERSION = "protocol:is=10", "level:is=4", ""
+OLD_PROTOCOL, THIS_VERSION = "protocol:is=10", ""
 REFUSAL = "incompatible versions: the caller runs Millrace"
 
 
@@ -39,14 +37,14 @@ def new_cluster(folder, driver):
     return cluster
 
 
-def guide_commands(heading):
-    """Returns the commands in a section of the upgrade guide, without the name of the program."""
-    section = (ROOT / "docs" / "guides" / "upgrade.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+def changelog_commands(heading):
+    """Returns the commands in a section of the changelog, without the name of the program."""
+    section = (ROOT / "CHANGELOG.md").read_text().split(f"\n### {heading}\n")[1].split("\n#")[0]
     return re.findall(r"^ *\$ millrace (.*)$", section, re.M)
 
 
 def run_on(node, command):
-    """Runs a command of the guide, with the paths and addresses of `node`."""
+    """Runs a command of the changelog, with the paths and addresses of `node`."""
     config = node.data.with_suffix(".toml")
     config.write_text(f'data = "{node.data}"\npeer-listen = "{node.peer}"\n')
     for example, actual in {
@@ -61,9 +59,8 @@ def run_on(node, command):
     return result.stdout
 
 
-@pytest.mark.guide("guides/upgrade.md", "Upgrade to 0.7.0")
-def test_the_guide_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
-    check_config, drain, caught_up, status = guide_commands("Upgrade to 0.7.0")
+def test_a_full_stop_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
+    check_config, drain, caught_up, status = changelog_commands("Upgrade from 0.5.0 or 0.6.0")
     with new_cluster(tmp_path, driver) as cluster:
         *upgraded, forgotten = cluster.nodes
         for node in cluster.nodes:
@@ -113,31 +110,3 @@ def test_a_node_of_another_version_cannot_join_and_its_directory_does_not_change
             assert response["welcome"] == "refused" and f"{REFUSAL} 0.5.0" in response["why"], response
         assert fingerprint(other.data) == before
         assert len(cluster.status()["nodes"]) == 3
-
-
-def test_a_rolling_upgrade_raises_the_feature_level_only_when_every_node_supports_it(tmp_path, driver):
-    with new_cluster(tmp_path, driver) as cluster:
-        first, second, last = cluster.nodes
-        acknowledged = Acknowledged(first, STREAMS)
-        client = RetryingBasin(first.target, raw_http.unique("basin"))
-        use_feature = lambda: client.send("POST", "/basins", {"basin": "next-feature-level"})
-        for node in (first, second):
-            restart(node, NEXT_LEVEL)
-            cluster.wait().wait_until_healthy()
-            acknowledged.append_to_all(last)
-        assert f"node {last.peer} runs a version of Millrace without feature level 4" in use_feature().json()["message"]
-        assert last.terminate() == 0
-        assert f"node {last.peer} is unreachable" in use_feature().json()["message"]
-
-        install(last, NEXT_LEVEL)
-        last.spawn()
-        cluster.wait().wait_until_healthy()
-        assert use_feature().status == 201
-
-        restart(last, THIS_VERSION)
-        refusal = f"node {last.peer} supports only feature level 3"
-        wait_until(lambda: refusal in first.log() + second.log(), "the downgraded node is refused")
-        acknowledged.append_to_all(first)
-        restart(last, NEXT_LEVEL)
-        cluster.wait()
-        acknowledged.check(last)

@@ -3,7 +3,7 @@
 `format-2.tar.xz` was created this way with version 0.4.0 (commit 5ee32a24), which was killed at the end. Never
 regenerate it: it verifies that this version refuses what that version wrote.
 
-`format-2-upgraded.tar.xz` is the same directory after the steps of docs/guides/upgrade.md: version 0.5.0 (commit
+`format-2-upgraded.tar.xz` is the same directory after the steps in CHANGELOG.md: version 0.5.0 (commit
 475e487f) ran on it, `millrace append` stored one record in `golden-data/upgraded`, and the server was stopped.
 """
 
