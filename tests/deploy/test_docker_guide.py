@@ -4,12 +4,14 @@ Images, containers, volumes and the Compose project get unique names, and files 
 therefore do not touch what a developer has created by following the guide.
 """
 
+import json
 import re
 import shutil
 import subprocess
 import types
 
 import pytest
+from testing import old_release
 
 from compose_file import COMPOSE_FILE, brokers, kcat_login
 from harness.checks.acknowledged_records import Acknowledged
@@ -21,6 +23,8 @@ from harness.services.certificate_authority import Authority
 
 # The first test compiles the server.
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("docker"), pytest.mark.timeout(3600)]
+
+NODES = ["node-1", "node-2", "node-3"]
 
 
 @pytest.fixture
@@ -147,3 +151,65 @@ def test_kafka_clients_on_the_host_and_in_a_container_share_a_topic(compose):
         # A member of a group also has to reach its coordinator.
         output = shell(f"{kcat} {addresses} -G group-{addresses[0]} -o beginning -c 2 -q events")
         assert re.findall(r"^record-(\S+)$", output, re.M) == list(places)
+
+
+@pytest.fixture
+def old_project(name, guide, tmp_path):
+    """Starts the previous release in a clone. Yields a function that runs a script beside its Compose file."""
+    run("git", "clone", "--quiet", "--shared", "--no-checkout", ROOT, tmp_path)
+    run("git", "checkout", "--quiet", old_release.COMMIT, cwd=tmp_path)
+    folder = tmp_path / COMPOSE_FILE.parent.relative_to(ROOT)
+    # A container that outlives a killed test must not return after a reboot.
+    services = dict.fromkeys([*NODES, "minio"], {"restart": "on-failure"})
+    (folder / "override.json").write_text(json.dumps({"services": services}))
+    environment = {"COMPOSE_PROJECT_NAME": name, "COMPOSE_FILE": f"{COMPOSE_FILE.name}:override.json"}
+    examples = {
+        "OLD_COMMIT": old_release.COMMIT,
+        "NEW_COMMIT": run("git", "rev-parse", "HEAD").strip(),
+        "cluster finalize": "cluster finalize --yes",
+    }
+
+    def shell(script):
+        return guides.shell(script, folder, examples, environment)
+
+    _, *start, _ = guide.script("Run three nodes with Compose").splitlines()
+    try:
+        shell("\n".join(start))
+        yield shell
+    finally:
+        shell("docker compose down --volumes --rmi local")
+
+
+@pytest.mark.timeout(3 * 3600)
+@pytest.mark.guide("guides/docker.md", "Run three nodes with Compose")
+@pytest.mark.guide("guides/upgrade.md", "Upgrade with Compose", "Roll back with Compose", "Finalize with Compose")
+def test_the_previous_release_is_upgraded_to_the_last_commit_rolled_back_and_finalized(old_project, guide, monkeypatch):
+    shell = old_project
+
+    def healthy_status():
+        status = shell("docker compose exec node-1 millrace cluster status node-1:7070 || true")
+        return "HEALTHY" in status and status
+
+    def replace_nodes(heading):
+        """Returns the number of old nodes after each replacement."""
+        build, replace = guide.blocks(heading)
+        shell(build)
+        counts = []
+        for node in NODES:
+            shell(replace.replace("node-1", node))
+            acknowledged.append_to_all(endpoints[0])
+            versions = shell("\n".join(f"docker compose exec {each} millrace --version" for each in NODES))
+            counts.append(versions.count(f"millrace {old_release.VERSION}"))
+        return counts
+
+    wait_until(healthy_status, "the cluster is healthy", 120, 1)
+    monkeypatch.setattr(raw_http.Account, "token", shell(". ./.env; echo $ROOT_TOKEN").strip())
+    endpoints = [types.SimpleNamespace(target=f"http://127.0.0.1:{port}") for port in (8080, 8081, 8082)]
+    acknowledged = Acknowledged(endpoints[0], {f"stream-{number}": {} for number in range(6)})
+    with acknowledged.appending(endpoints):
+        assert replace_nodes("Upgrade with Compose") == [2, 1, 0]
+        assert replace_nodes("Roll back with Compose") == [1, 2, 3]
+        assert replace_nodes("Upgrade with Compose") == [2, 1, 0]
+        shell(guide.script("Finalize with Compose"))
+    assert "a rollback is not possible" in wait_until(healthy_status, "the cluster is healthy", 120, 1)
+    acknowledged.check(endpoints[0])

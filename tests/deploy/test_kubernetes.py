@@ -13,6 +13,7 @@ import re
 import subprocess
 
 import pytest
+from testing import old_release
 
 from harness.commands import guides
 from harness.protocols import raw_http
@@ -25,8 +26,6 @@ SMALL = (
     "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,resources.limits.memory=1Gi "
     "--set settings.raft-groups=24,settings.segment-bytes=16MiB"
 )
-# The commit of version 0.6.0.
-OLD_COMMIT = "a416902a"
 UPGRADE = "helm upgrade millrace deploy/helm/millrace --reset-then-reuse-values"
 # Appends ascending numbers to the stream $0, and prints those that are acknowledged.
 WRITER = 'n=0; while sleep 0.2; do n=$((n + 1)); echo $n | millrace append $0 && echo "acknowledged $n"; done'
@@ -58,7 +57,7 @@ class Namespace:
     def guide(self, heading, page="kubernetes.md"):
         """Returns a script for each `console` block under a heading of a guide, with the placeholders filled in."""
         text = (ROOT / "docs/guides" / page).read_text().replace("\\\n", "")
-        section = text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        section = text.split(f"## {heading}\n")[1].split("\n##")[0]
         repository, _, tag = self.image.rpartition(":")
         for placeholder, value in {
             "registry.example.org/millrace": repository,
@@ -341,28 +340,38 @@ def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
     assert claim_id() != before and release.wait_until_healthy() == members
 
 
-@pytest.mark.guide("guides/upgrade.md", "Upgrade to 0.7.0 on Kubernetes")
-def test_upgrade_from_0_6_0_keeps_the_records_and_the_nodes(own_namespace, pytestconfig):
+@pytest.mark.timeout(1800)
+@pytest.mark.guide("guides/upgrade.md", "Upgrade with Helm", "Roll back with Helm", "Finalize with Helm")
+def test_the_previous_release_is_upgraded_rolled_back_and_finalized(own_namespace, pytestconfig):
     release = own_namespace
     old_tag = pytestconfig.getoption("kubernetes_old_tag") or pytest.skip("needs --kubernetes-old-tag")
-    release.shell(f"git archive {OLD_COMMIT} deploy/helm | tar -x -C {release.folder}")
     install = release.guide("Install")[0].splitlines()[0]
-    release.shell(f"cd {release.folder}; {install} --set image.tag={old_tag}")
+    release.shell(f"cd {old_release.extract(release.folder / 'old')}; {install} --set image.tag={old_tag}")
     members = release.wait_until_healthy()
+
+    def follow(heading):
+        """Returns the status afterwards."""
+        (script,) = release.guide(heading, "upgrade.md")
+        release.shell(script.replace("REVISION", "1").replace("cluster finalize", "cluster finalize --yes"))
+        assert release.wait_until_healthy() == members
+        return release.attempt("kubectl exec millrace-0 -- millrace cluster status localhost:7070").stdout
 
     def old_pods_count():
         versions = release.shell("for n in 0 1 2; do kubectl exec millrace-$n -- millrace --version; done")
-        return versions.count("millrace 0.6.0")
-
-    def new_pod_is_refused():
-        return "incompatible versions" in release.attempt("kubectl logs millrace-2").stdout
+        return versions.count(f"millrace {old_release.VERSION}")
 
     assert old_pods_count() == 3
-    upgrade, _, restart = release.guide("Upgrade to 0.7.0 on Kubernetes", "upgrade.md")[0].partition("\n")
     with release.writing():
-        release.shell(upgrade)
-        wait_until(new_pod_is_refused, "the rolling update stops", 300, 1)
-        assert old_pods_count() == 2
-        release.shell(restart)
+        assert "a rollback is possible" in follow("Upgrade with Helm")
+        assert old_pods_count() == 0
+        follow("Roll back with Helm")
+        assert old_pods_count() == 3
+        follow("Upgrade with Helm")
+        assert "a rollback is not possible" in follow("Finalize with Helm")
+
+        # A late rollback stops at the first pod, and can be undone.
+        release.shell("helm rollback millrace 1")
+        wait_until(lambda: "format 4" in release.attempt("kubectl logs millrace-2").stdout, "a refusal", 300, 1)
+        release.shell("helm rollback millrace")
     assert old_pods_count() == 0
     assert release.wait_until_healthy() == members

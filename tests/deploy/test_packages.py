@@ -1,11 +1,13 @@
 """Builds the packages, and follows the installation and deployment guides literally, as a user who is not root."""
 
 import json
+import os
 import re
 import shutil
 import tarfile
 
 import pytest
+from testing import old_release
 
 from harness.commands.external import run
 from harness.servers.millrace_process import ROOT, has_io_uring, wait_until
@@ -91,6 +93,42 @@ def test_upgrade_keeps_the_server_running_and_purge_keeps_the_data(machine):
     assert not machine.path("/etc/systemd/system/multi-user.target.wants/millrace.service").is_symlink()
     machine.type("sudo dpkg --install millrace_*.deb", "sudo systemctl start millrace")
     assert "precious" in machine.type("millrace read my-basin/events")
+
+
+@pytest.fixture(scope="module")
+def old_package(packages, tmp_path_factory):
+    """The Debian package of the previous release. Its script uses the cargo-deb that `packages` has installed."""
+    old_release.build()
+    source = old_release.extract(tmp_path_factory.mktemp("old-release") / "source")
+    tools = {"PATH": f"{os.environ['PATH']}:{ROOT}/target/tools/bin"}
+    run("scripts/package", "--format", "deb", "--binary", old_release.BINARY, cwd=source, environment=tools)
+    return next(source.glob("target/package/*.deb"))
+
+
+@pytest.mark.guide("guides/upgrade.md", "Upgrade with systemd", "Roll back with systemd", "Finalize the upgrade")
+def test_the_previous_package_is_upgraded_rolled_back_with_its_settings_and_finalized(old_package, machine, guide):
+    def follow(heading):
+        """Returns the status afterwards."""
+        machine.type(guide.script(heading).replace("cluster finalize", "cluster finalize --yes"))
+        machine.type(f"echo {heading} | millrace append my-basin/events")
+        followed.append(heading)
+        assert machine.type("millrace read my-basin/events").splitlines() == followed
+        return machine.type("millrace cluster status")
+
+    followed = []
+    shutil.copy(old_package, machine.path(f"{HOME}/OLD_PACKAGE.deb"))
+    machine.type(
+        "mv millrace_*.deb NEW_PACKAGE.deb && sudo dpkg --install OLD_PACKAGE.deb",
+        "echo 'log-bytes-max = \"1GiB\"' | sudo tee -a /etc/millrace/millrace.toml",
+        "sudo systemctl enable --now millrace",
+        "millrace basin create my-basin && millrace stream create my-basin/events",
+    )
+    assert "a rollback is possible" in follow("Upgrade with systemd")
+    machine.type("echo 'unknown-to-the-old-version = 1' | sudo tee -a /etc/millrace/millrace.toml")
+    assert old_release.VERSION in follow("Roll back with systemd")
+    follow("Upgrade with systemd")
+    assert "a rollback is not possible" in follow("Finalize the upgrade")
+    assert "\nlog-bytes-max" in machine.path("/etc/millrace/millrace.toml").read_text()
 
 
 def test_bucket_credentials_reach_the_server_but_no_other_user(machine):
