@@ -160,6 +160,7 @@ def test_a_removal_ends_the_sessions_that_depend_on_the_grant(root):
     check_removal_ends_only_dependent_sessions(root, root.target)
 
 
+@pytest.mark.full
 def test_a_removal_applies_on_every_node(tmp_path, driver):
     with Cluster(tmp_path, driver) as cluster:
         root = TokenClient(cluster.nodes[0].target, unique("basin"), "ignored")

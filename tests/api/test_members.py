@@ -152,7 +152,7 @@ def test_a_member_id_works_only_for_its_consumer_and_principal(tmp_path, driver)
             assert session.take(1) == {"s": ["a"]}
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_a_consumer_refuses_members_beyond_its_limit_and_others_are_unaffected(tmp_path, driver):
     with Millrace(tmp_path / "data", driver, ["--shards", "1", "--workers", "1"]) as server:
         basin = raw_http.Account(server.target).create_basin({"create_stream_on_append": True})

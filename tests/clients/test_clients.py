@@ -53,6 +53,7 @@ def version(text):
     return [int(number) for number in re.search(r"\d+(\.\d+)+", text)[0].split(".")]
 
 
+@pytest.mark.full
 def test_go_sdk(target):
     go_test("rest", {"S2_TARGET": target}, "-vet=all", ".")
 

@@ -12,6 +12,7 @@ from harness.commands.backups import finish, spawn
 from harness.servers import millrace_process
 from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_process import ROOT, wait_until
+from harness.suite.markers import full_except_first
 from test_certificates import CertificateAuthority
 
 pytestmark = pytest.mark.one_driver
@@ -103,7 +104,7 @@ def set_flag(node, name, value):
         node.arguments += [f"--{name}", value]
 
 
-@pytest.fixture(params=["plaintext", "keys", "authority"])
+@pytest.fixture(params=full_except_first(["keys", "plaintext", "authority"]))
 def operator(request, tmp_path, driver):
     operator = Operator(tmp_path, driver, request.param)
     with operator.cluster:

@@ -59,6 +59,7 @@ def restart(cluster, node):
     wait_until(lambda: cluster.command("status", node.peer).returncode == 0, seconds=20)
 
 
+@pytest.mark.full
 def test_certificates_can_be_rolled_out_and_are_then_required(tmp_path):
     ca = CertificateAuthority(tmp_path, "ours")
     with Cluster(tmp_path, arguments=ARGUMENTS) as cluster:

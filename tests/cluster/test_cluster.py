@@ -164,6 +164,7 @@ def test_leadership_follows_a_steady_client(cluster):
     pipeline.stop()
 
 
+@pytest.mark.full
 def test_sessions_and_readers_survive_a_graceful_node_shutdown(cluster):
     """Sessions also survive leadership moving to the clients' node.
 
@@ -215,6 +216,7 @@ def stop_each_under_load(cluster, client, names):
     return [pipeline.end for pipeline in pipelines if pipeline.end]
 
 
+@pytest.mark.full
 def test_leader_crash_is_invisible_to_clients_of_other_nodes(cluster):
     """The forwarding node resolves in-flight appends with the next leader, or resends them to it."""
     first, *others = cluster.nodes

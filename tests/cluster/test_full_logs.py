@@ -36,6 +36,7 @@ def fill(stream):
             time.sleep(0.2)
 
 
+@pytest.mark.full
 def test_deletion_frees_space_in_full_logs(cluster):
     small, middle, large = cluster.nodes
     basin = raw_http.Account(large.target).create_basin(name="some-basin")

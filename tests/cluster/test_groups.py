@@ -44,6 +44,7 @@ def test_a_server_keeps_the_groups_with_which_it_was_created(tmp_path, driver):
         assert recorded_groups(server) == 5
 
 
+@pytest.mark.full
 def test_a_new_cluster_has_120_groups(cluster):
     cluster.groups_count = 0
     assert cluster.start().status()["groups_count"] == 1 + 120

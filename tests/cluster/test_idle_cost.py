@@ -2,6 +2,8 @@
 
 import time
 
+import pytest
+
 from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_process import wait_until
 
@@ -19,6 +21,7 @@ def rates(node, *names, seconds=3):
     return [increase / (time.monotonic() - started_at) for increase in increases]
 
 
+@pytest.mark.full
 def test_idle_shards_share_their_heartbeats(tmp_path):
     arguments = ["--shards", str(SHARDS), "--workers", "2", "--log-bytes-max", "2GiB"]
     cluster = Cluster(tmp_path, arguments=arguments)

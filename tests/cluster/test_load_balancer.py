@@ -54,6 +54,7 @@ async def test_python_sdk_continues_when_its_node_is_killed(cluster):
         verify_acked(plain, acked)
 
 
+@pytest.mark.full
 def test_typescript_sdk_continues_when_its_node_is_killed(cluster):
     with cluster.balancer() as target:
         basin = raw_http.Account(target).create_basin()

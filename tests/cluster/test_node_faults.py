@@ -146,6 +146,7 @@ def test_two_clocks_that_are_a_month_apart_wait_for_a_third(cluster):
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
 
 
+@pytest.mark.full
 def test_node_with_a_full_log_does_not_block_the_cluster(cluster):
     small, other, third = cluster.nodes
     original_arguments, small.arguments = small.arguments, [*small.arguments[:-1], "112MiB"]

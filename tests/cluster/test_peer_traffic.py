@@ -3,6 +3,8 @@
 import json
 import os
 
+import pytest
+
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import Cluster
 
@@ -41,6 +43,7 @@ def test_records_are_compressed_between_nodes_and_arrive_unchanged(tmp_path):
         assert sent_bytes < plain_bytes / 3
 
 
+@pytest.mark.full
 def test_replicating_a_single_record_has_little_overhead(tmp_path):
     with Cluster(tmp_path, os.environ.get("MILLRACE_DRIVER", "auto"), ARGUMENTS) as cluster:
         leader = cluster.nodes[0]

@@ -130,6 +130,7 @@ def attack(stream, send_once, seconds, connections=CONNECTIONS):
 
 
 @pytest.mark.parametrize("name", ATTACKS)
+@pytest.mark.full
 def test_decompression_bomb_is_rejected_cheaply(stream, name):
     send_once = ATTACKS[name]
     send_once(stream)

@@ -23,6 +23,7 @@ from harness.protocols.raw_h2 import (
     setting,
 )
 from harness.servers.millrace_process import wait_until
+from harness.suite.markers import full_except_first
 from probe import Probe
 
 MIB = 1 << 20
@@ -34,9 +35,9 @@ def alternating_window_sizes():
 
 
 FLOODS = {
-    "settings": alternating_window_sizes(),
     "pings": frame(PING, 0, 0, b"flooding") * 1000,
     "ping acks": frame(PING, 1, 0, b"flooding") * 1000,
+    "settings": alternating_window_sizes(),
     "priorities": frame(PRIORITY, 0, 1, bytes([0, 0, 0, 0, 16])) * 1000,
     "window updates": frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4, "big")) * 1000,
     "unknown kinds": frame(99, 0, 0, b"") * 1000,
@@ -72,7 +73,7 @@ class Flood(threading.Thread):
                 connection.socket.close()
 
 
-@pytest.mark.parametrize("kind", FLOODS)
+@pytest.mark.parametrize("kind", full_except_first(FLOODS))
 def test_control_frame_flood_closes_only_its_own_connection(serve, kind):
     server = serve("--workers=1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -105,6 +106,7 @@ def test_a_client_cannot_flood_the_log(serve):
     assert server.log_path.read_text().count("PING ack") == 100
 
 
+@pytest.mark.full
 def test_flood_of_cancelled_requests_closes_its_connection(serve):
     server = serve()
     stream = raw_http.Account(server.target).create_basin().create_stream()

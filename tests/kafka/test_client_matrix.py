@@ -138,8 +138,8 @@ CLIENTS = [
         Program(lambda: ["node", HERE / "node/client.mjs"], ["none", "gzip"]), id="kafkajs", marks=pytest.mark.ci
     ),
     pytest.param(go_program("client", "."), id="franz-go", marks=pytest.mark.ci),
-    pytest.param(go_program("sarama", "./sarama"), id="sarama", marks=pytest.mark.ci),
-    pytest.param(go_program("kafka-go", "./kafka-go"), id="kafka-go", marks=pytest.mark.ci),
+    pytest.param(go_program("sarama", "./sarama"), id="sarama", marks=pytest.mark.full),
+    pytest.param(go_program("kafka-go", "./kafka-go"), id="kafka-go", marks=pytest.mark.full),
     pytest.param(Java(), id="java", marks=pytest.mark.full),
 ]
 

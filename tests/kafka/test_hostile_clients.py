@@ -261,9 +261,8 @@ def with_long_topic_name(fields):
     return None
 
 
-@pytest.mark.parametrize(
-    ("count", "apis"), [(20_000, ["ListOffsets", "Fetch"]), pytest.param(250_000, None, marks=pytest.mark.full)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize(("count", "apis"), [(20_000, ["ListOffsets", "Fetch"]), (250_000, None)])
 @pytest.mark.timeout(0)  # Each request has a time limit of its own.
 def test_requests_with_many_elements_yield_often(start_node, count, apis):
     node = start_node(*LARGE)

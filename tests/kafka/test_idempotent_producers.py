@@ -109,6 +109,7 @@ def test_a_batch_repeats_a_retriable_refusal_that_did_not_come_from_its_partitio
     assert pipeline(connection, topic, producer, [0, 1, 2]) == [0, 0, 0]
 
 
+@pytest.mark.full
 def test_a_full_log_refuses_all_pipelined_batches_retriably_but_still_reports_a_gap(start_node):
     node = start_node("--shards", "1", "--log-bytes-max", "64MiB")
     topic, connection = new_topic(node)

@@ -63,7 +63,7 @@ def test_the_length_of_the_lists_becomes_the_factor_of_the_whole_topic(cluster):
     assert reassign(cluster, topic, [1, 2, 99]) == INVALID_ASSIGNMENT
 
 
-@pytest.mark.ci
+@pytest.mark.full
 def test_sarama_changes_the_factor_as_terraform_does_and_the_records_stay(cluster):
     topic = create_topic(cluster, 1)
     cluster.produce(topic, [b"kept"])

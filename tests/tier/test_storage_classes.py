@@ -282,6 +282,7 @@ def test_bucket_faults_lose_no_journal_record(tmp_path):
 
 
 @pytest.mark.parametrize("storage_class", CLASSES)
+@pytest.mark.full
 def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, storage_class):
     with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
         stream = basin_of(cluster.nodes[0], storage_class).create_stream()

@@ -527,6 +527,7 @@ def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
         check(reopen(stream, successor), 0, count + 20)
 
 
+@pytest.mark.full
 def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
     arguments, count = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"], LOG_MIB + 20
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
