@@ -1,7 +1,7 @@
 """Runs the deterministic simulator (docs/contributors/verification.md).
 
-`.ci/run` runs a fixed set of seeds at low priority, on the CPU time that waiting tests leave unused. The slice
-`simulation` adds more fixed seeds. New seeds are the work of the campaign in scripts/testing/campaign.py.
+`.ci/run` runs one seed of each basic mode on the unoptimised simulator. The slice `simulation` runs the other modes and
+more fixed seeds. New seeds are the work of the campaign in scripts/testing/campaign.py.
 """
 
 import os
@@ -11,87 +11,98 @@ import pytest
 
 from harness.commands.external import run
 from harness.servers.millrace_process import ROOT
-from harness.suite.markers import full_except_first
 
 SIMULATOR = os.environ.get("SIMULATOR_BIN") or ROOT / "target/debug/millrace-sim"
 
 
 def simulate(arguments):
-    return run("nice", "-n", "19", SIMULATOR, *arguments.split())
-
-
-def split_seeds(mode, first, default_end, end):
-    """Returns two runs of a mode: one with the first seeds, and one with the others for the deep slice."""
-    return full_except_first([f"{mode} --seeds {first}..{default_end}", f"{mode} --seeds {default_end}..{end}"])
+    return run(SIMULATOR, *arguments.split())
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        *split_seeds("--minutes 1 --twice", 1, 2, 3),
-        *split_seeds("--minutes 1", 3, 5, 13),
-        *split_seeds("--tier --minutes 1", 1, 2, 6),
-        *split_seeds("--nodes 3 --minutes 1", 1, 3, 6),
-        *split_seeds("--nodes 3 --tier --minutes 1", 1, 2, 4),
+        "--tier --minutes 1 --seeds 1..2",
+        "--nodes 3 --tier --minutes 1 --seeds 1..2",
+        "--operator copies --minutes 1 --seeds 1..2",
+        "--classes --minutes 1 --twice --seeds 1..2",
+        "--writers --nodes 3 --minutes 1 --seeds 1..2",
+        "--consumers --nodes 3 --minutes 1 --seeds 1..2",
+        "--kafka --seeds 1..2 --minutes 1 --twice",
+    ],
+)
+def test_one_seed_violates_no_invariant(arguments):
+    simulate(arguments)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "--minutes 1 --twice --seeds 1..3",
+        "--minutes 1 --seeds 3..13",
+        "--tier --minutes 1 --seeds 2..6",
+        "--nodes 3 --minutes 1 --seeds 1..6",
+        "--nodes 3 --tier --minutes 1 --seeds 2..4",
         "--operator grow --nodes 5 --multi-shard --tier --seeds 1..2 --minutes 1",
-        pytest.param("--nodes 5 --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
-        *split_seeds("--operator scale --nodes 12 --multi-shard --minutes 1", 1, 2, 3),
-        *split_seeds("--operator recover --minutes 1", 1, 2, 3),
-        pytest.param("--operator recover --kafka --tier --seeds 1..3 --minutes 2", marks=pytest.mark.full),
-        pytest.param("--operator recover --kafka --consumers --seeds 1..2 --minutes 1", marks=pytest.mark.full),
-        *split_seeds("--operator copies --minutes 1", 1, 2, 5),
-        pytest.param("--operator copies --nodes 3 --multi-shard --seeds 1..3 --minutes 2", marks=pytest.mark.full),
+        "--nodes 5 --seeds 1..2 --minutes 1 --twice",
+        "--operator scale --nodes 12 --multi-shard --minutes 1 --seeds 1..3",
+        "--operator recover --minutes 1 --seeds 1..3",
+        "--operator recover --kafka --tier --seeds 1..3 --minutes 2",
+        "--operator recover --kafka --consumers --seeds 1..2 --minutes 1",
+        "--operator copies --minutes 1 --seeds 2..5",
+        "--operator copies --nodes 3 --multi-shard --seeds 1..3 --minutes 2",
         # All nodes are lost again before the gaps of a restore are in the tier. A listed chunk has abandoned records.
         "--operator copies --seed 1798751311016 --minutes 3",
-        pytest.param("--operator copies --nodes 3 --seed 1798751311003 --minutes 3", marks=pytest.mark.full),
+        "--operator copies --nodes 3 --seed 1798751311003 --minutes 3",
         # Old copies bring back a stream that a recovery had lost, and a restore then brings back its successor.
-        pytest.param("--swarm --tier --seed 1798871970007 --minutes 3", marks=pytest.mark.full),
+        "--swarm --tier --seed 1798871970007 --minutes 3",
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
-        *full_except_first(["--swarm --seed 6 --minutes 1", "--swarm --seed 9 --minutes 1"]),
+        "--swarm --seed 6 --minutes 1",
+        "--swarm --seed 9 --minutes 1",
         # It found a void order for a recovery, but its history has changed since; see the next test.
-        pytest.param("--swarm --consumers --seed 650001002 --minutes 2", marks=pytest.mark.full),
+        "--swarm --consumers --seed 650001002 --minutes 2",
         # A new leader has a trim grace period for records that its predecessor has not uploaded.
-        pytest.param("--swarm --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
+        "--swarm --consumers --seed 1798825662004 --minutes 2",
         # Group 0 is recovered on a shard of its own, after the cluster has gained a tier.
-        pytest.param("--swarm --tier --seed 1798825662006 --minutes 3", marks=pytest.mark.full),
+        "--swarm --tier --seed 1798825662006 --minutes 3",
         # The target of a seek is a sequence number that a recovery has skipped.
-        pytest.param("--operator recover --kafka --consumers --seed 1798825662004 --minutes 2", marks=pytest.mark.full),
+        "--operator recover --kafka --consumers --seed 1798825662004 --minutes 2",
         # A client gets the generation of its lost lease again, while a batch with the old token is in flight.
-        pytest.param("--operator recover --seed 1798827491007 --minutes 2", marks=pytest.mark.full),
+        "--operator recover --seed 1798827491007 --minutes 2",
         # A stream has a hundred probes left when the faults end.
-        pytest.param("--operator recover --kafka --consumers --seed 1798837012013 --minutes 2", marks=pytest.mark.full),
+        "--operator recover --kafka --consumers --seed 1798837012013 --minutes 2",
         # A stream is trimmed during a snapshot, and a subscriber then reads from that follower.
-        pytest.param("--swarm --consumers --seed 1798837012008 --minutes 2", marks=pytest.mark.full),
+        "--swarm --consumers --seed 1798837012008 --minutes 2",
         # The cleaner of a full log waits for a slow merge.
-        pytest.param("--nodes 3 --seed 1798837012011 --minutes 1", marks=pytest.mark.full),
+        "--nodes 3 --seed 1798837012011 --minutes 1",
         # A recovery leaves four nodes for five replicas.
-        pytest.param("--swarm --kafka --tier --seed 1798741488008 --minutes 2", marks=pytest.mark.full),
-        pytest.param("--operator backups --seeds 1..3 --minutes 1", marks=pytest.mark.full),
-        pytest.param("--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice", marks=pytest.mark.full),
-        *split_seeds("--operator drives --minutes 1", 1, 2, 4),
+        "--swarm --kafka --tier --seed 1798741488008 --minutes 2",
+        "--operator backups --seeds 1..3 --minutes 1",
+        "--operator scale --nodes 12 --tier --seeds 3..4 --minutes 1 --twice",
+        "--operator drives --minutes 1 --seeds 1..4",
         # A drive of one of a group's two voters fails and returns.
-        pytest.param("--operator drives --seed 1798709439 --minutes 2", marks=pytest.mark.full),
-        pytest.param("--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
-        *split_seeds("--classes --minutes 1 --twice", 1, 2, 3),
-        *split_seeds("--lasting", 1, 2, 4),
+        "--operator drives --seed 1798709439 --minutes 2",
+        "--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice",
+        "--classes --minutes 1 --twice --seeds 2..3",
+        "--lasting --seeds 1..4",
         # An append waits on an isolated leader until its timeout.
-        pytest.param("--lasting --seed 1798741488005", marks=pytest.mark.full),
-        *split_seeds("--stalled-group", 1, 2, 4),
-        *split_seeds("--stalled-group --tier", 1, 2, 4),
-        pytest.param("--races --seeds 1..2 --minutes 1", marks=pytest.mark.full),
-        *split_seeds("--restore --minutes 1 --twice", 1, 3, 9),
+        "--lasting --seed 1798741488005",
+        "--stalled-group --seeds 1..4",
+        "--stalled-group --tier --seeds 1..4",
+        "--races --seeds 1..2 --minutes 1",
+        "--restore --minutes 1 --twice --seeds 1..9",
         # The chunk with a gap is lost, and a listed chunk has an abandoned record with a number in that gap.
         "--restore --seed 1798871970012 --minutes 1",
-        *split_seeds("--writers --nodes 3 --minutes 1", 1, 2, 4),
-        pytest.param("--writers --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
-        *split_seeds("--consumers --nodes 3 --minutes 1", 1, 2, 4),
-        pytest.param("--consumers --kafka --seeds 1..2 --minutes 1 --twice", marks=pytest.mark.full),
-        *split_seeds("--consumers --restore --minutes 1", 1, 2, 5),
-        "--kafka --seeds 1..2 --minutes 1 --twice",
+        "--writers --nodes 3 --minutes 1 --seeds 2..4",
+        "--writers --seeds 1..2 --minutes 1 --twice",
+        "--consumers --nodes 3 --minutes 1 --seeds 2..4",
+        "--consumers --kafka --seeds 1..2 --minutes 1 --twice",
+        "--consumers --restore --minutes 1 --seeds 1..5",
         # A shard starts twice in one term, and a compactor from the first start continues its pass.
         "--kafka --seed 1798730425033 --minutes 1",
-        pytest.param("--kafka --nodes 3 --tier --seeds 2..3 --minutes 1", marks=pytest.mark.full),
-        *split_seeds("--kafka --restore --minutes 1", 2, 3, 4),
+        "--kafka --nodes 3 --tier --seeds 2..3 --minutes 1",
+        "--kafka --restore --minutes 1 --seeds 2..4",
         "--kafka --restore --seed 103 --minutes 1",
         # A page of aborted ranges was written after a compaction that the catalog lacks.
         "--kafka --restore --seed 1798758750004 --minutes 1",
