@@ -20,6 +20,7 @@ WORKSPACE = [
     "--exclude=millrace-microbenchmarks",
     "--features=millrace-server/faults,millrace-sim/mutations",
 ]
+CLIPPY = ["cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings"]
 # The reasons that `#[ignore]` may give. `.ci/run` runs the first kind, and the slice `simulation` the second. The third
 # kind is a measurement or a tool that has no assertion.
 IGNORE_REASONS = ["slow", "very slow", "manual"]
@@ -142,8 +143,11 @@ def select_tests(*names):
 
 
 def clippy():
-    """Checks the code with the test features, and the server and the client also as users build them."""
-    run("cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings")
+    run(*CLIPPY)
+
+
+def clippy_without_test_features():
+    """Checks the server and the client as users build them."""
     run("cargo", "clippy", "--locked", "--package=millrace-server", "--", "-Dwarnings")
     run("cargo", "clippy", "--locked", "--package=millrace-client", "--", "-Dwarnings")
 

@@ -7,6 +7,7 @@ import os
 import pathlib
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -52,6 +53,19 @@ def output_of(*command):
     if result.returncode != 0:
         raise Failure(f"`{' '.join(command)}` exited with status {result.returncode}")
     return result.stdout
+
+
+@contextlib.contextmanager
+def on_idle_cpu(*command):
+    """Runs a command at the lowest priority until the block ends. Discards its output and its exit status."""
+    streams = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.DEVNULL)
+    # It must stay in this session, because Linux can give each session an equal share regardless of priorities.
+    with subprocess.Popen(["nice", "-n", "19", *command], process_group=0, **streams) as process:
+        try:
+            yield
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGTERM)
 
 
 class install(contextlib.AbstractContextManager):

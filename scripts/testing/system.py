@@ -15,6 +15,8 @@ NO_TESTS_SELECTED = 5
 TESTS_FAILED = 1
 MEMORY_DIRECTORY = "/dev/shm"
 MEMORY_BYTES_MIN = 12 << 30
+# The tests use the same cache; see tests/harness/clients/official_clients.py.
+GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build"), "GOFLAGS": "-mod=readonly"}
 
 
 def pytest(binaries, *arguments, workers=None, driver=None, on_disk=False, first_in_path=None, accepted=(0,)):
@@ -53,6 +55,12 @@ def pytest_with_exclusive(binaries, *arguments):
 
 def pytest_deep(binaries, *arguments):
     pytest_with_exclusive(binaries, *DEEP, *arguments)
+
+
+def build_go_programs():
+    """Fills Go's build cache. Otherwise, several tests compile the same packages at once and slow down all others."""
+    run("go", "build", "-C", "clients/go", "-o", os.devnull, "./examples/scenario", environment=GO_ENVIRONMENT)
+    run("go", "build", "-C", "tests/kafka/go", "-o", os.devnull, ".", environment=GO_ENVIRONMENT)
 
 
 def test_paths(arguments):
