@@ -39,9 +39,10 @@ def host_and_port(target):
 
 
 def request(target, method, path, headers=None, body=None, timeout=30):
-    """Sends one request on a new connection."""
+    """Sends one request on a new connection. For an `https` target, `SSL_CERT_FILE` names the trusted authority."""
     host, port = host_and_port(target)
-    connection = http.client.HTTPConnection(host, port, timeout=timeout)
+    connect = http.client.HTTPSConnection if target.startswith("https:") else http.client.HTTPConnection
+    connection = connect(host, port, timeout=timeout)
     try:
         return request_on(connection, method, path, headers, body)
     finally:
