@@ -9,7 +9,7 @@ use engine::event::{
 };
 use engine::format::catalog;
 use engine::shard::{TieredGroup, load_recent_batches};
-use model::GroupId;
+use model::{FeatureLevel, GroupId};
 use table::Row;
 use tiering::inventory::{CatalogObject, InventoryStore, load_group, split_catalogs_and_notes, superseded_catalogs};
 use tiering::{
@@ -142,6 +142,12 @@ impl Bucket {
     /// Returns the term of the newest catalog of a group, or 0.
     pub(crate) fn catalog_term(&self, group: GroupId) -> u64 {
         self.catalogs_of(group).0.first().map_or(0, |newest| newest.term)
+    }
+
+    /// Returns the level that the tier is marked with, which is that of the newest catalog of group 0.
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        let Some(newest) = self.catalogs_of(GroupId::METADATA).0.into_iter().next() else { return FeatureLevel::BASE };
+        catalog::feature_level(&self.catalogs[&(GroupId::METADATA, newest.name)])
     }
 
     /// Returns the highest term of a catalog or a chunk of these groups.

@@ -72,6 +72,10 @@ pub struct SimArgs {
     /// Add named consumers and unnamed subscriptions. With one node, this runs the cluster scenario on that node
     #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "list"])]
     pub consumers: bool,
+    /// Start at the feature level of version 0.7.0, and finalize the upgrade at a random time. With one node, this runs
+    /// the cluster scenario on that node
+    #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "restore", "list"])]
+    pub upgrade: bool,
     /// Faults to inject: a comma-separated list, `all`, `none`, or `list` to print their names
     #[arg(long, value_name = "LIST", default_value = "all")]
     pub faults: String,
@@ -129,7 +133,7 @@ fn run_all(args: &SimArgs) -> anyhow::Result<ExitCode> {
     catch_panics();
     let is_scripted = args.lasting || args.stalled_group || args.races;
     let is_cluster = args.nodes > 1 || args.multi_shard || is_scripted || args.swarm || args.operator.is_some();
-    if is_cluster || args.classes || args.restore || args.kafka || args.writers || args.consumers {
+    if is_cluster || args.classes || args.restore || args.kafka || args.writers || args.consumers || args.upgrade {
         return run_scenario(args);
     }
     let started = Instant::now();
@@ -201,6 +205,7 @@ fn run_scenario(args: &SimArgs) -> anyhow::Result<ExitCode> {
             has_writers,
             has_consumers,
             is_multi_shard,
+            has_upgrade: args.upgrade,
         },
         check_interval: if args.check_every_step { CheckInterval::EVERY_STEP } else { CheckInterval::SAMPLED },
         jobs: args.jobs.max(1),

@@ -9,6 +9,7 @@
 //! - sessions, writers, leases, access tokens and readers keep their guarantees across leader changes and moves;
 //! - [`consumers`] and subscriptions receive each stream in order, and miss nothing;
 //! - no Standard stream is hidden or loses a record, even through a recovery (see [`classes`]);
+//! - no new format appears before an [`upgrade`] is finalized;
 //! - a trim frees space again after one or all logs were full;
 //! - after faults end, placement [converges](convergence) and every acknowledged record can be read.
 
@@ -20,7 +21,7 @@ use engine::driver::DriveId;
 use engine::event::{Op, Reply};
 use engine::shard::ShardConfig;
 use model::placement::Placement;
-use model::{BasinId, GroupId, NodeId, Routes};
+use model::{BasinId, GroupId, NodeId, NodeLevel, Routes};
 use replication::control::{ClusterRequest, Recovery};
 
 use self::backups::BackupStep;
@@ -46,6 +47,7 @@ use self::sessions::ClusterSession;
 use self::shards::ShardEvent;
 use self::tokens::{PendingTokenOp, TokenHistory};
 use self::trace::TraceFile;
+use self::upgrade::Upgrade;
 use self::worker::ClientRequest;
 use self::writers::{ClusterWriter, WriterRequest};
 use crate::bucket::Bucket;
@@ -70,6 +72,7 @@ mod drives;
 mod durable_log;
 mod faults;
 mod finish;
+mod formats;
 mod kafka;
 mod lasting;
 mod layout;
@@ -80,6 +83,7 @@ mod lost_quorum;
 mod move_steps;
 mod network;
 mod node;
+mod node_level;
 mod oracle;
 mod procedures;
 mod process;
@@ -100,6 +104,7 @@ mod stalled_group;
 mod tampering;
 mod tokens;
 pub(crate) mod trace;
+mod upgrade;
 mod worker;
 mod writers;
 
@@ -146,6 +151,8 @@ enum NodeEvent {
     CloseShard(usize),
     /// The epoch that the agent has requested is durable.
     EpochDurable(u64),
+    /// These feature levels are durable in the superblock.
+    LevelDurable(NodeLevel),
     /// Group 0 has had time for an election since the start of a node that is ordered to recover it.
     DecideMetadataRecovery,
     ForceMetadataRecovery(Box<Recovery>),
@@ -171,6 +178,10 @@ enum Actor {
     Kafka,
     /// Marks the knowledge of the oracles, for a later rewind.
     Marks,
+    /// Finalizes the upgrade.
+    Finalizer,
+    /// Reads pages of a backup.
+    BackupReader,
     Faults,
     Operator(Procedure),
 }
@@ -243,6 +254,7 @@ struct Cluster {
     backup: BackupStep,
     loss: LossStep,
     copies: CopyStep,
+    upgrade: Upgrade,
 
     basin: Option<BasinId>,
     pending: BTreeMap<u64, PendingClusterRequest>,
@@ -306,6 +318,7 @@ impl Cluster {
             backup: BackupStep::Idle,
             loss: LossStep::Serving,
             copies: CopyStep::Idle,
+            upgrade: Upgrade::new(seed, scenario.initial_level()),
             basin: None,
             pending: BTreeMap::new(),
             replies: BTreeMap::new(),
@@ -349,6 +362,7 @@ impl Cluster {
             self.start_writers();
         }
         self.start_operator();
+        self.start_upgrade();
         self.schedule_actor(Actor::Faults, 1_000_000);
         self.run_for(self.scenario.minutes * 60_000_000)?;
         self.heal_and_verify()
@@ -417,6 +431,8 @@ impl Cluster {
             Actor::LogFiller => self.drive_log_filler(),
             Actor::Kafka => self.drive_kafka(),
             Actor::Marks => self.drive_marks(),
+            Actor::Finalizer => self.drive_finalizer(),
+            Actor::BackupReader => self.drive_backup_reader(),
             Actor::Faults => self.drive_faults(),
             Actor::Operator(procedure) => self.drive_operator(procedure),
         }
@@ -442,6 +458,7 @@ impl Cluster {
             NodeEvent::DecideMetadataRecovery => self.decide_metadata_recovery(node),
             NodeEvent::ForceMetadataRecovery(recovery) => self.force_metadata_recovery(node, *recovery),
             NodeEvent::EpochDurable(epoch) => self.on_epoch_durable(node, epoch),
+            NodeEvent::LevelDurable(level) => self.store_level(node, level),
         }
         Ok(())
     }

@@ -136,6 +136,7 @@ impl MutantScenario {
             has_writers,
             has_consumers,
             is_multi_shard: false,
+            has_upgrade: false,
         };
         let operated = |procedure| Scenario { kind: ScenarioKind::Operator(procedure), ..cluster };
         if SCALE_BUGS.contains(&mutation) {
@@ -151,6 +152,10 @@ impl MutantScenario {
             Self::Cluster(Scenario { minutes: 2, has_tier: true, ..operated(Procedure::Recover) })
         } else if COPY_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { nodes_count: 1, minutes: 3, has_tier: true, ..operated(Procedure::Copies) })
+        } else if mutation == Mutation::SkipTimesIgnoreLevel {
+            Self::Cluster(Scenario { nodes_count: 1, has_upgrade: true, ..operated(Procedure::Copies) })
+        } else if mutation == Mutation::LevelCommittedEarly {
+            Self::Cluster(Scenario { has_upgrade: true, ..cluster })
         } else if mutation == Mutation::TermUsedBeforeDurable {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
@@ -203,6 +208,7 @@ impl MutantRunner {
                 let result = scenario.run(seed, CheckInterval::SAMPLED, None);
                 let rule = if scenario.has_kafka { Rule::Kafka } else { Rule::Replicated };
                 let rule = if scenario.has_consumers { Rule::Subscriptions } else { rule };
+                let rule = if scenario.has_upgrade { Rule::FeatureLevels } else { rule };
                 (result.simulated_us, result.violation.map(|violation| violation.with_rule(rule)))
             }
             MutantScenario::Restore { has_kafka, has_consumers } => {

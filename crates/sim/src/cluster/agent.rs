@@ -169,6 +169,7 @@ impl Cluster {
         match (joining, *response) {
             (Some(joining), ClusterResponse::Joined(map)) => {
                 self.counts.joins += 1;
+                self.nodes[joining].directory.level = self.nodes[node].directory.level;
                 self.nodes[joining].directory.cached_map = Some(ClusterMap::decode(&map.encode_cache())?);
                 self.schedule(1, ClusterEvent::Start(joining));
             }

@@ -34,7 +34,7 @@ use std::sync::Mutex;
 
 use engine::event::{Now, Reply};
 use model::placement::Placement;
-use model::{BasinId, GroupId, Routes};
+use model::{BasinId, FeatureLevel, GroupId, Routes};
 
 use self::clients::{ClassClient, OutgoingRequest, Requester};
 use self::in_cluster::ClusterLink;
@@ -61,6 +61,8 @@ struct ClassSim {
     /// True while clients start new requests.
     has_load: bool,
     routes: Routes,
+    /// The level whose formats the shards may write.
+    feature_level: FeatureLevel,
     /// Present if the Raft groups of another simulation replace [`NAME_SHARD`].
     cluster: Option<ClusterLink>,
     /// The journal of [`NAME_SHARD`] stands for a local disk.
@@ -169,6 +171,7 @@ impl ClassSim {
             has_faults: false,
             has_load: false,
             routes,
+            feature_level: FeatureLevel::LATEST,
             cluster: None,
             journals: classes.iter().chain(&[NAME_SHARD.group]).map(|group| (*group, SimJournal::new())).collect(),
             owners: owners.chain([NAME_SHARD]).map(|id| (id, SimOwner::new(id))).collect(),

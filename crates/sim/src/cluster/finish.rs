@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use engine::event::{LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
-use engine::shard::{NodeMembership, ShardConfig, Skip, noted_basins, restore};
+use engine::shard::{NodeMembership, ShardConfig, Skip, noted_basins, restore, restored_level};
 use model::record::Command;
 use model::stored::StoredRecords;
 use model::{Failure, GroupId};
@@ -34,9 +34,11 @@ impl Cluster {
             self.send_with_retries(&Op::Cluster(Box::new(ClusterRequest::Set(Setting::BalancingPaused(true)))))?;
         }
         self.finish_consumers()?;
+        self.finish_upgrade()?;
         // Leave time for requests that wait for the tier to get their replies.
         self.run_for(if self.scenario.has_tier { 3 * HEAL_US } else { HEAL_US })?;
         self.verify_cluster()?;
+        self.verify_levels()?;
         self.verify_leases_expire()?;
         self.running_nodes().into_iter().for_each(|node| self.kill(node));
         self.run_for(HEAL_US)?;
@@ -221,13 +223,14 @@ impl Cluster {
 
     /// Restores all groups from a copy of the tier into one shard, which only serves reads.
     pub(super) fn restore_scratch_shard(&self) -> Result<(RecoveredShard, Disk), ScenarioViolation> {
+        let tier = self.tier.clone();
+        let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
         let config = ShardConfig {
             membership: NodeMembership::standalone(),
             routes: self.routes.clone(),
+            feature_level: restored_level(&groups),
             ..self.nodes[0].config.clone()
         };
-        let tier = self.tier.clone();
-        let groups: Vec<_> = self.groups().map(|id| tier.group(id)).collect();
         let (log, _) = noted_basins(&groups)
             .and_then(|basins| restore(&config, groups, &basins, Skip::NONE))
             .map_err(ScenarioViolation)?;

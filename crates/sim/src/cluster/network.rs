@@ -5,6 +5,7 @@ use engine::event::{Event, GroupMessage, PeerMessage, ShardHeartbeat};
 use model::{GroupId, NodeId, ShardId};
 
 use super::node::shard_id;
+use super::node_level::Handshake;
 use super::shards::ShardEvent;
 use super::{Cluster, ClusterEvent, NodeEvent};
 use crate::violation::{ScenarioViolation, violation};
@@ -14,6 +15,7 @@ use crate::violation::{ScenarioViolation, violation};
 pub(super) struct Delivery {
     from: NodeId,
     to: NodeId,
+    handshake: Handshake,
     content: Content,
 }
 
@@ -57,7 +59,7 @@ impl Cluster {
             return;
         }
         let content = Content::Message { group, message: message.encode().into(), frames };
-        self.transmit(Delivery { from: self.nodes[from].id(), to, content }, 0);
+        self.transmit(Delivery { from: self.nodes[from].id(), to, handshake: self.handshake_of(from), content }, 0);
     }
 
     pub(super) fn send_heartbeat(&mut self, from: usize, to: NodeId, heartbeat: ShardHeartbeat) {
@@ -67,10 +69,9 @@ impl Cluster {
         let mut parts = heartbeat.split_by_shard(|group| (!is_isolated(group)).then_some(ShardId(0)));
         if let Some((_, heartbeat)) = parts.pop_first() {
             let linger_us = self.rng.below(LINGER_US_MAX);
-            self.transmit(
-                Delivery { from: self.nodes[from].id(), to, content: Content::Heartbeat(heartbeat) },
-                linger_us,
-            );
+            let handshake = self.handshake_of(from);
+            let content = Content::Heartbeat(heartbeat);
+            self.transmit(Delivery { from: self.nodes[from].id(), to, handshake, content }, linger_us);
         }
     }
 
@@ -85,8 +86,9 @@ impl Cluster {
 
     /// Passes a message to the shard of its group. A node without a replica drops it.
     pub(super) fn receive(&mut self, delivery: Delivery) -> Result<(), ScenarioViolation> {
-        let Delivery { from, to, content } = delivery;
+        let Delivery { from, to, handshake, content } = delivery;
         let Some(node) = self.find_node(to).filter(|node| self.knows(*node, from)) else { return Ok(()) };
+        self.accept_handshake(node, from, handshake);
         let (group, message, frames) = match content {
             Content::Message { group, message, frames } => (group, message, frames),
             Content::Heartbeat(heartbeat) => {

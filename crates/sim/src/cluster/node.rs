@@ -8,7 +8,7 @@ use engine::forwarding::TICK_US;
 use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
-use model::{GroupId, NodeId, ShardId};
+use model::{GroupId, NodeId, NodeLevel, ShardId};
 use replication::control::{ClusterMap, DriveState, InitialMember, METADATA_ELECTION_WAIT_MS, NodeFacts, next_epoch};
 use replication::membership::Store;
 
@@ -48,6 +48,8 @@ pub(super) struct Directory {
     pub(super) store: Store,
     /// The epoch of its new members.
     pub(super) epoch: u64,
+    /// The feature levels in the superblock.
+    pub(super) level: NodeLevel,
     pub(super) drives: NodeDrives,
     /// The cached part of the map, or `None` until the node has joined.
     pub(super) cached_map: Option<ClusterMap>,
@@ -95,6 +97,7 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
         }
         let mut directory = Directory::empty(id, drives);
         directory.cached_map = initial_members.contains(&id).then(|| map.clone());
+        directory.level = NodeLevel::at(scenario.initial_level());
         let membership = NodeMembership::new(directory.store, initial_members.clone());
         let membership = NodeMembership { retained_entries_max, ..membership };
         ClusterNode::new(ShardConfig { membership, cache_bytes_max, checkpoint_log_bytes, ..base }, directory)
@@ -143,6 +146,7 @@ impl Directory {
         Self {
             store,
             epoch: 0,
+            level: NodeLevel::default(),
             drives,
             cached_map: None,
             shards,
@@ -216,7 +220,7 @@ impl Cluster {
     }
 
     pub(super) fn shard_config(&self, node: usize, shard: usize) -> ShardConfig {
-        let ClusterNode { config, directory: Directory { store, drives, .. }, .. } = &self.nodes[node];
+        let ClusterNode { config, directory: Directory { store, drives, level, .. }, .. } = &self.nodes[node];
         let in_cluster = NodeMembership { store: *store, ..config.membership.clone() };
         let membership = if self.is_standalone { NodeMembership::standalone() } else { in_cluster };
         let drive = drives.log_of(shard).drive;
@@ -225,7 +229,15 @@ impl Cluster {
         let shard = shard_id(shard);
         let directory_id = store.node.0.into();
         let drive_shards_count = Some(drives.shards_on(drive).len() as u64);
-        ShardConfig { shard, directory_id, membership, segments_max, drive_shards_count, ..config.clone() }
+        ShardConfig {
+            shard,
+            directory_id,
+            membership,
+            segments_max,
+            drive_shards_count,
+            feature_level: level.active,
+            ..config.clone()
+        }
     }
 
     pub(super) fn power_on(&mut self, node: usize) {

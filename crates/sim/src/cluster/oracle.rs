@@ -6,9 +6,10 @@
 //! - an acknowledged append is on a quorum of the configuration that committed it;
 //! - a configuration is applied only when it is on a quorum of its predecessor, and is a safe step from it.
 //!
-//! [`replicas`], [`messages`], [`drives`], [`map`], [`tables`] and [`samples`] have the others.
+//! [`replicas`], [`messages`], [`drives`], [`map`], [`levels`], [`tables`] and [`samples`] have the others.
 
 mod drives;
+mod levels;
 mod map;
 mod messages;
 mod replicas;
@@ -18,7 +19,7 @@ mod tables;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::event::Reply;
-use model::{GroupId, NodeId};
+use model::{FeatureLevel, GroupId, NodeId};
 use replication::control::{ClusterMap, Recovery};
 use replication::membership::{Configuration, Member, MemberId, Role, Store};
 
@@ -50,6 +51,8 @@ pub(super) struct ClusterOracle {
     pub(super) written: BTreeMap<Attempt, u64>,
     /// The time of the latest new target or configuration.
     pub(super) changed_us: u64,
+    /// The highest feature level that any node has applied, or that of the latest restore.
+    feature_level: FeatureLevel,
 }
 
 #[derive(Clone, Default)]
@@ -87,7 +90,17 @@ impl ClusterOracle {
         let mut groups: Vec<_> = map.groups().map(|_| GroupHistory::default()).collect();
         groups.iter_mut().for_each(|history| history.record(Configuration::of_initial_members(initial_members)));
         let (leaders, digests, lost_logs, acknowledged, written) = Default::default();
-        Self { groups, leaders, digests, lost_logs, map, acknowledged, written, changed_us: 0 }
+        Self {
+            groups,
+            leaders,
+            digests,
+            lost_logs,
+            map,
+            acknowledged,
+            written,
+            changed_us: 0,
+            feature_level: FeatureLevel::BASE,
+        }
     }
 
     /// Returns the latest configuration that any replica of a group has applied.

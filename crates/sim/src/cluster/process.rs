@@ -6,10 +6,11 @@ use bytes::Bytes;
 use engine::allowances::Ledger;
 use engine::event::{Event, Op, Request};
 use engine::shard::Shard;
-use model::{GroupId, TokenId};
+use model::{GroupId, NodeId, TokenId};
 use registry::RegistryView;
 use replication::control::{Agent, NodeFacts, ShardDrive, ShardReplicas};
 
+use super::formats::FormatScanner;
 use super::worker::Worker;
 
 pub(super) struct Process {
@@ -32,6 +33,8 @@ pub(super) struct Process {
     pub(super) paused_until_us: u64,
     /// True while the node is halted, because its bucket has another history.
     pub(super) is_diverged: bool,
+    /// The ID and the incarnation of each peer that has connected while the node did not require the latest level.
+    pub(super) callers: BTreeSet<(NodeId, u32)>,
 }
 
 /// One shard, and the state of its driver.
@@ -59,6 +62,7 @@ pub(super) struct RunningShard {
     pub(super) renewal_us: u64,
     /// The time at which it published its status.
     pub(super) published_us: u64,
+    pub(super) formats: FormatScanner,
 }
 
 /// The applied indexes at which the oracle has last seen a replica, and last compared it with the others.
@@ -81,7 +85,7 @@ pub(super) struct AgentTask {
 }
 
 impl RunningShard {
-    pub(super) const fn new(machine: Option<Shard>, drive: ShardDrive) -> Self {
+    pub(super) fn new(machine: Option<Shard>, drive: ShardDrive) -> Self {
         Self {
             machine,
             drive,
@@ -98,6 +102,7 @@ impl RunningShard {
             snapshots_installed: 0,
             renewal_us: 0,
             published_us: 0,
+            formats: FormatScanner::default(),
         }
     }
 
@@ -140,6 +145,7 @@ impl Process {
             registry: RegistryView::default(),
             paused_until_us: 0,
             is_diverged: false,
+            callers: BTreeSet::new(),
         }
     }
 }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use engine::log::Geometry;
-use engine::shard::{noted_basins, restore};
-use model::GroupId;
+use engine::shard::{noted_basins, restore, restored_level};
 use model::lineage::restores_between;
+use model::{GroupId, NodeLevel};
 use replication::control::{ClusterMap, InitialMember, NodeFacts};
 
 use super::divergence::SKIPPED_COUNT;
@@ -85,12 +85,16 @@ impl Cluster {
     fn restore_logs(&mut self) -> Result<(), ScenarioViolation> {
         let mut groups: Vec<_> = self.groups().map(|id| self.tier.group(id)).collect();
         let basins = noted_basins(&groups).map_err(ScenarioViolation)?;
+        let level = restored_level(&groups);
+        self.nodes[0].directory.level = NodeLevel::at(level);
+        self.observe_restored_level(level)?;
         let at_s = u32::try_from(self.now(0).wall_ms / 1000).expect("the simulated time fits");
         let skip = engine::shard::Skip { count: SKIPPED_COUNT, at_s };
         for shard in 0..self.nodes[0].directory.shards.len() {
             let config = self.shard_config(0, shard);
             let own = groups.extract_if(.., |group| config.routes.initial_shard(group.id) == Some(shard_id(shard)));
             let (log, _) = restore(&config, own.collect(), &basins, skip).map_err(ScenarioViolation)?;
+            self.check_restored_checkpoint(&log.checkpoint)?;
             let first = log.segments.first().expect("a restored log continues in a segment").0;
             let disk = Disk::restored(SEGMENT_BYTES, Bucket::default(), log);
             let mut durable_log = DurableLog::starting_at(Geometry { segment_bytes: SEGMENT_BYTES }, first);

@@ -41,6 +41,7 @@ impl Cluster {
         }
         if group == GroupId::METADATA {
             self.tokens.rewind(index);
+            self.upgrade.on_rewind();
         }
         self.rewind_consumers(group, index);
         if let Some(workload) = &mut self.kafka {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use clap::ValueEnum;
+use model::FeatureLevel;
 
 use crate::rng::Rng;
 
@@ -23,6 +24,8 @@ pub(crate) struct Scenario {
     /// True if the nodes have different numbers of shards, so that groups which share a log on one node are apart on
     /// another.
     pub(crate) is_multi_shard: bool,
+    /// True if the cluster starts at the base feature level, and is finalized during the run.
+    pub(crate) has_upgrade: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,6 +114,7 @@ impl Scenario {
             has_writers: rng.one_in(2) || self.has_writers,
             has_consumers: (rng.one_in(2) || self.has_consumers) && !has_copies,
             is_multi_shard: rng.one_in(2) || self.is_multi_shard,
+            has_upgrade: self.has_upgrade,
         }
     }
 
@@ -138,6 +142,10 @@ impl Scenario {
     /// Returns true if the cluster has more nodes than can be initial members. It then gets more groups, and less load.
     pub(super) const fn is_large(&self) -> bool {
         self.nodes_count > INITIAL_MEMBERS_MAX
+    }
+
+    pub(super) const fn initial_level(&self) -> FeatureLevel {
+        if self.has_upgrade { FeatureLevel::BASE } else { FeatureLevel::LATEST }
     }
 
     pub(super) fn initial_members_count(&self) -> usize {
@@ -203,6 +211,7 @@ impl fmt::Display for Scenario {
             (self.has_writers, "writers"),
             (self.has_consumers, "consumers"),
             (self.is_multi_shard, "multi-shard"),
+            (self.has_upgrade, "upgrade"),
         ];
         flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, flag)| write!(f, " --{flag}"))
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use model::GroupId;
 
+use super::formats::Artifact;
 use super::move_steps::MoveStep;
 use super::scenario::{Scenario, ScenarioKind};
 use super::{CheckInterval, Cluster, lasting, races, stalled_group};
@@ -38,6 +39,10 @@ macro_rules! counts {
             $($(#[$doc])* pub(super) $field: u64,)*
             /// The crashes that each of [`MoveStep::ALL`] has triggered.
             pub(super) step_crashes: [u64; MoveStep::ALL.len()],
+            /// The rows with skips in each of [`Artifact::ALL`], before the commit of a finalization.
+            pub(super) old_skip_rows: [u64; Artifact::ALL.len()],
+            /// The same after the commit, in parts that have a new format.
+            pub(super) new_skip_rows: [u64; Artifact::ALL.len()],
             kafka: KafkaCounts,
         }
 
@@ -45,6 +50,8 @@ macro_rules! counts {
             fn add(&mut self, other: &Self) {
                 $(self.$field += other.$field;)*
                 self.step_crashes.iter_mut().zip(other.step_crashes).for_each(|(sum, count)| *sum += count);
+                self.old_skip_rows.iter_mut().zip(other.old_skip_rows).for_each(|(sum, count)| *sum += count);
+                self.new_skip_rows.iter_mut().zip(other.new_skip_rows).for_each(|(sum, count)| *sum += count);
                 self.kafka.add(other.kafka);
             }
         }
@@ -123,6 +130,16 @@ counts! {
     restores,
     /// Rewinds of a group that the operator has confirmed.
     confirmations,
+    /// Finalizations that have committed a feature level.
+    finalizations,
+    /// Such commits while faults were active.
+    disturbed_finalizations,
+    /// Attempts to finalize that have ended early.
+    failed_finalizations,
+    /// Restores and old copies that have reached the finalized level of their tier.
+    levels_regained,
+    /// Handshakes that have raised the feature level of a node.
+    handshake_raises,
     kills,
     partitions,
     pauses,
@@ -257,6 +274,9 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
     });
     let counts = total.into_inner().expect("lock is not poisoned");
     counts.print_workload(&scenario);
+    if scenario.has_upgrade {
+        counts.print_upgrade();
+    }
     counts.print_faults();
     if all.needs_coverage && !counts.has_coverage(&scenario) { ExitCode::FAILURE } else { code }
 }
@@ -327,6 +347,17 @@ impl ClusterCounts {
             println!("{compaction_passes} compaction passes; {removals} removed records verified");
             let KafkaCounts { transactions, assigned_partitions, .. } = self.kafka;
             println!("{transactions}; {generations} assignments, {assigned_partitions} partitions assigned to members");
+        }
+    }
+
+    fn print_upgrade(&self) {
+        let Self { finalizations, disturbed_finalizations: disturbed, failed_finalizations: failed, .. } = self;
+        println!("{finalizations} finalizations, {disturbed} of them during faults; {failed} failed attempts");
+        let Self { levels_regained, handshake_raises, .. } = self;
+        println!("{levels_regained} levels regained after a rewind, {handshake_raises} raised by a handshake");
+        println!("rows with skips, before and after finalization:");
+        for (at, artifact) in Artifact::ALL.iter().enumerate() {
+            println!("  {:>8}  {:>8}  {artifact:?}", self.old_skip_rows[at], self.new_skip_rows[at]);
         }
     }
 

@@ -100,6 +100,7 @@ impl Cluster {
         if !is_end {
             self.trace(node, shard, "receives", &event);
         }
+        self.check_event_level(node, &event)?;
         if let Event::Peer { from, group, message: PeerMessage::Raft(message), .. } = &event {
             self.observe_vote_request(node, shard, *from, *group, message);
         }
@@ -119,6 +120,7 @@ impl Cluster {
             #[cfg(feature = "mutations")]
             let effect = self.tamper_with_effect(node, shard, effect);
             self.trace(node, shard, "emits", &effect);
+            self.check_effect_level(node, shard, &effect)?;
             match DiskJob::from_effect(effect) {
                 Ok(DiskJob::Tier(TierJob::UpdateChunks(group, change))) => {
                     self.nodes[node].directory.shards[shard].disk.known_chunks.apply(group, change);
@@ -201,7 +203,8 @@ impl Cluster {
                 None => rows.remove(&key),
             };
         }
-        Ok(())
+        self.follow_committed_level(node);
+        self.observe_committed_level(node)
     }
 
     /// Renews the allowance of a shard, at the pace of the real driver.

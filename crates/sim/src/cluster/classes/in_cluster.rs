@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use engine::event::{GroupMessage, Provision, ReadStart, Reply, Request};
 use model::config::MeteredClass;
-use model::{BasinId, Failure, GroupId, Rejected, Routes, Unavailable};
+use model::{BasinId, Failure, FeatureLevel, GroupId, Rejected, Routes, Unavailable};
 
 use super::clients::ClientOpKind;
 use super::restorable::verify_claim;
@@ -75,7 +75,7 @@ impl Cluster {
             return Ok(());
         }
         let basin = self.basin.expect("the basin is created before any client starts");
-        let mut sim = ClassSim::without_name_shard(seed, self.routes.clone(), basin)?;
+        let mut sim = ClassSim::without_name_shard(seed, self.routes.clone(), basin, self.class_level())?;
         sim.run_for(self.now_us.saturating_sub(sim.now_us))?;
         sim.start_load();
         self.standard = Some(Box::new(StandardStreams {
@@ -142,6 +142,7 @@ impl StandardStreams {
     fn tick(&mut self, cluster: &mut Cluster) -> Result<(), ScenarioViolation> {
         self.sim.has_faults = cluster.has_faults;
         self.sim.has_load = cluster.has_faults;
+        self.sim.feature_level = self.sim.feature_level.max(cluster.class_level());
         let is_rewinding = cluster.has_lost_nodes() || !cluster.are_copies_settled();
         if self.was_rewinding && !is_rewinding {
             self.begin_audit();
@@ -225,8 +226,14 @@ impl StandardStreams {
 
 impl ClassSim {
     /// Returns a simulation with one open Standard shard, whose requests to Raft groups go to its [`ClusterLink`].
-    pub(super) fn without_name_shard(seed: u64, routes: Routes, basin: BasinId) -> Result<Self, ScenarioViolation> {
-        let mut sim = Self { routes, basin, cluster: Some(ClusterLink::default()), ..Self::new(seed, None) };
+    pub(super) fn without_name_shard(
+        seed: u64,
+        routes: Routes,
+        basin: BasinId,
+        feature_level: FeatureLevel,
+    ) -> Result<Self, ScenarioViolation> {
+        let mut sim =
+            Self { routes, feature_level, basin, cluster: Some(ClusterLink::default()), ..Self::new(seed, None) };
         sim.journals.retain(|group, _| *group == GroupId::STANDARD);
         sim.owners.retain(|id, _| id.group == GroupId::STANDARD);
         sim.open_all()?;

@@ -8,9 +8,10 @@ use std::fmt;
 use engine::event::{Effect, Effects, Event, GroupMessage, Reply, Request, TierJob};
 use engine::shard::{Shard, ShardConfig};
 use engine::storage_class::{ClassResponse, InFlightRequests};
-use model::{GroupId, Routes, Unavailable};
+use model::{FeatureLevel, GroupId, Routes, Unavailable};
 
 use super::{ClassEvent, ClassSim, NAME_SHARD, NODES};
+use crate::cluster::formats::FormatScanner;
 use crate::cluster::{SEGMENT_BYTES, small_shard};
 use crate::disk::{Disk, DiskJob, DiskJobId};
 use crate::violation::{ScenarioViolation, violation};
@@ -60,6 +61,9 @@ struct OwnerIncarnation {
     wants_confirmation: bool,
     is_committing: bool,
     timer_us: Option<u64>,
+    /// The feature level that the shard has received.
+    level: FeatureLevel,
+    formats: FormatScanner,
 }
 
 /// An event at one owner.
@@ -221,12 +225,34 @@ impl ClassSim {
         }
         self.take_requests(id, &mut effects);
         if self.owners[&id].incarnation.is_some() {
+            self.deliver_level(id, &mut effects);
             self.step(id, Event::BurstEnd, &mut effects);
             self.incarnation(id).shard.check_invariants();
-            effects.drain().for_each(|effect| self.execute(id, effect));
+            for effect in effects.drain() {
+                self.check_level(id, &effect)?;
+                self.execute(id, effect);
+            }
             self.begin_commit(id);
         }
         self.flush_replies(id);
+        Ok(())
+    }
+
+    fn deliver_level(&mut self, id: SimOwnerId, effects: &mut Effects) {
+        let level = self.feature_level;
+        if std::mem::replace(&mut self.incarnation(id).level, level) != level {
+            self.step(id, Event::FeatureLevel(level), effects);
+        }
+    }
+
+    /// Verifies that a shard writes no format above its feature level.
+    fn check_level(&mut self, id: SimOwnerId, effect: &Effect) -> Result<(), ScenarioViolation> {
+        let OwnerIncarnation { level, formats, .. } = self.incarnation(id);
+        if let Some((artifact, report)) = formats.scan(effect)?
+            && report.level > *level
+        {
+            return Err(violation!("{id} encodes a {artifact:?} of feature level {} at level {level}", report.level));
+        }
         Ok(())
     }
 
@@ -235,6 +261,7 @@ impl ClassSim {
         ShardConfig {
             directory_id: id.group.0.into(),
             in_flight_max: 8,
+            feature_level: self.feature_level,
             checkpoint_log_bytes: SEGMENT_BYTES,
             ..small_shard(routes, true)
         }
@@ -260,6 +287,8 @@ impl ClassSim {
             wants_confirmation: false,
             is_committing: false,
             timer_us: None,
+            level: self.feature_level,
+            formats: FormatScanner::default(),
         };
         self.sim_owner(id).incarnation = Some(incarnation);
         self.counts.takeovers += 1;

@@ -5,7 +5,7 @@
 
 use engine::event::{Op, ReadStart, Reply};
 use model::config::BasinConfig;
-use model::{Failure, Holder, Routes};
+use model::{Failure, FeatureLevel, Holder, Routes};
 
 use super::clients::{ClientOpKind, basin_name};
 use super::{CLIENTS, ClassSim, QUIESCE_US};
@@ -25,7 +25,7 @@ impl SequentialStandardStreams {
         let reply =
             serve(Op::EnsureBasin { basin: basin_name(), config: BasinConfig::default(), holder: Holder::ANONYMOUS })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("unexpected reply to EnsureBasin: {reply:?}")) };
-        let mut sim = ClassSim::without_name_shard(seed, routes, info.id)?;
+        let mut sim = ClassSim::without_name_shard(seed, routes, info.id, FeatureLevel::LATEST)?;
         sim.start_load();
         // Only the faults continue.
         sim.has_load = false;
