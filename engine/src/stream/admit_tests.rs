@@ -8,6 +8,7 @@ use model::record::{BatchBuilder, Span};
 use model::{BasinId, StreamId, StreamName};
 
 use super::*;
+use crate::stream::skipped::SkipTime;
 use crate::stream::state::Stream;
 
 fn stream(config: StreamConfig) -> Stream {
@@ -108,7 +109,7 @@ fn a_stream_under_gcm_ends_before_its_nonces_repeat() {
         let mut stream = stream(StreamConfig::default());
         stream.cipher = cipher;
         stream.tail.seq_num = next;
-        stream.skipped.push(5..5 + skipped_count);
+        stream.skipped.push(5..5 + skipped_count, SkipTime { timestamp: 0, arrived_s: 0 });
         let admitted = admit(
             StreamView::from_applied(&stream),
             &batch(&[None, None]),

@@ -144,7 +144,9 @@ impl<'a> Finalizer<'a> {
 
     async fn level_supported_by(&self, node: NodeId) -> Option<FeatureLevel> {
         let Some(peers) = self.peers().filter(|peers| peers.me != node) else { return Some(supported_level()) };
-        Some(call_member(peers, node, GetStatus { map_digest: None }).await.ok()?.feature_level_max)
+        let status = call_member(peers, node, GetStatus { map_digest: None }).await.ok()?;
+        // A node that was just admitted cannot store a level until it has started as a member.
+        status.cluster.map(|_| status.feature_level_max)
     }
 
     /// Returns a message for each node that has not confirmed the levels.

@@ -4,7 +4,7 @@
 
 use model::{FeatureLevel, NodeId};
 
-/// Returns the reason to reject a node that supports only the level `supported`, if its cluster has `required` more.
+/// Returns the reason to reject a node whose highest level is `supported`, if that is below `required`.
 pub fn rejection_reason(node: NodeId, supported: FeatureLevel, required: FeatureLevel) -> Option<String> {
     (supported < required).then(|| {
         format!(

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use engine::driver::directory_level;
 use peers::atomic_file;
 use telemetry::tier_health::TierHealth;
 use tiering::TierError;
@@ -178,7 +179,10 @@ impl TierClaim {
             let started_at = Instant::now();
             let number = match bucket.owner_entry().await? {
                 Some(entry) => match self.standing(bucket, &entry).await? {
-                    Standing::Foreign(owner) if self.succeeds(&owner) => entry.number + 1,
+                    Standing::Foreign(owner) if self.succeeds(&owner) => {
+                        self.check_level()?;
+                        entry.number + 1
+                    }
                     standing @ (Standing::Owner | Standing::Superseded(_) | Standing::Foreign(_)) => {
                         return self.record(Check { started_at, entry, standing });
                     }
@@ -189,6 +193,20 @@ impl TierClaim {
             // If another claimant wins the race, the next iteration sees its claim.
             bucket.claim_ownership(number, &self.id).await?;
         }
+    }
+
+    /// Refuses a takeover by a directory that was restored before the tier's owner finalized an upgrade. Its catalogs
+    /// would lower the tier's level, although the journals keep their formats.
+    fn check_level(&self) -> Result<(), TierError> {
+        let level = self.health.marked_level();
+        let own = directory_level(&self.data).map_err(|error| TierError::Unavailable(error.to_string()))?;
+        if own.required >= level {
+            return Ok(());
+        }
+        Err(TierError::Lost(format!(
+            "the tier has reached feature level {level} since this data directory was restored. Delete the directory, \
+             and restore the tier again with --take-over"
+        )))
     }
 
     fn last_check(&self) -> Option<Check> {
@@ -299,6 +317,18 @@ mod tests {
         TierClaim::record_predecessor(dir.path(), "c").expect("written");
         claim("d", None, dir.path()).check(&bucket).await.expect("its directory was made from c's tier");
         c.check(&bucket).await.expect_err("d owns the tier");
+    }
+
+    #[tokio::test]
+    async fn directory_that_was_restored_before_a_finalization_does_not_take_the_tier_over() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let bucket = bucket_in(dir.path(), "bucket");
+        bucket.claim_ownership(1, "finalized").await.expect("reachable");
+        TierClaim::record_predecessor(dir.path(), "finalized").expect("written");
+        let restored = claim("restored", None, dir.path());
+        restored.health.set_marked_level(model::FeatureLevel::LATEST);
+        assert!(restored.check(&bucket).await.expect_err("it has the base level").to_string().contains("level 4"));
+        assert_eq!(bucket.owner().await.expect("reachable"), Some((1, "finalized".to_owned())));
     }
 
     #[tokio::test]

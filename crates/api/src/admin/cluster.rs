@@ -51,7 +51,7 @@ pub struct UpgradeStatus {
     pub feature_level: u32,
     /// The highest level that any node supports. `millrace cluster finalize` raises the feature level to it.
     pub feature_level_max: u32,
-    /// True if an upgrade has begun and its finalization has not, so that each node can return to the earlier version.
+    /// True if each node can run the earlier version, because the finalization of the upgrade has not begun.
     pub can_roll_back: bool,
     /// True if a finalization has begun, but is not complete on every node. If that lasts, repeat the command.
     pub is_finalizing: bool,

@@ -58,14 +58,18 @@ fn the_time_of_a_skip_is_stored_only_after_the_level_was_raised() {
 
 #[test]
 fn the_commit_marks_the_tier_without_waiting_for_the_next_flush() {
-    let config = ShardConfig { feature_level: OLD, tier_flush_us: 3_600_000_000, ..tiered() };
-    let mut rig = start(config, MemoryDisk::default());
-    rig.advance_time(FLUSH_MS);
-    assert_eq!(tier_level(&rig), OLD);
-    commit(&mut rig, NEW);
-    rig.advance_time(2000);
-    assert_eq!(tier_level(&rig), NEW);
-    assert!(catalog::summarize(&rig.disk.catalogs[&GroupId::METADATA]).is_some());
+    for outage_ms in [0, FLUSH_MS] {
+        let config = ShardConfig { feature_level: OLD, tier_flush_us: 3_600_000_000, ..tiered() };
+        let mut rig = start(config, MemoryDisk::default());
+        rig.advance_time(FLUSH_MS);
+        assert_eq!(tier_level(&rig), OLD);
+        rig.is_tier_down = outage_ms > 0;
+        commit(&mut rig, NEW);
+        rig.advance_time(outage_ms);
+        rig.is_tier_down = false;
+        rig.advance_time(10_000);
+        assert_eq!(tier_level(&rig), NEW);
+    }
 }
 
 #[test]

@@ -226,8 +226,13 @@ impl Tier {
         if result.is_ok() && next.is_some() && is_current() {
             return self.write_catalog(step, checkpointer);
         }
+        let mut pause_us = step.cx.config.tier_flush_us;
+        if result.is_err() && *feature_level > FeatureLevel::BASE && step.groups.slot(GroupId::METADATA) == Some(*slot)
+        {
+            pause_us = pause_us.min(LEVEL_RETRY_US);
+        }
         // Rate-limit large catalogs.
-        let next_us = step.now.mono_us + step.cx.config.tier_flush_us.max(bytes * 1_000_000 / BYTES_PER_S);
+        let next_us = step.now.mono_us + pause_us.max(bytes * 1_000_000 / BYTES_PER_S);
         let overdue_us = step.now.mono_us + DEFERRED_US_MAX.min(bytes * 1_000_000 / DEFERRED_BYTES_PER_S);
         let index = if result.is_ok() && next.is_none() { *index } else { 0 };
         if let Some(state) = self.per_group.get_mut(*slot) {
@@ -277,6 +282,8 @@ const FIRST_CHECK_INTERVAL_US: u64 = 50_000;
 const GROUP_PAUSE_US: u64 = 10_000;
 /// The pause after a failure. A rewinding group retries without any other delay.
 const FAILURE_PAUSE_US: u64 = 250_000;
+/// The longest pause after a failed catalog of group 0, without which the tier may lack the feature level.
+const LEVEL_RETRY_US: u64 = 5_000_000;
 /// The maximum catalog upload rate per group.
 const BYTES_PER_S: u64 = 1 << 20;
 /// The catalog upload rate of a group in which only a few records change, and the longest pause that it may cause.

@@ -17,20 +17,18 @@ pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: Out
     let client = EndpointClient::new(connection);
     let plan = fetch_plan(&client, connection).await?;
     let level = plan.level;
-    let was_finalized = plan.current.active >= level;
-    if !was_finalized {
+    if plan.current.active < level {
         eprintln!("{}", describe(&plan));
         confirm("Finalize the upgrade?", yes)?;
     }
     let finalized = client.call(Finalize { level }).await.with_context(|| {
         CommandError::new("the finalization is not complete").hint(
-            "correct the cause, and run the command again. Do not roll back, because some nodes may already refuse \
-             the earlier version",
+            "correct the cause, and run the command again. `millrace cluster status` shows whether a rollback is still \
+             possible",
         )
     })?;
     finalized.delayed.iter().for_each(|message| output::warn(message));
-    let outcome = if was_finalized { "there is no upgrade to finalize" } else { "finalized the upgrade" };
-    let message = format!("{outcome}; the feature level is {level}");
+    let message = format!("the upgrade is finalized; the feature level is {level}");
     let result = json!({
         "message": message, "feature_level": level, "previous_feature_level": plan.current.active,
         "warnings": finalized.delayed,

@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 
 use anyhow::bail;
 use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup, UpgradeStatus};
+use engine::driver::supported_level;
 use model::{GroupId, NodeId, NodeLevel};
 use node::health::Health;
 use node::shard_client::router::Router;
@@ -104,7 +105,8 @@ fn describe_upgrade(survey: &Survey) -> UpgradeStatus {
     UpgradeStatus {
         feature_level: level.active.0,
         feature_level_max: level_max.0,
-        can_roll_back: level.required < level_max,
+        // The only upgraded node may be down, which is when a rollback is needed.
+        can_roll_back: level.required < level_max.max(supported_level()),
         is_finalizing: survey.statuses().any(is_behind),
         pending_features: level.active.features_up_to(level_max).map(|it| it.description().to_owned()).collect(),
     }

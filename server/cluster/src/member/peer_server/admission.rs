@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn a_member_must_support_the_level_of_the_cluster() {
-        require_level(&request(2), 3).unwrap();
-        assert!(require_level(&request(2), 4).unwrap_err().to_string().contains("Upgrade that node"));
+        require_level(&request(2), FeatureLevel(3)).unwrap();
+        assert!(require_level(&request(2), FeatureLevel(4)).unwrap_err().to_string().contains("Upgrade that node"));
     }
 }

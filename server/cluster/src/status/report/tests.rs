@@ -1,6 +1,7 @@
 //! Tests of the report, with maps that a real controller has written.
 
 use api::admin::{ClusterHealth, DriveHealth, NodeDrive};
+use model::FeatureLevel;
 use peers::initial_cluster::{ClusterId, InitialCluster};
 use replication::control::{
     ClusterRequest, ClusterResponse, Controller, ControllerStatus, DriveReport, Heartbeat, Install, LoadSample,
@@ -211,6 +212,21 @@ fn a_node_without_a_zone_causes_a_warning_only_if_others_have_one() {
         survey.record(NodeId(node), Ok(NodeStatus { zone: String::new(), ..cluster.status(node) }));
     }
     assert!(build(&survey).warnings.is_empty());
+}
+
+#[test]
+fn a_rollback_is_possible_until_a_node_requires_the_next_level() {
+    let mut cluster = Cluster::new(3);
+    let mut survey = cluster.survey();
+    for node in [1, 2] {
+        survey.record(NodeId(node), Ok(NodeStatus { feature_level_max: FeatureLevel::BASE, ..cluster.status(node) }));
+    }
+    survey.record(NodeId(3), Err(StatusError::Unreachable(String::new())));
+    assert!(describe_upgrade(&survey).can_roll_back, "the only upgraded node is down");
+    survey.record(NodeId(3), Ok(NodeStatus { required_level: FeatureLevel::LATEST, ..cluster.status(3) }));
+    let upgrade = describe_upgrade(&survey);
+    assert!(upgrade.is_finalizing && !upgrade.can_roll_back);
+    assert!(build(&survey).conditions.iter().any(|it| it.message.contains("node-1:7070 supports only feature level")));
 }
 
 #[test]
