@@ -160,7 +160,9 @@ def old_project(name, guide, tmp_path):
     run("git", "checkout", "--quiet", old_release.COMMIT, cwd=tmp_path)
     folder = tmp_path / COMPOSE_FILE.parent.relative_to(ROOT)
     # A container that outlives a killed test must not return after a reboot.
-    services = dict.fromkeys([*NODES, "minio"], {"restart": "on-failure"})
+    services = {service: {"restart": "on-failure"} for service in [*NODES, "minio"]}
+    for node in NODES:
+        services[node]["environment"] = {"MILLRACE_RAFT_GROUPS": "4"}
     (folder / "override.json").write_text(json.dumps({"services": services}))
     environment = {"COMPOSE_PROJECT_NAME": name, "COMPOSE_FILE": f"{COMPOSE_FILE.name}:override.json"}
     examples = {

@@ -20,7 +20,7 @@ SETTINGS = {
     "workers": 1,
     "segment-bytes": "16MiB",
     "log-bytes-max": "256MiB",
-    "tier-flush-secs": 1,
+    "tier-flush-secs": 5,
 }
 
 
@@ -126,6 +126,7 @@ class Deployment(Cluster):
         for node in added if self.is_cluster else []:
             node.configure({"peer-listen": node.peer, "join": ",".join(each.peer for each in self.nodes)})
             node.configure({"join-secret-file": self.join_secret})
+        for node in added:
             # A rollback restores this copy, also on a node that has never run the old version.
             shutil.copy(node.config, f"{node.config}.old")
         return added

@@ -16,21 +16,25 @@ from versions import OLD_CLIENT, OLD_PYTHON
 TOPIC = "transactions"
 PARTITIONS = range(2)
 CONSUMER = "all"
+# To save CPU time, the clients use the short interval only while a step waits for them or measures their pauses.
+SHORT_INTERVAL_SECONDS = 0.02
+LONG_INTERVAL_SECONDS = 1
 
 
 class Loop(threading.Thread):
     """Calls `send` with ascending numbers. `count` is the number of calls that have succeeded."""
 
-    def __init__(self, name, interval_seconds):
+    def __init__(self, name, hurry):
         super().__init__(name=name, daemon=True)
-        self.interval_seconds = interval_seconds
+        self.hurry = hurry
         self.count = 0
         self.failure = None
         self.stopping = threading.Event()
 
     def run(self):
         try:
-            while not self.stopping.wait(self.interval_seconds):
+            while not self.stopping.wait(SHORT_INTERVAL_SECONDS):
+                self.hurry.wait(LONG_INTERVAL_SECONDS)
                 self.send(self.count)
                 self.count += 1
         except Exception as failure:
@@ -49,15 +53,13 @@ class Loop(threading.Thread):
 class Writer(Loop):
     """Appends each number to all of its streams. Only the client library retries."""
 
-    def __init__(self, name, client, streams, timeline):
-        super().__init__(name, interval_seconds=0.01)
-        self.client, self.streams, self.timeline = client, streams, timeline
+    def __init__(self, name, client, streams, hurry):
+        super().__init__(name, hurry)
+        self.client, self.streams = client, streams
         # The times at which each number was sent and acknowledged.
         self.waits = []
 
     def send(self, number):
-        # To save CPU time, appends are frequent only while a pause is measured.
-        self.timeline.measuring.wait(0.2)
         sent = time.monotonic()
         self.client.send(number)
         while len(self.client.lines) <= number:
@@ -78,8 +80,8 @@ class Writer(Loop):
 class Transactions(Loop):
     """Writes each number to all partitions in one transaction, and aborts every fourth."""
 
-    def __init__(self, kafka):
-        super().__init__("Kafka", interval_seconds=0.3)
+    def __init__(self, kafka, hurry):
+        super().__init__("Kafka", hurry)
         timeouts = dict.fromkeys(("transaction.timeout.ms", "message.timeout.ms"), WAIT_SECONDS_MAX * 1000)
         self.producer = kafka.producer({"transactional.id": "upgrade", **timeouts})
         self.producer.init_transactions(WAIT_SECONDS_MAX)
@@ -102,6 +104,7 @@ class Load(contextlib.ExitStack):
     def __init__(self, deployment):
         super().__init__()
         self.deployment = deployment
+        self.hurry = threading.Event()
 
     def start(self):
         imported = subprocess.check_output([*OLD_PYTHON, "-c", "import millrace; print(millrace.__file__)"], text=True)
@@ -116,10 +119,10 @@ class Load(contextlib.ExitStack):
         producer = self.old_client("produce", "--stream", "native", "--streams", len(records.NATIVE))
         appender = self.old_client("append", "--stream", records.STANDARD)
         self.writers = [
-            Writer("Native", producer, records.NATIVE, self.deployment.timeline),
-            Writer("Standard", appender, [records.STANDARD], self.deployment.timeline),
+            Writer("Native", producer, records.NATIVE, self.hurry),
+            Writer("Standard", appender, [records.STANDARD], self.hurry),
         ]
-        self.transactions = Transactions(self.deployment.kafka(self.deployment.nodes))
+        self.transactions = Transactions(self.deployment.kafka(self.deployment.nodes), self.hurry)
         self.loops = [*self.writers, self.transactions]
         for loop in self.loops:
             loop.start()
@@ -134,10 +137,20 @@ class Load(contextlib.ExitStack):
     def acknowledged(self):
         return {name: pairs for writer in self.writers for name, pairs in writer.acknowledged().items()}
 
+    @contextlib.contextmanager
+    def measuring(self, event):
+        """Records the pauses of appends from the start of the block until all clients have made progress after it."""
+        self.hurry.set()
+        with self.deployment.timeline.during(event):
+            yield
+            self.wait_for_progress()
+
     def wait_for_progress(self):
         """Waits until records that are sent from now on are acknowledged, and have reached the consumer."""
+        self.hurry.set()
         for loop, count in [(loop, loop.count + 2) for loop in self.loops]:
             loop.wait_for_count(count)
+        self.hurry.clear()
         self.wait_for_consumer()
 
     def wait_for_consumer(self):

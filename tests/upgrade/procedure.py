@@ -2,6 +2,7 @@
 
 import shlex
 import shutil
+import time
 
 import records
 from deployment import DATA_GROUPS_COUNT, eventually
@@ -62,9 +63,8 @@ def restart(deployment, node, kill=False):
 
 @step
 def finalize(deployment):
-    with deployment.timeline.during("finalization"):
+    with deployment.load.measuring("finalization"):
         output = follow(deployment, deployment.nodes[0], "Finalize the upgrade")
-        deployment.load.wait_for_progress()
     assert f"feature level {NEW.feature_level}; a rollback is not possible" in output, output
     check_level(deployment, NEW.feature_level)
 
@@ -73,9 +73,8 @@ def finalize(deployment):
 def check_clients(deployment):
     """Ends the load, checks every record, and prints the figures."""
     load = deployment.load
-    with deployment.timeline.during("no event, for comparison"):
-        for _ in range(3):
-            load.wait_for_progress()
+    with deployment.load.measuring("no event, for comparison"):
+        time.sleep(3)
     load.finish()
     records.check_skips(deployment.nodes[0])
     appends_count = sum(map(len, load.acknowledged().values()))
@@ -155,11 +154,13 @@ def healthy_status(node, source):
 
 def restart_service(deployment, node, kill):
     running = OLD if node.process.args[0] == OLD.binary else NEW
-    with deployment.timeline.during(f"{running} version {'is killed' if kill else 'stops gracefully'}"):
+    with deployment.load.measuring(f"{running} version {'is killed' if kill else 'stops gracefully'}"):
         if kill:
             node.kill_running()
         else:
             node.stop()
-        if deployment.is_cluster:
-            deployment.load.wait_for_progress()
-    node.start()
+        if not deployment.is_cluster:
+            node.start()
+    # A cluster has now served the clients without the node.
+    if deployment.is_cluster:
+        node.start()

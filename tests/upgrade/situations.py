@@ -10,20 +10,13 @@ from timeline import step
 
 SNAPSHOTS = "millrace_shard_snapshots_installed_total"
 EAGER_COMPACTION = {"compaction": {"min_dirty_ratio": 0, "min_dirty_bytes": 0}}
+SURVIVORS = [(98, "98"), (99, "99")]
 
 
 @step
 def lead(deployment, node):
     """Makes a node lead group 0, the class shard and all data groups, and reads the clients' records from it."""
-
-    def leads_all_groups():
-        for group in range(1 + DATA_GROUPS_COUNT):
-            node.version.attempt("cluster", "move-leader", "--endpoint", node.target, group, node.peer)
-        leaders = {group["leader"] for group in deployment.status("--groups")["groups"]}
-        return leaders == {deployment.member(node)["id"]} and node.metric("millrace_controller_active") == 1
-
-    eventually(leads_all_groups, f"{node} leads all Raft groups")
-    wait_for_increase(node, 'millrace_shard_appends_total{shard="standard"}')
+    wait_for_increase(deployment, node, 'millrace_shard_appends_total{shard="standard"}')
     deployment.load.wait_for_progress()
     records.check_skips(node)
     for name, pairs in deployment.load.acknowledged().items():
@@ -35,27 +28,30 @@ def lead(deployment, node):
 def upload(deployment, leader):
     """Waits until the leader of all groups has uploaded chunks of Native and of Standard streams."""
     for shard in [*data_shards(leader), "standard"]:
-        wait_for_increase(leader, f'millrace_shard_tier_chunks_total{{shard="{shard}"}}')
+        wait_for_increase(deployment, leader, f'millrace_shard_tier_chunks_total{{shard="{shard}"}}')
 
 
 @step
 def compact_keys(deployment, leader):
     """Overwrites the keys of a new stream, and waits until the leader of all groups has compacted it."""
-    removed = "millrace_shard_compaction_removed_records_total"
-    before = leader.metric(removed)
-    stream = records.basin(leader, records.STEPS_BASIN).create_stream(EAGER_COMPACTION, raw_http.unique("keyed"))
-    records.append(stream, *({"headers": [["key", str(number % 2)]], "body": str(number)} for number in range(100)))
-    eventually(lambda: leader.metric(removed) >= before + 98, f"{leader} compacts the stream")
-    assert stream.name in check_compacted_streams(leader)
+    written = "millrace_shard_compaction_written_bytes_total"
+    before = leader.metric(written)
+
+    def compact():
+        take_leadership(deployment, leader)
+        stream = records.basin(leader, records.STEPS_BASIN).create_stream(EAGER_COMPACTION, raw_http.unique("keyed"))
+        records.append(stream, *({"headers": [["key", str(at % 2)]], "body": str(at)} for at in range(100)))
+        eventually(lambda: records.read_batch(stream, seq_num=0) == SURVIVORS, "the stream is compacted")
+        return leader.metric(written) > before
+
+    eventually(compact, f"{leader} compacts a stream")
 
 
 def check_compacted_streams(node):
-    """Checks the streams of all earlier calls of `compact_keys`, and returns their names."""
+    """Checks the streams of all earlier calls of `compact_keys`."""
     listed = records.basin(node, records.STEPS_BASIN).send("GET", "/streams?prefix=keyed").json()["streams"]
-    names = [each["name"] for each in listed]
-    for name in names:
-        assert records.read(node, name, records.STEPS_BASIN) == [(98, "98"), (99, "99")]
-    return names
+    for stream in listed:
+        assert records.read(node, stream["name"], records.STEPS_BASIN) == SURVIVORS
 
 
 @step
@@ -140,9 +136,32 @@ def data_shards(node):
     return found
 
 
-def wait_for_increase(node, series):
-    before = counter(node, series)
-    eventually(lambda: counter(node, series) > before, f"{series} increases on {node}")
+def take_leadership(deployment, node):
+    """Moves all leadership to a node. Steps repeat this, because a stall of the machine can cause an election."""
+
+    def leads_all_groups():
+        status = deployment.status("--groups")
+        ids = [each["id"] for each in status["nodes"] if each["address"] == node.peer]
+        led = {group["group"] for group in status["groups"] if group["leader"] in ids}
+        missing = set(range(1 + DATA_GROUPS_COUNT)) - led
+        for group in missing:
+            node.version.attempt("cluster", "move-leader", "--endpoint", node.target, group, node.peer)
+        return not missing and node.metric("millrace_controller_active") == 1
+
+    if deployment.is_cluster:
+        eventually(leads_all_groups, f"{node} leads all Raft groups")
+
+
+def wait_for_increase(deployment, leader, series):
+    # The counters of a class shard restart when its owner changes.
+    samples = []
+
+    def has_increased():
+        take_leadership(deployment, leader)
+        samples.append(counter(leader, series))
+        return samples[-1] > min(samples)
+
+    eventually(has_increased, f"{series} increases on {leader}")
 
 
 def counter(node, series):

@@ -5,6 +5,7 @@ The steps are: each node writes a mark, group 0 commits the level, each node sto
 
 import contextlib
 import subprocess
+import sys
 import unittest.mock
 
 import pytest
@@ -36,7 +37,8 @@ def upgrade_all_nodes(deployment):
 @contextlib.contextmanager
 def finalizing(node):
     """Runs the command through a node, and kills it at the end of the block, so that it cannot retry."""
-    with subprocess.Popen([NEW.binary, "cluster", "finalize", "--yes", "--endpoint", node.target]) as command:
+    arguments = [NEW.binary, "cluster", "finalize", "--yes", "--endpoint", node.target]
+    with subprocess.Popen(arguments, stderr=sys.stderr) as command:
         try:
             yield
         finally:
@@ -136,7 +138,8 @@ def test_all_nodes_are_killed_before_the_tier_has_its_mark(deployment, monkeypat
         procedure.check_clients(deployment)
 
 
-def test_an_old_node_that_was_removed_returns_after_finalization_and_keeps_its_data(deployment):
+def test_an_old_node_that_was_removed_can_return_after_finalization_only_with_the_new_version(deployment):
+    """Like every removed node with `join`, it first clears its directory. The other nodes have all of its records."""
     procedure.deploy(deployment, OLD, OLD, OLD)
     *upgraded, absent = deployment.nodes
     for node in upgraded:
@@ -147,10 +150,8 @@ def test_an_old_node_that_was_removed_returns_after_finalization_and_keeps_its_d
     situations.remove(deployment, absent)
     procedure.finalize(deployment)
 
-    def streams():
-        return OLD.run("inspect", absent.data, "--streams").count('"native-')
-
-    before = streams()
     refusals.cluster_refuses_old_node(deployment, absent)
-    assert streams() == before > 0
+    absent.install(NEW)
+    deployment.nodes.append(absent.start())
+    procedure.check_level(deployment, NEW.feature_level)
     procedure.check_clients(deployment)

@@ -68,9 +68,8 @@ def test_a_planted_bug_that_writes_new_formats_too_early_is_detected(deployment,
     # The server does not know of its bug.
     procedure.check_rollback_is_possible(deployment)
     for source in (restores.copy_tier(deployment), restores.back_up(deployment, NEW)):
-        with pytest.raises(AssertionError, match="the old version failed") as e:
+        with pytest.raises(AssertionError, match="the old version failed.*a newer (version|format)"):
             restores.restore(deployment, source, OLD)
-        print("DBG", str(e.value).split("stderr=")[1][350:])
     with pytest.raises(AssertionError, match=r"\(old\) exited with status") as e:
         procedure.roll_back(deployment, server)
     print("DBG", e.value)

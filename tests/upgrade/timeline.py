@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import functools
-import threading
 import time
 
 
@@ -25,14 +24,11 @@ class Timeline:
         self.started = time.monotonic()
         # The start and the end of each occurrence, by event.
         self.periods = collections.defaultdict(list)
-        self.measuring = threading.Event()
 
     @contextlib.contextmanager
     def during(self, event):
         start = time.monotonic()
-        self.measuring.set()
         yield
-        self.measuring.clear()
         self.periods[event].append((start, time.monotonic()))
 
     def print_pauses(self, writers):
