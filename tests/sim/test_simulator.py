@@ -85,6 +85,11 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator drives --seed 1798709439 --minutes 2",
         "--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice",
         "--classes --minutes 1 --twice --seeds 2..3",
+        "--upgrade --nodes 3 --tier --minutes 1 --seeds 4..6",
+        "--upgrade --swarm --minutes 1 --seeds 1..3",
+        "--upgrade --operator copies --minutes 1 --seeds 2..6 --twice",
+        "--upgrade --operator recover --tier --minutes 2 --seeds 1..2",
+        "--upgrade --operator backups --minutes 1 --seeds 1..3",
         "--lasting --seeds 1..4",
         # An append waits on an isolated leader until its timeout.
         "--lasting --seed 1798741488005",
@@ -115,6 +120,24 @@ def test_a_few_seeds_violate_no_invariant(arguments):
 
 def test_standard_streams_survive_restores():
     assert re.search(r"^[1-9]\d* appends to Standard streams", simulate("--restore --seed 2 --minutes 1"), re.M)
+
+
+def assert_skips_at_both_levels(output, artifacts):
+    for artifact in artifacts:
+        assert re.search(rf"^ +[1-9]\d* +[1-9]\d*  {artifact}$", output, re.M), artifact
+
+
+def test_no_new_format_appears_before_finalization():
+    """If the seed no longer has a rewind before its finalization, find another."""
+    output = simulate("--upgrade --operator copies --seed 1 --minutes 1")
+    assert_skips_at_both_levels(output, ["Checkpoint", "Catalog", "BackupPage"])
+
+
+@pytest.mark.full
+def test_a_cluster_is_finalized_between_rewinds():
+    output = simulate("--upgrade --operator copies --nodes 3 --seeds 1..4 --minutes 1")
+    assert_skips_at_both_levels(output, ["Checkpoint", "SnapshotPage", "Catalog", "BackupPage"])
+    assert re.search(r"^[1-9]\d* levels regained after a rewind", output, re.M)
 
 
 @pytest.mark.full
