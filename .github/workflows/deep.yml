@@ -25,6 +25,7 @@ jobs:
           - api
           - storage
           - cluster
+          - upgrade
           - kafka
           - applications
           - foreign
@@ -34,6 +35,9 @@ jobs:
           - release
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The slices `upgrade` and `release` build the previous release from the history.
+          fetch-depth: 0
       - name: Install the toolchain that rust-toolchain.toml names
         run: rustup toolchain install --no-self-update
       - name: Install micromamba, with which the tests install MinIO

@@ -71,7 +71,7 @@ def finalize(deployment):
 
 @step
 def check_clients(deployment):
-    """Ends the load, checks every record, and prints the figures."""
+    """Ends the load, checks every record, and prints the pauses."""
     load = deployment.load
     with deployment.load.measuring("no event, for comparison"):
         time.sleep(3)

@@ -24,6 +24,7 @@ SLICES = {
     "clients": ["clients/*", "console/*", "python/*"],
     "cluster": ["cluster/*", "kafka/test_resize_under_load.py*"],
     "kafka": ["kafka/*"],
+    "upgrade": ["upgrade/*"],
     "api": [f"{name}/*" for name in ("api", "bench", "cli", "hardening", "malformed_input", "tools", "verify")],
 }
 TIERS = ["quick", "ci", *SLICES]
