@@ -84,6 +84,7 @@ def test_a_single_server_keeps_its_level_until_it_is_finalized(tmp_path, driver)
 
         finalize_with_tier(server)
         assert is_marked(server.data) and server.metric("millrace_rollback_possible") == 0
+        assert "a rollback is not possible" in run("cluster", "status", "--endpoint", server.target).stdout
         assert use_feature(server).status == 201
         assert succeeded(finalize(server))["previous_feature_level"] == 4
         later = back_up(server, tmp_path / "backups")

@@ -81,7 +81,7 @@ impl Feature {
     #[must_use]
     pub const fn description(self) -> &'static str {
         match self {
-            Self::SkipTimes => "copying skipped sequence numbers to replicas and backups without the tier",
+            Self::SkipTimes => "a more robust format for the sequence numbers that a restore or a recovery skips",
         }
     }
 }

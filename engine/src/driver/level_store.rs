@@ -36,7 +36,11 @@ impl LevelStore {
         self.superblock.raise_level(raised)?;
         self.labels.request();
         self.directory.publish_level(raised);
-        tracing::info!(active = %raised.active, required = %raised.required, "feature level raised");
+        if raised.active > before.active {
+            tracing::info!(level = %raised.active, "feature level raised");
+        } else {
+            tracing::info!(level = %raised.required, "refusing versions without this feature level from now on");
+        }
         Ok(())
     }
 }

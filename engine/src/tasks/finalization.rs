@@ -54,7 +54,7 @@ pub enum Blocker {
     #[error("node {0} runs a version of Millrace without feature level {1}; upgrade that node first")]
     Outdated(NodeId, FeatureLevel),
     /// The node may return with such a binary.
-    #[error("node {0} is unreachable; start it with the new version, or remove it from the cluster")]
+    #[error("node {0} is unreachable or still starting; run it with the new version, or remove it from the cluster")]
     Unreachable(NodeId),
 }
 

@@ -69,6 +69,7 @@ async fn serve(
         AdminRoute::Identity => identity(admin, worker, connection, parts).await?,
         AdminRoute::Cluster => {
             authorize().await?;
+            admin.discard_status_below(worker.services.router.cluster_directory().stored_level()).await;
             admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
         }
         AdminRoute::ClusterCommands => {

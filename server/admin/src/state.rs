@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use api::admin::{History, Setting};
 use bytes::Bytes;
-use model::BasinName;
+use model::{BasinName, NodeLevel};
 use node::service::consumers::health::ConsumerSurvey;
 use node::settings::Settings;
 use telemetry::metrics::history::MetricHistory;
@@ -31,6 +31,8 @@ pub struct AdminState {
     pub history: Arc<MetricHistory>,
     /// The encoded cluster status.
     pub(crate) cluster_status: SharedResult<Bytes>,
+    /// This node's feature levels before that status was built.
+    status_level: Mutex<NodeLevel>,
     /// The merged history of all nodes.
     pub(crate) cluster_history: SharedResult<Arc<History>>,
     /// The lag of all named consumers.
@@ -61,10 +63,20 @@ impl AdminState {
             schema_registry,
             history: Arc::new(history),
             cluster_status: SharedResult::new(Duration::from_secs(1)),
+            status_level: Mutex::default(),
             cluster_history: SharedResult::new(Duration::from_secs(2)),
             consumer_survey: SharedResult::new(Duration::from_secs(5)),
             kafka_permits: Semaphore::new(4),
         })
+    }
+
+    /// Discards a cluster status from before this node reached `level`, because it may still offer a rollback.
+    pub(crate) async fn discard_status_below(&self, level: NodeLevel) {
+        let mut status_level = self.status_level.lock().await;
+        if *status_level != level {
+            self.cluster_status.invalidate().await;
+            *status_level = level;
+        }
     }
 }
 
@@ -84,6 +96,11 @@ impl<T: Clone + 'static> SharedResult<T> {
     /// Returns the latest result, however old it is.
     pub(crate) async fn latest(&self) -> Option<T> {
         self.latest.lock().await.as_ref().map(|(_, result)| result.clone())
+    }
+
+    /// Discards the latest result, and that of a query in progress.
+    async fn invalidate(&self) {
+        *self.latest.lock().await = None;
     }
 
     /// Returns the latest result if it is recent, and otherwise the result of `query`.

@@ -52,6 +52,12 @@ pub(crate) async fn plan(worker: &Worker) -> CallResult<FinalizationPlan> {
 
 /// Raises the deployment's feature level to `level`. The caller must have checked that `access` is an administrator's.
 pub(crate) async fn finalize(worker: &Worker, access: &Access, level: FeatureLevel) -> CallResult<Finalized> {
+    if level != supported_level() {
+        return Err(CallError::Rejected(format!(
+            "this node finalizes only to feature level {}, not to {level}",
+            supported_level()
+        )));
+    }
     let mut finalizer = Finalizer::checked(worker, level).await?;
     let record = Change::new("finalize-upgrade", vec![json!({ "details": { "feature_level": level } })]);
     let record = record.by(access.principal().map(Principal::as_str), access.source());
@@ -156,7 +162,8 @@ impl<'a> Finalizer<'a> {
             None => Ok(store_level(self.worker, level).await?),
         };
         let describe = |(node, result): (NodeId, anyhow::Result<Done>)| {
-            Some(format!("node {node} has not stored feature level {}: {:#}", self.level, result.err()?))
+            let name = if self.peers().is_some() { format!("node {node}") } else { "the server".to_owned() };
+            Some(format!("{name} has not stored feature level {}: {:#}", self.level, result.err()?))
         };
         on_each(nodes, store).await.into_iter().filter_map(describe).collect()
     }

@@ -144,11 +144,11 @@ enum Command {
         /// Peer address of the new leader, which must have a replica of the Raft group
         node: String,
     },
-    /// Complete an upgrade: enable the formats of the new version, and end the way back to the old one
+    /// Complete an upgrade: enable the formats of the new version, which makes a rollback impossible
     ///
     /// Until then, a new version writes nothing that the previous one cannot use. All nodes must be running the new
-    /// version. The command first prints what becomes impossible, and prompts for confirmation. It also serves a single
-    /// server. Safe to rerun if interrupted.
+    /// version. The command first prints what becomes impossible, and prompts for confirmation. It works on a single
+    /// server too. Safe to rerun if interrupted.
     Finalize {
         #[command(flatten)]
         connection: ConnectionArgs,

@@ -19,7 +19,7 @@ pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: Out
     let level = plan.level;
     if plan.current.active < level {
         eprintln!("{}", describe(&plan));
-        confirm("Finalize the upgrade?", yes)?;
+        confirm(&format!("Finalize the upgrade at {}?", connection.url()), yes)?;
     }
     let finalized = client.call(Finalize { level }).await.with_context(|| {
         CommandError::new("the finalization is not complete").hint(
@@ -66,10 +66,8 @@ fn describe(FinalizationPlan { current, level, version, features }: &Finalizatio
         escape(version)
     );
     text.extend(features.iter().map(|feature| format!("- It enables {}.\n", escape(feature))));
-    text + &format!(
-        "\nIt cannot be undone. A version without feature level {level} can then no longer:\n\
+    text + "\nIt cannot be undone. Earlier versions can then no longer:\n\
          - start on the data directories, or join the cluster;\n\
-         - take a backup, so upgrade the `millrace` command of your backup jobs first;\n\
+         - take a backup, so upgrade the `millrace` command of your backup and tier jobs first;\n\
          - restore the tier or a later backup. It can still restore earlier backups.\n"
-    )
 }

@@ -28,8 +28,8 @@ export function UpgradeNotice({ can_roll_back, is_finalizing, feature_level_max,
   return (
     <Notice tone="info">
       <div>
-        <strong>The upgrade can still be rolled back.</strong> Once all nodes run the new version, {command} ends that,
-        and enables feature level {feature_level_max}:
+        <strong>The upgrade can still be rolled back.</strong> Run {command} to make it permanent, and to enable feature
+        level {feature_level_max}:
         <ul>
           {pending_features.map((feature) => (
             <li>{feature}</li>
