@@ -41,7 +41,7 @@ pub enum FinalizationStep {
     /// Commit the level in group 0, and call [`Finalization::on_completed`].
     Commit,
     /// Make these nodes store [`NodeLevel::at`] the level, and call [`Finalization::on_completed`] even if some fail.
-    /// Those follow group 0 later; see [`level_to_store`].
+    /// Such a node follows group 0 later; see [`level_to_store`].
     Activate(Vec<NodeId>),
     /// The upgrade is finalized.
     Done,

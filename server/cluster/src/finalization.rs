@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::timeout;
 
-/// What a finalization would do now.
+/// The effect that a finalization would have now.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FinalizationPlan {
     /// The levels of the node that has responded.

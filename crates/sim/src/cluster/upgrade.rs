@@ -194,7 +194,7 @@ impl Cluster {
         Some(self.nodes[node].process.as_ref()?.worker.routing.map.nodes().map(|member| member.facts.id).collect())
     }
 
-    /// Asks members to store a level. Some of the calls are lost.
+    /// Requests that members store a level. Some of the calls are lost.
     fn send_level(&mut self, from: usize, members: &[NodeId], level: NodeLevel) {
         for member in members {
             let is_lost = self.has_faults && self.upgrade.rng.one_in(4 * members.len() as u64);
