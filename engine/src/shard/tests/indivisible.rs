@@ -75,7 +75,14 @@ pub(super) fn assert_frames(expected: &[Frame], from: u64, mut read: impl FnMut(
     let FrameHeader { group, stream, .. } = expected[0].0;
     let normalize = |header| FrameHeader { kind: FrameKind::Batch, group, stream, arrived_s: 0, ..header };
     assert_eq!(found.len(), expected.len());
-    for ((header, payload), expected) in found.into_iter().zip(expected) {
+    for ((mut header, payload), expected) in found.into_iter().zip(expected) {
+        // A gap is divisible. One that is rebuilt from the row starts at the read, and has only its last timestamp.
+        if header.is_gap() && header.first_timestamp == header.last_timestamp {
+            assert_eq!(header.first_seq_num, expected.0.first_seq_num.max(from));
+            assert_eq!(header.end_seq_num(), expected.0.end_seq_num());
+            let FrameHeader { first_seq_num, first_timestamp, numbers_count, .. } = expected.0;
+            header = FrameHeader { first_seq_num, first_timestamp, numbers_count, ..header };
+        }
         assert_eq!(normalize(header), expected.0);
         assert!(payload == expected.1, "the payload of {header:?} differs");
     }
