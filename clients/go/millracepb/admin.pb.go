@@ -347,7 +347,9 @@ type ClusterStatus struct {
 	// The Raft groups, in the order of their numbers.
 	Groups []*RaftGroup `protobuf:"bytes,13,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
-	Events        []*ClusterEvent `protobuf:"bytes,14,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*ClusterEvent `protobuf:"bytes,14,rep,name=events,proto3" json:"events,omitempty"`
+	// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+	Upgrade       *UpgradeStatus `protobuf:"bytes,15,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,6 +482,95 @@ func (x *ClusterStatus) GetEvents() []*ClusterEvent {
 	return nil
 }
 
+func (x *ClusterStatus) GetUpgrade() *UpgradeStatus {
+	if x != nil {
+		return x.Upgrade
+	}
+	return nil
+}
+
+// The stage of an upgrade, according to the nodes that responded.
+type UpgradeStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The feature level, which determines the formats that the nodes write.
+	FeatureLevel uint32 `protobuf:"varint,1,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// The highest level that any node supports. `millrace cluster finalize` raises the feature level to it.
+	FeatureLevelMax uint32 `protobuf:"varint,2,opt,name=feature_level_max,json=featureLevelMax,proto3" json:"feature_level_max,omitempty"`
+	// True if each node can run the earlier version, because the finalization of the upgrade has not begun.
+	CanRollBack bool `protobuf:"varint,3,opt,name=can_roll_back,json=canRollBack,proto3" json:"can_roll_back,omitempty"`
+	// True if a finalization has begun, but is not complete on every node. If that lasts, repeat the command.
+	IsFinalizing bool `protobuf:"varint,4,opt,name=is_finalizing,json=isFinalizing,proto3" json:"is_finalizing,omitempty"`
+	// A description of each feature that waits for the finalization. The wording may change.
+	PendingFeatures []string `protobuf:"bytes,5,rep,name=pending_features,json=pendingFeatures,proto3" json:"pending_features,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *UpgradeStatus) Reset() {
+	*x = UpgradeStatus{}
+	mi := &file_millrace_v1_admin_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpgradeStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpgradeStatus) ProtoMessage() {}
+
+func (x *UpgradeStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_admin_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpgradeStatus.ProtoReflect.Descriptor instead.
+func (*UpgradeStatus) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *UpgradeStatus) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *UpgradeStatus) GetFeatureLevelMax() uint32 {
+	if x != nil {
+		return x.FeatureLevelMax
+	}
+	return 0
+}
+
+func (x *UpgradeStatus) GetCanRollBack() bool {
+	if x != nil {
+		return x.CanRollBack
+	}
+	return false
+}
+
+func (x *UpgradeStatus) GetIsFinalizing() bool {
+	if x != nil {
+		return x.IsFinalizing
+	}
+	return false
+}
+
+func (x *UpgradeStatus) GetPendingFeatures() []string {
+	if x != nil {
+		return x.PendingFeatures
+	}
+	return nil
+}
+
 // A condition that needs an operator's attention.
 type ClusterCondition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -493,7 +584,7 @@ type ClusterCondition struct {
 
 func (x *ClusterCondition) Reset() {
 	*x = ClusterCondition{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[3]
+	mi := &file_millrace_v1_admin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -505,7 +596,7 @@ func (x *ClusterCondition) String() string {
 func (*ClusterCondition) ProtoMessage() {}
 
 func (x *ClusterCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[3]
+	mi := &file_millrace_v1_admin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -518,7 +609,7 @@ func (x *ClusterCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterCondition.ProtoReflect.Descriptor instead.
 func (*ClusterCondition) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ClusterCondition) GetNode() string {
@@ -581,14 +672,18 @@ type ClusterNode struct {
 	// The data directory, followed by the other drives of the node.
 	Drives []*NodeDrive `protobuf:"bytes,21,rep,name=drives,proto3" json:"drives,omitempty"`
 	// The data that is not in the tier yet, or absent without a tier.
-	Tier          *TierBacklog `protobuf:"bytes,22,opt,name=tier,proto3" json:"tier,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Tier *TierBacklog `protobuf:"bytes,22,opt,name=tier,proto3" json:"tier,omitempty"`
+	// The feature level whose formats the node writes.
+	FeatureLevel *uint32 `protobuf:"varint,23,opt,name=feature_level,json=featureLevel,proto3,oneof" json:"feature_level,omitempty"`
+	// The highest feature level that the node's version supports.
+	FeatureLevelMax *uint32 `protobuf:"varint,24,opt,name=feature_level_max,json=featureLevelMax,proto3,oneof" json:"feature_level_max,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ClusterNode) Reset() {
 	*x = ClusterNode{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[4]
+	mi := &file_millrace_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -600,7 +695,7 @@ func (x *ClusterNode) String() string {
 func (*ClusterNode) ProtoMessage() {}
 
 func (x *ClusterNode) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[4]
+	mi := &file_millrace_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -613,7 +708,7 @@ func (x *ClusterNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterNode.ProtoReflect.Descriptor instead.
 func (*ClusterNode) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ClusterNode) GetId() string {
@@ -770,6 +865,20 @@ func (x *ClusterNode) GetTier() *TierBacklog {
 	return nil
 }
 
+func (x *ClusterNode) GetFeatureLevel() uint32 {
+	if x != nil && x.FeatureLevel != nil {
+		return *x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *ClusterNode) GetFeatureLevelMax() uint32 {
+	if x != nil && x.FeatureLevelMax != nil {
+		return *x.FeatureLevelMax
+	}
+	return 0
+}
+
 // The data directory of a node, or one of the directories in its `--drives`.
 type NodeDrive struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -794,7 +903,7 @@ type NodeDrive struct {
 
 func (x *NodeDrive) Reset() {
 	*x = NodeDrive{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[5]
+	mi := &file_millrace_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -806,7 +915,7 @@ func (x *NodeDrive) String() string {
 func (*NodeDrive) ProtoMessage() {}
 
 func (x *NodeDrive) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[5]
+	mi := &file_millrace_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -819,7 +928,7 @@ func (x *NodeDrive) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDrive.ProtoReflect.Descriptor instead.
 func (*NodeDrive) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *NodeDrive) GetId() string {
@@ -892,7 +1001,7 @@ type DiskUsage struct {
 
 func (x *DiskUsage) Reset() {
 	*x = DiskUsage{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[6]
+	mi := &file_millrace_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -904,7 +1013,7 @@ func (x *DiskUsage) String() string {
 func (*DiskUsage) ProtoMessage() {}
 
 func (x *DiskUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[6]
+	mi := &file_millrace_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +1026,7 @@ func (x *DiskUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskUsage.ProtoReflect.Descriptor instead.
 func (*DiskUsage) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DiskUsage) GetUsedBytes() uint64 {
@@ -975,7 +1084,7 @@ type TierBacklog struct {
 
 func (x *TierBacklog) Reset() {
 	*x = TierBacklog{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[7]
+	mi := &file_millrace_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -987,7 +1096,7 @@ func (x *TierBacklog) String() string {
 func (*TierBacklog) ProtoMessage() {}
 
 func (x *TierBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[7]
+	mi := &file_millrace_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1000,7 +1109,7 @@ func (x *TierBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TierBacklog.ProtoReflect.Descriptor instead.
 func (*TierBacklog) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *TierBacklog) GetPendingBytes() uint64 {
@@ -1046,7 +1155,7 @@ type RaftGroup struct {
 
 func (x *RaftGroup) Reset() {
 	*x = RaftGroup{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[8]
+	mi := &file_millrace_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1167,7 @@ func (x *RaftGroup) String() string {
 func (*RaftGroup) ProtoMessage() {}
 
 func (x *RaftGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[8]
+	mi := &file_millrace_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1180,7 @@ func (x *RaftGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaftGroup.ProtoReflect.Descriptor instead.
 func (*RaftGroup) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RaftGroup) GetGroup() uint32 {
@@ -1159,7 +1268,7 @@ type GroupReplica struct {
 
 func (x *GroupReplica) Reset() {
 	*x = GroupReplica{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[9]
+	mi := &file_millrace_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1280,7 @@ func (x *GroupReplica) String() string {
 func (*GroupReplica) ProtoMessage() {}
 
 func (x *GroupReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[9]
+	mi := &file_millrace_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1293,7 @@ func (x *GroupReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupReplica.ProtoReflect.Descriptor instead.
 func (*GroupReplica) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupReplica) GetNode() string {
@@ -1227,7 +1336,7 @@ type ClusterEvent struct {
 
 func (x *ClusterEvent) Reset() {
 	*x = ClusterEvent{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[10]
+	mi := &file_millrace_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1239,7 +1348,7 @@ func (x *ClusterEvent) String() string {
 func (*ClusterEvent) ProtoMessage() {}
 
 func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[10]
+	mi := &file_millrace_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1252,7 +1361,7 @@ func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
 func (*ClusterEvent) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ClusterEvent) GetTimeMs() uint64 {
@@ -1325,7 +1434,7 @@ type ReplicaPlacement struct {
 
 func (x *ReplicaPlacement) Reset() {
 	*x = ReplicaPlacement{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[11]
+	mi := &file_millrace_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1337,7 +1446,7 @@ func (x *ReplicaPlacement) String() string {
 func (*ReplicaPlacement) ProtoMessage() {}
 
 func (x *ReplicaPlacement) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[11]
+	mi := &file_millrace_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1350,7 +1459,7 @@ func (x *ReplicaPlacement) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaPlacement.ProtoReflect.Descriptor instead.
 func (*ReplicaPlacement) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReplicaPlacement) GetReplicationFactor() uint32 {
@@ -1469,7 +1578,7 @@ type ReplicaMove struct {
 
 func (x *ReplicaMove) Reset() {
 	*x = ReplicaMove{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[12]
+	mi := &file_millrace_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1481,7 +1590,7 @@ func (x *ReplicaMove) String() string {
 func (*ReplicaMove) ProtoMessage() {}
 
 func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[12]
+	mi := &file_millrace_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1494,7 +1603,7 @@ func (x *ReplicaMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaMove.ProtoReflect.Descriptor instead.
 func (*ReplicaMove) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReplicaMove) GetGroup() uint32 {
@@ -1580,7 +1689,7 @@ type HistoryPoint struct {
 
 func (x *HistoryPoint) Reset() {
 	*x = HistoryPoint{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[13]
+	mi := &file_millrace_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1592,7 +1701,7 @@ func (x *HistoryPoint) String() string {
 func (*HistoryPoint) ProtoMessage() {}
 
 func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[13]
+	mi := &file_millrace_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1605,7 +1714,7 @@ func (x *HistoryPoint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HistoryPoint.ProtoReflect.Descriptor instead.
 func (*HistoryPoint) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *HistoryPoint) GetTimeMs() uint64 {
@@ -1688,7 +1797,7 @@ type LatencyPercentiles struct {
 
 func (x *LatencyPercentiles) Reset() {
 	*x = LatencyPercentiles{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[14]
+	mi := &file_millrace_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1700,7 +1809,7 @@ func (x *LatencyPercentiles) String() string {
 func (*LatencyPercentiles) ProtoMessage() {}
 
 func (x *LatencyPercentiles) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[14]
+	mi := &file_millrace_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1713,7 +1822,7 @@ func (x *LatencyPercentiles) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyPercentiles.ProtoReflect.Descriptor instead.
 func (*LatencyPercentiles) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LatencyPercentiles) GetP50Us() uint64 {
@@ -1753,7 +1862,7 @@ type GetIdentityRequest struct {
 
 func (x *GetIdentityRequest) Reset() {
 	*x = GetIdentityRequest{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[15]
+	mi := &file_millrace_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1874,7 @@ func (x *GetIdentityRequest) String() string {
 func (*GetIdentityRequest) ProtoMessage() {}
 
 func (x *GetIdentityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[15]
+	mi := &file_millrace_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1887,7 @@ func (x *GetIdentityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetIdentityRequest.ProtoReflect.Descriptor instead.
 func (*GetIdentityRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 // The response of GetIdentity.
@@ -1792,7 +1901,7 @@ type GetIdentityResponse struct {
 
 func (x *GetIdentityResponse) Reset() {
 	*x = GetIdentityResponse{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[16]
+	mi := &file_millrace_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1804,7 +1913,7 @@ func (x *GetIdentityResponse) String() string {
 func (*GetIdentityResponse) ProtoMessage() {}
 
 func (x *GetIdentityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[16]
+	mi := &file_millrace_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1817,7 +1926,7 @@ func (x *GetIdentityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetIdentityResponse.ProtoReflect.Descriptor instead.
 func (*GetIdentityResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetIdentityResponse) GetIdentity() *Identity {
@@ -1836,7 +1945,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[17]
+	mi := &file_millrace_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1848,7 +1957,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[17]
+	mi := &file_millrace_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1861,7 +1970,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 // The response of GetClusterStatus.
@@ -1875,7 +1984,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[18]
+	mi := &file_millrace_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1887,7 +1996,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[18]
+	mi := &file_millrace_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1900,7 +2009,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetClusterStatusResponse) GetStatus() *ClusterStatus {
@@ -1921,7 +2030,7 @@ type GetHistoryRequest struct {
 
 func (x *GetHistoryRequest) Reset() {
 	*x = GetHistoryRequest{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[19]
+	mi := &file_millrace_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2042,7 @@ func (x *GetHistoryRequest) String() string {
 func (*GetHistoryRequest) ProtoMessage() {}
 
 func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[19]
+	mi := &file_millrace_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2055,7 @@ func (x *GetHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetHistoryRequest) GetSinceMs() uint64 {
@@ -1971,7 +2080,7 @@ type GetHistoryResponse struct {
 
 func (x *GetHistoryResponse) Reset() {
 	*x = GetHistoryResponse{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[20]
+	mi := &file_millrace_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1983,7 +2092,7 @@ func (x *GetHistoryResponse) String() string {
 func (*GetHistoryResponse) ProtoMessage() {}
 
 func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[20]
+	mi := &file_millrace_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1996,7 +2105,7 @@ func (x *GetHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetHistoryResponse) GetIntervalMs() uint64 {
@@ -2029,7 +2138,7 @@ type GetSettingsRequest struct {
 
 func (x *GetSettingsRequest) Reset() {
 	*x = GetSettingsRequest{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[21]
+	mi := &file_millrace_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2041,7 +2150,7 @@ func (x *GetSettingsRequest) String() string {
 func (*GetSettingsRequest) ProtoMessage() {}
 
 func (x *GetSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[21]
+	mi := &file_millrace_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2054,7 +2163,7 @@ func (x *GetSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSettingsRequest.ProtoReflect.Descriptor instead.
 func (*GetSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 // The response of GetSettings.
@@ -2072,7 +2181,7 @@ type GetSettingsResponse struct {
 
 func (x *GetSettingsResponse) Reset() {
 	*x = GetSettingsResponse{}
-	mi := &file_millrace_v1_admin_proto_msgTypes[22]
+	mi := &file_millrace_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2084,7 +2193,7 @@ func (x *GetSettingsResponse) String() string {
 func (*GetSettingsResponse) ProtoMessage() {}
 
 func (x *GetSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_admin_proto_msgTypes[22]
+	mi := &file_millrace_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2097,7 +2206,7 @@ func (x *GetSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSettingsResponse.ProtoReflect.Descriptor instead.
 func (*GetSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetSettingsResponse) GetVersion() string {
@@ -2148,7 +2257,7 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\x06source\x18\x04 \x01(\tR\x06sourceB\b\n" +
 	"\x06_valueB\f\n" +
 	"\n" +
-	"_effective\"\xef\x04\n" +
+	"_effective\"\xa5\x05\n" +
 	"\rClusterStatus\x122\n" +
 	"\x06health\x18\x01 \x01(\x0e2\x1a.millrace.v1.ClusterHealthR\x06health\x12\x18\n" +
 	"\asummary\x18\x02 \x01(\tR\asummary\x12\x1d\n" +
@@ -2168,14 +2277,21 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"groupCount\x12#\n" +
 	"\rleaders_count\x18\f \x01(\rR\fleadersCount\x12.\n" +
 	"\x06groups\x18\r \x03(\v2\x16.millrace.v1.RaftGroupR\x06groups\x121\n" +
-	"\x06events\x18\x0e \x03(\v2\x19.millrace.v1.ClusterEventR\x06eventsB\n" +
+	"\x06events\x18\x0e \x03(\v2\x19.millrace.v1.ClusterEventR\x06events\x124\n" +
+	"\aupgrade\x18\x0f \x01(\v2\x1a.millrace.v1.UpgradeStatusR\aupgradeB\n" +
 	"\n" +
 	"\b_clusterB\x10\n" +
-	"\x0e_queried_count\"N\n" +
+	"\x0e_queried_count\"\xd4\x01\n" +
+	"\rUpgradeStatus\x12#\n" +
+	"\rfeature_level\x18\x01 \x01(\rR\ffeatureLevel\x12*\n" +
+	"\x11feature_level_max\x18\x02 \x01(\rR\x0ffeatureLevelMax\x12\"\n" +
+	"\rcan_roll_back\x18\x03 \x01(\bR\vcanRollBack\x12#\n" +
+	"\ris_finalizing\x18\x04 \x01(\bR\fisFinalizing\x12)\n" +
+	"\x10pending_features\x18\x05 \x03(\tR\x0fpendingFeatures\"N\n" +
 	"\x10ClusterCondition\x12\x17\n" +
 	"\x04node\x18\x01 \x01(\tH\x00R\x04node\x88\x01\x01\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessageB\a\n" +
-	"\x05_node\"\x8d\a\n" +
+	"\x05_node\"\x90\b\n" +
 	"\vClusterNode\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x13\n" +
@@ -2205,7 +2321,10 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\rstreams_count\x18\x13 \x01(\x04H\tR\fstreamsCount\x88\x01\x01\x12*\n" +
 	"\x04disk\x18\x14 \x01(\v2\x16.millrace.v1.DiskUsageR\x04disk\x12.\n" +
 	"\x06drives\x18\x15 \x03(\v2\x16.millrace.v1.NodeDriveR\x06drives\x12,\n" +
-	"\x04tier\x18\x16 \x01(\v2\x18.millrace.v1.TierBacklogR\x04tierB\x10\n" +
+	"\x04tier\x18\x16 \x01(\v2\x18.millrace.v1.TierBacklogR\x04tier\x12(\n" +
+	"\rfeature_level\x18\x17 \x01(\rH\n" +
+	"R\ffeatureLevel\x88\x01\x01\x12/\n" +
+	"\x11feature_level_max\x18\x18 \x01(\rH\vR\x0ffeatureLevelMax\x88\x01\x01B\x10\n" +
 	"\x0e_down_since_msB\b\n" +
 	"\x06_errorB\a\n" +
 	"\x05_zoneB\n" +
@@ -2217,7 +2336,9 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_not_readyB\x10\n" +
 	"\x0e_started_at_msB\x10\n" +
-	"\x0e_streams_count\"\x97\x02\n" +
+	"\x0e_streams_countB\x10\n" +
+	"\x0e_feature_levelB\x14\n" +
+	"\x12_feature_level_max\"\x97\x02\n" +
 	"\tNodeDrive\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x12.\n" +
@@ -2366,71 +2487,73 @@ func file_millrace_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_millrace_v1_admin_proto_goTypes = []any{
 	(ClusterHealth)(0),               // 0: millrace.v1.ClusterHealth
 	(DriveHealth)(0),                 // 1: millrace.v1.DriveHealth
 	(*Identity)(nil),                 // 2: millrace.v1.Identity
 	(*NodeSetting)(nil),              // 3: millrace.v1.NodeSetting
 	(*ClusterStatus)(nil),            // 4: millrace.v1.ClusterStatus
-	(*ClusterCondition)(nil),         // 5: millrace.v1.ClusterCondition
-	(*ClusterNode)(nil),              // 6: millrace.v1.ClusterNode
-	(*NodeDrive)(nil),                // 7: millrace.v1.NodeDrive
-	(*DiskUsage)(nil),                // 8: millrace.v1.DiskUsage
-	(*TierBacklog)(nil),              // 9: millrace.v1.TierBacklog
-	(*RaftGroup)(nil),                // 10: millrace.v1.RaftGroup
-	(*GroupReplica)(nil),             // 11: millrace.v1.GroupReplica
-	(*ClusterEvent)(nil),             // 12: millrace.v1.ClusterEvent
-	(*ReplicaPlacement)(nil),         // 13: millrace.v1.ReplicaPlacement
-	(*ReplicaMove)(nil),              // 14: millrace.v1.ReplicaMove
-	(*HistoryPoint)(nil),             // 15: millrace.v1.HistoryPoint
-	(*LatencyPercentiles)(nil),       // 16: millrace.v1.LatencyPercentiles
-	(*GetIdentityRequest)(nil),       // 17: millrace.v1.GetIdentityRequest
-	(*GetIdentityResponse)(nil),      // 18: millrace.v1.GetIdentityResponse
-	(*GetClusterStatusRequest)(nil),  // 19: millrace.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil), // 20: millrace.v1.GetClusterStatusResponse
-	(*GetHistoryRequest)(nil),        // 21: millrace.v1.GetHistoryRequest
-	(*GetHistoryResponse)(nil),       // 22: millrace.v1.GetHistoryResponse
-	(*GetSettingsRequest)(nil),       // 23: millrace.v1.GetSettingsRequest
-	(*GetSettingsResponse)(nil),      // 24: millrace.v1.GetSettingsResponse
-	(*Grant)(nil),                    // 25: millrace.v1.Grant
-	(*AccessTokenInfo)(nil),          // 26: millrace.v1.AccessTokenInfo
+	(*UpgradeStatus)(nil),            // 5: millrace.v1.UpgradeStatus
+	(*ClusterCondition)(nil),         // 6: millrace.v1.ClusterCondition
+	(*ClusterNode)(nil),              // 7: millrace.v1.ClusterNode
+	(*NodeDrive)(nil),                // 8: millrace.v1.NodeDrive
+	(*DiskUsage)(nil),                // 9: millrace.v1.DiskUsage
+	(*TierBacklog)(nil),              // 10: millrace.v1.TierBacklog
+	(*RaftGroup)(nil),                // 11: millrace.v1.RaftGroup
+	(*GroupReplica)(nil),             // 12: millrace.v1.GroupReplica
+	(*ClusterEvent)(nil),             // 13: millrace.v1.ClusterEvent
+	(*ReplicaPlacement)(nil),         // 14: millrace.v1.ReplicaPlacement
+	(*ReplicaMove)(nil),              // 15: millrace.v1.ReplicaMove
+	(*HistoryPoint)(nil),             // 16: millrace.v1.HistoryPoint
+	(*LatencyPercentiles)(nil),       // 17: millrace.v1.LatencyPercentiles
+	(*GetIdentityRequest)(nil),       // 18: millrace.v1.GetIdentityRequest
+	(*GetIdentityResponse)(nil),      // 19: millrace.v1.GetIdentityResponse
+	(*GetClusterStatusRequest)(nil),  // 20: millrace.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil), // 21: millrace.v1.GetClusterStatusResponse
+	(*GetHistoryRequest)(nil),        // 22: millrace.v1.GetHistoryRequest
+	(*GetHistoryResponse)(nil),       // 23: millrace.v1.GetHistoryResponse
+	(*GetSettingsRequest)(nil),       // 24: millrace.v1.GetSettingsRequest
+	(*GetSettingsResponse)(nil),      // 25: millrace.v1.GetSettingsResponse
+	(*Grant)(nil),                    // 26: millrace.v1.Grant
+	(*AccessTokenInfo)(nil),          // 27: millrace.v1.AccessTokenInfo
 }
 var file_millrace_v1_admin_proto_depIdxs = []int32{
-	25, // 0: millrace.v1.Identity.grants:type_name -> millrace.v1.Grant
-	26, // 1: millrace.v1.Identity.token:type_name -> millrace.v1.AccessTokenInfo
+	26, // 0: millrace.v1.Identity.grants:type_name -> millrace.v1.Grant
+	27, // 1: millrace.v1.Identity.token:type_name -> millrace.v1.AccessTokenInfo
 	0,  // 2: millrace.v1.ClusterStatus.health:type_name -> millrace.v1.ClusterHealth
-	5,  // 3: millrace.v1.ClusterStatus.conditions:type_name -> millrace.v1.ClusterCondition
-	6,  // 4: millrace.v1.ClusterStatus.nodes:type_name -> millrace.v1.ClusterNode
-	13, // 5: millrace.v1.ClusterStatus.placement:type_name -> millrace.v1.ReplicaPlacement
-	10, // 6: millrace.v1.ClusterStatus.groups:type_name -> millrace.v1.RaftGroup
-	12, // 7: millrace.v1.ClusterStatus.events:type_name -> millrace.v1.ClusterEvent
-	8,  // 8: millrace.v1.ClusterNode.disk:type_name -> millrace.v1.DiskUsage
-	7,  // 9: millrace.v1.ClusterNode.drives:type_name -> millrace.v1.NodeDrive
-	9,  // 10: millrace.v1.ClusterNode.tier:type_name -> millrace.v1.TierBacklog
-	1,  // 11: millrace.v1.NodeDrive.state:type_name -> millrace.v1.DriveHealth
-	8,  // 12: millrace.v1.NodeDrive.disk:type_name -> millrace.v1.DiskUsage
-	11, // 13: millrace.v1.RaftGroup.replicas:type_name -> millrace.v1.GroupReplica
-	14, // 14: millrace.v1.ReplicaPlacement.moves:type_name -> millrace.v1.ReplicaMove
-	16, // 15: millrace.v1.HistoryPoint.append_latency:type_name -> millrace.v1.LatencyPercentiles
-	16, // 16: millrace.v1.HistoryPoint.read_latency:type_name -> millrace.v1.LatencyPercentiles
-	2,  // 17: millrace.v1.GetIdentityResponse.identity:type_name -> millrace.v1.Identity
-	4,  // 18: millrace.v1.GetClusterStatusResponse.status:type_name -> millrace.v1.ClusterStatus
-	15, // 19: millrace.v1.GetHistoryResponse.points:type_name -> millrace.v1.HistoryPoint
-	3,  // 20: millrace.v1.GetSettingsResponse.settings:type_name -> millrace.v1.NodeSetting
-	17, // 21: millrace.v1.AdminService.GetIdentity:input_type -> millrace.v1.GetIdentityRequest
-	19, // 22: millrace.v1.AdminService.GetClusterStatus:input_type -> millrace.v1.GetClusterStatusRequest
-	21, // 23: millrace.v1.AdminService.GetHistory:input_type -> millrace.v1.GetHistoryRequest
-	23, // 24: millrace.v1.AdminService.GetSettings:input_type -> millrace.v1.GetSettingsRequest
-	18, // 25: millrace.v1.AdminService.GetIdentity:output_type -> millrace.v1.GetIdentityResponse
-	20, // 26: millrace.v1.AdminService.GetClusterStatus:output_type -> millrace.v1.GetClusterStatusResponse
-	22, // 27: millrace.v1.AdminService.GetHistory:output_type -> millrace.v1.GetHistoryResponse
-	24, // 28: millrace.v1.AdminService.GetSettings:output_type -> millrace.v1.GetSettingsResponse
-	25, // [25:29] is the sub-list for method output_type
-	21, // [21:25] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	6,  // 3: millrace.v1.ClusterStatus.conditions:type_name -> millrace.v1.ClusterCondition
+	7,  // 4: millrace.v1.ClusterStatus.nodes:type_name -> millrace.v1.ClusterNode
+	14, // 5: millrace.v1.ClusterStatus.placement:type_name -> millrace.v1.ReplicaPlacement
+	11, // 6: millrace.v1.ClusterStatus.groups:type_name -> millrace.v1.RaftGroup
+	13, // 7: millrace.v1.ClusterStatus.events:type_name -> millrace.v1.ClusterEvent
+	5,  // 8: millrace.v1.ClusterStatus.upgrade:type_name -> millrace.v1.UpgradeStatus
+	9,  // 9: millrace.v1.ClusterNode.disk:type_name -> millrace.v1.DiskUsage
+	8,  // 10: millrace.v1.ClusterNode.drives:type_name -> millrace.v1.NodeDrive
+	10, // 11: millrace.v1.ClusterNode.tier:type_name -> millrace.v1.TierBacklog
+	1,  // 12: millrace.v1.NodeDrive.state:type_name -> millrace.v1.DriveHealth
+	9,  // 13: millrace.v1.NodeDrive.disk:type_name -> millrace.v1.DiskUsage
+	12, // 14: millrace.v1.RaftGroup.replicas:type_name -> millrace.v1.GroupReplica
+	15, // 15: millrace.v1.ReplicaPlacement.moves:type_name -> millrace.v1.ReplicaMove
+	17, // 16: millrace.v1.HistoryPoint.append_latency:type_name -> millrace.v1.LatencyPercentiles
+	17, // 17: millrace.v1.HistoryPoint.read_latency:type_name -> millrace.v1.LatencyPercentiles
+	2,  // 18: millrace.v1.GetIdentityResponse.identity:type_name -> millrace.v1.Identity
+	4,  // 19: millrace.v1.GetClusterStatusResponse.status:type_name -> millrace.v1.ClusterStatus
+	16, // 20: millrace.v1.GetHistoryResponse.points:type_name -> millrace.v1.HistoryPoint
+	3,  // 21: millrace.v1.GetSettingsResponse.settings:type_name -> millrace.v1.NodeSetting
+	18, // 22: millrace.v1.AdminService.GetIdentity:input_type -> millrace.v1.GetIdentityRequest
+	20, // 23: millrace.v1.AdminService.GetClusterStatus:input_type -> millrace.v1.GetClusterStatusRequest
+	22, // 24: millrace.v1.AdminService.GetHistory:input_type -> millrace.v1.GetHistoryRequest
+	24, // 25: millrace.v1.AdminService.GetSettings:input_type -> millrace.v1.GetSettingsRequest
+	19, // 26: millrace.v1.AdminService.GetIdentity:output_type -> millrace.v1.GetIdentityResponse
+	21, // 27: millrace.v1.AdminService.GetClusterStatus:output_type -> millrace.v1.GetClusterStatusResponse
+	23, // 28: millrace.v1.AdminService.GetHistory:output_type -> millrace.v1.GetHistoryResponse
+	25, // 29: millrace.v1.AdminService.GetSettings:output_type -> millrace.v1.GetSettingsResponse
+	26, // [26:30] is the sub-list for method output_type
+	22, // [22:26] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_admin_proto_init() }
@@ -2442,19 +2565,19 @@ func file_millrace_v1_admin_proto_init() {
 	file_millrace_v1_admin_proto_msgTypes[0].OneofWrappers = []any{}
 	file_millrace_v1_admin_proto_msgTypes[1].OneofWrappers = []any{}
 	file_millrace_v1_admin_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millrace_v1_admin_proto_msgTypes[3].OneofWrappers = []any{}
 	file_millrace_v1_admin_proto_msgTypes[4].OneofWrappers = []any{}
 	file_millrace_v1_admin_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_v1_admin_proto_msgTypes[8].OneofWrappers = []any{}
-	file_millrace_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
+	file_millrace_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
+	file_millrace_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
 	file_millrace_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
+	file_millrace_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_admin_proto_rawDesc), len(file_millrace_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2007,6 +2007,28 @@ pub struct ClusterStatus {
     /// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
     #[prost(message, repeated, tag = "14")]
     pub events: ::prost::alloc::vec::Vec<ClusterEvent>,
+    /// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+    #[prost(message, optional, tag = "15")]
+    pub upgrade: ::core::option::Option<UpgradeStatus>,
+}
+/// The stage of an upgrade, according to the nodes that responded.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeStatus {
+    /// The feature level, which determines the formats that the nodes write.
+    #[prost(uint32, tag = "1")]
+    pub feature_level: u32,
+    /// The highest level that any node supports. `millrace cluster finalize` raises the feature level to it.
+    #[prost(uint32, tag = "2")]
+    pub feature_level_max: u32,
+    /// True if each node can run the earlier version, because the finalization of the upgrade has not begun.
+    #[prost(bool, tag = "3")]
+    pub can_roll_back: bool,
+    /// True if a finalization has begun, but is not complete on every node. If that lasts, repeat the command.
+    #[prost(bool, tag = "4")]
+    pub is_finalizing: bool,
+    /// A description of each feature that waits for the finalization. The wording may change.
+    #[prost(string, repeated, tag = "5")]
+    pub pending_features: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A condition that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2087,6 +2109,12 @@ pub struct ClusterNode {
     /// The data that is not in the tier yet, or absent without a tier.
     #[prost(message, optional, tag = "22")]
     pub tier: ::core::option::Option<TierBacklog>,
+    /// The feature level whose formats the node writes.
+    #[prost(uint32, optional, tag = "23")]
+    pub feature_level: ::core::option::Option<u32>,
+    /// The highest feature level that the node's version supports.
+    #[prost(uint32, optional, tag = "24")]
+    pub feature_level_max: ::core::option::Option<u32>,
 }
 /// The data directory of a node, or one of the directories in its `--drives`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
