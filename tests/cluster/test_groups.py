@@ -12,7 +12,7 @@ ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--l
 
 
 def recorded_groups(node):
-    [line] = [line for line in (node.data / "millrace.toml").read_text().splitlines() if "groups_count" in line]
+    [line] = [line for line in (node.data / "millrace.toml").read_text().splitlines() if line.startswith("groups_")]
     return int(line.split()[-1])
 
 
