@@ -135,10 +135,10 @@ pub fn feature_level_row(level: FeatureLevel) -> (Bytes, Bytes) {
     (feature_level_key(), level.0.encode_to_vec().into())
 }
 
-/// Decodes the value of [`feature_level_key`]. Without the row, the result is the base level.
+/// Decodes the value of [`feature_level_key`]. Without the row, the result is 0.
 #[must_use]
-pub fn decode_feature_level(value: Option<&[u8]>) -> FeatureLevel {
-    FeatureLevel(value.and_then(|value| u32::decode(value).ok()).unwrap_or(0)).max(FeatureLevel::BASE)
+pub fn decode_feature_level(value: Option<&[u8]>) -> u32 {
+    value.and_then(|value| u32::decode(value).ok()).unwrap_or(0)
 }
 
 /// Returns the key of the highest ID of any broker whose row was deleted.

@@ -14,7 +14,7 @@ use super::consumers::{self, Consumer};
 use super::limits::{LimitSubject, StoredLimits};
 use super::network_policies;
 use super::rewinds::{RewindReport, rewind_report_key};
-use super::rows::{Broker, feature_level_key, last_backup_key, removed_broker_id_key, split_key};
+use super::rows::{Broker, decode_feature_level, feature_level_key, last_backup_key, removed_broker_id_key, split_key};
 use super::token_activity::TokenUse;
 use super::topic::Topic;
 use crate::store::RowKind;
@@ -91,7 +91,7 @@ impl RegistryView {
         } else if *key == *consumers::last_id_key() {
             self.has_had_consumers = value.is_some();
         } else if *key == *feature_level_key() {
-            self.feature_level = value.and_then(|value| u32::decode(value).ok()).unwrap_or(0);
+            self.feature_level = decode_feature_level(value);
         } else if *key == *removed_broker_id_key() {
             self.has_removed_brokers = value.is_some();
         } else if *key == *last_backup_key() {

@@ -59,6 +59,11 @@ impl Group {
 
     /// Returns the level in the applied rows of group 0.
     pub(crate) fn committed_level(&self) -> FeatureLevel {
+        FeatureLevel(self.stored_level()).max(FeatureLevel::BASE)
+    }
+
+    /// Like [`Self::committed_level`], but also returns a level below the base, and 0 if none is stored.
+    pub(crate) fn stored_level(&self) -> u32 {
         registry::decode_feature_level(self.applied.keyed_rows.get(&registry::feature_level_key()).map(Bytes::as_ref))
     }
 

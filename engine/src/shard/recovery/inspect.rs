@@ -3,7 +3,6 @@
 
 use model::consumer::{ConsumerKey, InstallState};
 use model::{GroupId, ShardId};
-use registry::RegistryView;
 use registry::store::RowKind;
 use replication::membership::MemberState;
 
@@ -135,10 +134,7 @@ impl Shard {
 
     /// Returns the feature level that this shard's replica of the metadata group stores, or 0.
     pub(crate) fn feature_level(&self) -> u32 {
-        let Some(slot) = self.groups.slot(GroupId::METADATA) else { return 0 };
-        let mut view = RegistryView::default();
-        self.groups[slot].applied.keyed_rows.after(None).for_each(|(key, value)| view.apply(key, Some(&value[..])));
-        view.feature_level()
+        self.groups.slot(GroupId::METADATA).map_or(0, |slot| self.groups[slot].stored_level())
     }
 
     /// Returns a checksum of a group's replicated state at its applied index. It excludes replica-local state, such as

@@ -175,8 +175,7 @@ impl Findings<'_> {
                 let count = status.non_voting_count;
                 let silent = (count > 0)
                     .then(|| format!("node {id} is non-voting in {count} Raft groups until it has caught up"));
-                let required = self.survey.statuses().map(|node| node.required_level).max().unwrap_or_default();
-                let outdated = rejection_reason(id, status.feature_level_max, required);
+                let outdated = rejection_reason(id, status.feature_level_max, self.survey.highest_level().required);
                 outdated
                     .into_iter()
                     .chain(silent)

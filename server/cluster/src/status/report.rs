@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use anyhow::bail;
 use api::admin::{ClusterNode, ClusterStatus, DiskUsage, RaftGroup, UpgradeStatus};
 use engine::driver::supported_level;
-use model::{GroupId, NodeId, NodeLevel};
+use model::{GroupId, NodeId};
 use node::health::Health;
 use node::shard_client::router::Router;
 use peers::identity::Fingerprint;
@@ -99,7 +99,7 @@ fn build(survey: &Survey) -> ClusterStatus {
 }
 
 fn describe_upgrade(survey: &Survey) -> UpgradeStatus {
-    let level = survey.statuses().map(NodeStatus::level).fold(NodeLevel::default(), NodeLevel::raised_to);
+    let level = survey.highest_level();
     let level_max = survey.statuses().map(|node| node.feature_level_max).max().unwrap_or_default();
     let is_behind = |node: &NodeStatus| node.active_level < level.required && node.feature_level_max >= level.required;
     UpgradeStatus {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use model::{GroupId, NodeId};
+use model::{GroupId, NodeId, NodeLevel};
 use peers::identity::Identity;
 use peers::initial_cluster::ClusterId;
 use peers::node_status::NodeStatus;
@@ -103,6 +103,11 @@ impl Survey {
     /// Returns the statuses of the nodes that have responded.
     pub(crate) fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
         self.contacts.values().filter_map(Contact::status)
+    }
+
+    /// Returns the highest feature levels that any node has reported.
+    pub(crate) fn highest_level(&self) -> NodeLevel {
+        self.statuses().map(NodeStatus::level).fold(NodeLevel::default(), NodeLevel::raised_to)
     }
 
     /// Returns true if a node has responded, or was not queried and is not marked as down.
