@@ -213,7 +213,7 @@ fn retained_without(dead: Option<usize>) -> [usize; 2] {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn entries_are_retained_for_a_dead_voter_but_not_for_a_dead_learner() {
     assert!(retained_without(None).iter().all(|count| *count < 1_500));
     assert!(retained_without(Some(2)).iter().all(|count| *count > 3_000));

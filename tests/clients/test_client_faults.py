@@ -336,5 +336,6 @@ def test_generated_go_code_is_current(tmp_path):
     run("diff", "-ru", tmp_path, ROOT / "clients/go/millracepb")
 
 
+@pytest.mark.full
 def test_generated_rust_code_is_current():
     run(ROOT / "scripts/generate-rust-proto", "--check")

@@ -25,9 +25,9 @@ from harness.servers.millrace_process import wait_until
 HERE = pathlib.Path(__file__).parent
 VERSIONS = ["0.5.0", pytest.param("0.6.0", marks=pytest.mark.full), pytest.param("0.7.0", marks=pytest.mark.full)]
 CLUSTERS = [
-    *(("0.5.0", name) for name in ("cluster-init", "cluster-join", "cluster-grown")),
+    *(pytest.param("0.5.0", f"cluster-{origin}", marks=pytest.mark.full) for origin in ("init", "join", "grown")),
     pytest.param("0.6.0", "cluster", marks=pytest.mark.full),
-    pytest.param("0.7.0", "cluster", marks=pytest.mark.full),
+    ("0.7.0", "cluster"),
 ]
 REWOUND_SERVERS = [("0.6.0", "restored"), ("0.7.0", "restored"), ("0.7.0", "abandoned")]
 RECOVERED_CLUSTERS = [("0.6.0", "recovered"), ("0.7.0", "recovered")]

@@ -22,10 +22,8 @@ def simulate(arguments):
 @pytest.mark.parametrize(
     "arguments",
     [
-        "--tier --minutes 1 --seeds 1..2",
         "--nodes 3 --tier --minutes 1 --seeds 1..2",
-        "--operator copies --minutes 1 --seeds 1..2",
-        "--classes --minutes 1 --twice --seeds 1..2",
+        "--classes --minutes 1 --seeds 1..2",
         "--writers --nodes 3 --minutes 1 --seeds 1..2",
         "--consumers --nodes 3 --minutes 1 --seeds 1..2",
         "--kafka --seeds 1..2 --minutes 1 --twice",
@@ -41,7 +39,7 @@ def test_one_seed_violates_no_invariant(arguments):
     [
         "--minutes 1 --twice --seeds 1..3",
         "--minutes 1 --seeds 3..13",
-        "--tier --minutes 1 --seeds 2..6",
+        "--tier --minutes 1 --seeds 1..6",
         "--nodes 3 --minutes 1 --seeds 1..6",
         "--nodes 3 --tier --minutes 1 --seeds 2..4",
         "--operator grow --nodes 5 --multi-shard --tier --seeds 1..2 --minutes 1",
@@ -50,7 +48,7 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator recover --minutes 1 --seeds 1..3",
         "--operator recover --kafka --tier --seeds 1..3 --minutes 2",
         "--operator recover --kafka --consumers --seeds 1..2 --minutes 1",
-        "--operator copies --minutes 1 --seeds 2..5",
+        "--operator copies --minutes 1 --seeds 1..5",
         "--operator copies --nodes 3 --multi-shard --seeds 1..3 --minutes 2",
         # All nodes are lost again before the gaps of a restore are in the tier. A listed chunk has abandoned records.
         "--operator copies --seed 1798751311016 --minutes 3",
@@ -84,7 +82,7 @@ def test_one_seed_violates_no_invariant(arguments):
         # A drive of one of a group's two voters fails and returns.
         "--operator drives --seed 1798709439 --minutes 2",
         "--operator drives --nodes 5 --tier --seeds 1..2 --minutes 1 --twice",
-        "--classes --minutes 1 --twice --seeds 2..3",
+        "--classes --minutes 1 --twice --seeds 1..3",
         "--upgrade --nodes 3 --tier --minutes 1 --seeds 4..6",
         "--upgrade --swarm --minutes 1 --seeds 1..3",
         "--upgrade --operator copies --minutes 1 --seeds 2..6 --twice",

@@ -45,7 +45,7 @@ mod tests {
 
     /// Determinism is what makes a seed reproducible.
     #[test]
-    #[ignore = "slow"]
+    #[ignore = "very slow"]
     fn same_seed_produces_the_same_trace() {
         for seed in [3, 4] {
             let plan = Plan { seed, minutes: 1, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier: false };
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow"]
+    #[ignore = "very slow"]
     fn different_seeds_produce_different_traces() {
         let plan = |seed| Plan { seed, minutes: 1, faults: Vec::new(), load_percent: 100, has_tier: false };
         assert_ne!(run(&plan(5), None).hash, run(&plan(6), None).hash);

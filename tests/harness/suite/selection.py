@@ -22,7 +22,7 @@ SLICES = {
     "applications": [f"kafka/test_{name}.py*" for name in ("applications", "connect", "verifiable_clients")],
     "foreign": ["kafka/test_foreign_suites.py*"],
     "clients": ["clients/*", "console/*", "python/*"],
-    "cluster": ["cluster/*", "kafka/test_resize_under_load.py*"],
+    "cluster": ["alerts/*", "cluster/*", "kafka/test_resize_under_load.py*"],
     "kafka": ["kafka/*"],
     "upgrade": ["upgrade/*"],
     "api": [f"{name}/*" for name in ("api", "bench", "cli", "hardening", "malformed_input", "tools", "verify")],

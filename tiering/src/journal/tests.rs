@@ -214,7 +214,7 @@ async fn run_owner(
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 async fn concurrent_owners_under_random_faults_neither_lose_nor_duplicate_commits() {
     let seeds: u64 = std::env::var("JOURNAL_SEEDS").map_or(150, |seeds| seeds.parse().unwrap());
     let mut entries_count = 0;

@@ -17,7 +17,7 @@ fn create_idle_streams(rig: &mut Rig) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn large_checkpoints_are_further_apart() {
     let mut rig = Rig::new();
     create_idle_streams(&mut rig);
@@ -65,7 +65,7 @@ fn rig_with_dead_rows(no_checkpoints: bool) -> Rig {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn dead_rows_are_dropped_although_their_segments_have_live_records() {
     let mut rig = rig_with_dead_rows(false);
     assert_eq!(rows_count(&rig), 10 + 2 + 1, "the trim command has a row too");
@@ -77,7 +77,7 @@ fn dead_rows_are_dropped_although_their_segments_have_live_records() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn dead_rows_stay_until_a_checkpoint_records_their_death() {
     assert_eq!(rows_count(&rig_with_dead_rows(true)), 2000 + 1);
 }
@@ -112,7 +112,7 @@ fn tiered_records_share_rows_and_are_still_found() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_scan_during_a_merge_keeps_the_segment_that_coalesced_rows_point_to() {
     let mut rig = tier::rig();
     write_segments(&mut rig, 3, 6);

@@ -10,7 +10,7 @@ use crate::shard::*;
 
 /// Covers corruption of a record's bytes, of a whole extent, and of the whole file.
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn corrupt_records_are_read_from_another_replica() {
     let mut pair = Pair::new();
     let body = |number: u8| vec![number; 300 << 10];

@@ -142,7 +142,7 @@ impl Trio {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn load_balancing_skips_a_slow_home_until_it_recovers() {
     let mut trio = Trio::new();
     let group = GroupId(2);
@@ -158,7 +158,7 @@ fn load_balancing_skips_a_slow_home_until_it_recovers() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_transfer_to_a_slow_follower_takes_one_term() {
     for delay_ms in [30, 140] {
         let mut trio = Trio::new();
@@ -173,7 +173,7 @@ fn a_transfer_to_a_slow_follower_takes_one_term() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_demoted_leader_transfers_in_one_term_to_its_successor_unless_that_is_slow_or_drained() {
     for (delay_ms, is_drained, expected) in [(0, false, 1), (100, false, 2), (0, true, 2)] {
         let mut trio = Trio::new();
@@ -298,7 +298,7 @@ fn a_follower_with_a_stalled_disk_queues_bounded_bytes_and_catches_up_later() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_record_counts_as_unsaved_from_its_early_acknowledgement() {
     let mut trio = Trio::with(|config| config.has_tier = true);
     let group = GroupId(2);

@@ -193,7 +193,7 @@ pub(super) fn with_large_stack(test: fn()) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_replica_catches_up_with_one_snapshot_while_many_streams_are_written() {
     with_large_stack(|| {
         let mut pair = Pair::new(&cold(), 300);
@@ -220,7 +220,7 @@ fn a_snapshot_starts_although_a_checkpoint_is_always_due() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_snapshot_sends_one_placeholder_for_many_tiered_appends() {
     with_large_stack(|| {
         let mut pair = Pair::new(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..cold() }, 80);

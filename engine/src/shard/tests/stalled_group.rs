@@ -125,7 +125,7 @@ fn assert_group_recovers(pair: &mut Pair) {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn other_groups_write_several_times_the_log_and_the_stalled_group_loses_nothing() {
     for has_tier in [false, true] {
         let (mut pair, _) = stalled_pair(has_tier);

@@ -428,7 +428,7 @@ fn lost_log_is_restored_from_the_tier() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn restored_log_does_not_reuse_sequence_numbers() {
     let mut rig = rig();
     fill(&mut rig, 120);
@@ -589,7 +589,7 @@ fn busiest_stream_is_throttled_before_the_log_is_full() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn corruption_before_upload_loses_only_the_corrupt_record() {
     let large = [&3u64.to_le_bytes()[..], &[b'x'; 16]].concat();
     // Cover a record with its own index row, and records that share a row with others.

@@ -212,7 +212,7 @@ fn a_removal_is_refused_if_too_few_nodes_or_too_little_space_would_remain() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_node_takes_no_more_replicas_than_its_shards_hold() {
     let mut world = World::new(&["", "", ""], 600);
     world.set(Setting::BalancingPaused(true));

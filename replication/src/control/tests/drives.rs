@@ -294,7 +294,7 @@ fn uneven_bytes_move_no_replica_in_place() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn a_drive_is_relieved_and_filled_in_place_only_while_the_setting_is_on() {
     let mut world = cluster(&["a", "b", "c"]);
     let waiting = |world: &mut World| -> Vec<NodeId> {

@@ -31,7 +31,7 @@ fn a_single_server_can_move_to_another_node() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn six_nodes_get_equal_shares_of_empty_groups_with_hardly_a_surplus_move() {
     for zones in [SIX, [""; 6]] {
         let mut world = World::new(&zones[..3], 120);
@@ -47,7 +47,7 @@ fn six_nodes_get_equal_shares_of_empty_groups_with_hardly_a_surplus_move() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn six_nodes_get_nearly_equal_shares_of_loaded_groups() {
     let mut world = World::new(&SIX[..3], 120);
     world.load(GIB / 2, MIB);
@@ -102,7 +102,7 @@ fn the_replication_factor_changes_to_five_and_back() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn the_nodes_of_a_huge_or_hot_group_get_less_of_the_rest_and_then_nothing_moves() {
     for (bytes, rate) in [(50 * GIB, MIB), (GIB, 100 * MIB)] {
         let mut world = World::grown(&SIX, 30);

@@ -9,7 +9,7 @@ use crate::control::{ClusterRequest, Outage, Reason, Setting};
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn thirty_nodes_grow_from_three_and_survive_the_loss_of_a_zone() {
     grow_and_lose_a_zone(30, 120);
 }

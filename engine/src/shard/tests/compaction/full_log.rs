@@ -58,7 +58,7 @@ fn compaction_can_be_enabled_in_a_full_log_if_few_records_survive() {
 }
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "very slow"]
 fn passes_start_early_enough_to_keep_a_stream_of_half_of_the_log_writable() {
     let mut rig = compacted(rig_with_segments(48), lazy());
     let value = "x".repeat(500_000);
