@@ -4841,6 +4841,88 @@ pub struct WorkerHint {
     #[prost(uint32, tag = "2")]
     pub workers_count: u32,
 }
+/// A request of AppendMany. Its encoded size is at most 2 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyRequest {
+    /// At most 1,000 entries.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<AppendManyEntry>,
+}
+/// One operation of AppendMany.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyEntry {
+    /// Identifies the result. The call fails with `invalid` if another entry without a result has the same ID.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The key of an encrypted stream, in base64. It replaces the metadata `s2-encryption-key`.
+    #[prost(string, tag = "4")]
+    pub encryption_key: ::prost::alloc::string::String,
+    /// A configuration in JSON, used only if the entry creates the stream. It replaces the metadata `s2-stream-config`.
+    #[prost(string, tag = "5")]
+    pub stream_config: ::prost::alloc::string::String,
+    /// The operation.
+    #[prost(oneof = "append_many_entry::Operation", tags = "2, 3")]
+    pub operation: ::core::option::Option<append_many_entry::Operation>,
+}
+/// Nested message and enum types in `AppendManyEntry`.
+pub mod append_many_entry {
+    /// The operation.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Operation {
+        /// Appends one batch.
+        #[prost(message, tag = "2")]
+        Append(super::AppendRequest),
+        /// Locates a stream, and may create it.
+        #[prost(message, tag = "3")]
+        Locate(super::LocateRequest),
+    }
+}
+/// A response of AppendMany.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyResponse {
+    /// The results of entries of any earlier requests, in the order of their completion.
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<AppendManyResult>,
+}
+/// The result of one entry of AppendMany.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendManyResult {
+    /// The ID of the entry.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The outcome.
+    #[prost(oneof = "append_many_result::Outcome", tags = "2, 3, 4")]
+    pub outcome: ::core::option::Option<append_many_result::Outcome>,
+}
+/// Nested message and enum types in `AppendManyResult`.
+pub mod append_many_result {
+    /// The outcome.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        /// The batch is durable.
+        #[prost(message, tag = "2")]
+        Ack(super::AppendResponse),
+        /// The stream was located.
+        #[prost(message, tag = "3")]
+        Location(super::LocateResponse),
+        /// The entry has failed.
+        #[prost(message, tag = "4")]
+        Error(super::EntryError),
+    }
+}
+/// The status with which a call of Append or Locate would have failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EntryError {
+    /// The gRPC status code, such as 5 for NOT_FOUND.
+    #[prost(uint32, tag = "1")]
+    pub status: u32,
+    /// A message for people.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    /// The error code, and whether the entry can be repeated.
+    #[prost(message, optional, tag = "3")]
+    pub detail: ::core::option::Option<ErrorDetail>,
+}
 /// A stored record.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SequencedRecord {
@@ -5159,6 +5241,34 @@ pub mod record_service_client {
             let mut req = request.into_streaming_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("millrace.v1.RecordService", "AppendSession"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Carries appends to any number of streams. Each entry behaves like a call of Append or Locate, and gets its result
+        /// as soon as it is complete. Nothing is atomic or ordered across entries.
+        ///
+        /// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+        pub async fn append_many(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::AppendManyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AppendManyResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::response_codec::ResponseCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/AppendMany",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "AppendMany"));
             self.inner.streaming(req, path, codec).await
         }
         /// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,

@@ -18,6 +18,7 @@ use model::varint::{Fields, Value};
 use model::{BasinName, InvalidName, Position, StreamName};
 
 pub use self::strict::check_fields;
+pub(crate) use self::strict::unknown_field;
 use crate::status::{ApiError, Code};
 
 /// The message types generated from `proto/millrace/v1`, without those that only the control plane uses.

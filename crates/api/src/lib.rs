@@ -5,6 +5,7 @@
 //! never a panic, and all decoded data is bounded by `model::limits`.
 
 pub mod admin;
+pub mod append_many;
 pub mod backup;
 mod compaction;
 pub mod compression;

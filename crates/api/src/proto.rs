@@ -24,6 +24,12 @@ pub const fn public_stream_id(group: GroupId, stream: StreamId) -> u64 {
     ((group.0 as u64) << 32) | (stream.0 >> 32)
 }
 
+/// Returns the group in a [public stream ID](public_stream_id), or `None` if no stream can have that ID.
+#[must_use]
+pub fn group_of_stream(public_id: u64) -> Option<GroupId> {
+    (public_id >> 32).try_into().ok().map(GroupId).filter(|group| *group != GroupId::METADATA)
+}
+
 /// Decodes an `AppendInput`. The batch's spans point into `input`.
 ///
 /// # Errors

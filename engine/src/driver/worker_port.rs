@@ -316,6 +316,12 @@ impl WorkerPort {
         self.open.appends.free(shard).min(self.open.append_memory.free(shard))
     }
 
+    /// Returns the number of further requests that `shard` accepts, apart from pipelined appends and follows.
+    #[must_use]
+    pub fn free_request_slots(&self, shard: ShardId) -> usize {
+        self.open.requests.free(shard)
+    }
+
     /// Returns the number of requests that await a reply, across all shards.
     #[must_use]
     pub fn outstanding(&self) -> usize {

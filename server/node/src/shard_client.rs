@@ -496,6 +496,12 @@ impl ShardClient {
         self.0.port.borrow().free_append_slots(shard)
     }
 
+    /// See [`WorkerPort::free_request_slots`].
+    #[must_use]
+    pub fn free_request_slots(&self, shard: ShardId) -> usize {
+        self.0.port.borrow().free_request_slots(shard)
+    }
+
     /// Registers the task to be woken when a full shard queue may have space again.
     pub fn wait_for_queue_space(&self, cx: &Context<'_>) {
         self.0.queue_waiters.borrow_mut().push(cx.waker().clone());

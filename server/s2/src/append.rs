@@ -1,7 +1,9 @@
 //! Appends, for both HTTP and gRPC: checks, encryption, and finding the stream of a session.
 
 pub(crate) mod input_job;
+pub(crate) mod many;
 pub(crate) mod session;
+pub(crate) mod single;
 mod stream;
 pub(crate) mod wire;
 pub(crate) mod worker_hint;
@@ -17,20 +19,21 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::config::StreamCipher;
 use model::grant::AccessTarget;
 use model::writer::AppendWriter;
-use model::{
-    Batch, Failure, GroupId, Operation, Position, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable,
-};
+use model::{Batch, Failure, GroupId, Operation, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
 use node::shard_client::AuthorizedClient;
-use node::shard_client::locate::{ROUTED_HEADER, ResolvedStream, is_routed};
+use node::shard_client::locate::{ROUTED_HEADER, is_routed};
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 
 pub(crate) use self::stream::SessionStream;
+
+/// An append needs at least one of these operations. Its records determine which ones.
+pub(crate) const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
 
 /// The parameters of an append other than its records.
 pub(crate) struct AppendRequestOptions<'a> {
@@ -167,20 +170,6 @@ pub(crate) async fn append_batch(
 /// but not `create-stream`. A token that may only trim or fence creates nothing.
 pub(crate) fn should_create_stream(basin: &BasinInfo, stream: &StreamName, access: &Access) -> bool {
     basin.config.create_stream_on_append && access.permits(Operation::Append, AccessTarget::stream(&basin.name, stream))
-}
-
-/// Returns the stream that has the name of `target` now, and its tail. A missing stream is created with `create`.
-///
-/// # Errors
-/// The errors of a request for the tail, and those of a creation.
-pub(crate) async fn locate_stream(
-    client: AuthorizedClient<'_>,
-    target: Target,
-    create: Option<StreamSpec>,
-) -> Result<(ResolvedStream, Position), ApiError> {
-    let stream = client.resolve_name(target, create).await?;
-    let tail = client.request(call::CheckTail { target: stream.target.clone(), create: None }).await?;
-    Ok((stream, tail))
 }
 
 /// Appends one batch to the stream with the public ID in `options`.

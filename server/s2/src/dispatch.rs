@@ -10,7 +10,7 @@ use bytes::Bytes;
 use engine::event::BasinInfo;
 use http::header::{ACCEPT_ENCODING, CONNECTION, CONTENT_ENCODING, EXPECT};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, StatusCode, Version};
+use http::{HeaderValue, Method, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use model::token::AccessTarget;
@@ -30,12 +30,14 @@ use telemetry::metrics::page::{self, Exporter};
 use telemetry::metrics::routes::UNKNOWN_ROW;
 use telemetry::stalls::{self, RequestKind};
 
+use crate::append::single::SingleRequest;
 use crate::grpc::control::HttpRoutes;
 use crate::grpc::tonic_services::TonicServices;
 use crate::http::control::{ControlRequest, basin_name, stream_name};
-use crate::http::{admin_body, append, backup, lease, openapi, read, restore, root, subscription};
+use crate::http::{admin_body, append, append_many, backup, lease, openapi, read, restore, root, subscription};
 use crate::limits::{
-    BodyContent, BodyLimit, BufferedBody, COMMIT_BYTES_MAX, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, discard_body, read_body,
+    BodyContent, BodyLimit, BufferedBody, COMMIT_BYTES_MAX, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, discard_body,
+    head_bytes, read_body,
 };
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
@@ -193,7 +195,8 @@ async fn route_request(
     let is_monitoring = |route: &Route<'_>| {
         matches!(route, Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::Metrics)
     };
-    let route = Route::parse(parts.uri.path()).filter(|route| !dispatcher.is_monitoring_port || is_monitoring(route));
+    let route = Route::of_request(&parts.method, parts.uri.path())
+        .filter(|route| !dispatcher.is_monitoring_port || is_monitoring(route));
     let Some(route) = route else {
         discard_body(body);
         let admitted = worker.origin_policy.check(parts);
@@ -241,6 +244,17 @@ async fn route_request(
             discard_body(body);
             dispatcher.admin.serve(worker, connection, parts, route, &[]).await.and_then(plain)
         }
+        // Each entry is authorized by itself.
+        Route::AppendMany => match worker.authenticate(&parts.headers, connection).await {
+            Ok(access) => {
+                let request = SingleRequest { worker, connection, access: &access, headers: &parts.headers };
+                append_many::serve(request, body).await.and_then(plain)
+            }
+            Err(error) => {
+                discard_body(body);
+                Err(error)
+            }
+        },
         Route::Backup => {
             Box::pin(backup::serve(worker, connection, parts, body)).await.map(|response| (None, response))
         }
@@ -380,7 +394,7 @@ async fn serve_v1(
         | Route::DefaultLocation => serve_control_plane(worker, connection, parts, body, route, names, access)
             .await
             .map(|response| (None, response)),
-        Route::Backup => unreachable!("the caller handles backups"),
+        Route::Backup | Route::AppendMany => unreachable!("the caller handles backups and multiplexed appends"),
         Route::Root
         | Route::Health
         | Route::Live
@@ -437,6 +451,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         }
         Route::Basins
         | Route::Backup
+        | Route::AppendMany
         | Route::AccessTokens
         | Route::AccessToken(_)
         | Route::Grants
@@ -517,6 +532,7 @@ async fn serve_system_route(
         Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)).await,
         Route::Basins
         | Route::Backup
+        | Route::AppendMany
         | Route::Restore
         | Route::Basin(_)
         | Route::Streams
@@ -672,6 +688,7 @@ async fn serve_control_plane(
         Route::DefaultLocation => request.default_location(),
         Route::Root
         | Route::Backup
+        | Route::AppendMany
         | Route::Restore
         | Route::Health
         | Route::Live
@@ -688,13 +705,6 @@ async fn serve_control_plane(
             unreachable!("not a control-plane route, or handled above")
         }
     }
-}
-
-/// Returns the size of the request head, computed like the HTTP/2 header list size.
-fn head_bytes(parts: &Parts) -> usize {
-    let path_bytes = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
-    let header_bytes = |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + 32;
-    path_bytes + parts.headers.iter().map(header_bytes).sum::<usize>()
 }
 
 /// Charges the request head to the memory budget while the request is served. A large head counts as waiting for the

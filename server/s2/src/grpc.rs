@@ -9,10 +9,12 @@
 //! HTTP API (`control`).
 
 pub(crate) mod anonymous;
+mod append_many;
 pub(crate) mod append_start;
 pub(crate) mod body;
 pub(crate) mod control;
 pub(crate) mod lease;
+mod message_reader;
 mod records;
 pub(crate) mod rpc;
 pub(crate) mod status;
@@ -25,7 +27,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use api::grpc::frame::{HEAD_BYTES, MESSAGE_BYTES_MAX, OutgoingMessage, single_payload};
-use api::grpc::{CONTROL_BYTES_MAX, basin_name, metadata, peek_basin, stream_name};
+use api::grpc::{CONTROL_BYTES_MAX, basin_name, metadata, peek_basin};
 use api::{ApiError, Code, Compression};
 use bytes::Bytes;
 use engine::event::BasinInfo;
@@ -47,6 +49,7 @@ use telemetry::metrics::routes::GRPC_OTHER_ROW;
 use telemetry::stalls::{self, RequestKind};
 use tokio::time::Instant;
 
+use crate::append::single::full_stream_name;
 use crate::compression::{is_slow_to_compress, with_compressor};
 use crate::limits::{BodyContent, BodyLimit, BufferedBody, decompress_body, read_body};
 use crate::request_body::RequestBody;
@@ -174,6 +177,9 @@ async fn handle_call(
         if rpc == Rpc::AppendSession {
             return call.append_session(body, encoding).map(|body| call.build_response(body));
         }
+        if rpc == Rpc::AppendMany {
+            return call.append_many(body, encoding).map(|body| call.build_response(body));
+        }
         let message = call.read_message(rpc, body, encoding).await?;
         if rpc.has_basin_first() && worker.services.shard_client.has_peers() {
             worker.services.refresh_metadata(peek_basin(&message.bytes).as_ref()).await?;
@@ -266,27 +272,14 @@ impl GrpcCall<'_> {
 
     /// Parses a stream name from a message and prepends the token's prefix.
     fn full_stream_name(&self, name: &str) -> Result<StreamName, ApiError> {
-        self.access.add_stream_prefix(stream_name(name)?).map_err(|error| ApiError::new(Code::Invalid, error.0))
-    }
-
-    /// Like [`Self::permit_call`], and meters the call as the first operation.
-    fn authorize_call(
-        &self,
-        operations: &[Operation],
-        basin: &str,
-        stream: Option<&StreamName>,
-    ) -> Result<(Access, Arc<BasinInfo>), ApiError> {
-        let (access, basin) = self.permit_call(operations, basin, stream)?;
-        if !operations[0].is_extension() {
-            self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
-        }
-        Ok((access, basin))
+        full_stream_name(&self.access, name)
     }
 
     /// Returns the basin with this name, after checking that one of `operations` is permitted on it and on `stream`.
+    /// Meters the call as the first operation.
     ///
     /// The call must continue with the returned handle, which ends it if it loses the permission.
-    fn permit_call(
+    fn authorize_call(
         &self,
         operations: &[Operation],
         basin: &str,
@@ -294,7 +287,11 @@ impl GrpcCall<'_> {
     ) -> Result<(Access, Arc<BasinInfo>), ApiError> {
         let name = basin_name(basin)?;
         let access = self.access.require_on_names(operations, Some(&name), stream)?;
-        Ok((access, self.worker.services.router.basin_for(operations, &name)?))
+        let basin = self.worker.services.router.basin_for(operations, &name)?;
+        if !operations[0].is_extension() {
+            self.worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(operations[0]), 1);
+        }
+        Ok((access, basin))
     }
 
     async fn dispatch(&self, rpc: Rpc, message: RequestMessage) -> Result<CallOutput, CallError> {
@@ -304,7 +301,7 @@ impl GrpcCall<'_> {
         // The rarer calls are boxed, because the future of every call has the size of the largest.
         match rpc {
             Rpc::Append => self.append(bytes).await,
-            Rpc::AppendSession => unreachable!("a client-streaming call has no single message"),
+            Rpc::AppendSession | Rpc::AppendMany => unreachable!("a client-streaming call has no single message"),
             Rpc::Read => self.read(bytes).await,
             Rpc::ReadSession => self.read_session(bytes).await,
             Rpc::CheckTail => self.check_tail(bytes).await,

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin_body;
 pub(crate) mod append;
+pub(crate) mod append_many;
 pub(crate) mod backup;
 mod console;
 mod consumers;

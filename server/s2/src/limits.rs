@@ -9,6 +9,8 @@ use std::time::Duration;
 use api::compression::Payload;
 use api::{ApiError, Code, Compression, grpc, length_prefix};
 use bytes::Bytes;
+use http::request::Parts;
+use http::{HeaderName, HeaderValue};
 use http_body::Body;
 use model::{Failure, Unavailable};
 use node::connection::timeouts::ClientConnection;
@@ -80,6 +82,13 @@ impl BodyLimit {
             BodyContent::GrpcMessage => grpc::frame::frame_bytes(start).ok().flatten().unwrap_or(0).min(self.bytes_max),
         }
     }
+}
+
+/// Returns the size of the request head, computed like the HTTP/2 header list size.
+pub(crate) fn head_bytes(parts: &Parts) -> usize {
+    let path_bytes = parts.uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let header_bytes = |(name, value): (&HeaderName, &HeaderValue)| name.as_str().len() + value.len() + 32;
+    path_bytes + parts.headers.iter().map(header_bytes).sum::<usize>()
 }
 
 /// Reads a whole body within `limit`, charges it to `budget_client`, and decompresses it.

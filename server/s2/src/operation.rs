@@ -37,7 +37,7 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
         (Route::Stream(_), &Method::PUT) => &[CreateStream],
         (Route::Stream(_), &Method::PATCH) => &[ReconfigureStream],
         (Route::Stream(_), _) => &[DeleteStream],
-        (Route::Records(_), &Method::POST) | (Route::LegacyAppend(..), _) => &[Append, Trim, Fence],
+        (Route::Records(_), &Method::POST) | (Route::LegacyAppend(..) | Route::AppendMany, _) => &[Append, Trim, Fence],
         (Route::Lease(_), &Method::GET) => &[CheckTail, Fence],
         (Route::Lease(_), _) => &[Fence],
         (Route::Records(_), _) => &[Read],

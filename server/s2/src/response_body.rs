@@ -13,6 +13,7 @@ use node::memory::chunk::{CHUNK_OVERHEAD_BYTES, ResponseChunk};
 use node::memory::{BudgetClient, Charge, MemoryCategory};
 use node::offload::{JobQueue, offload_if};
 
+use crate::append::many::Results;
 use crate::append::session::AppendSession;
 use crate::compression::{is_slow_to_compress, with_compressor};
 use crate::keepalive::Keepalive;
@@ -37,6 +38,8 @@ pub(crate) enum ResponseContent {
     Full(Bytes),
     /// An append session, which yields acks as appends become durable.
     Append(Box<AppendSession>),
+    /// A multiplexed append, which yields the results of its entries.
+    AppendMany(Results),
     /// A read session, which yields records.
     Read(Box<ReadSession>),
     /// A subscription, which yields the records of many streams.
@@ -133,6 +136,7 @@ impl Body for ResponseBody {
                 Poll::Ready(Some(chunk))
             }
             ResponseContent::Append(session) => session.poll_chunk(cx),
+            ResponseContent::AppendMany(results) => results.poll_chunk(cx),
             ResponseContent::Read(session) => session.poll_chunk(cx),
             ResponseContent::Subscription(session) => session.poll_chunk(cx),
             ResponseContent::Framed(body) => return body.as_mut().poll_frame(cx),
@@ -153,6 +157,7 @@ impl Body for ResponseBody {
             ResponseContent::Empty => SizeHint::with_exact(0),
             ResponseContent::Full(bytes) => SizeHint::with_exact(bytes.len() as u64),
             ResponseContent::Append(_)
+            | ResponseContent::AppendMany(_)
             | ResponseContent::Read(_)
             | ResponseContent::Subscription(_)
             | ResponseContent::Framed(_) => SizeHint::default(),

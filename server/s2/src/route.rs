@@ -5,8 +5,11 @@ use std::borrow::Cow;
 
 use api::{ApiError, Code};
 use http::Method;
+use model::BasinName;
 use percent_encoding::percent_decode_str;
-use telemetry::metrics::routes::{APPEND_ROW, COMMIT_ROW, CONSUMERS_ROW, READ_ROW, SUBSCRIPTION_ROW};
+use telemetry::metrics::routes::{
+    APPEND_MANY_ROW, APPEND_ROW, COMMIT_ROW, CONSUMERS_ROW, READ_ROW, SUBSCRIPTION_ROW, TAIL_ROW,
+};
 
 /// A route of the HTTP API. Its segments are still percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,6 +50,8 @@ pub enum Route<'a> {
     Description(&'a str),
     /// `/v1/streams/{stream}/locate`
     Locate(&'a str),
+    /// `/v1/appends`
+    AppendMany,
     /// `/v1/consumers`
     Consumers,
     /// `/v1/consumers/{consumer}`
@@ -130,7 +135,23 @@ pub enum KafkaRoute<'a> {
 }
 
 impl<'a> Route<'a> {
-    /// Returns the route of a path.
+    /// Returns the route of a request.
+    ///
+    /// A basin may have the name of a collection, such as `consumers`. No such collection accepts a POST to one of its
+    /// items, so that is a [`Self::LegacyAppend`]. The same holds for the CORS preflight before it.
+    pub(crate) fn of_request(method: &Method, path: &'a str) -> Option<Self> {
+        let legacy_append = || {
+            let (basin, stream) = path.strip_prefix("/v1/")?.split_once('/')?;
+            (!stream.contains('/') && BasinName::try_from(basin).is_ok()).then_some(Self::LegacyAppend(basin, stream))
+        };
+        match *method {
+            Method::POST => legacy_append().or_else(|| Self::parse(path)),
+            Method::OPTIONS => Self::parse(path).or_else(legacy_append),
+            _ => Self::parse(path),
+        }
+    }
+
+    /// Returns the route of a path, without regard to the method.
     #[must_use]
     pub fn parse(path: &'a str) -> Option<Self> {
         match path {
@@ -164,6 +185,7 @@ impl<'a> Route<'a> {
             ("consumers", [Some(consumer), Some("streams"), None, None]) => Some(Self::ConsumerStreams(consumer)),
             ("consumers", [Some(consumer), Some("seek"), None, None]) => Some(Self::ConsumerSeek(consumer)),
             ("subscription", [None, None, None, None]) => Some(Self::Subscription),
+            ("appends", [None, None, None, None]) => Some(Self::AppendMany),
             ("backup", [None, None, None, None]) => Some(Self::Backup),
             ("restore", [None, None, None, None]) => Some(Self::Restore),
             ("basins", [None, None, None, None]) => Some(Self::Basins),
@@ -206,6 +228,7 @@ impl<'a> Route<'a> {
             Self::RateLimits => "GET, PUT, DELETE",
             Self::DefaultLocation => "GET, PUT",
             Self::LegacyAppend(..)
+            | Self::AppendMany
             | Self::Backup
             | Self::Restore
             | Self::Locate(_)
@@ -247,7 +270,8 @@ impl<'a> Route<'a> {
             Self::Tail(_) => Route::Lease("{stream}"),
             Self::Lease(_) => Route::Description("{stream}"),
             Self::Description(_) => Route::Locate("{stream}"),
-            Self::Locate(_) => Route::Consumers,
+            Self::Locate(_) => Route::AppendMany,
+            Self::AppendMany => Route::Consumers,
             Self::Consumers => Route::Consumer("{consumer}"),
             Self::Consumer(_) => Route::ConsumerCommit("{consumer}"),
             Self::ConsumerCommit(_) => Route::ConsumerStreams("{consumer}"),
@@ -284,7 +308,8 @@ impl<'a> Route<'a> {
             Self::LegacyAppend(..) => APPEND_ROW,
             Self::Records(_) if method == Method::POST => APPEND_ROW,
             Self::Records(_) => READ_ROW,
-            Self::Tail(_) | Self::Locate(_) => 8,
+            Self::Tail(_) | Self::Locate(_) => TAIL_ROW,
+            Self::AppendMany => APPEND_MANY_ROW,
             Self::AccessTokens => 9,
             Self::AccessToken(_) => 10,
             Self::Usage(..) => 11,

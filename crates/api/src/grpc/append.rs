@@ -9,7 +9,6 @@ use model::record::TOO_MANY_RECORDS;
 use model::varint::{Fields, Malformed, Value};
 use model::writer::AppendWriter;
 
-use super::frame::OutgoingMessage;
 use super::strict::unknown_field;
 use super::{invalid, v1};
 use crate::status::{ApiError, Code};
@@ -106,16 +105,16 @@ const fn sent_writer(v1::Writer { id, batch_num, unacknowledged, known_tail }: v
     SentWriter { id: JsonId(id), batch_num, unacknowledged, known_tail }
 }
 
-/// Encodes an `AppendResponse`. `leader` is empty unless the batch was forwarded.
+/// Returns an `AppendResponse`. `leader` is empty unless the batch was forwarded.
 #[must_use]
-pub fn append_response(ack: &AppendAck, leader: String, worker_hint: Option<v1::WorkerHint>) -> OutgoingMessage {
-    OutgoingMessage::encode(&v1::AppendResponse {
+pub fn append_response(ack: &AppendAck, leader: String, worker_hint: Option<v1::WorkerHint>) -> v1::AppendResponse {
+    v1::AppendResponse {
         start: Some(ack.start.into()),
         end: Some(ack.end.into()),
         tail: Some(ack.tail.into()),
         leader,
         worker_hint,
-    })
+    }
 }
 
 /// Rejects unknown fields in a record. [`super::check_fields`] would be too slow for that.
@@ -155,7 +154,7 @@ fn merge_writer(writer: &mut v1::Writer, bytes: &[u8]) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn text(bytes: &[u8]) -> Result<String, ApiError> {
+pub(crate) fn text(bytes: &[u8]) -> Result<String, ApiError> {
     String::from_utf8(bytes.to_vec())
         .map_err(|_| ApiError::new(Code::BadProto, "failed to decode Protobuf message: a string is not UTF-8"))
 }

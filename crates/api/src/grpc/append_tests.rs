@@ -112,6 +112,7 @@ fn invalid_requests_have_descriptive_errors() {
 fn a_response_is_also_an_ack_of_the_http_api() {
     let at = |seq_num, timestamp| Position { seq_num, timestamp };
     let ack = AppendAck { start: at(0, 2), end: at(3, 4), tail: at(5, 6) };
-    let framed = append_response(&ack, "node:1".to_owned(), None).into_frame(&mut Compressor::new(Compression::None));
+    let framed = crate::grpc::frame::OutgoingMessage::encode(&append_response(&ack, "node:1".to_owned(), None))
+        .into_frame(&mut Compressor::new(Compression::None));
     assert_eq!(proto::decode_append_ack(&framed[HEAD_BYTES..]), Ok(ack));
 }

@@ -25,7 +25,7 @@ pub fn check_fields(name: &str, bytes: &[u8]) -> Result<(), ApiError> {
 }
 
 /// Returns the error for a field that the message called `name` does not have.
-pub(super) fn unknown_field(name: &str, number: u32) -> ApiError {
+pub(crate) fn unknown_field(name: &str, number: u32) -> ApiError {
     invalid(format!("unknown field {number} in {name}: this server does not support it; unset it"))
 }
 

@@ -340,6 +340,115 @@ impl ::prost::Name for WorkerHint {
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<AppendManyEntry>,
+}
+impl ::prost::Name for AppendManyRequest {
+    const NAME: &'static str = "AppendManyRequest";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.AppendManyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.AppendManyRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyEntry {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "4")]
+    pub encryption_key: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub stream_config: ::prost::alloc::string::String,
+    #[prost(oneof = "append_many_entry::Operation", tags = "2, 3")]
+    pub operation: ::core::option::Option<append_many_entry::Operation>,
+}
+/// Nested message and enum types in `AppendManyEntry`.
+pub mod append_many_entry {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Operation {
+        #[prost(message, tag = "2")]
+        Append(super::AppendRequest),
+        #[prost(message, tag = "3")]
+        Locate(super::LocateRequest),
+    }
+}
+impl ::prost::Name for AppendManyEntry {
+    const NAME: &'static str = "AppendManyEntry";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.AppendManyEntry".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.AppendManyEntry".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendManyResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub results: ::prost::alloc::vec::Vec<AppendManyResult>,
+}
+impl ::prost::Name for AppendManyResponse {
+    const NAME: &'static str = "AppendManyResponse";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.AppendManyResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.AppendManyResponse".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendManyResult {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(oneof = "append_many_result::Outcome", tags = "2, 3, 4")]
+    pub outcome: ::core::option::Option<append_many_result::Outcome>,
+}
+/// Nested message and enum types in `AppendManyResult`.
+pub mod append_many_result {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        #[prost(message, tag = "2")]
+        Ack(super::AppendResponse),
+        #[prost(message, tag = "3")]
+        Location(super::LocateResponse),
+        #[prost(message, tag = "4")]
+        Error(super::EntryError),
+    }
+}
+impl ::prost::Name for AppendManyResult {
+    const NAME: &'static str = "AppendManyResult";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.AppendManyResult".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.AppendManyResult".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EntryError {
+    #[prost(uint32, tag = "1")]
+    pub status: u32,
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub detail: ::core::option::Option<ErrorDetail>,
+}
+impl ::prost::Name for EntryError {
+    const NAME: &'static str = "EntryError";
+    const PACKAGE: &'static str = "millrace.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "millrace.v1.EntryError".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/millrace.v1.EntryError".into()
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SequencedRecord {
     #[prost(uint64, tag = "1")]
     pub seq_num: u64,

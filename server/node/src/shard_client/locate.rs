@@ -7,7 +7,7 @@ use engine::call;
 use engine::event::{StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::StreamCipher;
-use model::{Failure, NodeId, Rejected, StreamId};
+use model::{Failure, NodeId, Position, Rejected, StreamId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{AuthorizedClient, ShardClient};
@@ -74,6 +74,20 @@ impl AuthorizedClient<'_> {
         Ok(ResolvedStream { target: location.redirect(Target { stream_id: Some(id), ..target }), id, cipher })
     }
 
+    /// Like [`Self::resolve_name`], and also returns the stream's tail.
+    ///
+    /// # Errors
+    /// See [`AuthorizedClient::request`].
+    pub async fn locate(
+        self,
+        target: Target,
+        create: Option<StreamSpec>,
+    ) -> Result<(ResolvedStream, Position), Failure> {
+        let stream = self.resolve_name(target, create).await?;
+        let tail = self.request(call::CheckTail { target: stream.target.clone(), create: None }).await?;
+        Ok((stream, tail))
+    }
+
     /// Finds the stream with the name in `target` and this public ID. It may have been deleted since it was cached.
     ///
     /// # Errors
@@ -126,6 +140,12 @@ impl ShardClient {
         let map = self.0.router.cached_map();
         let staying = map.nodes().filter(|node| node.is_active());
         staying.filter_map(|node| self.client_address(node.facts.id)).take(LISTED_NODES_MAX).collect()
+    }
+
+    /// Returns the ID by which clients recognize this cluster. It is empty on a single server.
+    #[must_use]
+    pub fn cluster_id(&self) -> String {
+        self.peers().map(|peers| peers.initial_cluster.cluster.to_string()).unwrap_or_default()
     }
 
     /// Returns true if this node seems to have lost contact with its cluster, so that clients should try another.

@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use api::compression::Compressor;
 use api::grpc::append::{self, AppendInput, Destination};
-use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder};
+use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage};
 use api::grpc::v1::WorkerHint;
 use api::s2s::{self, Flags, FrameDecoder};
 use api::{ApiError, AppendAck, AppendConditions, Code, Compression, proto};
@@ -160,7 +160,7 @@ impl AppendWire {
             }
             // gRPC signals a shutdown with GOAWAY instead of a flag. Acks are too small to compress.
             Self::Grpc(_) => {
-                let ack = append::append_response(ack, leader(), worker())
+                let ack = OutgoingMessage::encode(&append::append_response(ack, leader(), worker()))
                     .into_frame(&mut Compressor::new(Compression::None));
                 out.extend_from_slice(&ack);
             }

@@ -8,15 +8,12 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use api::grpc::append::AppendInput;
-use api::grpc::frame::MessageDecoder;
-use api::grpc::{basin_name, stream_name};
-use api::{ApiError, Code, Compression};
+use api::grpc::basin_name;
+use api::{ApiError, Compression};
 use http::HeaderMap;
-use http_body::Body;
 use model::{Failure, Operation, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
-use node::memory::{Charge, MemoryCategory};
 use node::rate_limit::SessionPermit;
 use node::session::SessionSlot;
 use node::shutdown_phase::ShutdownPhase;
@@ -24,14 +21,13 @@ use node::usage::Meter;
 use node::worker::Worker;
 
 use super::GrpcCall;
-use crate::append::input_job::{Input, InputJob};
+use super::message_reader::MessageReader;
+use crate::append::input_job::Input;
 use crate::append::session::AppendSession;
+use crate::append::single::full_stream_name;
 use crate::append::wire::{AppendWire, GRPC_MESSAGES};
-use crate::append::{AppendRequestOptions, SessionStream, resolve_session_stream};
+use crate::append::{APPEND_OPERATIONS, AppendRequestOptions, SessionStream, resolve_session_stream};
 use crate::request_body::RequestBody;
-
-/// An append needs at least one of these operations. Its records determine which ones.
-pub(super) const APPEND_OPERATIONS: [Operation; 3] = [Operation::Append, Operation::Trim, Operation::Fence];
 
 /// An append session whose stream is not resolved yet.
 pub(crate) struct AppendStart {
@@ -48,11 +44,7 @@ pub(crate) struct AppendStart {
 
 struct SessionParts {
     slot: SessionSlot,
-    body: RequestBody,
-    decoder: MessageDecoder,
-    job: InputJob<AppendInput>,
-    /// Memory charge for the partial message in the decoder.
-    buffer_charge: Charge,
+    reader: MessageReader<AppendInput>,
 }
 
 type ResolveResult = Result<(SessionPermit, SessionStream), ApiError>;
@@ -63,19 +55,13 @@ impl AppendStart {
     #[must_use]
     pub(crate) fn new(call: &GrpcCall<'_>, slot: SessionSlot, body: RequestBody, encoding: Compression) -> Self {
         let GrpcCall { worker, connection, access, .. } = call;
-        let buffer_charge = Charge::new(&connection.budget_client_for(access, None), MemoryCategory::Inputs);
+        let reader = MessageReader::new(body, encoding, &connection.budget_client_for(access, None));
         Self {
             worker: Rc::clone(worker),
             connection: Rc::clone(connection),
             headers: AppendRequestOptions::copy_relevant_headers(call.headers()),
             access: access.clone(),
-            parts: Some(SessionParts {
-                slot,
-                body,
-                decoder: MessageDecoder::new(encoding),
-                job: InputJob::new(),
-                buffer_charge,
-            }),
+            parts: Some(SessionParts { slot, reader }),
             resolving: None,
         }
     }
@@ -91,7 +77,8 @@ impl AppendStart {
         let (permit, stream) = ready!(resolving.as_mut().poll(cx))?;
         let Some((_, first)) = self.resolving.take() else { unreachable!("a session is opened once") };
         let Some(parts) = self.parts.take() else { unreachable!("a session is opened once") };
-        let SessionParts { slot, body, decoder, job: _, buffer_charge: _ } = parts;
+        let SessionParts { slot, reader } = parts;
+        let MessageReader { body, decoder, .. } = reader;
         let slot = slot.with_permit(permit).with_access(&self.access);
         let wire = AppendWire::grpc(decoder, first);
         let session = AppendSession::new(&self.worker, &self.connection, slot, stream, &self.access, body, wire);
@@ -100,44 +87,18 @@ impl AppendStart {
 
     /// Polls for the first message.
     fn poll_first(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Input<AppendInput>>, ApiError>> {
-        let SessionParts { slot, body, decoder, job, buffer_charge } =
-            self.parts.as_mut().expect("the session has not started yet");
+        let SessionParts { slot, reader } = self.parts.as_mut().expect("the session has not started yet");
         slot.on_poll(cx);
         if self.worker.services.shutdown.phase() >= ShutdownPhase::Ending {
             return Poll::Ready(Err(Failure::from(Unavailable::Draining).into()));
         }
         slot.check_token()?;
-        loop {
-            match job.poll_decode(&GRPC_MESSAGES, buffer_charge.budget_client(), || decoder.next_payload(), cx)? {
-                Poll::Ready(None) => {}
-                Poll::Ready(Some(first)) => return Poll::Ready(Ok(Some(first))),
-                Poll::Pending => {
-                    buffer_charge.resize(decoder.held_bytes());
-                    buffer_charge.mark_waiting_for_server();
-                    return Poll::Pending;
-                }
-            }
-            match ready!(Pin::new(&mut *body).poll_frame(cx)) {
-                Some(Ok(frame)) => {
-                    if let Ok(data) = frame.into_data() {
-                        decoder.push(data);
-                        buffer_charge.resize(decoder.held_bytes());
-                        buffer_charge.record_progress();
-                    }
-                }
-                None => return Poll::Ready(decoder.finish().map(|()| None)),
-                Some(Err(error)) => {
-                    let message_text = format!("the request body was interrupted: {error}");
-                    return Poll::Ready(Err(ApiError::new(Code::ClientHangup, message_text)));
-                }
-            }
-        }
+        reader.poll_next(&GRPC_MESSAGES, cx)
     }
 
     fn start_resolve(&mut self, first: &AppendInput) -> Result<ResolveFuture, ApiError> {
         let basin = basin_name(&first.destination.basin)?;
-        let name = stream_name(&first.destination.stream)?;
-        let name = self.access.add_stream_prefix(name).map_err(|error| ApiError::new(Code::Invalid, error.0))?;
+        let name = full_stream_name(&self.access, &first.destination.stream)?;
         self.access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
         self.parts.as_mut().expect("the session has not started yet").slot.release_permit();
         let permit = self.worker.rate_limiter.acquire_stream_permit(&self.access, &basin, &name)?;

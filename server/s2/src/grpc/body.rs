@@ -18,6 +18,7 @@ use tokio::time::{Instant, Sleep};
 use super::append_start::AppendStart;
 use super::status::{CallError, trailers};
 use super::tonic_body::TonicBody;
+use crate::append::many::Results;
 use crate::append::session::AppendSession;
 use crate::read::session::ReadSession;
 
@@ -56,6 +57,8 @@ pub(crate) enum GrpcBodyState {
     AppendStarting(Box<AppendStart>),
     /// An append session, which yields acks as appends become durable.
     Append(Box<AppendSession>),
+    /// A multiplexed append, which yields the results of its entries.
+    AppendMany(Results),
     /// A session that changes nothing, such as a read.
     Session(Box<dyn MessageStream>),
     /// The response of a tonic service.
@@ -81,6 +84,7 @@ impl GrpcBody {
             GrpcBodyState::Unary(..) | GrpcBodyState::Trailers(_) | GrpcBodyState::Finished => None,
             GrpcBodyState::AppendStarting(_)
             | GrpcBodyState::Append(_)
+            | GrpcBodyState::AppendMany(_)
             | GrpcBodyState::Session(_)
             | GrpcBodyState::Tonic(_) => deadline,
         };
@@ -89,7 +93,8 @@ impl GrpcBody {
     }
 
     fn end_at_deadline(&mut self) {
-        let may_have_happened = matches!(&self.state, GrpcBodyState::Append(session) if session.has_uncertain_inputs());
+        let may_have_happened = matches!(&self.state, GrpcBodyState::Append(session) if session.has_uncertain_inputs())
+            || matches!(self.state, GrpcBodyState::AppendMany(_));
         self.end(CallError::deadline_exceeded(may_have_happened).status);
     }
 
@@ -99,6 +104,8 @@ impl GrpcBody {
             GrpcBodyState::Append(session) if session.has_uncertain_inputs() => status.set_no_effect(false),
             // The error is that of the first input without an ack, and no later input is stored.
             GrpcBodyState::Append(_) => {}
+            // Every entry that was started has its result, except after a panic, whose code leaves the outcome unknown.
+            GrpcBodyState::AppendMany(_) => {}
             GrpcBodyState::Unary(..)
             | GrpcBodyState::AppendStarting(_)
             | GrpcBodyState::Session(_)
@@ -160,6 +167,10 @@ impl Body for GrpcBody {
                 GrpcBodyState::Append(session) => session.poll_chunk(cx).map(|chunk| match chunk {
                     Some(chunk) => BodyStep::Data(chunk),
                     None => BodyStep::End(session.take_error()),
+                }),
+                GrpcBodyState::AppendMany(results) => results.poll_chunk(cx).map(|chunk| match chunk {
+                    Some(chunk) => BodyStep::Data(chunk),
+                    None => BodyStep::End(results.take_error()),
                 }),
                 GrpcBodyState::Session(session) => session.poll_chunk(cx).map(|chunk| match chunk {
                     Some(chunk) => BodyStep::Data(chunk),

@@ -2,31 +2,27 @@
 
 use std::sync::Arc;
 
-use api::grpc::append::{AppendInput, append_request, append_response};
+use api::grpc::append::append_request;
 use api::grpc::read::{read_query, read_response, response_suffix};
-use api::grpc::{basin_name, decode, v1};
+use api::grpc::{decode, v1};
 use api::query::ReadQuery;
 use api::{ApiError, Code, Compression, proto};
 use bytes::Bytes;
-use engine::event::{BasinInfo, StreamSpec, Target};
+use engine::event::BasinInfo;
 use model::grant::AccessTarget;
 use model::{Operation, StreamName};
-use node::audit;
 use node::auth::Access;
 use node::memory::MemoryCategory;
 use node::offload::{JobQueue, offload_if};
 use node::shard_client::locate::is_routed;
-use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::usage::Meter;
-use v1::Intent;
 
-use super::append_start::{APPEND_OPERATIONS, AppendStart};
+use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::append::wire::ack;
-use crate::append::worker_hint::worker_hint;
-use crate::append::{AppendRequestOptions, append_batch, locate_stream, should_create_stream, stream_config_header};
+use crate::append::single::SingleRequest;
+use crate::append::{APPEND_OPERATIONS, AppendRequestOptions};
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::request_body::RequestBody;
@@ -43,21 +39,7 @@ impl GrpcCall<'_> {
     pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let queue = JobQueue::Requests(self.access.holder());
         let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
-        let AppendInput { destination, batch, conditions, writer } = input;
-        let services = &self.worker.services;
-        let name = self.full_stream_name(&destination.stream)?;
-        if services.shard_client.has_peers() {
-            services.refresh_metadata(Some(&basin_name(&destination.basin)?)).await?;
-        }
-        let (access, basin) = self.authorize_call(&APPEND_OPERATIONS, &destination.basin, Some(&name))?;
-        let options = AppendRequestOptions::from_headers(self.headers(), &access)?;
-        let options = options.for_grpc(destination.stream_id, writer)?;
-        let metered_bytes = batch.metered_bytes().into();
-        let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
-        let target = self.recent_target(&basin, name, destination.stream_id);
-        let leader = services.shard_client.leader_hint(&target);
-        let worker = worker_hint(self.worker, target.group, metered_bytes);
-        Ok(CallOutput::Message(append_response(&ack(&appended), leader, worker), None))
+        Ok(CallOutput::from_message(&self.single_request().append(input).await?))
     }
 
     /// Starts an append session. The response starts immediately; the first message names the basin and the stream.
@@ -103,38 +85,18 @@ impl GrpcCall<'_> {
         let name = self.full_stream_name(&request.stream)?;
         let (access, basin) = self.authorize_call(&[Operation::CheckTail], &request.basin, Some(&name))?;
         let tail = self.caller_with(&access).check_tail(&basin, name.clone(), is_routed(self.headers())).await?;
-        let leader = self.worker.services.shard_client.leader_hint(&self.recent_target(&basin, name, 0));
+        let leader = self.worker.services.shard_client.leader_hint(&self.worker.services.router.target(&basin, name));
         Ok(CallOutput::from_message(&v1::CheckTailResponse { tail: Some(tail.into()), leader }))
     }
 
     pub(super) async fn locate(&self, message: Bytes) -> Result<CallOutput, CallError> {
-        let request: v1::LocateRequest = decode(message)?;
-        let intent = Intent::try_from(request.intent)
-            .map_err(|_| ApiError::new(Code::Invalid, format!("unknown intent {}", request.intent)))?;
-        let services = &self.worker.services;
-        let name = self.full_stream_name(&request.stream)?;
-        let (access, basin) =
-            self.permit_call(locate_operations(&request.basin, intent), &request.basin, Some(&name))?;
-        services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
-        check_not_deleting(&basin)?;
-        let create = self.stream_to_create(&access, &basin, &name, intent).await?;
-        // A client that locates a stream connects to its leader next, so this call must not attract the leader.
-        let client = services.shard_client.authorized(&access).routed(true);
-        let (stream, tail) = locate_stream(client, services.router.target(&basin, name), create).await?;
-        let (leader, replicas) = services.shard_client.replica_addresses(&stream);
-        Ok(CallOutput::from_message(&v1::LocateResponse {
-            stream_id: stream.public_id(),
-            tail: Some(tail.into()),
-            leader: leader.unwrap_or_default(),
-            replicas,
-            cluster_id: self.cluster_id(),
-        }))
+        Ok(CallOutput::from_message(&self.single_request().locate(decode(message)?, true).await?))
     }
 
     pub(super) async fn ping(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let request: v1::PingRequest = decode(message)?;
         let services = &self.worker.services;
-        let mut response = v1::PingResponse { cluster_id: self.cluster_id(), nodes: Vec::new() };
+        let mut response = v1::PingResponse { cluster_id: services.shard_client.cluster_id(), nodes: Vec::new() };
         if request.list_nodes {
             services.authenticate(self.headers(), &self.connection.token_cache).await?;
             response.nodes = services.shard_client.node_addresses();
@@ -144,33 +106,13 @@ impl GrpcCall<'_> {
         Ok(CallOutput::from_message(&response))
     }
 
-    fn cluster_id(&self) -> String {
-        let peers = self.worker.services.shard_client.peers();
-        peers.map(|peers| peers.initial_cluster.cluster.to_string()).unwrap_or_default()
-    }
-
-    /// Returns the target of a stream that this worker has just reached. `stream_id` is its public ID, or 0.
-    fn recent_target(&self, basin: &BasinInfo, name: StreamName, stream_id: u64) -> Target {
-        let target = self.worker.services.router.target(basin, name);
-        self.worker.services.shard_client.cached_stream(&target, stream_id).map_or(target, |stream| stream.target)
-    }
-
-    /// Returns the settings with which `Locate` creates a missing stream, if the basin and the client allow that.
-    async fn stream_to_create(
-        &self,
-        access: &Access,
-        basin: &BasinInfo,
-        name: &StreamName,
-        intent: Intent,
-    ) -> Result<Option<StreamSpec>, ApiError> {
-        let config = stream_config_header(self.headers())?;
-        let may_read = || access.permits(Operation::Read, AccessTarget::stream(&basin.name, name));
-        let should_create = match intent {
-            Intent::Unspecified => false,
-            Intent::Append => should_create_stream(basin, name, access),
-            Intent::Read => basin.config.create_stream_on_read && may_read(),
-        };
-        Ok(should_create.then(|| stream_spec(basin, &config)))
+    pub(super) fn single_request(&self) -> SingleRequest<'_> {
+        SingleRequest {
+            worker: self.worker,
+            connection: self.connection,
+            access: &self.access,
+            headers: self.headers(),
+        }
     }
 
     fn authorize_read(&self, message: Bytes) -> Result<(AuthorizedRead, ReadQuery), ApiError> {
@@ -195,17 +137,5 @@ impl GrpcCall<'_> {
         }
         let budget_client = self.connection.budget_client_for(&read.access, Some(read.basin.id));
         open_read(caller, self.headers(), &read.basin, target, query, &budget_client, category).await
-    }
-}
-
-/// Returns the operations of which `Locate` needs one. A denial names the first.
-fn locate_operations(basin: &str, intent: Intent) -> &'static [Operation] {
-    use Operation::{Append, CheckTail, Fence, Read, Trim};
-    match intent {
-        // Only a read finds the basin of the audit log.
-        _ if basin == audit::BASIN && intent != Intent::Append => &[Read],
-        Intent::Unspecified => &[CheckTail, Read, Append, Trim, Fence],
-        Intent::Append => &[Append, Trim, Fence, Read, CheckTail],
-        Intent::Read => &[Read, CheckTail, Append, Trim, Fence],
     }
 }

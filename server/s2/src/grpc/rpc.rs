@@ -2,7 +2,8 @@
 
 use http::Method;
 use telemetry::metrics::routes::{
-    APPEND_ROW, APPEND_SESSION_ROW, COMMIT_ROW, GRPC_OTHER_ROW, READ_ROW, READ_SESSION_ROW, SUBSCRIPTION_ROW,
+    APPEND_MANY_ROW, APPEND_ROW, APPEND_SESSION_ROW, COMMIT_ROW, GRPC_OTHER_ROW, READ_ROW, READ_SESSION_ROW,
+    SUBSCRIPTION_ROW, TAIL_ROW,
 };
 
 use super::control::{self, ControlRpc};
@@ -14,6 +15,7 @@ use crate::route::Route;
 pub(crate) enum Rpc {
     Append,
     AppendSession,
+    AppendMany,
     Read,
     ReadSession,
     CheckTail,
@@ -41,6 +43,7 @@ impl Rpc {
         Some(match path.strip_prefix("/millrace.v1.")? {
             "RecordService/Append" => Self::Append,
             "RecordService/AppendSession" => Self::AppendSession,
+            "RecordService/AppendMany" => Self::AppendMany,
             "RecordService/Read" => Self::Read,
             "RecordService/ReadSession" => Self::ReadSession,
             "RecordService/CheckTail" => Self::CheckTail,
@@ -62,9 +65,10 @@ impl Rpc {
         match self {
             Self::Append => APPEND_ROW,
             Self::AppendSession => APPEND_SESSION_ROW,
+            Self::AppendMany => APPEND_MANY_ROW,
             Self::Read => READ_ROW,
             Self::ReadSession => READ_SESSION_ROW,
-            Self::CheckTail | Self::Locate => Route::Tail("").metrics_row(&Method::GET),
+            Self::CheckTail | Self::Locate => TAIL_ROW,
             Self::Ping => GRPC_OTHER_ROW,
             Self::AcquireLease | Self::RenewLease | Self::ReleaseLease | Self::GetLease => {
                 Route::Lease("").metrics_row(&Method::GET)
@@ -89,6 +93,7 @@ impl Rpc {
             | Self::Subscribe => false,
             Self::Append
             | Self::AppendSession
+            | Self::AppendMany
             | Self::AcquireLease
             | Self::RenewLease
             | Self::ReleaseLease
@@ -107,7 +112,10 @@ impl Rpc {
     /// handlers refresh it themselves, or need none.
     #[must_use]
     pub(crate) const fn has_basin_first(self) -> bool {
-        !matches!(self, Self::Append | Self::AppendSession | Self::Ping | Self::Control(_))
+        !matches!(
+            self,
+            Self::Append | Self::AppendSession | Self::AppendMany | Self::Locate | Self::Ping | Self::Control(_)
+        )
     }
 }
 

@@ -26,8 +26,7 @@ use super::control::ControlRequest;
 use crate::append::session::AppendSession;
 use crate::append::wire::{AppendWire, ack};
 use crate::append::{
-    AppendRequestOptions, append_batch, locate_stream, resolve_session_stream, should_create_stream,
-    stream_config_header,
+    AppendRequestOptions, append_batch, resolve_session_stream, should_create_stream, stream_config_header,
 };
 use crate::compression::INLINE_JSON_BYTES_MAX;
 use crate::limits::{self, BodyContent, BodyLimit, BufferedBody, JSON_BYTES_MAX, PROTO_BYTES_MAX, read_body};
@@ -120,7 +119,7 @@ impl ControlRequest<'_> {
         let create = should_create_stream(basin, &name, &self.access).then(|| stream_spec(basin, &config));
         let services = &self.worker.services;
         let client = services.shard_client.authorized(&self.access);
-        let (stream, tail) = locate_stream(client, services.router.target(basin, name), create).await?;
+        let (stream, tail) = client.locate(services.router.target(basin, name), create).await?;
         Ok(response::serialized(StatusCode::OK, &LocateResponse::new(stream.public_id(), tail)))
     }
 }
@@ -162,7 +161,7 @@ pub(crate) async fn legacy_append(
 }
 
 /// Reads the whole body before it validates the encoding, so that the connection stays usable after an error.
-async fn read_whole_body(
+pub(super) async fn read_whole_body(
     worker: &Worker,
     connection: &Rc<ClientConnection>,
     budget_client: &Rc<BudgetClient>,

@@ -94,6 +94,7 @@ const fn templates(route: &Route<'_>) -> &'static [&'static str] {
         Route::ConsumerStreams(_) => &["/v1/consumers/{consumer}/streams"],
         Route::ConsumerSeek(_) => &["/v1/consumers/{consumer}/seek"],
         Route::Locate(_) => &["/v1/streams/{stream}/locate"],
+        Route::AppendMany => &["/v1/appends"],
         Route::Subscription => &["/v1/subscription"],
         Route::NetworkPolicies => &["/v1/network-policies"],
         Route::NetworkPolicy(_) => &["/v1/network-policies/{policy}"],
@@ -171,6 +172,7 @@ fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
         Route::ConsumerStreams(_) => consumers::streams(),
         Route::ConsumerSeek(_) => consumers::seek(),
         Route::Locate(_) => records::locate(),
+        Route::AppendMany => records::append_many(),
         Route::Subscription => subscription::subscribe(),
         Route::NetworkPolicies => control::network_policies(method),
         Route::NetworkPolicy(_) => control::network_policy(method),
@@ -247,6 +249,21 @@ mod tests {
             }
         }
         assert_eq!(described, served);
+    }
+
+    #[test]
+    fn no_route_collides_with_the_legacy_append() {
+        for route in Route::all() {
+            for path in templates(&route) {
+                for method in route.allowed_methods().split(", ") {
+                    assert_eq!(Route::of_request(&method.parse().unwrap(), path), Some(route), "{method} {path}");
+                }
+                for basin in path.split('/').filter(|segment| model::BasinName::try_from(*segment).is_ok()) {
+                    let append = format!("/v1/{basin}/default");
+                    assert_eq!(Route::of_request(&Method::POST, &append), Some(Route::LegacyAppend(basin, "default")));
+                }
+            }
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use api::Code::{
     BadFrame, BadJson, BadPath, BadProto, BasinDeletionPending, DecryptionFailed, Invalid, Other, QuotaExhausted,
     StreamDeletionPending, StreamNotFound, TransactionConflict,
 };
+use api::append_many::json::RESULTS_CONTENT_TYPE;
 use api::query::ReadQuery;
 use api::resume::ResumeQuery;
 use api::schema::{self, Parameter, reference};
@@ -96,6 +97,22 @@ pub(super) fn append() -> OperationSpec {
         .raw_response(412, condition_failed())
         .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
         .errors(&[api::Code::OutcomeUnknown, api::Code::WriterConflict])
+}
+
+pub(super) fn append_many() -> OperationSpec {
+    let description = "Carries appends to any streams. Each entry has the guarantees, permissions and limits of a single \
+     request, and succeeds or fails by itself. Its result is sent as soon as it is complete. If the response breaks \
+     off, the entries without a result have unknown outcomes. Not part of the S2 API.";
+    let results = json!({
+        "description": "One line for each entry, in the order of completion. The schema describes one line.",
+        "content": { RESULTS_CONTENT_TYPE: { "schema": reference("AppendManyResult") } },
+        "headers": streaming_headers(),
+    });
+    OperationSpec::new(RECORDS, "append_many", "Append to many streams", description)
+        .header(format())
+        .body(true, json!({ "application/json": { "schema": reference("AppendManyRequest") } }))
+        .raw_response(200, results)
+        .errors(&[BadJson, Invalid, Other])
 }
 
 pub(super) fn locate() -> OperationSpec {

@@ -1,0 +1,176 @@
+//! The multiplexed append: one call carries appends to many streams (ADR 0102).
+//!
+//! Each entry runs the code of a single request, and its result is sent as soon as it is complete. The model is TiKV's
+//! `BatchCommands`.
+//!
+//! ```text
+//! messages --> sort by Raft group --> admission --> running entries --> outbox --> response body
+//!                                         |                               ^
+//!                                         +---------- rejected -----------+
+//! ```
+//!
+//! A call has a task of its own, because a response body is not polled while its client is slow. The task never waits
+//! for a running entry before it starts the next. It only stops reading while the client does not read its results.
+
+mod admission;
+mod entry;
+mod outbox;
+
+use std::collections::HashSet;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use api::append_many::{Entry, EntryError, EntryOutput};
+use api::{ApiError, Code};
+use futures_util::StreamExt as _;
+use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{FuturesUnordered, LocalBoxStream};
+use node::auth::Access;
+use node::memory::Charge;
+use node::time_slice::poll_pace;
+
+use self::admission::{Admission, Permit};
+pub(crate) use self::entry::CallContext;
+use self::entry::EntryLabel;
+use self::outbox::Outbox;
+pub(crate) use self::outbox::{Protocol, Results};
+
+/// The entries of one message of the client.
+pub(crate) struct Message {
+    pub(crate) entries: Vec<Entry>,
+    /// The client's permissions when the message arrived, or the error with which all entries fail.
+    pub(crate) access: Result<Access, ApiError>,
+    /// Covers the entries until they have started.
+    pub(crate) charge: Charge,
+}
+
+/// What a call receives.
+pub(crate) enum CallInput {
+    Message(Message),
+    /// The call ends with this error as soon as no entry is running. Until then, it still answers new entries.
+    Close(ApiError),
+}
+
+/// Starts a call that executes the entries of `inputs`. Dropping the result cancels the call.
+pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallInput>) -> Results {
+    let outbox = Outbox::new(context.protocol, &context.budget_client);
+    let mut call = Call {
+        context: Rc::new(context),
+        inputs: Some(inputs),
+        message: None,
+        open_ids: HashSet::new(),
+        admission: Admission::default(),
+        running: FuturesUnordered::new(),
+        outbox: outbox.clone(),
+        error: None,
+    };
+    Results::spawn(outbox, poll_fn(move |cx| call.poll(cx)))
+}
+
+struct Call {
+    context: Rc<CallContext>,
+    /// `None` once no further input is read.
+    inputs: Option<LocalBoxStream<'static, CallInput>>,
+    /// The message whose entries are being started. The next entry is the last one.
+    message: Option<Message>,
+    /// The IDs of the entries without a result.
+    open_ids: HashSet<u64>,
+    admission: Admission,
+    running: FuturesUnordered<LocalBoxFuture<'static, Completion>>,
+    outbox: Outbox,
+    /// The error with which the call will end.
+    error: Option<ApiError>,
+}
+
+struct Completion {
+    label: EntryLabel,
+    permit: Permit,
+    result: Result<EntryOutput, EntryError>,
+}
+
+impl Call {
+    /// Runs the call. When it ends, even with an error, every entry that was started has its result.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ApiError>> {
+        loop {
+            if let Poll::Ready(Some(Completion { label, permit, result })) = self.running.poll_next_unpin(cx) {
+                self.admission.release(&permit);
+                self.finish(label, result);
+            } else if self.running.is_empty() && self.message.is_none() && self.is_closing() {
+                return Poll::Ready(self.error.take().map_or(Ok(()), Err));
+            } else {
+                ready!(self.poll_input(cx));
+            }
+            ready!(poll_pace(cx));
+        }
+    }
+
+    const fn is_closing(&self) -> bool {
+        self.inputs.is_none() || self.error.is_some()
+    }
+
+    /// Starts one entry, or receives one input.
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.outbox.poll_room(cx).is_pending() {
+            self.message.iter_mut().for_each(|message| message.charge.mark_waiting_for_client());
+            return Poll::Pending;
+        }
+        if let Some(message) = &mut self.message {
+            let access = message.access.clone();
+            match message.entries.pop() {
+                Some(entry) => self.start_entry(entry, access),
+                None => self.message = None,
+            }
+            return Poll::Ready(());
+        }
+        let Some(inputs) = &mut self.inputs else { return Poll::Pending };
+        match ready!(inputs.poll_next_unpin(cx)) {
+            Some(CallInput::Message(message)) => self.accept(message),
+            Some(CallInput::Close(error)) => self.error = Some(error),
+            None => self.inputs = None,
+        }
+        Poll::Ready(())
+    }
+
+    fn accept(&mut self, mut message: Message) {
+        if let Some(Entry { id, .. }) = message.entries.iter().find(|entry| !self.open_ids.insert(entry.id)) {
+            let reason = format!("two entries without a result have the ID {id}; give each entry its own ID");
+            self.error = Some(ApiError::new(Code::Invalid, reason));
+            self.inputs = None;
+            return;
+        }
+        // Adjacent appends to one group share a Raft entry. The sort is stable.
+        if let Ok(access) = &message.access {
+            message
+                .entries
+                .sort_by_cached_key(|entry| entry.request.as_ref().ok().map(|it| self.context.group_of(it, access)));
+        }
+        message.entries.reverse();
+        self.message = Some(message);
+    }
+
+    fn start_entry(&mut self, entry: Entry, access: Result<Access, ApiError>) {
+        let label = self.context.label(&entry);
+        let admitted = access.and_then(|access| {
+            let request = entry.request?;
+            let permit = self.admission.admit(&self.context, &request, &access)?;
+            Ok((request, access, permit))
+        });
+        match admitted {
+            Ok((request, access, mut permit)) => {
+                let context = Rc::clone(&self.context);
+                self.running.push(Box::pin(async move {
+                    let result = context.execute(request, &access, &mut permit.charge).await;
+                    Completion { label, permit, result }
+                }));
+            }
+            Err(error) => self.finish(label, Err(error.into())),
+        }
+    }
+
+    fn finish(&mut self, label: EntryLabel, result: Result<EntryOutput, EntryError>) {
+        self.open_ids.remove(&label.id);
+        self.context.record_request(label, result.as_ref().map_or_else(|failed| failed.error.status(), |_| 200));
+        self.outbox.push(label.id, result);
+    }
+}

@@ -1,0 +1,98 @@
+//! Admission control for the entries of one multiplexed append.
+//!
+//! If a call stopped reading at a limit, one stalled Raft group would block all entries behind its own. An entry beyond
+//! a limit is therefore rejected without effect. The limits are dynamic thresholds: a group or a shard may hold only as
+//! much as remains free, so some always remains for the others.
+
+use std::collections::BTreeMap;
+
+use api::append_many::EntryRequest;
+use api::{ApiError, Code};
+use model::{GroupId, ShardId};
+use node::auth::Access;
+use node::memory::{Charge, MemoryCategory, memory_busy_error};
+
+use super::entry::CallContext;
+
+/// The running entries of one call.
+#[derive(Default)]
+pub(super) struct Admission {
+    count: usize,
+    /// Only the groups that have running entries.
+    groups: BTreeMap<GroupId, GroupLoad>,
+    shard_counts: BTreeMap<ShardId, usize>,
+}
+
+/// What one running entry holds.
+pub(super) struct Permit {
+    pub(super) charge: Charge,
+    group: GroupId,
+    shard: ShardId,
+    bytes: usize,
+}
+
+#[derive(Default, Clone, Copy)]
+struct GroupLoad {
+    count: usize,
+    bytes: usize,
+}
+
+impl Admission {
+    /// Admits an entry. The only entry of a call always passes, because it needs no more than a single request.
+    ///
+    /// # Errors
+    /// 429 `rate_limited`.
+    pub(super) fn admit(
+        &mut self,
+        call: &CallContext,
+        request: &EntryRequest,
+        access: &Access,
+    ) -> Result<Permit, ApiError> {
+        let services = &call.worker.services;
+        let group = call.group_of(request, access);
+        let shard = services.router.shard(group);
+        let bytes = ENTRY_OVERHEAD_BYTES + request.bytes();
+        let load = self.groups.get(&group).copied().unwrap_or_default();
+        let shard_count = self.shard_counts.entry(shard).or_default();
+        if self.count > 0 {
+            if load.count >= GROUP_ENTRIES_MAX.min(CALL_ENTRIES_MAX - self.count)
+                || *shard_count + RESERVED_SLOTS >= services.shard_client.free_request_slots(shard)
+            {
+                return Err(too_many_entries());
+            }
+            if !call.budget_client.can_charge(MemoryCategory::Appends, load.bytes + bytes) {
+                return Err(memory_busy_error());
+            }
+        }
+        self.count += 1;
+        *shard_count += 1;
+        self.groups.insert(group, GroupLoad { count: load.count + 1, bytes: load.bytes + bytes });
+        Ok(Permit { charge: call.budget_client.force_charge(MemoryCategory::Appends, bytes), group, shard, bytes })
+    }
+
+    pub(super) fn release(&mut self, permit: &Permit) {
+        self.count -= 1;
+        *self.shard_counts.get_mut(&permit.shard).expect("the permit was counted") -= 1;
+        let load = self.groups.get_mut(&permit.group).expect("the permit was counted");
+        load.count -= 1;
+        load.bytes -= permit.bytes;
+        if load.count == 0 {
+            self.groups.remove(&permit.group);
+        }
+    }
+}
+
+fn too_many_entries() -> ApiError {
+    let reason = "too many entries of this call are still running; wait for their results, and send this one again";
+    ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..ApiError::new(Code::RateLimited, reason) }
+}
+
+/// The most running entries of one call.
+const CALL_ENTRIES_MAX: usize = 8192;
+/// The most running entries of one call in one Raft group.
+const GROUP_ENTRIES_MAX: usize = 1024;
+/// The slots of a worker's queue to a shard that any number of calls leave to single requests.
+const RESERVED_SLOTS: usize = 64;
+/// The memory of a running entry in addition to its request: its futures, its operation and the slot for its reply.
+const ENTRY_OVERHEAD_BYTES: usize = 5 << 10;
+const RETRY_AFTER_MS: u32 = 50;

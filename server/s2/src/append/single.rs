@@ -1,0 +1,126 @@
+//! One append or one Locate, as a unary gRPC call or as an entry of a multiplexed append.
+
+use std::rc::Rc;
+
+use api::grpc::append::{AppendInput, append_response};
+use api::grpc::v1::{self, Intent};
+use api::grpc::{basin_name, stream_name};
+use api::{ApiError, Code};
+use engine::event::{BasinInfo, StreamSpec, Target};
+use http::HeaderMap;
+use model::grant::AccessTarget;
+use model::{Operation, StreamName};
+use node::audit;
+use node::auth::Access;
+use node::connection::timeouts::ClientConnection;
+use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::usage::Meter;
+use node::worker::Worker;
+
+use super::wire::ack;
+use super::worker_hint::worker_hint;
+use super::{APPEND_OPERATIONS, AppendRequestOptions, append_batch, should_create_stream, stream_config_header};
+
+/// An authenticated request whose message names its basin and its stream.
+#[derive(Clone, Copy)]
+pub(crate) struct SingleRequest<'a> {
+    pub(crate) worker: &'a Rc<Worker>,
+    pub(crate) connection: &'a Rc<ClientConnection>,
+    pub(crate) access: &'a Access,
+    pub(crate) headers: &'a HeaderMap,
+}
+
+impl SingleRequest<'_> {
+    /// Authorizes, meters and appends one batch, and waits until it is durable.
+    pub(crate) async fn append(self, input: AppendInput) -> Result<v1::AppendResponse, ApiError> {
+        let AppendInput { destination, batch, conditions, writer } = input;
+        let services = &self.worker.services;
+        let name = full_stream_name(self.access, &destination.stream)?;
+        let basin = basin_name(&destination.basin)?;
+        if services.shard_client.has_peers() {
+            services.refresh_metadata(Some(&basin)).await?;
+        }
+        let access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
+        let basin = services.router.basin_for(&APPEND_OPERATIONS, &basin)?;
+        services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
+        let options = AppendRequestOptions::from_headers(self.headers, &access)?;
+        let options = options.for_grpc(destination.stream_id, writer)?;
+        let metered_bytes = batch.metered_bytes().into();
+        let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
+        let target = self.recent_target(&basin, name, destination.stream_id);
+        let leader = services.shard_client.leader_hint(&target);
+        Ok(append_response(&ack(&appended), leader, worker_hint(self.worker, target.group, metered_bytes)))
+    }
+
+    /// Returns the ID, the tail and the nodes of a stream, which it creates if the intent and the basin allow that.
+    ///
+    /// `is_routed` is true for a client that connects to the leader next. Its request must not attract the leader.
+    pub(crate) async fn locate(
+        self,
+        request: v1::LocateRequest,
+        is_routed: bool,
+    ) -> Result<v1::LocateResponse, ApiError> {
+        let intent = Intent::try_from(request.intent)
+            .map_err(|_| ApiError::new(Code::Invalid, format!("unknown intent {}", request.intent)))?;
+        let services = &self.worker.services;
+        let name = full_stream_name(self.access, &request.stream)?;
+        let basin = basin_name(&request.basin)?;
+        services.refresh_metadata(Some(&basin)).await?;
+        let operations = locate_operations(&request.basin, intent);
+        let access = self.access.require_on_names(operations, Some(&basin), Some(&name))?;
+        let basin = services.router.basin_for(operations, &basin)?;
+        services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
+        check_not_deleting(&basin)?;
+        let create = self.stream_to_create(&basin, &name, intent)?;
+        let client = services.shard_client.authorized(&access).routed(is_routed);
+        let (stream, tail) = client.locate(services.router.target(&basin, name), create).await?;
+        let (leader, replicas) = services.shard_client.replica_addresses(&stream);
+        Ok(v1::LocateResponse {
+            stream_id: stream.public_id(),
+            tail: Some(tail.into()),
+            leader: leader.unwrap_or_default(),
+            replicas,
+            cluster_id: services.shard_client.cluster_id(),
+        })
+    }
+
+    /// Returns the target of a stream that this worker has just reached. `stream_id` is its public ID, or 0.
+    fn recent_target(self, basin: &BasinInfo, name: StreamName, stream_id: u64) -> Target {
+        let target = self.worker.services.router.target(basin, name);
+        self.worker.services.shard_client.cached_stream(&target, stream_id).map_or(target, |stream| stream.target)
+    }
+
+    /// Returns the settings with which Locate creates a missing stream, if the basin and the client allow that.
+    fn stream_to_create(
+        self,
+        basin: &BasinInfo,
+        name: &StreamName,
+        intent: Intent,
+    ) -> Result<Option<StreamSpec>, ApiError> {
+        let config = stream_config_header(self.headers)?;
+        let may_read = || self.access.permits(Operation::Read, AccessTarget::stream(&basin.name, name));
+        let should_create = match intent {
+            Intent::Unspecified => false,
+            Intent::Append => should_create_stream(basin, name, self.access),
+            Intent::Read => basin.config.create_stream_on_read && may_read(),
+        };
+        Ok(should_create.then(|| stream_spec(basin, &config)))
+    }
+}
+
+/// Parses a stream name from a message and prepends the token's prefix.
+pub(crate) fn full_stream_name(access: &Access, name: &str) -> Result<StreamName, ApiError> {
+    access.add_stream_prefix(stream_name(name)?).map_err(|error| ApiError::new(Code::Invalid, error.0))
+}
+
+/// Returns the operations of which `Locate` needs one. A denial names the first.
+fn locate_operations(basin: &str, intent: Intent) -> &'static [Operation] {
+    use Operation::{Append, CheckTail, Fence, Read, Trim};
+    match intent {
+        // Only a read finds the basin of the audit log.
+        _ if basin == audit::BASIN && intent != Intent::Append => &[Read],
+        Intent::Unspecified => &[CheckTail, Read, Append, Trim, Fence],
+        Intent::Append => &[Append, Trim, Fence, Read, CheckTail],
+        Intent::Read => &[Read, CheckTail, Append, Trim, Fence],
+    }
+}
