@@ -94,3 +94,10 @@ def test_names_and_methods(account, basin):
     assert post(raw_http.Basin(account.target, "BAD-NAME"), "s", record).code == "bad_path"
     response = raw_http.request(account.target, "GET", f"/v1/{basin.name}/s")
     assert response.status == 405 and response.headers["allow"] == "POST"
+
+
+@pytest.mark.parametrize("name", ["consumers", "locations", "access-tokens", "network-policies"])
+def test_a_basin_may_have_the_name_of_a_collection(account, name):
+    basin = raw_http.Basin(account.target, name)
+    assert post(basin, "default", {"records": [{"body": b64("hello")}]}).status == 200
+    assert basin.stream("default").read(tail_offset=1).json()["records"][0]["body"] == "hello"

@@ -129,6 +129,8 @@ def call_records(account):
     stream.send("POST", "/records", None, {"content-type": "s2s/proto"}, frame(append_input([b"d"])))
     stream.send("GET", "/records/tail")
     stream.send("POST", "/locate")
+    entry = {"id": 1, "basin": stream.basin.name, "stream": stream.name, "locate": {}}
+    account.send("POST", "/appends", {"entries": [entry]})
     stream.send("GET", "/description")
     path = f"/{stream.basin.name}/{raw_http.segment(stream.name)}"
     account.send("POST", path, {"records": [{"body": "aGk="}]})

@@ -75,6 +75,7 @@ def row(request, *needs, body=None, also=()):
 
 LEASE, KAFKA = "/v1/streams/absent/lease", "/v1/admin/kafka"
 VIEW_GROUP = "describe-group consume-group delete-group"
+ENTRY = {"id": 1, "basin": BASIN, "stream": "absent"}
 RECORDS = {"records": [{"body": "aGk="}]}
 RESTORE_STREAM = {"begin": {"destination": {"stream": "copy"}, "config": {}}}
 RESTORE_PARTITION = {"begin": {"destination": {"partition": ["copy", 0]}, "config": {}}}
@@ -115,6 +116,8 @@ HTTP = [
     row("GET /v1/streams/absent/description", stream("get-stream-config"), stream("check-tail")),
     row("GET /v1/streams/absent/records", stream("read")),
     row("GET /v1/streams/absent/records/tail", stream("check-tail")),
+    row("POST /v1/appends", stream("append"), body={"entries": [{**ENTRY, "append": RECORDS}]}),
+    row("POST /v1/appends", stream("check-tail read append trim fence"), body={"entries": [{**ENTRY, "locate": {}}]}),
     row("POST /v1/streams/absent/locate", stream("check-tail read append trim fence")),
     row("POST /v1/streams/absent/records", stream("append"), body=RECORDS),
     row("POST /v1/streams/absent/records", stream("fence"), body={"records": [raw_http.command("fence", "t")]}),
@@ -195,6 +198,7 @@ GRPC = [
     row("CheckTail", stream("check-tail"), body=ABSENT),
     row("Append", stream("append"), body=INPUT),
     # A session checks each batch only once its stream has been found.
+    row("AppendMany", stream("append"), body={"entries": [{"append": {"basin": BASIN, **INPUT}}]}),
     row("AppendSession", stream("append", "present"), body={**INPUT, "stream": "present"}),
     row("Read", stream("read"), body={**ABSENT, "seq_num": 0}),
     row("ReadSession", stream("read"), body={**ABSENT, "seq_num": 0}),
@@ -307,6 +311,8 @@ class Table:
         else:
             response = raw_http.request(self.target, method, path, client.headers)
         assert response.status != 401, response
+        if path == "/v1/appends":
+            return response.json()["error"]["message"] if response.json().get("status") == 403 else None
         return response.json()["message"] if response.status == 403 else None
 
     def grpc_denial(self, secret, name, body):
@@ -316,6 +322,9 @@ class Table:
         caller = self.api.in_basin(BASIN, ("authorization", f"Bearer {secret}"))
         try:
             response = caller.call(name, iter([request]) if method.client_streaming else request)
+            if name == "AppendMany":
+                error = next(response).results[0].error
+                return error.message if error.detail.code == "permission_denied" else None
             if method.server_streaming:
                 list(response)
         except grpc.RpcError as error:

@@ -44,6 +44,15 @@ def test_shell_examples_of_the_readme_succeed(tmp_path, driver):
         run("bash", "-euxo", "pipefail", "-c", script, cwd=tmp_path, environment=environment)
 
 
+@pytest.mark.ci
+def test_curl_appends_to_many_streams_as_the_reference_shows(target):
+    page = ROOT / "docs/reference/http-api.md"
+    (script,) = [block for block in blocks(page, "sh") if "/v1/appends" in block]
+    output = run("bash", "-ec", script.replace(DOCUMENTED_ADDRESS, target), environment={"no_proxy": "*"})
+    for line in ('{"id":2,"status":412,"error":{"seq_num_mismatch":0}}', '{"id":1,"ack":{"start":{"seq_num":0,'):
+        assert line in output and line in page.read_text()
+
+
 def test_python_example_keeps_the_configuration_of_an_existing_basin_and_stream(tmp_path, driver):
     _, program = blocks(ROOT / "docs/getting-started/clients.md", "python")
     with Millrace(tmp_path / "data", driver) as server:

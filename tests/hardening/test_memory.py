@@ -196,6 +196,17 @@ def unread_acks(victim):
         small_appends(victim, send, 1.5)
 
 
+def unread_results(victim):
+    """Offers a million entries of multiplexed appends, and never reads their results."""
+    append = raw_grpc.field(2, raw_grpc.append_request(victim.stream.basin.name, victim.stream.name, b"z"))
+    entries = [raw_grpc.field(1, raw_grpc.field(1, number) + append) for number in range(100_000)]
+    messages = b"".join(raw_grpc.framed(b"".join(entries[at : at + 1000])) for at in range(0, len(entries), 1000))
+    for _ in range(10):
+        client = victim.client(releases_window=False)
+        headers = {"content-type": "application/grpc", "te": "trailers"}
+        push(client, client.open("POST", "/millrace.v1.RecordService/AppendMany", headers, ends=False), messages, 0.3)
+
+
 def unread_http1_acks(victim):
     head = f"POST {victim.records} HTTP/1.1\r\nhost: localhost\r\ns2-basin: {victim.stream.basin.name}\r\n"
     head += "content-type: s2s/proto\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -233,6 +244,7 @@ def unread_http1_acks(victim):
         (lease_waiters, None),
         pytest.param(open_requests, "requests", marks=pytest.mark.full),
         (unread_acks, "acks"),
+        (unread_results, "acks"),
         (unread_http1_acks, "appends"),
     ],
 )

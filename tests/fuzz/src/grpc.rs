@@ -7,6 +7,7 @@ use api::grpc::frame::{MESSAGE_BYTES_MAX, MessageDecoder, OutgoingMessage, singl
 use api::grpc::{check_fields, decode, metadata, peek_basin, read, v1};
 use bytes::Bytes;
 
+use crate::append_many::check_entries;
 use crate::input::FuzzInput;
 use crate::round_trip::check_input;
 
@@ -78,6 +79,7 @@ fn check_message(message: Bytes) {
         let unknown = check_fields("AppendRequest", &message).err().filter(|error| error.status() == 422);
         assert_eq!(unknown, None, "an accepted append has no unknown field");
     }
+    check_entries(api::append_many::proto::entries(&message).unwrap_or_default());
     for binding in BINDINGS {
         let _ = binding.request(&message);
     }

@@ -9,6 +9,7 @@ use api::json::{
 use api::{ApiError, Compression, Format};
 use model::{BasinConfig, StreamConfig};
 
+use crate::append_many::check_entries;
 use crate::round_trip::check_input;
 
 /// Decodes the input as every kind of body, and checks that decoded values survive a round trip.
@@ -22,6 +23,7 @@ pub fn json(input: &[u8]) {
         if let Some((batch, conditions, _)) = ok_or_client_error(append_input(input, format)) {
             check_input(&batch, &conditions);
         }
+        check_entries(ok_or_client_error(api::append_many::json::entries(input, format)).unwrap_or_default());
     }
     let legacy = ok_or_client_error(legacy_append_input(input));
     if let Some((batch, conditions)) = &legacy {

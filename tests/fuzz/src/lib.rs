@@ -1,6 +1,7 @@
 //! The logic of the fuzz targets. Each is a plain function that panics if a property is violated, so that a test can
 //! also run it on stable Rust.
 
+mod append_many;
 mod frames;
 mod grpc;
 /// Included by path, because the server is a binary crate and cannot be a dependency.

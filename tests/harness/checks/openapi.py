@@ -6,6 +6,7 @@ Responses are checked more strictly than the document requires: an object must n
 import copy
 import gzip
 import json
+import re
 
 import jsonschema
 import referencing
@@ -26,6 +27,7 @@ HTTP_HEADERS = {
     "vary",
     "allow",
 }
+LEGACY_APPEND = re.compile(r"/v1/[a-z0-9-]{8,48}/[^/]*")
 CORS_HEADERS = ("access-control-",)
 
 
@@ -83,7 +85,8 @@ class Document:
         if path.startswith("/console/"):
             # The files of the web console are not part of the API.
             return None
-        template = self.template(path)
+        is_legacy_append = method == "POST" and LEGACY_APPEND.fullmatch(path)
+        template = "/v1/{basin}/{stream}" if is_legacy_append else self.template(path)
         operation = self.value["paths"].get(template, {}).get(method.lower())
         if operation is None:
             if method != "OPTIONS":
@@ -98,7 +101,7 @@ class Document:
             assert "content" not in documented and not response.body, where
         else:
             assert media_type in documented.get("content", {}), f"the document has no {media_type} for {where}"
-        if media_type == "application/json":
+        if media_type in ("application/json", "application/x-ndjson"):
             pointer = [
                 "paths",
                 template,
@@ -109,7 +112,8 @@ class Document:
                 media_type,
                 "schema",
             ]
-            _validate(self.responses(pointer), json.loads(plain(response)), where)
+            for text in [plain(response)] if media_type == "application/json" else plain(response).splitlines():
+                _validate(self.responses(pointer), json.loads(text), where)
         return method, template, response.status, media_type
 
     def _check_headers(self, documented, response, where):
