@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"millrace.dev/clients/go/millracepb"
 )
@@ -138,18 +137,10 @@ func (s *appendSession) seal(next *batch) bool {
 	if next == s.lastBatch() && s.inFlight >= partialBatchesInFlightMax {
 		return false
 	}
-	if s.writer.isExhausted() {
-		if s.inFlight > 0 {
-			return false
-		}
-		s.writer = newWriter()
+	if s.writer.isExhausted() && s.inFlight > 0 {
+		return false
 	}
-	next.writer = &millracepb.Writer{Id: s.writer.id, BatchNum: s.writer.nextBatchNum, KnownTail: s.knownTail}
-	s.writer.nextBatchNum++
-	if s.options.MatchSeqNum != nil {
-		next.matchSeqNum = proto.Uint64(s.nextSeqNum)
-		s.nextSeqNum += uint64(next.recordsCount)
-	}
+	s.number(next)
 	return true
 }
 
@@ -162,7 +153,7 @@ func (s *appendSession) receiveAcks(retries *retrier) (int, error) {
 		}
 		s.attempt.recordProgress(retries)
 		s.attempt.recordLeader(response.Leader)
-		canMoveToWorker := s.attempt.recordWorker(response.WorkerHint)
+		canMoveToWorker := s.attempt.recordWorker(hintedWorker(response.WorkerHint))
 		shouldLeave := canMoveToWorker || response.Leader != "" && s.attempt.canMoveToLeader()
 		if !s.acknowledge(&response, shouldLeave) {
 			return acks, status.Error(codes.DataLoss, "the server acknowledged a batch that was not sent")

@@ -2,11 +2,17 @@ package millrace
 
 import (
 	"context"
+	"slices"
 	"strings"
+	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	"millrace.dev/clients/go/millracepb"
 )
 
 // errTimeout cancels an attempt whose watchdog has expired.
@@ -15,46 +21,105 @@ var errTimeout = status.Error(codes.DeadlineExceeded, "the server did not respon
 // isAbandoned reports whether the client has given up an attempt without a response. Its node may still execute it.
 func isAbandoned(cause error) bool { return cause == errTimeout || isSuspicion(cause) }
 
+// secrets are the credentials of one attempt.
+type secrets struct {
+	token, encryptionKey string
+}
+
+// check rejects what gRPC would report as an internal error, which is retried.
+func (s secrets) check() *Error {
+	isInvalid := func(each rune) bool { return each < ' ' || each > '~' }
+	if strings.ContainsFunc(s.token, isInvalid) || strings.ContainsFunc(s.encryptionKey, isInvalid) {
+		return localError(ErrInvalid, "the token or encryption key has a newline or is not printable ASCII")
+	}
+	return nil
+}
+
+// callSettings are fixed for a whole call, so only entries that agree on them can share one.
+type callSettings struct {
+	secrets
+	node *node
+	// True if the node was chosen because it is the leader.
+	isLeader bool
+	// True if the call ends when a monitor suspects its node.
+	mayLeave bool
+}
+
+// A path is the node and the connection that a route has chosen for one request.
+type path struct {
+	route *route
+	node  *node
+	conn  *connection
+}
+
 // An attempt is one call to one node. It must be closed.
 type attempt struct {
-	route *route
+	path
 	// The caller's context.
 	parent context.Context
 	// The context of the call. It has the metadata, and ends when the watchdog expires.
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
-	node     *node
-	conn     *connection
 	watchdog *watchdog
 }
 
 // begin gets the credentials, and chooses the node and the connection. With mayLeave, the attempt ends when a monitor
 // suspects its node.
 func (r *route) begin(ctx context.Context, mayLeave bool) (*attempt, *Error) {
-	pairs, failure := r.credentials(ctx)
+	current, failure := r.secrets(ctx)
 	if failure != nil {
 		return nil, failure
 	}
-	picked, isLeader := r.pick()
-	if isLeader {
-		pairs = append(pairs, "millrace-routed", "1")
-	}
-	preferred, _ := r.worker.Load().(worker)
-	conn, failure := picked.pool.acquire(preferred)
-	if failure != nil {
-		return nil, failure
-	}
-	a := &attempt{route: r, parent: ctx, node: picked, conn: conn}
-	a.ctx, a.cancel = context.WithCancelCause(metadata.AppendToOutgoingContext(ctx, pairs...))
-	a.watchdog = &watchdog{conn: conn, onExpiry: func() { a.cancel(errTimeout) }}
-	if mayLeave {
-		conn.watchers.add(a)
-	}
-	return a, nil
+	return r.beginWith(ctx, current, mayLeave)
 }
 
-// credentials returns the metadata with the token and the encryption key.
-func (r *route) credentials(ctx context.Context) ([]string, *Error) {
+// beginWith is like begin, for a caller that has the credentials.
+func (r *route) beginWith(ctx context.Context, current secrets, mayLeave bool) (*attempt, *Error) {
+	settings := r.settings(current, mayLeave)
+	conn, failure := r.connect(settings)
+	if failure != nil {
+		return nil, failure
+	}
+	return r.beginOn(ctx, conn, settings), nil
+}
+
+// settings chooses the node.
+func (r *route) settings(current secrets, mayLeave bool) callSettings {
+	picked, isLeader := r.pick()
+	return callSettings{secrets: current, node: picked, isLeader: isLeader, mayLeave: mayLeave}
+}
+
+// connect returns a connection, which the caller must release or pass to beginOn.
+func (r *route) connect(settings callSettings) (*connection, *Error) {
+	if failure := settings.check(); failure != nil {
+		return nil, failure
+	}
+	preferred, _ := r.worker.Load().(worker)
+	return settings.node.pool.acquire(preferred)
+}
+
+func (r *route) beginOn(ctx context.Context, conn *connection, settings callSettings) *attempt {
+	var pairs []string
+	if settings.token != "" {
+		pairs = append(pairs, "authorization", "Bearer "+settings.token)
+	}
+	if settings.encryptionKey != "" {
+		pairs = append(pairs, "s2-encryption-key", settings.encryptionKey)
+	}
+	if settings.isLeader {
+		pairs = append(pairs, "millrace-routed", "1")
+	}
+	a := &attempt{path: path{r, settings.node, conn}, parent: ctx}
+	a.ctx, a.cancel = context.WithCancelCause(metadata.AppendToOutgoingContext(ctx, pairs...))
+	a.watchdog = &watchdog{conn: conn, onExpiry: func() { a.cancel(errTimeout) }}
+	if settings.mayLeave {
+		conn.watchers.add(a)
+	}
+	return a
+}
+
+// secrets returns the caller's token and the route's encryption key.
+func (r *route) secrets(ctx context.Context) (secrets, *Error) {
 	token := r.client.config.Token
 	if source := r.client.config.TokenSource; source != nil {
 		ctx, cancel := context.WithTimeout(ctx, attemptTimeoutMax)
@@ -62,21 +127,32 @@ func (r *route) credentials(ctx context.Context) ([]string, *Error) {
 		var err error
 		if token, err = source(ctx); err != nil {
 			message := "no token: " + err.Error()
-			return nil, &Error{Code: errAuthn, Message: message, NoEffect: true, Retryable: true, cause: err}
+			return secrets{}, &Error{Code: errAuthn, Message: message, NoEffect: true, Retryable: true, cause: err}
 		}
 	}
-	// gRPC would report this as an internal error, which is retried.
-	if strings.ContainsFunc(token+r.encryptionKey, func(each rune) bool { return each < ' ' || each > '~' }) {
-		return nil, localError(ErrInvalid, "the token or encryption key has a newline or is not printable ASCII")
+	return secrets{token, r.encryptionKey}, nil
+}
+
+// invoke makes the attempt a unary call.
+func (a *attempt) invoke(
+	timeout time.Duration, method string, request, response any, options ...grpc.CallOption,
+) *Error {
+	a.watchdog.start(timeout, unaryTransfer(request))
+	var sentTo peer.Peer
+	options = append(slices.Clip(options), grpc.Peer(&sentTo))
+	if err := a.conn.Invoke(a.ctx, method, request, response, options...); err != nil {
+		return a.failed(err, sentTo.Addr != nil)
 	}
-	var pairs []string
-	if token != "" {
-		pairs = append(pairs, "authorization", "Bearer "+token)
+	switch response := response.(type) {
+	case *millracepb.LocateResponse:
+		a.route.setLeader(response.Leader)
+	case *millracepb.AppendResponse:
+		a.recordLeader(response.Leader)
+		a.recordWorker(hintedWorker(response.WorkerHint))
+	case interface{ GetLeader() string }:
+		a.recordLeader(response.GetLeader())
 	}
-	if r.encryptionKey != "" {
-		pairs = append(pairs, "s2-encryption-key", r.encryptionKey)
-	}
-	return pairs, nil
+	return nil
 }
 
 // recordProgress records a response in a session, which may leave its node again if it had reached suspicionsMax.
@@ -87,13 +163,13 @@ func (a *attempt) recordProgress(retries *retrier) {
 	retries.recordProgress()
 }
 
-// recordLeader records the leader that a response names, which is empty if the attempt's node is the leader.
-func (a *attempt) recordLeader(address string) {
+// recordLeader records the leader that a response names, which is empty if the path's node is the leader.
+func (p path) recordLeader(address string) {
 	// A configured endpoint is not recorded, because it may be a load balancer.
-	if address == "" && !a.node.isConfigured {
-		address = a.node.address
+	if address == "" && !p.node.isConfigured {
+		address = p.node.address
 	}
-	a.route.setLeader(address)
+	p.route.setLeader(address)
 }
 
 // canMoveToLeader reports whether a new attempt would go to the leader instead of this node.

@@ -21,7 +21,7 @@ var freeBuffers [capacityBitsMax + 1]sync.Pool
 
 var errReleased = errors.New("the batch was sent again after its call had ended")
 
-// A recordBuffer holds the encoded records of one batch, in memory that later batches reuse.
+// A recordBuffer holds the encoded records of one batch or of one coalesced message, in memory that is reused.
 //
 // gRPC can still be writing an attempt after the attempt was abandoned and its retry acknowledged. The memory is
 // therefore reference-counted: the owner has one reference, and gRPC has one for each attempt.
@@ -72,6 +72,9 @@ func (b *recordBuffer) share() (mem.Buffer, error) {
 		}
 	}
 }
+
+// retain adds a reference. The caller must have one already.
+func (b *recordBuffer) retain() { b.references.Add(1) }
 
 func (b *recordBuffer) release() {
 	if b.references.Add(-1) == 0 {

@@ -13,10 +13,15 @@ import (
 	"millrace.dev/clients/go/millracepb"
 )
 
-// A discardingCodec decodes nothing, so that a server in the same process allocates little.
+// A discardingCodec decodes no batch, so that a server in the same process allocates little.
 type discardingCodec struct{ codec }
 
-func (discardingCodec) Unmarshal(mem.BufferSlice, any) error { return nil }
+func (c discardingCodec) Unmarshal(data mem.BufferSlice, message any) error {
+	if _, isBatch := message.(*millracepb.AppendRequest); isBatch {
+		return nil
+	}
+	return c.codec.Unmarshal(data, message)
+}
 
 func filledRecord(value byte, size int) Record {
 	return Record{Body: bytes.Repeat([]byte{value}, size)}

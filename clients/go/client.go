@@ -43,6 +43,9 @@ type Config struct {
 	// TokenSource replaces Token if it is set. It is called for each attempt, so it should cache its result. If
 	// the server rejects a token, such as when it expires during a session, the client tries once more. An error of the
 	// function is retried like a failed attempt.
+	//
+	// The function gets the caller's context, so each caller can have its own token. Only appends with the same token
+	// share a call.
 	TokenSource func(context.Context) (string, error)
 	// TLS applies to https endpoints. The default trusts the system's certificate authorities.
 	TLS *tls.Config
@@ -58,7 +61,8 @@ type Config struct {
 	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
 	// The default is [slog.Default].
 	Logger *slog.Logger
-	// DialOptions are added to those of each connection, for example to install interceptors.
+	// DialOptions are added to those of each connection, for example to install interceptors. Small appends share a
+	// streaming call, which has neither the values nor the metadata of their contexts.
 	DialOptions []grpc.DialOption
 }
 
@@ -70,6 +74,7 @@ type Client struct {
 	nodes  *nodeSet
 	// The route of the calls that concern no stream.
 	route         *route
+	streams       streamCache
 	isDiscovering atomic.Bool
 }
 
@@ -94,7 +99,7 @@ func New(config Config) (*Client, error) {
 	}
 	options := dialOptions(config)
 	newPool := func(address string) *pool { return &pool{address: address, security: security, options: options} }
-	client := &Client{config: config}
+	client := &Client{config: config, streams: streamCache{groups: map[uint32]*route{}}}
 	client.ctx, client.cancel = context.WithCancel(context.Background())
 	client.nodes = &nodeSet{ctx: client.ctx, newPool: newPool, byAddress: map[string]*node{}}
 	client.route = &route{client: client}

@@ -28,8 +28,12 @@ type scriptedServer struct {
 	workerHint        *millracepb.WorkerHint
 	options           []grpc.ServerOption
 	locates           atomic.Uint64
+	// These count only AppendMany.
+	sharedCalls, messages atomic.Int64
 	// Each append takes a value from it, unless it is nil.
 	gate chan struct{}
+	// Unless it is nil, a session sends a value to it at its first batch, and never responds.
+	frozenSessions chan struct{}
 
 	mutex     sync.Mutex
 	script    []error
@@ -78,12 +82,59 @@ func (s *scriptedServer) AppendSession(call millracepb.RecordService_AppendSessi
 		if err != nil {
 			return nil
 		}
+		if s.frozenSessions != nil {
+			s.frozenSessions <- struct{}{}
+			<-call.Context().Done()
+			return nil
+		}
 		response, err := s.Append(call.Context(), request)
 		if err != nil {
 			return err
 		}
 		call.Send(response)
 	}
+}
+
+// AppendMany never responds to an append to the stream "stalled". A scripted error without a detail ends the call.
+func (s *scriptedServer) AppendMany(call millracepb.RecordService_AppendManyServer) error {
+	s.sharedCalls.Add(1)
+	for {
+		request, err := call.Recv()
+		if err != nil {
+			return nil
+		}
+		s.messages.Add(1)
+		var response millracepb.AppendManyResponse
+		for _, each := range request.Entries {
+			result, err := s.runEntry(call.Context(), each)
+			if err != nil {
+				return err
+			}
+			if each.GetAppend().GetStream() != "stalled" {
+				response.Results = append(response.Results, result)
+			}
+		}
+		call.Send(&response)
+	}
+}
+
+func (s *scriptedServer) runEntry(
+	ctx context.Context, e *millracepb.AppendManyEntry,
+) (*millracepb.AppendManyResult, error) {
+	result := &millracepb.AppendManyResult{Id: e.Id}
+	if request := e.GetLocate(); request != nil {
+		location, err := s.Locate(ctx, request)
+		result.Outcome = &millracepb.AppendManyResult_Location{Location: location}
+		return result, err
+	}
+	ack, err := s.Append(ctx, e.GetAppend())
+	if detail := attemptError(err, true).Detail; detail != nil {
+		failure := &millracepb.EntryError{Status: uint32(status.Code(err)), Detail: detail}
+		result.Outcome = &millracepb.AppendManyResult_Error{Error: failure}
+		return result, nil
+	}
+	result.Outcome = &millracepb.AppendManyResult_Ack{Ack: ack}
+	return result, err
 }
 
 // Commit rejects the request if it has the cursor "stale" or "unavailable".
@@ -238,7 +289,8 @@ func TestOnlyAnAddressOfTheSameClusterIsUsed(t *testing.T) {
 		nodes := stream.route.client.nodes
 		nodes.probe(nodes.byAddress[leader])
 		nodes.fail(nodes.all[0], attemptError(lostResponse, true))
-		if picked, isLeader := stream.route.pick(); isLeader != wantRouted || (picked.address == leader) != wantRouted {
+		picked, isLeader := stream.known.Load().route.pick()
+		if isLeader != wantRouted || (picked.address == leader) != wantRouted {
 			t.Errorf("with cluster %q, picked %s", clusterID, picked.address)
 		}
 	}

@@ -43,21 +43,30 @@ type decodedRead struct {
 	leader  string
 }
 
-// codec is gRPC's protobuf codec, extended by the two types above.
+// codec is gRPC's protobuf codec, extended by types that need fewer copies and allocations.
 type codec struct{}
 
 func (codec) Name() string { return grpcproto.Name }
 
 func (codec) Marshal(message any) (mem.BufferSlice, error) {
-	if request, ok := message.(*encodedAppend); ok {
-		return request.marshal()
+	switch message := message.(type) {
+	case *encodedAppend:
+		return message.marshal()
+	case *recordBuffer:
+		data, err := message.share()
+		return mem.BufferSlice{data}, err
 	}
 	return encoding.GetCodecV2(grpcproto.Name).Marshal(message)
 }
 
 func (codec) Unmarshal(data mem.BufferSlice, message any) error {
-	if response, ok := message.(*decodedRead); ok {
-		return response.decode(data.Materialize())
+	switch message := message.(type) {
+	case *decodedRead:
+		return message.decode(data.Materialize())
+	case *decodedResults:
+		buffer := data.MaterializeToBuffer(mem.DefaultBufferPool())
+		defer buffer.Free()
+		return message.decode(buffer.ReadOnlyData())
 	}
 	return encoding.GetCodecV2(grpcproto.Name).Unmarshal(data, message)
 }

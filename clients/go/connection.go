@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
@@ -16,6 +17,8 @@ import (
 const (
 	// The number of concurrent calls that RFC 9113 advises every server and proxy to allow.
 	callsMax = 100
+	// A connection runs on one worker of its node. With this many waiting entries, new calls use another connection.
+	backlogEntriesMin = 1000
 	// Larger writes are split, so that their progress is counted before they end.
 	writeBytesMax = 64 << 10
 )
@@ -28,13 +31,17 @@ type connection struct {
 	sentBytes, receivedBytes atomic.Int64
 	calls                    atomic.Int64
 	watchers                 watchers
+	// The number of entries of shared calls that wait for their results.
+	entries atomic.Int64
+	// The time of the last result of an entry. The mutex of the node's multiplexer guards it.
+	resultAt time.Time
 	// True if the TLS handshake has failed for a reason that a retry does not change.
 	isUntrusted atomic.Bool
-	// True if the connection gets no new calls, and closes after its last one. The pool's mutex guards it.
-	isRetired bool
+	// True if the connection gets no new calls, and closes after its last one.
+	isRetired atomic.Bool
 }
 
-// A pool holds the connections to one node. It opens another whenever all have callsMax calls.
+// A pool holds the connections to one node. It opens another whenever all have callsMax calls or a backlog.
 type pool struct {
 	address  string
 	security credentials.TransportCredentials
@@ -92,7 +99,7 @@ func (p *pool) retire() {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	for _, conn := range p.open {
-		conn.isRetired = true
+		conn.isRetired.Store(true)
 	}
 	p.closeRetired()
 }
@@ -100,7 +107,7 @@ func (p *pool) retire() {
 // closeRetired closes the retired connections that have no calls. The caller holds the mutex.
 func (p *pool) closeRetired() {
 	p.open = slices.DeleteFunc(p.open, func(conn *connection) bool {
-		isFinished := conn.isRetired && conn.calls.Load() == 0
+		isFinished := conn.isRetired.Load() && conn.calls.Load() == 0
 		if isFinished {
 			// Closing a silent connection takes seconds.
 			go conn.Close()

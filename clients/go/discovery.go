@@ -12,6 +12,14 @@ const (
 	discoveryTimeout = 10 * time.Second
 )
 
+// learnNodes records the nodes of a stream, and starts to look for the others.
+func (c *Client) learnNodes(location *millracepb.LocateResponse) {
+	if !c.config.DisableRouting && location.ClusterId != "" {
+		c.nodes.learn(location)
+		c.startDiscovery()
+	}
+}
+
 // startDiscovery keeps the list of nodes current, until the client is closed or finds a single server.
 //
 // A session learns nothing about the cluster while it works. Without discovery, a client would know only removed nodes

@@ -4,7 +4,7 @@
 // stream's leader if it can reach that node, and otherwise to a configured endpoint, which forwards them.
 //
 //   - [Stream.Append] appends one batch and waits. A [Producer] batches and pipelines records. Both retry after a
-//     timeout or failover, and the server stores each record once.
+//     timeout or failover, and the server stores each record once. Concurrent appends share requests.
 //   - [Stream.Read] reads or follows one stream, and resumes after a failure.
 //   - [Client.Run] calls a handler for the records of a named consumer, and retries the streams that fail.
 //     [Client.Consume] delivers them event by event instead.
@@ -23,6 +23,6 @@
 //	case errors.Is(err, millrace.ErrNoEffect):
 //		// Nothing was stored, so the records can be sent again.
 //	case errors.Is(err, millrace.ErrOutcomeUnknown):
-//		// The records may be stored. Read the stream to find out.
+//		// The records may be stored. Do not append them again, but call Retry on the error.
 //	}
 package millrace

@@ -13,7 +13,8 @@ import (
 var (
 	// ErrNoEffect matches the errors of calls that changed nothing, and never will.
 	ErrNoEffect = errors.New("the request had no effect")
-	// ErrOutcomeUnknown matches the errors of calls that may have taken effect, or may still do so.
+	// ErrOutcomeUnknown matches the errors of calls that may have taken effect, or may still do so. For an append,
+	// use [Error.Retry].
 	ErrOutcomeUnknown = errors.New("the outcome of the request is unknown")
 )
 
@@ -59,10 +60,13 @@ const (
 	ErrClosed Code = "closed"
 
 	errAuthn           Code = "authn"
+	errDeletionPending Code = "stream_deletion_pending"
 	errDraining        Code = "server_draining"
+	errNotImplemented  Code = "not_implemented"
 	errRateLimited     Code = "rate_limited"
 	errUnavailable     Code = "unavailable"
 	errUnwritten       Code = "unwritten"
+	errWriterConflict  Code = "writer_conflict"
 	errWriterForgotten Code = "outcome_unknown"
 )
 
@@ -81,6 +85,7 @@ type Error struct {
 	Detail *millracepb.ErrorDetail
 
 	cause error
+	retry *safeRetry
 	// The address to which the last attempt went, if any.
 	node string
 }
@@ -123,10 +128,22 @@ func attemptError(err error, wasSent bool) *Error {
 	return result
 }
 
+// entryError describes the failure of an entry like that of the corresponding unary call.
+func entryError(failure *millracepb.EntryError) *Error {
+	if failure.GetDetail() != nil {
+		detailed, err := status.New(codes.Code(failure.Status), failure.Message).WithDetails(failure.Detail)
+		if err == nil {
+			return attemptError(detailed.Err(), true)
+		}
+	}
+	return attemptError(status.Error(codes.DataLoss, "the server sent an invalid result"), true)
+}
+
 // afterAttempts returns the error of a call, given whether any attempt, including the last, may have taken effect.
 func (e *Error) afterAttempts(mayHaveEffect bool) *Error {
 	result := *e
 	result.NoEffect = !mayHaveEffect
+	result.retry = nil
 	return &result
 }
 
@@ -136,6 +153,18 @@ func (e *Error) afterAttempts(mayHaveEffect bool) *Error {
 func (e *Error) rulesOutEarlierAttempts(matchSeqNum *uint64) bool {
 	isPassed := e.Code == ErrSeqNumMismatch && matchSeqNum != nil && e.Detail.GetNextSeqNum() > *matchSeqNum
 	return isPassed || e.Code == ErrFencingTokenMismatch
+}
+
+// dependsOnNode reports whether another node might not fail in this way.
+func (e *Error) dependsOnNode() bool { return e.Retryable && e.Code != errRateLimited }
+
+// suggestsStaleCache reports whether an append could succeed with the current ID and tail, and another writer.
+func (e *Error) suggestsStaleCache() bool {
+	switch e.Code {
+	case ErrStreamNotFound, errDeletionPending, errWriterForgotten, errWriterConflict:
+		return true
+	}
+	return false
 }
 
 func localError(code Code, format string, arguments ...any) *Error {

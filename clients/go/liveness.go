@@ -113,7 +113,7 @@ func (m *monitor) run() {
 func (m *monitor) check() (*node, error) {
 	bytesAhead := m.conn.sentBytes.Load() - m.sentBytes
 	m.sentBytes += bytesAhead
-	isInUse := bytesAhead > idleBytesMax || m.conn.watchers.isAnyWaiting()
+	isInUse := bytesAhead > idleBytesMax || m.conn.entries.Load() > 0 || m.conn.watchers.isAnyWaiting()
 	if !isInUse || len(m.nodes.witnessCandidates(m.node)) == 0 {
 		return nil, nil
 	}

@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"time"
@@ -30,6 +31,7 @@ const (
 type node struct {
 	address      string
 	isConfigured bool
+	multiplexer  multiplexer
 	pool         *pool
 
 	// True if a probe has found the node in the cluster, and its connection has not failed since. Otherwise an
@@ -88,6 +90,23 @@ func (s *nodeSet) pick(leader string) (picked *node, isLeader bool) {
 	return picked, false
 }
 
+// pickOther returns a random node that is not known to be unresponsive. Without one, it returns the avoided node.
+func (s *nodeSet) pickOther(avoided *node) *node {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	for _, address := range s.members {
+		s.advertised(address)
+	}
+	others := slices.DeleteFunc(slices.Clone(s.all), func(each *node) bool {
+		isUsable := each.isReachable || each.isConfigured && time.Now().After(each.avoidUntil)
+		return each == avoided || !isUsable
+	})
+	if len(others) == 0 {
+		return avoided
+	}
+	return others[rand.N(len(others))]
+}
+
 // isSingleServer reports whether the located streams belong to no cluster.
 func (s *nodeSet) isSingleServer() bool {
 	s.mutex.Lock()
@@ -116,7 +135,7 @@ func (s *nodeSet) setMembers(response *millracepb.PingResponse) {
 
 // fail sends the next attempt to another node, unless the cause would be the same there.
 func (s *nodeSet) fail(failed *node, failure *Error) {
-	if !failure.Retryable || failure.Code == errRateLimited {
+	if !failure.dependsOnNode() {
 		return
 	}
 	s.mutex.Lock()

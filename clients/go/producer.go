@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"millrace.dev/clients/go/millracepb"
 )
 
@@ -26,7 +28,8 @@ type ProducerOptions struct {
 // with the load. After a failure, the producer sends the unacknowledged batches again, and the server stores each once.
 //
 // An error that retries cannot resolve fails all unacknowledged and later records. The stream then has the
-// acknowledged records, followed by the first few, possibly none, of those whose outcome is unknown.
+// acknowledged records, followed by the first few, possibly none, of those whose outcome is unknown. If there are such
+// records, [Error.Retry] on the error of Flush or Close completes the stream.
 type Producer struct {
 	stream   *Stream
 	streamID uint64
@@ -111,6 +114,7 @@ func (s *Stream) NewProducer(ctx context.Context, options ProducerOptions) (*Pro
 	if err != nil {
 		return nil, err
 	}
+	options.Conditions = options.clone()
 	options.BufferBytes = cmp.Or(options.BufferBytes, defaultBufferBytes)
 	p := &Producer{
 		stream: s, streamID: location.StreamId, options: options, writer: newWriter(),
@@ -205,7 +209,16 @@ func (p *Producer) Close(ctx context.Context) error {
 	err := p.Flush(ctx)
 	p.cancel()
 	<-p.stopped
-	return err
+	switch {
+	case p.err == nil:
+		return nil
+	case err == p.err || ctx.Err() == nil:
+		return p.err
+	}
+	// The context has ended first.
+	failure := contextError(ctx.Err(), p.err.NoEffect)
+	failure.retry = p.err.retry
+	return failure
 }
 
 func (p *Producer) lastBatch() *batch {
@@ -213,6 +226,19 @@ func (p *Producer) lastBatch() *batch {
 		return nil
 	}
 	return p.batches[len(p.batches)-1]
+}
+
+// number gives a batch its place in the writer's sequence. The caller holds the mutex.
+func (p *Producer) number(next *batch) {
+	if p.writer.isExhausted() {
+		p.writer = newWriter()
+	}
+	next.writer = &millracepb.Writer{Id: p.writer.id, BatchNum: p.writer.nextBatchNum, KnownTail: p.knownTail}
+	p.writer.nextBatchNum++
+	if p.options.MatchSeqNum != nil {
+		next.matchSeqNum = proto.Uint64(p.nextSeqNum)
+		p.nextSeqNum += uint64(next.recordsCount)
+	}
 }
 
 func (p *Producer) wakeSender() {
@@ -295,9 +321,13 @@ func (p *Producer) refreshTail(ctx context.Context) (bool, *Error) {
 func (p *Producer) stop(failure *Error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
+	retry := p.newSafeRetry()
 	for _, each := range p.batches {
 		isRuledOut := failure.rulesOutEarlierAttempts(p.batches[0].matchSeqNum)
 		each.err = failure.afterAttempts(each.isUnanswered || each.mayBeStored && !isRuledOut)
+		if !each.err.NoEffect {
+			each.err.retry = retry
+		}
 		each.finish()
 	}
 	if len(p.batches) > 0 {
@@ -305,4 +335,20 @@ func (p *Producer) stop(failure *Error) {
 	}
 	p.batches, p.isClosing = nil, true
 	close(p.stopped)
+}
+
+// newSafeRetry returns a retry of all unacknowledged batches, which sends one at a time. The caller holds the mutex.
+func (p *Producer) newSafeRetry() *safeRetry {
+	var requests []encodedAppend
+	for _, each := range p.batches {
+		if each.writer == nil {
+			p.number(each)
+		}
+		each.writer.Unacknowledged = 0
+		requests = append(requests, encodedAppend{each.records, &millracepb.AppendRequest{
+			Basin: p.stream.basin, Stream: p.stream.name, StreamId: p.streamID,
+			Writer: each.writer, MatchSeqNum: each.matchSeqNum, FencingToken: p.options.FencingToken,
+		}})
+	}
+	return newSafeRetry(p.stream, requests...)
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -18,7 +17,8 @@ import (
 	"millrace.dev/clients/go/millracepb"
 )
 
-// A route sends the calls for one stream, or those that concern no stream. It implements [grpc.ClientConnInterface].
+// A route sends the calls for one stream, the appends to one Raft group, or the calls that concern no stream. It
+// implements [grpc.ClientConnInterface].
 type route struct {
 	client        *Client
 	encryptionKey string
@@ -47,8 +47,7 @@ func (r *route) pick() (picked *node, isLeader bool) {
 // Invoke makes a unary call, and retries it as far as that is safe.
 func (r *route) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
 	retries := r.client.newRetrier(baseTimeout(method, request))
-	_, isAppend := request.(*encodedAppend)
-	retries.leavesSuspects = isAppend || idempotencyLevel(method, request) == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
+	retries.leavesSuspects = idempotencyLevel(method, request) == descriptorpb.MethodOptions_NO_SIDE_EFFECTS
 	return r.call(ctx, retries, method, request, response, options...)
 }
 
@@ -59,7 +58,6 @@ func (r *route) call(
 	level := idempotencyLevel(method, request)
 	isRepeatable := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN
 	mayHaveEffect := false
-	isUnanswered := false
 	for {
 		failure := r.callOnce(ctx, retries, method, request, response, options)
 		if failure == nil {
@@ -67,10 +65,6 @@ func (r *route) call(
 			return nil
 		}
 		mayHaveEffect = mayHaveEffect || !failure.NoEffect && level != descriptorpb.MethodOptions_NO_SIDE_EFFECTS
-		isUnanswered = isUnanswered || isAbandoned(failure.cause) && !failure.NoEffect
-		if batch, ok := request.(*encodedAppend); ok && failure.rulesOutEarlierAttempts(batch.rest.MatchSeqNum) {
-			mayHaveEffect = isUnanswered
-		}
 		if mayHaveEffect && !isRepeatable || !retries.backOff(ctx, failure) {
 			return finalError(ctx, failure, mayHaveEffect)
 		}
@@ -85,22 +79,7 @@ func (r *route) callOnce(
 		return failure
 	}
 	defer a.close()
-	a.watchdog.start(retries.attemptTimeout(), unaryTransfer(request))
-	var sentTo peer.Peer
-	options = append(slices.Clip(options), grpc.Peer(&sentTo))
-	if err := a.conn.Invoke(a.ctx, method, request, response, options...); err != nil {
-		return a.failed(err, sentTo.Addr != nil)
-	}
-	switch response := response.(type) {
-	case *millracepb.LocateResponse:
-		r.setLeader(response.Leader)
-	case *millracepb.AppendResponse:
-		a.recordLeader(response.Leader)
-		a.recordWorker(response.WorkerHint)
-	case interface{ GetLeader() string }:
-		a.recordLeader(response.GetLeader())
-	}
-	return nil
+	return a.invoke(retries.attemptTimeout(), method, request, response, options...)
 }
 
 // NewStream starts a streaming call, without retries and without a timeout.
@@ -160,13 +139,8 @@ func finalError(ctx context.Context, last *Error, mayHaveEffect bool) *Error {
 
 // idempotencyLevel returns the level that the API's definition declares for a method path.
 func idempotencyLevel(method string, request any) descriptorpb.MethodOptions_IdempotencyLevel {
-	switch request := request.(type) {
-	case *encodedAppend:
+	if request, ok := request.(*millracepb.AppendRequest); ok && request.Writer != nil {
 		return descriptorpb.MethodOptions_IDEMPOTENT
-	case *millracepb.AppendRequest:
-		if request.Writer != nil {
-			return descriptorpb.MethodOptions_IDEMPOTENT
-		}
 	}
 	name := protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(method, "/"), "/", "."))
 	descriptor, err := protoregistry.GlobalFiles.FindDescriptorByName(name)

@@ -23,30 +23,33 @@ type worker struct {
 	index, workersCount uint32
 }
 
+func hintedWorker(hint *millracepb.WorkerHint) worker {
+	return worker{hint.GetWorker(), hint.GetWorkersCount()}
+}
+
 func (w worker) isSelectedBy(sourcePort int) bool {
 	return sourcePort%2 == 1 && uint32(sourcePort/2)%w.workersCount == w.index
 }
 
 // recordWorker records the worker that an acknowledgement names, and starts to connect to it. It returns true if a new
 // attempt would use that connection instead of the present one.
-func (a *attempt) recordWorker(hint *millracepb.WorkerHint) bool {
-	if hint == nil || hint.Worker >= hint.WorkersCount || hint.WorkersCount > workersMax || !a.isDirect() {
+func (p path) recordWorker(hinted worker) bool {
+	if hinted.index >= hinted.workersCount || hinted.workersCount > workersMax || !p.isDirect() {
 		return false
 	}
-	hinted := worker{hint.Worker, hint.WorkersCount}
-	a.route.worker.Store(hinted)
+	p.route.worker.Store(hinted)
 	// If the connection was meant for that worker already, NAT has changed its port or the server has refused it.
-	return hinted != a.conn.worker && a.node.pool.steer(hinted)
+	return hinted != p.conn.worker && p.node.pool.steer(hinted)
 }
 
 // isDirect reports whether another connection would lead to the same node, which a load balancer does not promise.
-func (a *attempt) isDirect() bool {
+func (p path) isDirect() bool {
 	// The client's own route serves all streams.
-	if a.route.client.config.DisableRouting || a.route == a.route.client.route {
+	if p.route.client.config.DisableRouting || p.route == p.route.client.route {
 		return false
 	}
-	picked, isLeader := a.route.pick()
-	return isLeader && picked == a.node || a.route.client.nodes.isSingleServer()
+	picked, isLeader := p.route.pick()
+	return isLeader && picked == p.node || p.route.client.nodes.isSingleServer()
 }
 
 // steer opens a connection to a worker in the background, and reports whether it can be used already.
@@ -55,7 +58,7 @@ func (p *pool) steer(to worker) bool {
 	defer p.mutex.Unlock()
 	count := 0
 	for _, conn := range p.open {
-		if conn.isRetired || conn.worker == (worker{}) {
+		if conn.isRetired.Load() || conn.worker == (worker{}) {
 			continue
 		}
 		if conn.worker == to {
@@ -78,7 +81,7 @@ func (p *pool) steer(to worker) bool {
 // canServe reports whether a call for this worker may use the connection. No call waits for a steered connection, so
 // one that cannot be opened does no harm. The caller holds the pool's mutex.
 func (c *connection) canServe(to worker) bool {
-	hasRoom := !c.isRetired && c.calls.Load() < callsMax
+	hasRoom := !c.isRetired.Load() && c.calls.Load() < callsMax && c.entries.Load() < backlogEntriesMin
 	return hasRoom && c.worker == to && (to == worker{} || c.GetState() == connectivity.Ready)
 }
 

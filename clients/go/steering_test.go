@@ -54,7 +54,7 @@ func TestInvalidWorkerHintIsIgnored(t *testing.T) {
 	for _, hint := range []*millracepb.WorkerHint{{}, {Worker: 8, WorkersCount: 8}, {WorkersCount: 1 << 31}} {
 		stream := (&scriptedServer{workerHint: hint}).stream(t)
 		must(t, appendOneRecord["unary"](t.Context(), stream))
-		if stream.route.worker.Load() != nil {
+		if stream.known.Load().route.worker.Load() != nil {
 			t.Errorf("the client follows %v", hint)
 		}
 	}

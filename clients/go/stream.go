@@ -2,36 +2,23 @@ package millrace
 
 import (
 	"context"
-	"errors"
 	"math"
 	"math/rand/v2"
-	"sync"
-	"time"
+	"sync/atomic"
+
+	"google.golang.org/protobuf/proto"
 
 	"millrace.dev/clients/go/millracepb"
 )
 
-const (
-	// Each concurrent append needs a writer. A stream keeps this many for later appends.
-	idleWritersMax = 64
-	// An append locates its stream again at most this often.
-	relocationsMax = 8
-	// The server forgets writers after 15 idle minutes, and then cannot resolve a retry that names an older tail.
-	tailAgeMax = 10 * time.Minute
-)
-
 // A Stream is a handle to the stream with one name. It is safe for concurrent use.
 //
-// Keep the handle while the stream is in use: its first append needs an extra request to locate the stream.
+// Handles are cheap. The client caches what an append needs, so a program may create a handle for each call.
 type Stream struct {
 	basin, name string
 	route       *route
-
-	mutex sync.Mutex
-	// The stream's ID and a past tail. The ID is 0 until the stream is located.
-	id, knownTail uint64
-	tailSeenAt    time.Time
-	idleWriters   []writer
+	// The stream of the last append, or nil. It outlasts an eviction from the client's cache.
+	known atomic.Pointer[knownStream]
 }
 
 // A writer numbers batches, so that the server can recognize a retry.
@@ -50,6 +37,17 @@ type Conditions struct {
 	MatchSeqNum *uint64
 	// FencingToken, if set, is the token that the stream must have.
 	FencingToken *string
+}
+
+// clone returns conditions that stay the same when the caller changes its variables.
+func (c Conditions) clone() Conditions {
+	if c.MatchSeqNum != nil {
+		c.MatchSeqNum = proto.Uint64(*c.MatchSeqNum)
+	}
+	if c.FencingToken != nil {
+		c.FencingToken = proto.String(*c.FencingToken)
+	}
+	return c
 }
 
 // Stream returns a handle to a stream. It sends no request.
@@ -83,7 +81,9 @@ func (s *Stream) CheckTail(ctx context.Context) (Position, error) {
 
 // Append appends the records atomically, and returns once they are durable. They must fit into one batch.
 //
-// The records are stored once, even if the client has to retry. Concurrent calls are stored in any order.
+// The records are stored once, even if the client has to retry. If the outcome is unknown, use [Error.Retry].
+//
+// Concurrent calls share requests, also if their streams differ. They are stored in any order.
 func (s *Stream) Append(ctx context.Context, records ...Record) (Ack, error) {
 	return s.AppendIf(ctx, Conditions{}, records...)
 }
@@ -94,55 +94,24 @@ func (s *Stream) AppendIf(ctx context.Context, conditions Conditions, records ..
 	if failure := checkBatch(records); failure != nil {
 		return Ack{}, failure
 	}
-	request := &encodedAppend{records: encodeBatch(records), rest: &millracepb.AppendRequest{
+	conditions = conditions.clone()
+	request := encodedAppend{records: encodeBatch(records), rest: &millracepb.AppendRequest{
 		Basin: s.basin, Stream: s.name, MatchSeqNum: conditions.MatchSeqNum, FencingToken: conditions.FencingToken,
 	}}
 	defer request.records.release()
-	s.mutex.Lock()
-	isLocated := s.id != 0 && time.Since(s.tailSeenAt) <= tailAgeMax
-	s.mutex.Unlock()
-	for relocations := 0; ; relocations++ {
-		if !isLocated || relocations > 0 {
-			if _, err := s.locate(ctx, millracepb.Intent_INTENT_APPEND); err != nil {
-				return Ack{}, err
-			}
+	pending := s.newAppend(request)
+	ack, failure := pending.run(ctx)
+	if failure != nil {
+		if !failure.NoEffect {
+			failure.retry = newSafeRetry(s, request)
 		}
-		ack, err := s.appendLocated(ctx, request)
-		// The known tail is too old, or another stream may have the name now.
-		isStale := errors.Is(err, errWriterForgotten) || errors.Is(err, ErrStreamNotFound)
-		if !isStale || !errors.Is(err, ErrNoEffect) || relocations == relocationsMax {
-			return ack, err
-		}
+		return Ack{}, failure
 	}
+	pending.known.acknowledge(request.rest.Writer, ack.Tail.SeqNum)
+	return ack, nil
 }
 
-func (s *Stream) appendLocated(ctx context.Context, request *encodedAppend) (Ack, error) {
-	s.mutex.Lock()
-	id, knownTail, taken := s.id, s.knownTail, newWriter()
-	if last := len(s.idleWriters) - 1; last >= 0 {
-		taken, s.idleWriters = s.idleWriters[last], s.idleWriters[:last]
-	}
-	s.mutex.Unlock()
-	request.rest.StreamId = id
-	request.rest.Writer = &millracepb.Writer{Id: taken.id, BatchNum: taken.nextBatchNum, KnownTail: knownTail}
-	var response millracepb.AppendResponse
-	// After a failure the writer is dropped, because a delayed attempt could still use its batch number.
-	if err := s.route.Invoke(ctx, millracepb.RecordService_Append_FullMethodName, request, &response); err != nil {
-		return Ack{}, err
-	}
-	taken.nextBatchNum++
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	if s.id == id {
-		s.knownTail, s.tailSeenAt = max(s.knownTail, response.Tail.GetSeqNum()), time.Now()
-		if len(s.idleWriters) < idleWritersMax && !taken.isExhausted() {
-			s.idleWriters = append(s.idleWriters, taken)
-		}
-	}
-	return Ack{newPosition(response.Start), newPosition(response.End), newPosition(response.Tail)}, nil
-}
-
-// locate learns the ID, the tail and the nodes of the stream that has the name now.
+// locate learns the ID, the tail and the nodes of the stream that has the name now. It uses no cache.
 func (s *Stream) locate(ctx context.Context, intent millracepb.Intent) (*millracepb.LocateResponse, *Error) {
 	request := &millracepb.LocateRequest{Basin: s.basin, Stream: s.name, Intent: intent}
 	location, err := millracepb.NewRecordServiceClient(s.route).Locate(ctx, request)
@@ -150,15 +119,6 @@ func (s *Stream) locate(ctx context.Context, intent millracepb.Intent) (*millrac
 		// The call may have created the stream, but the caller's records were not sent.
 		return nil, err.(*Error).afterAttempts(false)
 	}
-	if client := s.route.client; !client.config.DisableRouting && location.ClusterId != "" {
-		client.nodes.learn(location)
-		client.startDiscovery()
-	}
-	s.mutex.Lock()
-	defer s.mutex.Unlock()
-	if s.id != location.StreamId {
-		s.id, s.idleWriters = location.StreamId, nil
-	}
-	s.knownTail, s.tailSeenAt = location.Tail.GetSeqNum(), time.Now()
+	s.route.client.learnNodes(location)
 	return location, nil
 }

@@ -518,6 +518,389 @@ func (x *WorkerHint) GetWorkersCount() uint32 {
 	return 0
 }
 
+// A request of AppendMany. Its encoded size is at most 2 MiB.
+type AppendManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000 entries.
+	Entries       []*AppendManyEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendManyRequest) Reset() {
+	*x = AppendManyRequest{}
+	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendManyRequest) ProtoMessage() {}
+
+func (x *AppendManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendManyRequest.ProtoReflect.Descriptor instead.
+func (*AppendManyRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *AppendManyRequest) GetEntries() []*AppendManyEntry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+// One operation of AppendMany.
+type AppendManyEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the result. The call fails with `invalid` if another entry without a result has the same ID.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The operation.
+	//
+	// Types that are valid to be assigned to Operation:
+	//
+	//	*AppendManyEntry_Append
+	//	*AppendManyEntry_Locate
+	Operation isAppendManyEntry_Operation `protobuf_oneof:"operation"`
+	// The key of an encrypted stream, in base64. It replaces the metadata `s2-encryption-key`.
+	EncryptionKey string `protobuf:"bytes,4,opt,name=encryption_key,json=encryptionKey,proto3" json:"encryption_key,omitempty"`
+	// A configuration in JSON, used only if the entry creates the stream. It replaces the metadata `s2-stream-config`.
+	StreamConfig  string `protobuf:"bytes,5,opt,name=stream_config,json=streamConfig,proto3" json:"stream_config,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendManyEntry) Reset() {
+	*x = AppendManyEntry{}
+	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendManyEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendManyEntry) ProtoMessage() {}
+
+func (x *AppendManyEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendManyEntry.ProtoReflect.Descriptor instead.
+func (*AppendManyEntry) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *AppendManyEntry) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *AppendManyEntry) GetOperation() isAppendManyEntry_Operation {
+	if x != nil {
+		return x.Operation
+	}
+	return nil
+}
+
+func (x *AppendManyEntry) GetAppend() *AppendRequest {
+	if x != nil {
+		if x, ok := x.Operation.(*AppendManyEntry_Append); ok {
+			return x.Append
+		}
+	}
+	return nil
+}
+
+func (x *AppendManyEntry) GetLocate() *LocateRequest {
+	if x != nil {
+		if x, ok := x.Operation.(*AppendManyEntry_Locate); ok {
+			return x.Locate
+		}
+	}
+	return nil
+}
+
+func (x *AppendManyEntry) GetEncryptionKey() string {
+	if x != nil {
+		return x.EncryptionKey
+	}
+	return ""
+}
+
+func (x *AppendManyEntry) GetStreamConfig() string {
+	if x != nil {
+		return x.StreamConfig
+	}
+	return ""
+}
+
+type isAppendManyEntry_Operation interface {
+	isAppendManyEntry_Operation()
+}
+
+type AppendManyEntry_Append struct {
+	// Appends one batch.
+	Append *AppendRequest `protobuf:"bytes,2,opt,name=append,proto3,oneof"`
+}
+
+type AppendManyEntry_Locate struct {
+	// Locates a stream, and may create it.
+	Locate *LocateRequest `protobuf:"bytes,3,opt,name=locate,proto3,oneof"`
+}
+
+func (*AppendManyEntry_Append) isAppendManyEntry_Operation() {}
+
+func (*AppendManyEntry_Locate) isAppendManyEntry_Operation() {}
+
+// A response of AppendMany.
+type AppendManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The results of entries of any earlier requests, in the order of their completion.
+	Results       []*AppendManyResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendManyResponse) Reset() {
+	*x = AppendManyResponse{}
+	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendManyResponse) ProtoMessage() {}
+
+func (x *AppendManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendManyResponse.ProtoReflect.Descriptor instead.
+func (*AppendManyResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *AppendManyResponse) GetResults() []*AppendManyResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+// The result of one entry of AppendMany.
+type AppendManyResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the entry.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The outcome.
+	//
+	// Types that are valid to be assigned to Outcome:
+	//
+	//	*AppendManyResult_Ack
+	//	*AppendManyResult_Location
+	//	*AppendManyResult_Error
+	Outcome       isAppendManyResult_Outcome `protobuf_oneof:"outcome"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AppendManyResult) Reset() {
+	*x = AppendManyResult{}
+	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AppendManyResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AppendManyResult) ProtoMessage() {}
+
+func (x *AppendManyResult) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AppendManyResult.ProtoReflect.Descriptor instead.
+func (*AppendManyResult) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *AppendManyResult) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *AppendManyResult) GetOutcome() isAppendManyResult_Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *AppendManyResult) GetAck() *AppendResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*AppendManyResult_Ack); ok {
+			return x.Ack
+		}
+	}
+	return nil
+}
+
+func (x *AppendManyResult) GetLocation() *LocateResponse {
+	if x != nil {
+		if x, ok := x.Outcome.(*AppendManyResult_Location); ok {
+			return x.Location
+		}
+	}
+	return nil
+}
+
+func (x *AppendManyResult) GetError() *EntryError {
+	if x != nil {
+		if x, ok := x.Outcome.(*AppendManyResult_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+type isAppendManyResult_Outcome interface {
+	isAppendManyResult_Outcome()
+}
+
+type AppendManyResult_Ack struct {
+	// The batch is durable.
+	Ack *AppendResponse `protobuf:"bytes,2,opt,name=ack,proto3,oneof"`
+}
+
+type AppendManyResult_Location struct {
+	// The stream was located.
+	Location *LocateResponse `protobuf:"bytes,3,opt,name=location,proto3,oneof"`
+}
+
+type AppendManyResult_Error struct {
+	// The entry has failed.
+	Error *EntryError `protobuf:"bytes,4,opt,name=error,proto3,oneof"`
+}
+
+func (*AppendManyResult_Ack) isAppendManyResult_Outcome() {}
+
+func (*AppendManyResult_Location) isAppendManyResult_Outcome() {}
+
+func (*AppendManyResult_Error) isAppendManyResult_Outcome() {}
+
+// The status with which a call of Append or Locate would have failed.
+type EntryError struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The gRPC status code, such as 5 for NOT_FOUND.
+	Status uint32 `protobuf:"varint,1,opt,name=status,proto3" json:"status,omitempty"`
+	// A message for people.
+	Message string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	// The error code, and whether the entry can be repeated.
+	Detail        *ErrorDetail `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EntryError) Reset() {
+	*x = EntryError{}
+	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EntryError) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EntryError) ProtoMessage() {}
+
+func (x *EntryError) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EntryError.ProtoReflect.Descriptor instead.
+func (*EntryError) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *EntryError) GetStatus() uint32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
+}
+
+func (x *EntryError) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+func (x *EntryError) GetDetail() *ErrorDetail {
+	if x != nil {
+		return x.Detail
+	}
+	return nil
+}
+
 // A stored record.
 type SequencedRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -535,7 +918,7 @@ type SequencedRecord struct {
 
 func (x *SequencedRecord) Reset() {
 	*x = SequencedRecord{}
-	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	mi := &file_millrace_v1_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -547,7 +930,7 @@ func (x *SequencedRecord) String() string {
 func (*SequencedRecord) ProtoMessage() {}
 
 func (x *SequencedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[6]
+	mi := &file_millrace_v1_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -560,7 +943,7 @@ func (x *SequencedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequencedRecord.ProtoReflect.Descriptor instead.
 func (*SequencedRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SequencedRecord) GetSeqNum() uint64 {
@@ -625,7 +1008,7 @@ type ReadRequest struct {
 
 func (x *ReadRequest) Reset() {
 	*x = ReadRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	mi := &file_millrace_v1_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -637,7 +1020,7 @@ func (x *ReadRequest) String() string {
 func (*ReadRequest) ProtoMessage() {}
 
 func (x *ReadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[7]
+	mi := &file_millrace_v1_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -650,7 +1033,7 @@ func (x *ReadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRequest.ProtoReflect.Descriptor instead.
 func (*ReadRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReadRequest) GetBasin() string {
@@ -783,7 +1166,7 @@ type ReadResponse struct {
 
 func (x *ReadResponse) Reset() {
 	*x = ReadResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	mi := &file_millrace_v1_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +1178,7 @@ func (x *ReadResponse) String() string {
 func (*ReadResponse) ProtoMessage() {}
 
 func (x *ReadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[8]
+	mi := &file_millrace_v1_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +1191,7 @@ func (x *ReadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadResponse.ProtoReflect.Descriptor instead.
 func (*ReadResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReadResponse) GetRecords() []*SequencedRecord {
@@ -845,7 +1228,7 @@ type CheckTailRequest struct {
 
 func (x *CheckTailRequest) Reset() {
 	*x = CheckTailRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	mi := &file_millrace_v1_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -857,7 +1240,7 @@ func (x *CheckTailRequest) String() string {
 func (*CheckTailRequest) ProtoMessage() {}
 
 func (x *CheckTailRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[9]
+	mi := &file_millrace_v1_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -870,7 +1253,7 @@ func (x *CheckTailRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckTailRequest.ProtoReflect.Descriptor instead.
 func (*CheckTailRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CheckTailRequest) GetBasin() string {
@@ -900,7 +1283,7 @@ type CheckTailResponse struct {
 
 func (x *CheckTailResponse) Reset() {
 	*x = CheckTailResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	mi := &file_millrace_v1_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +1295,7 @@ func (x *CheckTailResponse) String() string {
 func (*CheckTailResponse) ProtoMessage() {}
 
 func (x *CheckTailResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[10]
+	mi := &file_millrace_v1_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +1308,7 @@ func (x *CheckTailResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckTailResponse.ProtoReflect.Descriptor instead.
 func (*CheckTailResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CheckTailResponse) GetTail() *Position {
@@ -957,7 +1340,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[11]
+	mi := &file_millrace_v1_records_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -969,7 +1352,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[11]
+	mi := &file_millrace_v1_records_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -982,7 +1365,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *LocateRequest) GetBasin() string {
@@ -1026,7 +1409,7 @@ type LocateResponse struct {
 
 func (x *LocateResponse) Reset() {
 	*x = LocateResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[12]
+	mi := &file_millrace_v1_records_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1038,7 +1421,7 @@ func (x *LocateResponse) String() string {
 func (*LocateResponse) ProtoMessage() {}
 
 func (x *LocateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[12]
+	mi := &file_millrace_v1_records_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1051,7 +1434,7 @@ func (x *LocateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateResponse.ProtoReflect.Descriptor instead.
 func (*LocateResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LocateResponse) GetStreamId() uint64 {
@@ -1100,7 +1483,7 @@ type PingRequest struct {
 
 func (x *PingRequest) Reset() {
 	*x = PingRequest{}
-	mi := &file_millrace_v1_records_proto_msgTypes[13]
+	mi := &file_millrace_v1_records_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1112,7 +1495,7 @@ func (x *PingRequest) String() string {
 func (*PingRequest) ProtoMessage() {}
 
 func (x *PingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[13]
+	mi := &file_millrace_v1_records_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1125,7 +1508,7 @@ func (x *PingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingRequest.ProtoReflect.Descriptor instead.
 func (*PingRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PingRequest) GetListNodes() bool {
@@ -1149,7 +1532,7 @@ type PingResponse struct {
 
 func (x *PingResponse) Reset() {
 	*x = PingResponse{}
-	mi := &file_millrace_v1_records_proto_msgTypes[14]
+	mi := &file_millrace_v1_records_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1161,7 +1544,7 @@ func (x *PingResponse) String() string {
 func (*PingResponse) ProtoMessage() {}
 
 func (x *PingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_records_proto_msgTypes[14]
+	mi := &file_millrace_v1_records_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1174,7 +1557,7 @@ func (x *PingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PingResponse.ProtoReflect.Descriptor instead.
 func (*PingResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_records_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_records_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PingResponse) GetClusterId() string {
@@ -1195,7 +1578,7 @@ var File_millrace_v1_records_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_records_proto_rawDesc = "" +
 	"\n" +
-	"\x19millrace/v1/records.proto\x12\vmillrace.v1\x1a\x1amillrace/v1/position.proto\"2\n" +
+	"\x19millrace/v1/records.proto\x12\vmillrace.v1\x1a\x18millrace/v1/errors.proto\x1a\x1amillrace/v1/position.proto\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\"\x82\x01\n" +
@@ -1231,7 +1614,29 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\n" +
 	"WorkerHint\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\rR\x06worker\x12#\n" +
-	"\rworkers_count\x18\x02 \x01(\rR\fworkersCount\"\x91\x01\n" +
+	"\rworkers_count\x18\x02 \x01(\rR\fworkersCount\"K\n" +
+	"\x11AppendManyRequest\x126\n" +
+	"\aentries\x18\x01 \x03(\v2\x1c.millrace.v1.AppendManyEntryR\aentries\"\xe6\x01\n" +
+	"\x0fAppendManyEntry\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x124\n" +
+	"\x06append\x18\x02 \x01(\v2\x1a.millrace.v1.AppendRequestH\x00R\x06append\x124\n" +
+	"\x06locate\x18\x03 \x01(\v2\x1a.millrace.v1.LocateRequestH\x00R\x06locate\x12%\n" +
+	"\x0eencryption_key\x18\x04 \x01(\tR\rencryptionKey\x12#\n" +
+	"\rstream_config\x18\x05 \x01(\tR\fstreamConfigB\v\n" +
+	"\toperation\"M\n" +
+	"\x12AppendManyResponse\x127\n" +
+	"\aresults\x18\x01 \x03(\v2\x1d.millrace.v1.AppendManyResultR\aresults\"\xca\x01\n" +
+	"\x10AppendManyResult\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12/\n" +
+	"\x03ack\x18\x02 \x01(\v2\x1b.millrace.v1.AppendResponseH\x00R\x03ack\x129\n" +
+	"\blocation\x18\x03 \x01(\v2\x1b.millrace.v1.LocateResponseH\x00R\blocation\x12/\n" +
+	"\x05error\x18\x04 \x01(\v2\x17.millrace.v1.EntryErrorH\x00R\x05errorB\t\n" +
+	"\aoutcome\"p\n" +
+	"\n" +
+	"EntryError\x12\x16\n" +
+	"\x06status\x18\x01 \x01(\rR\x06status\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\x120\n" +
+	"\x06detail\x18\x03 \x01(\v2\x18.millrace.v1.ErrorDetailR\x06detail\"\x91\x01\n" +
 	"\x0fSequencedRecord\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1c\n" +
 	"\ttimestamp\x18\x02 \x01(\x04R\ttimestamp\x12-\n" +
@@ -1288,10 +1693,12 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x06Intent\x12\x16\n" +
 	"\x12INTENT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rINTENT_APPEND\x10\x01\x12\x0f\n" +
-	"\vINTENT_READ\x10\x022\x88\x04\n" +
+	"\vINTENT_READ\x10\x022\xdb\x04\n" +
 	"\rRecordService\x12A\n" +
 	"\x06Append\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse\x12L\n" +
-	"\rAppendSession\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse(\x010\x01\x12@\n" +
+	"\rAppendSession\x12\x1a.millrace.v1.AppendRequest\x1a\x1b.millrace.v1.AppendResponse(\x010\x01\x12Q\n" +
+	"\n" +
+	"AppendMany\x12\x1e.millrace.v1.AppendManyRequest\x1a\x1f.millrace.v1.AppendManyResponse(\x010\x01\x12@\n" +
 	"\x04Read\x12\x18.millrace.v1.ReadRequest\x1a\x19.millrace.v1.ReadResponse\"\x03\x90\x02\x01\x12I\n" +
 	"\vReadSession\x12\x18.millrace.v1.ReadRequest\x1a\x19.millrace.v1.ReadResponse\"\x03\x90\x02\x010\x01\x12O\n" +
 	"\tCheckTail\x12\x1d.millrace.v1.CheckTailRequest\x1a\x1e.millrace.v1.CheckTailResponse\"\x03\x90\x02\x01\x12F\n" +
@@ -1312,59 +1719,75 @@ func file_millrace_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_millrace_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_millrace_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_millrace_v1_records_proto_goTypes = []any{
-	(Intent)(0),               // 0: millrace.v1.Intent
-	(*Header)(nil),            // 1: millrace.v1.Header
-	(*AppendRecord)(nil),      // 2: millrace.v1.AppendRecord
-	(*AppendRequest)(nil),     // 3: millrace.v1.AppendRequest
-	(*Writer)(nil),            // 4: millrace.v1.Writer
-	(*AppendResponse)(nil),    // 5: millrace.v1.AppendResponse
-	(*WorkerHint)(nil),        // 6: millrace.v1.WorkerHint
-	(*SequencedRecord)(nil),   // 7: millrace.v1.SequencedRecord
-	(*ReadRequest)(nil),       // 8: millrace.v1.ReadRequest
-	(*ReadResponse)(nil),      // 9: millrace.v1.ReadResponse
-	(*CheckTailRequest)(nil),  // 10: millrace.v1.CheckTailRequest
-	(*CheckTailResponse)(nil), // 11: millrace.v1.CheckTailResponse
-	(*LocateRequest)(nil),     // 12: millrace.v1.LocateRequest
-	(*LocateResponse)(nil),    // 13: millrace.v1.LocateResponse
-	(*PingRequest)(nil),       // 14: millrace.v1.PingRequest
-	(*PingResponse)(nil),      // 15: millrace.v1.PingResponse
-	(*Position)(nil),          // 16: millrace.v1.Position
+	(Intent)(0),                // 0: millrace.v1.Intent
+	(*Header)(nil),             // 1: millrace.v1.Header
+	(*AppendRecord)(nil),       // 2: millrace.v1.AppendRecord
+	(*AppendRequest)(nil),      // 3: millrace.v1.AppendRequest
+	(*Writer)(nil),             // 4: millrace.v1.Writer
+	(*AppendResponse)(nil),     // 5: millrace.v1.AppendResponse
+	(*WorkerHint)(nil),         // 6: millrace.v1.WorkerHint
+	(*AppendManyRequest)(nil),  // 7: millrace.v1.AppendManyRequest
+	(*AppendManyEntry)(nil),    // 8: millrace.v1.AppendManyEntry
+	(*AppendManyResponse)(nil), // 9: millrace.v1.AppendManyResponse
+	(*AppendManyResult)(nil),   // 10: millrace.v1.AppendManyResult
+	(*EntryError)(nil),         // 11: millrace.v1.EntryError
+	(*SequencedRecord)(nil),    // 12: millrace.v1.SequencedRecord
+	(*ReadRequest)(nil),        // 13: millrace.v1.ReadRequest
+	(*ReadResponse)(nil),       // 14: millrace.v1.ReadResponse
+	(*CheckTailRequest)(nil),   // 15: millrace.v1.CheckTailRequest
+	(*CheckTailResponse)(nil),  // 16: millrace.v1.CheckTailResponse
+	(*LocateRequest)(nil),      // 17: millrace.v1.LocateRequest
+	(*LocateResponse)(nil),     // 18: millrace.v1.LocateResponse
+	(*PingRequest)(nil),        // 19: millrace.v1.PingRequest
+	(*PingResponse)(nil),       // 20: millrace.v1.PingResponse
+	(*Position)(nil),           // 21: millrace.v1.Position
+	(*ErrorDetail)(nil),        // 22: millrace.v1.ErrorDetail
 }
 var file_millrace_v1_records_proto_depIdxs = []int32{
 	1,  // 0: millrace.v1.AppendRecord.headers:type_name -> millrace.v1.Header
 	2,  // 1: millrace.v1.AppendRequest.records:type_name -> millrace.v1.AppendRecord
 	4,  // 2: millrace.v1.AppendRequest.writer:type_name -> millrace.v1.Writer
-	16, // 3: millrace.v1.AppendResponse.start:type_name -> millrace.v1.Position
-	16, // 4: millrace.v1.AppendResponse.end:type_name -> millrace.v1.Position
-	16, // 5: millrace.v1.AppendResponse.tail:type_name -> millrace.v1.Position
+	21, // 3: millrace.v1.AppendResponse.start:type_name -> millrace.v1.Position
+	21, // 4: millrace.v1.AppendResponse.end:type_name -> millrace.v1.Position
+	21, // 5: millrace.v1.AppendResponse.tail:type_name -> millrace.v1.Position
 	6,  // 6: millrace.v1.AppendResponse.worker_hint:type_name -> millrace.v1.WorkerHint
-	1,  // 7: millrace.v1.SequencedRecord.headers:type_name -> millrace.v1.Header
-	7,  // 8: millrace.v1.ReadResponse.records:type_name -> millrace.v1.SequencedRecord
-	16, // 9: millrace.v1.ReadResponse.tail:type_name -> millrace.v1.Position
-	16, // 10: millrace.v1.CheckTailResponse.tail:type_name -> millrace.v1.Position
-	0,  // 11: millrace.v1.LocateRequest.intent:type_name -> millrace.v1.Intent
-	16, // 12: millrace.v1.LocateResponse.tail:type_name -> millrace.v1.Position
-	3,  // 13: millrace.v1.RecordService.Append:input_type -> millrace.v1.AppendRequest
-	3,  // 14: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
-	8,  // 15: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
-	8,  // 16: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
-	10, // 17: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
-	12, // 18: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
-	14, // 19: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
-	5,  // 20: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
-	5,  // 21: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
-	9,  // 22: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
-	9,  // 23: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
-	11, // 24: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
-	13, // 25: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
-	15, // 26: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
-	20, // [20:27] is the sub-list for method output_type
-	13, // [13:20] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	8,  // 7: millrace.v1.AppendManyRequest.entries:type_name -> millrace.v1.AppendManyEntry
+	3,  // 8: millrace.v1.AppendManyEntry.append:type_name -> millrace.v1.AppendRequest
+	17, // 9: millrace.v1.AppendManyEntry.locate:type_name -> millrace.v1.LocateRequest
+	10, // 10: millrace.v1.AppendManyResponse.results:type_name -> millrace.v1.AppendManyResult
+	5,  // 11: millrace.v1.AppendManyResult.ack:type_name -> millrace.v1.AppendResponse
+	18, // 12: millrace.v1.AppendManyResult.location:type_name -> millrace.v1.LocateResponse
+	11, // 13: millrace.v1.AppendManyResult.error:type_name -> millrace.v1.EntryError
+	22, // 14: millrace.v1.EntryError.detail:type_name -> millrace.v1.ErrorDetail
+	1,  // 15: millrace.v1.SequencedRecord.headers:type_name -> millrace.v1.Header
+	12, // 16: millrace.v1.ReadResponse.records:type_name -> millrace.v1.SequencedRecord
+	21, // 17: millrace.v1.ReadResponse.tail:type_name -> millrace.v1.Position
+	21, // 18: millrace.v1.CheckTailResponse.tail:type_name -> millrace.v1.Position
+	0,  // 19: millrace.v1.LocateRequest.intent:type_name -> millrace.v1.Intent
+	21, // 20: millrace.v1.LocateResponse.tail:type_name -> millrace.v1.Position
+	3,  // 21: millrace.v1.RecordService.Append:input_type -> millrace.v1.AppendRequest
+	3,  // 22: millrace.v1.RecordService.AppendSession:input_type -> millrace.v1.AppendRequest
+	7,  // 23: millrace.v1.RecordService.AppendMany:input_type -> millrace.v1.AppendManyRequest
+	13, // 24: millrace.v1.RecordService.Read:input_type -> millrace.v1.ReadRequest
+	13, // 25: millrace.v1.RecordService.ReadSession:input_type -> millrace.v1.ReadRequest
+	15, // 26: millrace.v1.RecordService.CheckTail:input_type -> millrace.v1.CheckTailRequest
+	17, // 27: millrace.v1.RecordService.Locate:input_type -> millrace.v1.LocateRequest
+	19, // 28: millrace.v1.RecordService.Ping:input_type -> millrace.v1.PingRequest
+	5,  // 29: millrace.v1.RecordService.Append:output_type -> millrace.v1.AppendResponse
+	5,  // 30: millrace.v1.RecordService.AppendSession:output_type -> millrace.v1.AppendResponse
+	9,  // 31: millrace.v1.RecordService.AppendMany:output_type -> millrace.v1.AppendManyResponse
+	14, // 32: millrace.v1.RecordService.Read:output_type -> millrace.v1.ReadResponse
+	14, // 33: millrace.v1.RecordService.ReadSession:output_type -> millrace.v1.ReadResponse
+	16, // 34: millrace.v1.RecordService.CheckTail:output_type -> millrace.v1.CheckTailResponse
+	18, // 35: millrace.v1.RecordService.Locate:output_type -> millrace.v1.LocateResponse
+	20, // 36: millrace.v1.RecordService.Ping:output_type -> millrace.v1.PingResponse
+	29, // [29:37] is the sub-list for method output_type
+	21, // [21:29] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_records_proto_init() }
@@ -1372,10 +1795,20 @@ func file_millrace_v1_records_proto_init() {
 	if File_millrace_v1_records_proto != nil {
 		return
 	}
+	file_millrace_v1_errors_proto_init()
 	file_millrace_v1_position_proto_init()
 	file_millrace_v1_records_proto_msgTypes[1].OneofWrappers = []any{}
 	file_millrace_v1_records_proto_msgTypes[2].OneofWrappers = []any{}
 	file_millrace_v1_records_proto_msgTypes[7].OneofWrappers = []any{
+		(*AppendManyEntry_Append)(nil),
+		(*AppendManyEntry_Locate)(nil),
+	}
+	file_millrace_v1_records_proto_msgTypes[9].OneofWrappers = []any{
+		(*AppendManyResult_Ack)(nil),
+		(*AppendManyResult_Location)(nil),
+		(*AppendManyResult_Error)(nil),
+	}
+	file_millrace_v1_records_proto_msgTypes[12].OneofWrappers = []any{
 		(*ReadRequest_SeqNum)(nil),
 		(*ReadRequest_Timestamp)(nil),
 		(*ReadRequest_TailOffset)(nil),
@@ -1386,7 +1819,7 @@ func file_millrace_v1_records_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_records_proto_rawDesc), len(file_millrace_v1_records_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   15,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

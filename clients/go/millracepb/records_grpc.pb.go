@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	RecordService_Append_FullMethodName        = "/millrace.v1.RecordService/Append"
 	RecordService_AppendSession_FullMethodName = "/millrace.v1.RecordService/AppendSession"
+	RecordService_AppendMany_FullMethodName    = "/millrace.v1.RecordService/AppendMany"
 	RecordService_Read_FullMethodName          = "/millrace.v1.RecordService/Read"
 	RecordService_ReadSession_FullMethodName   = "/millrace.v1.RecordService/ReadSession"
 	RecordService_CheckTail_FullMethodName     = "/millrace.v1.RecordService/CheckTail"
@@ -48,6 +49,11 @@ type RecordServiceClient interface {
 	// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement
 	// before it sends the next batch. A failure ends the session, and no batch is stored after one that was not.
 	AppendSession(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AppendRequest, AppendResponse], error)
+	// Carries appends to any number of streams. Each entry behaves like a call of Append or Locate, and gets its result
+	// as soon as it is complete. Nothing is atomic or ordered across entries.
+	//
+	// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+	AppendMany(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AppendManyRequest, AppendManyResponse], error)
 	// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,
 	// fails with `unwritten`. Needs the operation `read`.
 	Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (*ReadResponse, error)
@@ -95,6 +101,19 @@ func (c *recordServiceClient) AppendSession(ctx context.Context, opts ...grpc.Ca
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RecordService_AppendSessionClient = grpc.BidiStreamingClient[AppendRequest, AppendResponse]
 
+func (c *recordServiceClient) AppendMany(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AppendManyRequest, AppendManyResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &RecordService_ServiceDesc.Streams[1], RecordService_AppendMany_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[AppendManyRequest, AppendManyResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RecordService_AppendManyClient = grpc.BidiStreamingClient[AppendManyRequest, AppendManyResponse]
+
 func (c *recordServiceClient) Read(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (*ReadResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReadResponse)
@@ -107,7 +126,7 @@ func (c *recordServiceClient) Read(ctx context.Context, in *ReadRequest, opts ..
 
 func (c *recordServiceClient) ReadSession(ctx context.Context, in *ReadRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &RecordService_ServiceDesc.Streams[1], RecordService_ReadSession_FullMethodName, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &RecordService_ServiceDesc.Streams[2], RecordService_ReadSession_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -174,6 +193,11 @@ type RecordServiceServer interface {
 	// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement
 	// before it sends the next batch. A failure ends the session, and no batch is stored after one that was not.
 	AppendSession(grpc.BidiStreamingServer[AppendRequest, AppendResponse]) error
+	// Carries appends to any number of streams. Each entry behaves like a call of Append or Locate, and gets its result
+	// as soon as it is complete. Nothing is atomic or ordered across entries.
+	//
+	// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+	AppendMany(grpc.BidiStreamingServer[AppendManyRequest, AppendManyResponse]) error
 	// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,
 	// fails with `unwritten`. Needs the operation `read`.
 	Read(context.Context, *ReadRequest) (*ReadResponse, error)
@@ -203,6 +227,9 @@ func (UnimplementedRecordServiceServer) Append(context.Context, *AppendRequest) 
 }
 func (UnimplementedRecordServiceServer) AppendSession(grpc.BidiStreamingServer[AppendRequest, AppendResponse]) error {
 	return status.Error(codes.Unimplemented, "method AppendSession not implemented")
+}
+func (UnimplementedRecordServiceServer) AppendMany(grpc.BidiStreamingServer[AppendManyRequest, AppendManyResponse]) error {
+	return status.Error(codes.Unimplemented, "method AppendMany not implemented")
 }
 func (UnimplementedRecordServiceServer) Read(context.Context, *ReadRequest) (*ReadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Read not implemented")
@@ -264,6 +291,13 @@ func _RecordService_AppendSession_Handler(srv interface{}, stream grpc.ServerStr
 
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type RecordService_AppendSessionServer = grpc.BidiStreamingServer[AppendRequest, AppendResponse]
+
+func _RecordService_AppendMany_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(RecordServiceServer).AppendMany(&grpc.GenericServerStream[AppendManyRequest, AppendManyResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type RecordService_AppendManyServer = grpc.BidiStreamingServer[AppendManyRequest, AppendManyResponse]
 
 func _RecordService_Read_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReadRequest)
@@ -380,6 +414,12 @@ var RecordService_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "AppendSession",
 			Handler:       _RecordService_AppendSession_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
+		},
+		{
+			StreamName:    "AppendMany",
+			Handler:       _RecordService_AppendMany_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
 		},

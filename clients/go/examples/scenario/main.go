@@ -1,7 +1,7 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|run|lease|mixed --endpoints URL,... --basin NAME [OPTIONS]
+//	scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
@@ -36,12 +36,12 @@ var (
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
 	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "run": run, "lease": holdLease,
-	"mixed": mixed,
+	"mixed": mixed, "calls": runCalls,
 }
 
 func main() {
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease or mixed")
+		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease, mixed or calls")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
 	client, err := newClient()
@@ -60,7 +60,10 @@ func newClient() (*millrace.Client, error) {
 		SilenceTimeout: time.Duration(*silenceMs) * time.Millisecond,
 	}
 	if *tokenFile != "" {
-		config.TokenSource = func(context.Context) (string, error) {
+		config.TokenSource = func(ctx context.Context) (string, error) {
+			if token, ok := ctx.Value(tokenKey{}).(string); ok {
+				return token, nil
+			}
 			token, err := os.ReadFile(*tokenFile)
 			return string(token), err
 		}
@@ -87,12 +90,15 @@ func fail(err error) {
 	if !errors.As(err, &failure) {
 		log.Fatal(err)
 	}
-	outcome := "unknown"
-	if failure.NoEffect {
-		outcome = "no_effect"
-	}
-	fmt.Println("error", outcome, string(failure.Code), failure.Message)
+	fmt.Println("error", outcome(failure), string(failure.Code), failure.Message)
 	os.Exit(1)
+}
+
+func outcome(failure *millrace.Error) string {
+	if failure.NoEffect {
+		return "no_effect"
+	}
+	return "unknown"
 }
 
 func produce(ctx context.Context, client *millrace.Client) error {
