@@ -42,6 +42,11 @@ class Committer:
         # It doubles with each timeout, so that a slow cluster can respond.
         self._commit_retry_time = _RETRY_TIME
 
+    def needs_wake(self) -> bool:
+        """Returns true if `wake` would have an effect. Any thread may call this."""
+        is_commit_new = self._member.is_commit_due and not self._commit_due.is_set()
+        return is_commit_new or (not self._report_due.is_set() and self._member.is_report_due())
+
     def wake(self) -> None:
         """Must follow each change of the member."""
         if self._member.is_commit_due:
@@ -70,9 +75,11 @@ class Committer:
 
     async def commit(self) -> None:
         """Sends all pending outcomes, including those that follow a request for an unavailable group."""
-        self._member.is_commit_due = False
+        with self._member.lock:
+            self._member.is_commit_due = False
+            commits = self._member.outcomes.commits()
         unavailable = None
-        for outcomes in self._member.outcomes.commits():
+        for outcomes in commits:
             try:
                 await self._commit(outcomes)
             except AttemptError as error:
@@ -82,7 +89,8 @@ class Committer:
                 if error.code != "invalid":
                     raise
                 logger.warning("the server has refused a commit, so its records will be handled again: %s", error)
-            self._member.outcomes.forget(outcomes)
+            with self._member.lock:
+                self._member.outcomes.forget(outcomes)
         if unavailable:
             raise unavailable
 

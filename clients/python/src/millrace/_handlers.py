@@ -5,6 +5,7 @@ import concurrent.futures
 import contextlib
 import contextvars
 import inspect
+import threading
 from collections.abc import Awaitable, Callable
 
 from .records import Batch
@@ -22,13 +23,14 @@ class Handlers:
         self._handler = handler
         self._is_async = inspect.iscoroutinefunction(handler)
         self._loop = loop
+        self._loop_thread = threading.get_ident()
         self._context = contextvars.copy_context()
         self._threads = concurrent.futures.ThreadPoolExecutor(concurrency, "millrace-handler")
         # By the `id` of their batch. Only the application's loop uses this.
         self._tasks: dict[int, asyncio.Future[object]] = {}
 
     def start(self, batch: Batch, report: Report) -> None:
-        """Calls the handler. Once that has really ended, another thread calls `report` with its exception or None."""
+        """Calls the handler. Once that has really ended, its thread calls `report` with its exception or None."""
         if self._is_async:
             self._await_in_loop(batch, lambda: self._handler(batch), report)
         else:
@@ -73,4 +75,6 @@ class Handlers:
             del self._tasks[id(batch)]
             report(asyncio.CancelledError("the handler was cancelled") if task.cancelled() else task.exception())
 
-        self._loop.call_soon_threadsafe(start_task, context=self._context.copy())
+        is_in_loop = threading.get_ident() == self._loop_thread
+        schedule = self._loop.call_soon if is_in_loop else self._loop.call_soon_threadsafe
+        schedule(start_task, context=self._context.copy())

@@ -5,12 +5,17 @@ This is a state machine without I/O or a clock. docs/contributors/client-rules.m
 
 import collections
 import dataclasses
+import functools
 import heapq
-from collections.abc import Mapping, Sequence
-from typing import Any, Self
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from ._outcomes import EventOutcome, Outcomes
 from .records import Batch, StreamError, Trimmed
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _LONG_JOB_TIME = 1.0
 _QUEUE_WAIT_MAX = 10.0
@@ -100,10 +105,20 @@ class _Stream:
     job: Job | None = None
 
 
+def _locked(method: Callable[Concatenate["Member", P], T]) -> Callable[Concatenate["Member", P], T]:
+    @functools.wraps(method)
+    def call(self: "Member", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with self.lock:
+            return method(self, *args, **kwargs)
+
+    return call
+
+
 class Member:
-    """Times are seconds of a monotonic clock."""
+    """Times are seconds of a monotonic clock. Any thread may call the methods. A user of `outcomes` holds `lock`."""
 
     def __init__(self, concurrency: int) -> None:
+        self.lock = threading.RLock()
         self.concurrency = concurrency
         self.id: str | None = None
         self.session = MemberSession()
@@ -122,6 +137,7 @@ class Member:
         self._events_count = 0
         self._queued_weight = 0
 
+    @_locked
     def start_session(self, member_id: str, server_id: int) -> None:
         number = self.session.number + 1
         self.session = MemberSession(number, server_id, is_open=True, has_unreported_jobs=bool(self.jobs))
@@ -129,6 +145,7 @@ class Member:
             self.id = member_id
             self._first_session = number
 
+    @_locked
     def end_session(self) -> None:
         """Drops the queued events and those that still arrive. Counting them as finished would only bring more."""
         self.session.is_open = False
@@ -139,6 +156,7 @@ class Member:
             stream.queue.clear()
             self._refresh(stream_id)
 
+    @_locked
     def receive(self, event: Delivery, now: float) -> None:
         """Queues an event of the current session, unless it follows a failed one."""
         if not self.session.is_open:
@@ -167,6 +185,7 @@ class Member:
             if len(stream.queue) == 1:
                 self._refresh(event.stream_id)
 
+    @_locked
     def start_job(self, now: float) -> Job | None:
         """Returns a job for the oldest event whose stream has none, if a job may start."""
         if self.is_stopping or len(self.jobs) >= self.concurrency or not (stream := self._oldest_ready()):
@@ -175,6 +194,7 @@ class Member:
         self.jobs.add(stream.job)
         return stream.job
 
+    @_locked
     def end_job(self, job: Job, error: BaseException | None) -> None:
         """Applies the result of a handler. That of an abandoned job is ignored."""
         stream = self._streams[job.event.stream_id]
@@ -186,6 +206,7 @@ class Member:
         stream.job = None
         self._refresh(job.event.stream_id)
 
+    @_locked
     def abandon_jobs(self, now: float, time_max: float) -> list[Job]:
         """Fails and returns the jobs that have run for `time_max`. They keep their slots and streams until they end."""
         overdue = [job for job in self.jobs if job.abandoned_at is None and now - job.started_at >= time_max]
@@ -199,27 +220,32 @@ class Member:
                 self._finish(self._dequeue(stream), error)
         return overdue
 
+    @_locked
     def stuck_jobs_count(self, now: float) -> int:
         return sum(job.abandoned_at is not None and now - job.abandoned_at >= _CANCELLATION_TIME for job in self.jobs)
 
+    @_locked
     def is_overloaded(self, now: float) -> bool:
         """Returns true if the member holds much more work than a new session would send."""
         if self._queued_weight <= self.concurrency + _INITIAL_WINDOW or not (stream := self._oldest_ready()):
             return False
         return now - stream.queue[0].arrived_at > _QUEUE_WAIT_MAX
 
+    @_locked
     def is_report_due(self) -> bool:
         """Returns true if the server needs a report before the next periodic one."""
         session = self.session
         has_progress = session.finished - session.reported >= max(session.report_after, 1)
         return session.is_open and (has_progress or session.has_unreported_jobs)
 
+    @_locked
     def start_report(self, now: float) -> dict[str, Any]:
         """Returns the body of a commit with only a report, and notes that it is sent."""
         self.session.reported = self.session.finished
         self.session.has_unreported_jobs = False
         return self.commit_body([], now)
 
+    @_locked
     def commit_body(self, outcomes: Sequence[EventOutcome], now: float) -> dict[str, Any]:
         body: dict[str, Any] = {"cursors": [outcome.cursor for outcome in outcomes if not outcome.failure]}
         if self.id:

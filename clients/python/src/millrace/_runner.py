@@ -1,4 +1,8 @@
-"""The I/O of a consumer's member. It has a thread of its own, so a handler that blocks cannot stop the heartbeats."""
+"""The I/O of a consumer's member. It has a thread of its own, so a handler that blocks cannot stop the heartbeats.
+
+The thread in which a handler ends starts the next one. A run of queued events therefore needs no switch between
+threads, and each event stays in the member's queue until its handler starts.
+"""
 
 import asyncio
 import concurrent.futures
@@ -78,6 +82,7 @@ class _Runner:
         path = f"/consumers/{quote(options.consumer)}"
         self._committer = Committer(transport, path, options.headers, self._member, self._end_session)
         self._has_left = False
+        self._is_dispatch_scheduled = False
         # It is set while the member may open a session, and has room for its events.
         self._may_receive = asyncio.Event()
         self._may_receive.set()
@@ -121,7 +126,8 @@ class _Runner:
             raise error.final("unknown") from error.__cause__
 
     def _is_idle(self) -> bool:
-        return self._member.stuck_jobs_count(time.monotonic()) == len(self._member.jobs)
+        with self._member.lock:
+            return self._member.stuck_jobs_count(time.monotonic()) == len(self._member.jobs)
 
     async def _leave(self) -> AttemptError | None:
         self._has_left = True
@@ -186,36 +192,46 @@ class _Runner:
 
     def _dispatch(self) -> None:
         """Must follow each change of the member. It starts jobs, and wakes the tasks that have work."""
+        with self._member.lock:
+            self._start_jobs()
+            self._is_dispatch_scheduled = False
+            self._committer.wake()
+            if self._has_left or self._member.queued_bytes >= _QUEUE_BYTES_MAX:
+                self._may_receive.clear()
+            else:
+                self._may_receive.set()
+
+    def _start_jobs(self) -> None:
+        """The caller holds the member's lock, so that the handlers start in order."""
         member = self._member
-        member.is_stopping |= self._thread.stop.is_set() or self._thread.abort.is_set()
+        if self._thread.stop.is_set() or self._thread.abort.is_set():
+            member.is_stopping = True
         while job := member.start_job(time.monotonic()):
             content = job.event.content
             if isinstance(content, Batch):
-                self._handlers.start(content, functools.partial(self._report_from_thread, job))
+                self._handlers.start(content, functools.partial(self._end_job, job))
                 continue
             if isinstance(content, Trimmed):
                 message = "records %d to %d of stream %r were trimmed before they were delivered"
                 logger.warning(message, content.start, content.end - 1, content.stream)
             member.end_job(job, None)
-        self._committer.wake()
-        if self._has_left or member.queued_bytes >= _QUEUE_BYTES_MAX:
-            self._may_receive.clear()
-        else:
-            self._may_receive.set()
-
-    def _report_from_thread(self, job: Job, error: BaseException | None) -> None:
-        # A handler that has ignored its cancellation can outlive this loop.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._end_job, job, error)
 
     def _end_job(self, job: Job, error: BaseException | None) -> None:
+        """Runs in the handler's thread. It wakes the member's thread only if that has work."""
         batch = job.event.content
         if error is not None and job.abandoned_at is None and isinstance(batch, Batch):
             message = "handler has failed for stream %r in attempt %d: %s"
             traceback = None if isinstance(error, RetryLater) else error
             logger.warning(message, batch.stream, batch.attempt, describe(error), exc_info=traceback)
-        self._member.end_job(job, error)
-        self._dispatch()
+        with self._member.lock:
+            self._member.end_job(job, error)
+            self._start_jobs()
+            if self._is_dispatch_scheduled or (self._may_receive.is_set() and not self._committer.needs_wake()):
+                return
+            self._is_dispatch_scheduled = True
+        # A handler that has ignored its cancellation can outlive this loop.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._dispatch)
 
     def _cancel_jobs(self, time_max: float) -> None:
         now = time.monotonic()
