@@ -3,7 +3,9 @@
 import asyncio
 import contextlib
 import itertools
+import math
 import os
+import pickle
 import socket
 import subprocess
 import sys
@@ -14,7 +16,7 @@ import pytest
 from aiohttp import web
 
 from harness.clients.client_workload import stored_bodies
-from harness.faults.client_proxies import ScriptedHttpProxy, refusal
+from harness.faults.client_proxies import ScriptedHttpProxy, lost_response, refusal
 from harness.faults.holding_proxy import HoldingProxy
 from harness.protocols import raw_http
 from harness.protocols.raw_subscription import lag, members_of
@@ -111,11 +113,48 @@ async def test_failed_conditions_have_the_current_values(stream):
         assert await texts(handle.read(include_commands=True)) == ["new", "fine"]
 
 
-async def test_concurrent_appends_keep_the_order_of_the_calls(stream):
-    bodies = [str(number) for number in range(50)]
-    async with connect(stream) as handle:
-        await asyncio.gather(*map(handle.append, bodies))
-    assert stored_bodies(stream) == bodies
+async def test_append_that_the_server_cannot_decode_fails_alone(basin):
+    async with millrace.Client(basin.target, silence_time=NEVER) as client:
+        one, other = [client.basin(basin.name).stream(basin.create_stream().name) for _ in range(2)]
+        await asyncio.gather(one.append("first"), other.append("first"))
+        calls = [one.append("x", match_seq_num=math.nan), other.append("second")]
+        error, ack = await asyncio.gather(*calls, return_exceptions=True)
+    assert (error.outcome, ack) == ("no_effect", millrace.Ack(1, 2))
+
+
+async def test_appends_beyond_the_clients_memory_are_refused_until_others_have_ended(stream, monkeypatch):
+    monkeypatch.setattr("millrace._append.queue._CLIENT_BYTES_MAX", 20_000)
+    async with HoldingProxy(stream.target, held=[0]) as proxy, connect(stream, proxy.target) as handle:
+        started, cancelled, refused = [asyncio.create_task(handle.append(body)) for body in "abc"]
+        with pytest.raises(millrace.Error, match="^queue_full"):
+            await refused
+        cancelled.cancel()
+        proxy.release.set()
+        await started
+        await asyncio.gather(handle.append("d"), handle.append("e"))
+    assert stored_bodies(stream) == ["a", "d", "e"]
+
+
+async def test_full_cache_drops_the_oldest_writer_but_a_kept_handle_still_has_it(basin, monkeypatch):
+    monkeypatch.setattr("millrace._append.cache._WRITERS_MAX", 1)
+    one, other = basin.create_stream().name, basin.create_stream().name
+    async with HoldingProxy(basin.target) as proxy, millrace.Client(proxy.target, silence_time=NEVER) as client:
+        new = client.basin(basin.name).stream
+        kept = new(one)
+        for handle in (kept, new(one), new(other), kept, new(other)):
+            await handle.append("record")
+    assert [append["writer"]["batch_num"] for append in proxy.appends] == [0, 1, 0, 2, 0]
+
+
+async def test_concurrent_retries_keep_an_old_tail_and_store_the_record_once(stream, monkeypatch):
+    monkeypatch.setattr("millrace._append.writer._TAIL_AGE_MAX", 0)
+    with ScriptedHttpProxy(stream.target, Append=[lost_response]) as proxy:
+        async with connect(stream, proxy.target, retry_time=0) as handle:
+            with pytest.raises(millrace.OutcomeUnknown) as raised:
+                await handle.append("record", match_seq_num=0)
+            assert await asyncio.gather(raised.value.retry(), raised.value.retry()) == [millrace.Ack(0, 1)] * 2
+    assert [call.method for call in proxy.calls] == ["Locate", "Append", "Append"]
+    assert pickle.loads(pickle.dumps(raised.value)).retry is None
 
 
 async def test_cancelled_append_stays_before_later_ones_or_is_never_sent(stream):

@@ -10,6 +10,7 @@ import millrace.blocking
 import pytest
 
 from harness.clients.client_workload import stored_bodies
+from harness.faults.client_proxies import ScriptedHttpProxy, lost_response
 from harness.protocols.raw_subscription import create_consumer, lag, members_of
 from harness.servers.millrace_process import wait_until
 
@@ -84,6 +85,21 @@ def test_threads_share_a_stream_and_a_producer(client, basin, stream):
     assert {record.seq_num: record.text for record in handle.read()} == dict(zip(seq_nums, bodies))
     with pytest.raises(millrace.ConditionFailed):
         handle.append("late", match_seq_num=0)
+
+
+def test_retry_of_an_unknown_outcome_blocks(basin, stream):
+    with (
+        ScriptedHttpProxy(basin.target, Append=[lost_response] * 3) as proxy,
+        millrace.blocking.Client(proxy.target, retry_time=0, silence_time=3600) as client,
+    ):
+        handle = client.basin(basin.name).stream(stream.name)
+        append = pytest.raises(millrace.OutcomeUnknown, handle.append, "appended").value
+        retry = pytest.raises(millrace.OutcomeUnknown, append.retry).value
+        with pytest.raises(millrace.OutcomeUnknown) as end, handle.producer() as producer:
+            producer.send("produced")
+        send = pytest.raises(millrace.OutcomeUnknown, producer.send, "refused").value
+        assert [error.retry().start for error in (retry, end.value, send)] == [0, 1, 1]
+    assert stored_bodies(stream) == ["appended", "produced"]
 
 
 def test_forked_processes_share_no_writer_and_no_connection(basin, stream):

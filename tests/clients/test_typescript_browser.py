@@ -183,9 +183,10 @@ def test_rejection_of_a_hidden_repeat_has_an_unknown_outcome(page, open_run, rel
         const original = fetch;
         window.fetch = async (url, options) => {{
             const response = await original(url, options);
-            if (!url.endsWith("/records")) return response;
+            if (!url.endsWith("/appends")) return response;
             window.fetch = original;
-            return Response.json({{ code: "{code}", message: "scripted" }}, {{ status: {status} }});
+            const line = JSON.stringify({{ id: 1, status: {status}, error: {{ code: "{code}", message: "test" }} }});
+            return new Response(line + "\\n", {{ headers: {{ "content-type": "application/x-ndjson" }} }});
         }};
         const error = await stream.append("b").catch((error) => error);
         await stream.append("c");
@@ -205,10 +206,12 @@ def test_page_knows_which_rejections_have_no_effect_and_reaches_a_new_stream(pag
 
     for call in ("append('x', { matchSeqNum: 0 })", "append('x', { fencingToken: 'x' })", "fence('x'.repeat(37))"):
         assert outcome(call) == "no_effect", call
+    assert outcome("append('old')") == "stored"
     stream.send("DELETE")
     wait_until(lambda: stream.send("PUT").status < 300, "the name is free", 90)
+    evaluate(page, 'await basin.stream("runs/rejected").append("new handle");')
     assert [outcome("append('x')"), outcome("append('new')")] == ["unknown", "stored"]
-    assert stored_bodies(stream) == ["new"]
+    assert stored_bodies(stream) == ["new handle", "new"]
 
 
 def test_page_stores_records_once_and_consumes_them(page, open_run, relay):

@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import contextlib
+import functools
 import logging
 import os
 import pathlib
@@ -10,7 +11,7 @@ import re
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 import millrace
@@ -21,7 +22,7 @@ COMMAND = re.compile(r"(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?")
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=["produce", "append", "read", "subscribe", "run"])
+    parser.add_argument("mode", choices=["produce", "append", "calls", "read", "subscribe", "run"])
     for name in ("endpoints", "basin", "stream", "consumer", "token", "ca", "key", "name"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--token-file", type=pathlib.Path)
@@ -83,6 +84,60 @@ async def produce(streams: list[millrace.Stream]) -> None:
 async def append(stream: millrace.Stream) -> None:
     async for line in input_lines():
         emit("ack", (await stream.append(line)).start, line)
+
+
+class Calls:
+    """Starts a concurrent call for each command. docs/contributors/client-rules.md lists the commands."""
+
+    def __init__(self, basin: millrace.Basin) -> None:
+        self._basin = basin
+        self._kept_handle = functools.cache(basin.stream)
+        self._tasks: dict[str, asyncio.Task[int]] = {}
+        self._retries: dict[str, Callable[[], Any] | None] = {}
+
+    async def run(self) -> None:
+        async for line in input_lines():
+            for command in line.split(";"):
+                self._start(*command.split())
+        if self._tasks:
+            await asyncio.wait(self._tasks.values())
+
+    def _start(self, verb: str, name: str, *words: str) -> None:
+        if verb == "cancel":
+            self._tasks[name].cancel()
+            return
+        if verb == "retry":
+            call = self._retry(name)
+        else:
+            call = self._append(*words) if verb == "append" else self._produce(*words)
+        self._tasks[name] = asyncio.create_task(call)
+        self._tasks[name].add_done_callback(functools.partial(self._print_result, name))
+
+    def _print_result(self, name: str, task: asyncio.Task[int]) -> None:
+        try:
+            emit("ack", name, task.result())
+        except asyncio.CancelledError:
+            emit("cancelled", name)
+        except millrace.Error as error:
+            self._retries[name] = error.retry if isinstance(error, millrace.OutcomeUnknown) else None
+            emit("failed", name, error.outcome, error.code)
+
+    async def _append(self, stream: str, body: str, *words: str) -> int:
+        options = dict(word.split("=", 1) for word in words)
+        get_handle = self._basin.stream if "handle" in options else self._kept_handle
+        handle = get_handle(stream, encryption_key=options.get("key"))
+        return (await handle.append(body, match_seq_num=int(options["match"]) if "match" in options else None)).start
+
+    async def _produce(self, stream: str, bodies: str) -> int:
+        async with self._basin.stream(stream).producer() as producer:
+            tickets = [producer.send_nowait(body) for body in bodies.split(",")]
+        return await tickets[-1]
+
+    async def _retry(self, name: str) -> int:
+        if not (retry := self._retries.get(name)):
+            raise millrace.Error("no_retry", "the error offers no retry")
+        ack: millrace.Ack = await retry()
+        return ack.end - 1
 
 
 async def read(stream: millrace.Stream) -> None:
@@ -157,6 +212,8 @@ async def main(arguments: argparse.Namespace) -> None:
             await produce([basin.stream(name, encryption_key=arguments.key) for name in names])
         elif arguments.mode == "append":
             await append(basin.stream(arguments.stream, encryption_key=arguments.key))
+        elif arguments.mode == "calls":
+            await Calls(basin).run()
         elif arguments.mode == "read":
             await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
         elif arguments.consumer:

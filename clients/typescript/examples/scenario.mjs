@@ -70,6 +70,46 @@ async function append() {
   for await (const line of inputLines()) print("ack", (await stream.append(line)).start, line);
 }
 
+/** Starts a concurrent call for each command. docs/contributors/client-rules.md lists the commands. */
+async function calls() {
+  const handles = new Map();
+  const stops = new Map();
+  const errors = new Map();
+  const verbs = {
+    async append(id, name, body, ...words) {
+      const { handle, key, match } = Object.fromEntries(words.map((word) => word.split(/=(.*)/)));
+      const stream = (!handle && handles.get(`${name} ${key}`)) || basin.stream(name, { encryptionKey: key });
+      if (!handle) handles.set(`${name} ${key}`, stream);
+      stops.set(id, new AbortController());
+      return (await stream.append(body, { matchSeqNum: match && Number(match), signal: stops.get(id).signal })).start;
+    },
+    async produce(_, name, bodies) {
+      const producer = basin.stream(name).producer();
+      const tickets = await Promise.all(bodies.split(",").map((body) => producer.send(body)));
+      await producer.close();
+      return tickets.at(-1).seqNum();
+    },
+    async retry(id) {
+      if (!errors.get(id)?.retry) throw new MillraceError("no_retry", "the error offers no retry");
+      return (await errors.get(id).retry()).end - 1;
+    },
+  };
+  async function start(verb, id, ...words) {
+    if (verb === "cancel") return stops.get(id).abort();
+    try {
+      print("ack", id, await verbs[verb](id, ...words));
+    } catch (error) {
+      if (!(error instanceof MillraceError)) throw error;
+      errors.set(id, error);
+      if (error.code === "aborted") print("cancelled", id);
+      else print("failed", id, error.outcome, error.code);
+    }
+  }
+  for await (const line of inputLines()) {
+    for (const command of line.split(";")) void start(...command.trim().split(" "));
+  }
+}
+
 async function read() {
   for await (const record of basin.stream(flags.stream, key).read({ follow: true, signal: stopSignal() })) {
     print("record", flags.stream, record.seqNum, record.text);
@@ -124,7 +164,7 @@ async function run(handler = handle) {
 
 // The process exits by itself, which shows that the client has left no timer or request behind.
 try {
-  await { produce, append, read, subscribe, run }[positionals[0]]();
+  await { produce, append, calls, read, subscribe, run }[positionals[0]]();
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {

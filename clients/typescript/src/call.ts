@@ -19,9 +19,20 @@ export class Pace {
   latencyMs = 0;
   requestBytes = 0;
 
-  expectedMs(requestBytes: number): number {
-    return this.latencyMs * Math.max(1, requestBytes / Math.max(this.requestBytes, ONE_ROUND_TRIP_BYTES));
+  /** Returns the time after which a request of this size is overdue. */
+  patienceMs(requestBytes: number, atLeastMs: number): number {
+    const expectedMs = this.latencyMs * Math.max(1, requestBytes / Math.max(this.requestBytes, ONE_ROUND_TRIP_BYTES));
+    return Math.max(atLeastMs, Math.min(2 * expectedMs, TIMEOUT_MS_MAX));
   }
+}
+
+/** Returns the time that an upload may take. The client cannot see whether it progresses. */
+export function uploadMsMax(requestBytes: number): number {
+  return requestBytes / LINK_BYTES_PER_MS_MIN;
+}
+
+export function attemptMsMax(retryTimeMs: number, requestBytes: number): number {
+  return Math.max(retryTimeMs, ATTEMPT_MS_MIN) + uploadMsMax(requestBytes);
 }
 
 export interface RequestPlan extends Request {
@@ -49,8 +60,6 @@ export interface Attempt {
 export class HedgedRequest<Result> {
   /** True if an attempt has ended without a response, or with an error that leaves its outcome unknown. */
   mayHaveEffect = false;
-  /** True if an attempt was abandoned while it was still open. */
-  hasUnansweredAttempt = false;
   /** A success ends this scope, and thereby every wait and attempt. */
   readonly #scope: Scope;
   readonly #requestBytes: number;
@@ -70,8 +79,7 @@ export class HedgedRequest<Result> {
   ) {
     this.#scope = new Scope(transport.closed, plan.signal);
     this.#requestBytes = plan.body?.length ?? 0;
-    const expectedMs = plan.pace?.expectedMs(this.#requestBytes) ?? 0;
-    this.#patienceMs = Math.max(transport.settings.silenceTimeMs, Math.min(2 * expectedMs, TIMEOUT_MS_MAX));
+    this.#patienceMs = (plan.pace ?? new Pace()).patienceMs(this.#requestBytes, transport.settings.silenceTimeMs);
   }
 
   /** Returns the result of the first attempt that succeeds, or throws the last `AttemptError`. */
@@ -81,10 +89,6 @@ export class HedgedRequest<Result> {
     this.#scope.end();
     if (!this.#success) throw error;
     return this.#success.result;
-  }
-
-  get #uploadMsMax(): number {
-    return this.#requestBytes / LINK_BYTES_PER_MS_MIN;
   }
 
   async #tryRepeatedly(): Promise<AttemptError> {
@@ -97,7 +101,7 @@ export class HedgedRequest<Result> {
     const [oldest] = this.#open.keys();
     if (oldest) {
       // After a rejection, the wait is short. After the retry time, a slow upload may still finish.
-      const limitMs = Math.max(this.retrier.retryTimeMs, ATTEMPT_MS_MIN) + this.#uploadMsMax;
+      const limitMs = attemptMsMax(this.retrier.retryTimeMs, this.#requestBytes);
       const waitMs = error.isRetryable ? oldest.startedAt + limitMs - performance.now() : this.#patienceMs;
       await within(Promise.all(this.#open.values()), Math.max(0, waitMs), signal);
     }
@@ -139,7 +143,7 @@ export class HedgedRequest<Result> {
       pace.requestBytes = this.#requestBytes;
     }
     // This node may have been slow only because the other one was its leader, and has frozen.
-    if (this.#open.size > 1) this.transport.preferred = attempt.route.endpoint;
+    if (this.#open.size > 1) this.transport.prefer(attempt.route.endpoint);
     this.#open.delete(attempt);
     this.#scope.end();
   }
@@ -161,7 +165,7 @@ export class HedgedRequest<Result> {
   #recordSilence(route: Route): AttemptError {
     const error = silenceError(route, this.#patienceMs);
     this.transport.report(route, error);
-    this.#patienceMs = doubled(this.#patienceMs, TIMEOUT_MS_MAX + this.#uploadMsMax);
+    this.#patienceMs = doubled(this.#patienceMs, TIMEOUT_MS_MAX + uploadMsMax(this.#requestBytes));
     return error;
   }
 
@@ -169,7 +173,6 @@ export class HedgedRequest<Result> {
     this.#open.delete(attempt);
     attempt.scope.end();
     this.mayHaveEffect = true;
-    this.hasUnansweredAttempt = true;
   }
 }
 

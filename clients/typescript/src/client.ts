@@ -1,5 +1,6 @@
 // The client, and its handles of basins. Creating a handle sends no request.
 
+import { AppendContext } from "./append/queue.js";
 import { toBase64 } from "./bytes.js";
 import { create } from "./call.js";
 import { Consumer } from "./consumer.js";
@@ -18,13 +19,15 @@ export interface KeyOptions {
 /** A client of a Millrace server or cluster. While it is idle, it does not keep a process alive. */
 export class Client {
   readonly #transport: Transport;
+  readonly #appends: AppendContext;
 
   constructor(options: ClientOptions = {}) {
     this.#transport = new Transport(parseOptions(options));
+    this.#appends = new AppendContext(this.#transport);
   }
 
   basin(name: string): Basin {
-    return new Basin(this.#transport, name);
+    return new Basin(this.#appends, name);
   }
 
   /** Closes the connections. Calls in progress fail with `closed`, so close the producers first. */
@@ -37,15 +40,17 @@ export class Client {
 export class Basin {
   readonly name: string;
   readonly #transport: Transport;
+  readonly #appends: AppendContext;
 
   /** @internal */
-  constructor(transport: Transport, name: string) {
+  constructor(appends: AppendContext, name: string) {
     check(
       name && /^[a-z0-9-]+$/.test(name),
       `a basin's name has lowercase letters, digits and hyphens, unlike "${name}"`,
     );
     this.name = name;
-    this.#transport = transport;
+    this.#transport = appends.transport;
+    this.#appends = appends;
   }
 
   /**
@@ -58,9 +63,9 @@ export class Basin {
     return create(this.#transport, { path: "/basins", headers: {}, body }, signal);
   }
 
-  /** Returns a handle. Keep it for further appends, which then need one request instead of two. */
+  /** Returns a handle. In Node, a new one is as cheap as a kept one. Only the appends of one handle are ordered. */
   stream(name: string, options: KeyOptions = {}): Stream {
-    return new Stream(this.#transport, name, this.#headers(options));
+    return new Stream(this.#appends, name, this.#headers(options));
   }
 
   consumer(name: string, options: KeyOptions = {}): Consumer {

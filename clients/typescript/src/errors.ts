@@ -7,7 +7,7 @@ export class MillraceError extends Error {
   readonly outcome: "no_effect" | "unknown" = "no_effect";
   /**
    * The server's error code, such as `stream_not_found`. The client adds `connect`, `transport`, `timeout`,
-   * `certificate`, `token_source`, `invalid_response`, `unwritten`, `aborted` and `closed`.
+   * `certificate`, `token_source`, `invalid_response`, `unwritten`, `queue_full`, `aborted` and `closed`.
    */
   readonly code: string;
 
@@ -17,10 +17,17 @@ export class MillraceError extends Error {
   }
 }
 
-/** The call may or may not have taken effect. Sending its records again could store them twice. */
+/** The call may or may not have taken effect. A new append of its records could store them twice. */
 export class OutcomeUnknown extends MillraceError {
   override name = "OutcomeUnknown";
   override readonly outcome = "unknown";
+  /**
+   * Sends the records again so that they are stored once, and returns the `Ack` of the last batch. A producer's retry
+   * includes its unsent records. The client must still be open. It throws the errors of `Stream.append`.
+   *
+   * It is absent if the call was not an append, or if only a wait for a producer was aborted.
+   */
+  retry?: (options?: { signal?: AbortSignal }) => Promise<{ start: number; end: number }>;
 }
 
 /** An append has stored nothing, because its `matchSeqNum` or `fencingToken` differs from the stream's. */
@@ -74,6 +81,8 @@ interface ErrorBody {
 /** The failure of one attempt. The application sees only its `final` form. */
 export class AttemptError extends Error {
   body: ErrorBody = {};
+  /** The HTTP status, or 0 if there was no response. */
+  status = 0;
   retryAfterMs = 0;
   /** False if the attempt was rejected or never sent. */
   mayHaveEffect: boolean;
@@ -97,6 +106,7 @@ export class AttemptError extends Error {
     }
     const error = serverError(body) ?? foreignError(text, status);
     error.body = body;
+    error.status = status;
     error.mayHaveEffect ||= status >= 500 && !error.isRetryable;
     return error;
   }
@@ -108,7 +118,11 @@ export class AttemptError extends Error {
   }
 
   get isRetryable(): boolean {
-    return RETRYABLE_WITHOUT_EFFECT.has(this.code) || RETRYABLE_WITH_UNKNOWN_EFFECT.has(this.code);
+    return isRetryable(this.code);
+  }
+
+  get mayBeFaultOfNode(): boolean {
+    return this.isRetryable && this.code !== "rate_limited";
   }
 
   get isFailedCondition(): boolean {
@@ -123,6 +137,10 @@ export class AttemptError extends Error {
     error.fencingToken = this.body.fencing_token_mismatch;
     return error;
   }
+}
+
+export function isRetryable(code: string): boolean {
+  return RETRYABLE_WITHOUT_EFFECT.has(code) || RETRYABLE_WITH_UNKNOWN_EFFECT.has(code);
 }
 
 /** Throws `invalid` unless an argument meets its requirement. */

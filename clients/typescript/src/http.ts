@@ -52,6 +52,16 @@ export async function readBody(response: Response): Promise<string> {
   return body;
 }
 
+/** Decodes the error of a request, or of one of its entries. */
+export function parseRejection(body: string, status: number, retryAfterMs?: string | number): AttemptError {
+  const error = AttemptError.parse(body, status);
+  error.retryAfterMs = Math.max(0, Number(retryAfterMs) || 0);
+  // A browser silently repeats a request whose connection breaks, so this can be the response to a second attempt.
+  // The first one may have succeeded, unless the request itself is invalid.
+  error.mayHaveEffect ||= !IS_NODE && status !== 400 && status !== 422;
+  return error;
+}
+
 /** Encodes a name as one segment of a path. */
 export function segment(name: string): string {
   check(name && name !== "." && name !== "..", `a stream or consumer cannot have the name "${name}"`);

@@ -1,5 +1,6 @@
 // The public interface of the package.
 
+export type { Conditions } from "./append/writer.js";
 export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
 export { Consumer } from "./consumer.js";
@@ -14,4 +15,3 @@ export type { Handler, RunOptions } from "./runner.js";
 export type { CallOptions, ClientOptions, Logger, TlsOptions } from "./settings.js";
 export { Stream } from "./stream.js";
 export type { SubscribeOptions, Subscription } from "./subscription.js";
-export type { Conditions } from "./writer.js";

@@ -1,10 +1,11 @@
 // A producer, which batches the records of one stream.
 
+import { Recovery } from "./append/recovery.js";
+import type { Conditions, Writer } from "./append/writer.js";
 import { AttemptError, check, checkInteger, describe, MillraceError, OutcomeUnknown } from "./errors.js";
 import { type Ack, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, encodeRecord, type NewRecord } from "./records.js";
 import type { CallOptions } from "./settings.js";
 import { abortable, deferred } from "./waiting.js";
-import type { Conditions, Writer } from "./writer.js";
 
 /** The memory that a buffered record needs, besides its JSON. */
 const RECORD_OVERHEAD_BYTES = 32;
@@ -45,6 +46,7 @@ class PendingBatch {
  * Stores records once and in order. Those that arrive while a batch is in flight form the next batch.
  *
  * After its first failed batch, a producer stores nothing more, so the stream has a prefix of the records and no hole.
+ * The `retry` of an `OutcomeUnknown` stores all remaining records that were queued. The producer stays failed.
  * A signal ends only the wait of a method: the records stay queued.
  */
 export class Producer {
@@ -114,7 +116,8 @@ export class Producer {
     try {
       for (let batch = this.#batches[0]; batch; batch = this.#batches[0]) {
         batch.isStarted = true;
-        const ack = await this.#writer.append(batch.records.splice(0), this.#conditions);
+        const ack = await this.#writer.append(batch.records, this.#conditions);
+        batch.records = [];
         if (this.#conditions.matchSeqNum !== undefined) this.#conditions.matchSeqNum = ack.end;
         this.#freeBytes += batch.memoryBytes;
         this.#batches.shift();
@@ -122,6 +125,9 @@ export class Producer {
       }
     } catch (caught) {
       this.#error = caught instanceof MillraceError ? caught : new OutcomeUnknown("closed", describe(caught), caught);
+      const remaining = this.#batches.map((batch) => batch.records.splice(0));
+      if (caught instanceof OutcomeUnknown)
+        caught.retry = new Recovery(this.#writer, remaining, this.#conditions).retry;
       this.#batches.shift()?.result.resolve(this.#error);
       const unsent = new MillraceError("closed", `an earlier record has failed with ${this.#error.code}`, this.#error);
       for (const batch of this.#batches.splice(0)) batch.result.resolve(unsent);

@@ -1,7 +1,10 @@
 // The handle of a stream.
 
+import type { Multiplexers } from "./append/multiplexer.js";
+import { type AppendContext, AppendQueue } from "./append/queue.js";
+import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
 import { create, query } from "./call.js";
-import { AttemptError, check, checkInteger } from "./errors.js";
+import { check, checkInteger } from "./errors.js";
 import { type Headers, segment } from "./http.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
@@ -16,9 +19,7 @@ import {
 } from "./records.js";
 import type { CallOptions } from "./settings.js";
 import type { Transport } from "./transport.js";
-import { abortable, Semaphore } from "./waiting.js";
 import type { Position } from "./wire.js";
-import { type Conditions, Writer } from "./writer.js";
 
 /** An append-only sequence of records. Get one with `Basin.stream`. */
 export class Stream {
@@ -26,16 +27,19 @@ export class Stream {
   readonly #transport: Transport;
   readonly #path: string;
   readonly #headers: Headers;
-  readonly #writer: Writer;
-  readonly #turn = new Semaphore(1);
+  readonly #address: string;
+  readonly #multiplexers: Multiplexers;
+  readonly #queue: AppendQueue;
 
   /** @internal */
-  constructor(transport: Transport, name: string, headers: Headers) {
+  constructor(appends: AppendContext, name: string, headers: Headers) {
     this.name = name;
-    this.#transport = transport;
+    this.#transport = appends.transport;
     this.#path = `/streams/${segment(name)}`;
     this.#headers = headers;
-    this.#writer = new Writer(transport, this.#path, headers);
+    this.#address = encodeAddress(name, headers);
+    this.#multiplexers = appends.multiplexers;
+    this.#queue = new AppendQueue(appends, this.#address);
   }
 
   /**
@@ -59,10 +63,11 @@ export class Stream {
    * Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
    *
    * The appends of one handle run one at a time, in the order of the calls. If a call is aborted after its append has
-   * started, that append continues in the background, and later ones follow it.
+   * started, that append continues in the background, and later ones follow it. If an append fails for the retry time,
+   * the calls behind it fail too. Concurrent appends of different handles share requests.
    *
    * @throws {ConditionFailed} The tail differs from `matchSeqNum`, or the stream's token from `fencingToken`.
-   * @throws {OutcomeUnknown} The records may or may not be stored.
+   * @throws {OutcomeUnknown} The records may or may not be stored. Its `retry` stores them once.
    * @throws {MillraceError} Nothing was stored.
    */
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
@@ -70,15 +75,7 @@ export class Stream {
     check(!isRecord, "the second argument of append has its options; put several records into an array");
     const { signal, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
-    const batch = encodeBatch([records].flat());
-    let started: Promise<Ack> | undefined;
-    try {
-      await this.#turn.acquire(signal);
-      started = this.#writer.appendByName(batch, conditions).finally(() => this.#turn.release());
-      return await abortable(started, signal);
-    } catch (caught) {
-      throw AttemptError.from(caught).final(started !== undefined);
-    }
+    return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
   }
 
   /**
@@ -92,7 +89,7 @@ export class Stream {
 
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    return new Producer(new Writer(this.#transport, this.#path, this.#headers), options);
+    return new Producer(new Writer(this.#multiplexers, this.#address), options);
   }
 
   /**

@@ -1,12 +1,20 @@
 // What the calls of one client share: the choice of an endpoint, the access token, and the limit on requests.
 
 import { AttemptError, describe } from "./errors.js";
-import { createEndpoint, type Endpoint, IS_NODE, readBody, type Request, type Response } from "./http.js";
+import {
+  createEndpoint,
+  type Endpoint,
+  IS_NODE,
+  parseRejection,
+  readBody,
+  type Request,
+  type Response,
+} from "./http.js";
 import type { Settings } from "./settings.js";
 import { abortable, Semaphore, within } from "./waiting.js";
 
 /** Further requests wait here. In a browser's own queue, they would look like requests to a silent node. */
-const REQUESTS_MAX = IS_NODE ? 256 : 6;
+export const REQUESTS_MAX = IS_NODE ? 256 : 6;
 const TOKEN_TIMEOUT_MS = 30_000;
 /** The time for which a silent endpoint is the last choice. The errors of an election would lead back to it. */
 const AVOIDANCE_MS = 5000;
@@ -22,7 +30,11 @@ export class Transport {
   readonly closed = this.#closing.signal;
   readonly requestSlots = new Semaphore(REQUESTS_MAX);
   warnedAt = -Infinity;
-  preferred: Endpoint;
+  /** Increases whenever the token may change. */
+  tokenGeneration = 0;
+  /** When an entry of a multiplexed append last succeeded at each endpoint. */
+  readonly servedAt = new Map<Endpoint, number>();
+  #preferred: Endpoint;
   readonly #endpoints: Endpoint[];
   readonly #avoidedUntil = new Map<Endpoint, number>();
   #token?: string;
@@ -30,14 +42,14 @@ export class Transport {
 
   constructor(readonly settings: Settings) {
     this.#endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
-    this.preferred = this.#endpoints[0]!;
+    this.#preferred = this.#endpoints[0]!;
   }
 
-  /** Waits for a token, and then chooses the endpoint. */
-  async route(signal: AbortSignal): Promise<Route> {
+  /** Waits for a token. The default endpoint is the one that is then preferred. */
+  async route(signal: AbortSignal, endpoint?: Endpoint): Promise<Route> {
     const token = await abortable(this.#currentToken(), signal);
     if (token && /[^ -~]/.test(token)) throw new AttemptError("invalid", "the token must be one line of ASCII text");
-    return { token, endpoint: this.preferred };
+    return { token, endpoint: endpoint ?? this.#preferred };
   }
 
   /** Sends a request once, and returns its response if that is successful. */
@@ -47,23 +59,39 @@ export class Transport {
     if (request.body) headers["content-type"] = "application/json";
     const response = await endpoint.send({ ...request, headers }, signal);
     if (response.status >= 200 && response.status < 300) return response;
-    const error = AttemptError.parse(await readBody(response), response.status);
-    error.retryAfterMs = Math.max(0, Number(response.header("retry-after-ms")) || 0);
-    // A browser silently repeats a request whose connection breaks, so this can be the response to a second attempt.
-    // The first one may have succeeded, unless the request itself is invalid.
-    error.mayHaveEffect ||= !IS_NODE && response.status !== 400 && response.status !== 422;
-    throw error;
+    throw parseRejection(await readBody(response), response.status, response.header("retry-after-ms"));
+  }
+
+  /** Moves to the endpoint that has won a hedged call, unless the preferred one serves other calls. */
+  prefer(endpoint: Endpoint): void {
+    if (!this.#isServing(this.#preferred)) this.#preferred = endpoint;
   }
 
   /** Makes later attempts avoid the token or the endpoint, if `error` can be its fault. */
   report({ endpoint, token }: Route, error: AttemptError): void {
-    if (error.code === "authn" && token === this.#token) this.#token = undefined;
-    if (!error.isRetryable || error.code === "rate_limited") return;
-    if (this.preferred === endpoint) this.preferred = this.#nextEndpoint(error);
+    if (error.code === "authn" && token === this.#token) {
+      this.#token = undefined;
+      this.tokenGeneration++;
+    }
+    if (!error.mayBeFaultOfNode) return;
+    if (this.#preferred === endpoint) this.#preferred = this.#endpointAfter(endpoint, error);
     if (error.code !== "timeout") return;
     this.#avoidedUntil.set(endpoint, performance.now() + AVOIDANCE_MS);
     // Behind a load balancer, many of the idle connections can lead to the same silent node.
     endpoint.closeIdleConnections?.();
+  }
+
+  /**
+   * Like `report`, but the client stays with a node that serves other entries, and only this entry moves on.
+   *
+   * Returns the endpoint for the entry's next attempt, unless that is the preferred one.
+   */
+  reportEntry(route: Route, error: AttemptError): Endpoint | undefined {
+    if (!error.mayBeFaultOfNode || !this.#isServing(route.endpoint)) this.report(route, error);
+    else if (error.code === "timeout") route.endpoint.closeIdleConnections?.();
+    if (!error.mayBeFaultOfNode || !this.#isServing(this.#preferred)) return undefined;
+    const endpoint = this.#endpointAfter(route.endpoint, error);
+    return endpoint === this.#preferred ? undefined : endpoint;
   }
 
   close(): void {
@@ -71,11 +99,15 @@ export class Transport {
     for (const endpoint of this.#endpoints) endpoint.closeIdleConnections?.();
   }
 
-  /** If all others are avoided, the client leaves the preferred endpoint only if that does not respond either. */
-  #nextEndpoint(error: AttemptError): Endpoint {
-    const index = this.#endpoints.indexOf(this.preferred);
+  #isServing(endpoint: Endpoint): boolean {
+    return performance.now() - (this.servedAt.get(endpoint) ?? -Infinity) < this.settings.silenceTimeMs / 2;
+  }
+
+  /** If all others are avoided, the client leaves the failed endpoint only if that does not respond either. */
+  #endpointAfter(failed: Endpoint, error: AttemptError): Endpoint {
+    const index = this.#endpoints.indexOf(failed);
     const others = [...this.#endpoints.slice(index + 1), ...this.#endpoints.slice(0, index)];
-    const fallback = error.body.code ? this.preferred : (others[0] ?? this.preferred);
+    const fallback = error.body.code ? failed : (others[0] ?? failed);
     return others.find((each) => (this.#avoidedUntil.get(each) ?? 0) <= performance.now()) ?? fallback;
   }
 

@@ -2,7 +2,8 @@
 
 import { AttemptError } from "./errors.js";
 
-const TIMER_MS_MAX = 2 ** 31 - 1;
+export const TIMER_MS_MAX = 2 ** 31 - 1;
+
 const ENDED = new AttemptError("aborted", "the call has ended");
 const callbacksBySignal = new WeakMap<AbortSignal, Set<() => void>>();
 

@@ -10,6 +10,16 @@ export interface WireRecord extends Position {
   headers?: [string, string][];
 }
 
+/** A line of the response to a multiplexed append. It has either `ack`, `location`, or `error` and `status`. */
+export interface EntryResult {
+  id: number;
+  ack: Record<"start" | "end" | "tail", Position>;
+  location: { stream_id: string; tail: Position };
+  error?: object;
+  status: number;
+  retry_after_ms?: number;
+}
+
 export interface ReadEvents {
   batch: { records: WireRecord[] };
   ping: { tail: Position };

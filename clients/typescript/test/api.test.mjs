@@ -12,7 +12,8 @@ const target = process.env.S2_ACCOUNT_ENDPOINT;
 const logger = { warn() {}, info() {} };
 // A busy machine must not cause repeats.
 const connect = (options) => new Client({ silenceTimeMs: 30_000, logger, ...options });
-const isAppend = (request) => request.method === "POST" && request.url.endsWith("/records");
+const isAppend = (body) => body.includes('"append":');
+const writerOf = ({ body }) => JSON.parse(body).entries[0].append.writer;
 const refuse = (response, status, body) => response.writeHead(status).end(JSON.stringify(body));
 
 async function newBasin(client = connect(), config = {}) {
@@ -46,7 +47,7 @@ async function proxied(t, isHeld, options) {
       upstream.on("error", () => response.destroy()).end(body);
       response.on("close", () => upstream.destroy());
     };
-    if (isHeld(request)) requests.push({ body, response, forward });
+    if (isHeld(body)) requests.push({ body, response, forward });
     else forward();
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -165,7 +166,45 @@ test("a rejection beside an unanswered attempt is an unknown outcome, and retire
   const later = stream.append("b");
   (await next).forward();
   await later;
-  assert.notEqual(JSON.parse((await next).body).writer.id, JSON.parse(requests[0].body).writer.id);
+  assert.notEqual(writerOf(await next).id, writerOf(requests[0]).id);
+});
+
+test("the retry of an aborted append keeps its writer, and its tail however old that is", async (t) => {
+  const { basin, held, requests } = await proxied(t, isAppend, { retryTimeMs: 0 });
+  const stop = new AbortController();
+  const aborted = basin
+    .stream("s")
+    .append("a", stop)
+    .catch((error) => error);
+  await held(0);
+  stop.abort();
+  await connect().basin(basin.name).stream("s").append("other");
+  const tomorrow = Date.now() + 86_400_000;
+  t.mock.method(Date, "now", () => tomorrow);
+  const { retry } = await aborted;
+  const retries = Promise.all([retry(), retry()]);
+  requests[0].response.destroy();
+  (await held(1)).forward();
+  assert.deepEqual(await retries, Array(2).fill({ start: 1, end: 2 }));
+  assert.equal(requests[1].body, requests[0].body);
+});
+
+test("an append that the server cannot decode fails alone", async () => {
+  const basin = await newBasin();
+  const streams = [basin.stream("a"), basin.stream("b")];
+  await Promise.all(streams.map((stream) => stream.append("first")));
+  const invalid = assert.rejects(streams[0].append("x", { fencingToken: "\ud800" }), { outcome: "no_effect" });
+  await Promise.all([invalid, streams[1].append("second")]);
+});
+
+test("appends beyond the client's memory are refused until others have ended", async (t) => {
+  const { basin, held } = await proxied(t, isAppend, { retryTimeMs: 0 });
+  const stream = basin.stream("s");
+  const codes = Array.from({ length: 1 << 17 }, () => stream.append("x").catch((error) => error.code));
+  assert.equal(await codes.at(-1), "queue_full");
+  (await held(0)).response.destroy();
+  assert.deepEqual([...new Set(await Promise.all(codes))], ["transport", "timeout", "queue_full"]);
+  await Promise.all([stream.append("x".repeat(100_000)), held(1).then(({ forward }) => forward())]);
 });
 
 test("a producer splits its records by count and size, and advances its condition", async () => {

@@ -16,14 +16,12 @@ import grpc
 
 from harness.clients.official_clients import GRPC_LANGUAGES
 from harness.protocols.grpc_client import plain
-from harness.protocols.raw_http import host_and_port, number, proto_bytes_field
+from harness.protocols.raw_http import host_and_port, message, number, proto_bytes_field
 
 Call = collections.namedtuple("Call", "method metadata time")
 
 # The gRPC method that corresponds to an HTTP method and the last segment of its path.
 HTTP_CALLS = {
-    "POST records": "Append",
-    "POST locate": "Locate",
     "POST commit": "Commit",
     "GET records": "ReadSession",
     "GET subscription": "Subscribe",
@@ -37,7 +35,9 @@ HTTP_STATUSES = {
     "fencing_token_mismatch": 412,
     "rate_limited": 429,
     "hot_server": 502,
+    grpc.StatusCode.UNIMPLEMENTED: 404,
     grpc.StatusCode.CANCELLED: 408,
+    grpc.StatusCode.OUT_OF_RANGE: 413,
     grpc.StatusCode.RESOURCE_EXHAUSTED: 429,
     grpc.StatusCode.INTERNAL: 500,
     grpc.StatusCode.UNKNOWN: 502,
@@ -158,7 +158,7 @@ class _Scripts:
 
 
 class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
-    """A gRPC proxy for the server at `target`."""
+    """A gRPC proxy for the server at `target`. Each entry of `AppendMany` counts as a call of `Append` or `Locate`."""
 
     def __init__(self, target, **scripts):
         super().__init__(scripts)
@@ -169,10 +169,13 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
 
     def service(self, details):
         method = details.method.rpartition("/")[2].replace("AppendSession", "Append")
-        step = self.next_step(method, dict(details.invocation_metadata))
+        metadata = dict(details.invocation_metadata)
+        step = self.next_step(method, metadata)
 
         def handle(requests, context):
             def forward():
+                if method == "AppendMany":
+                    return self._run_entries(requests, context, metadata)
                 responses = self._channel.stream_stream(details.method)(requests)
                 context.add_callback(responses.cancel)
                 return responses
@@ -185,6 +188,13 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
 
         return grpc.stream_stream_rpc_method_handler(handle)
 
+    def _run_entries(self, requests, context, metadata):
+        """Runs one entry at a time."""
+        for request in requests:
+            for encoded in message(request)[1]:
+                entry = _GrpcEntry(self._channel, context, encoded)
+                yield proto_bytes_field(1, entry.run(self.next_step(entry.method, metadata)))
+
     def __enter__(self):
         self._server.start()
         return self
@@ -194,8 +204,45 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
         self._channel.close()
 
 
+class _GrpcEntryError(Exception):
+    """Has an encoded `EntryError`."""
+
+
+class _GrpcEntry:
+    """The context of a step for an entry of `AppendMany`. A refusal fails the entry, and `abort` its whole call."""
+
+    # An entry and its result use the same numbers for these fields.
+    ID, APPEND, LOCATE, ERROR = 1, 2, 3, 4
+
+    def __init__(self, channel, context, encoded):
+        fields = message(encoded)
+        self.abort = context.abort
+        self.method = "Append" if self.APPEND in fields else "Locate"
+        self._operation = self.APPEND if self.APPEND in fields else self.LOCATE
+        self._id = number(self.ID, fields.get(self.ID, [0])[0])
+        self._request = proto_bytes_field(1, encoded)
+        self._call = channel.unary_unary("/millrace.v1.RecordService/AppendMany")
+
+    def run(self, step):
+        """Returns the encoded result."""
+        try:
+            (response,) = step(self, self._forward)
+        except _GrpcEntryError as error:
+            return self._id + proto_bytes_field(self.ERROR, error.args[0])
+        return self._id + proto_bytes_field(self._operation, response)
+
+    def _forward(self):
+        result = message(message(self._call(self._request))[1][0])
+        if self.ERROR in result:
+            raise _GrpcEntryError(result[self.ERROR][0])
+        yield result[self._operation][0]
+
+
 class ScriptedHttpProxy(_Scripts):
-    """An HTTP proxy for the server at `target`. A step's response is a whole body, or one server-sent event."""
+    """An HTTP proxy for the server at `target`. A step's response is a whole body, or one server-sent event.
+
+    A multiplexed append counts as `Append` if it has any append, and otherwise as `Locate`.
+    """
 
     def __init__(self, target, **scripts):
         super().__init__(scripts)
@@ -230,6 +277,8 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
     def refuse(self, code, retry_after_ms):
         """Fails like the server."""
         fields = {code: "scripted"} if code == "fencing_token_mismatch" else {"code": code, "message": "scripted"}
+        if self.entries and code != "authn":
+            self._refuse_entries({"status": HTTP_STATUSES[code], "error": fields, "retry_after_ms": retry_after_ms})
         body = json.dumps(fields).encode()
         delay = {"retry-after-ms": retry_after_ms} if retry_after_ms else {}
         self._head = (HTTP_STATUSES[code], {"content-type": "application/json", **delay})
@@ -241,7 +290,11 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
         self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "host"}
         resource = self.path.partition("?")[0].rpartition("/")[2]
-        step = self.server.proxy.next_step(HTTP_CALLS.get(f"{self.command} {resource}"), headers)
+        method = HTTP_CALLS.get(f"{self.command} {resource}")
+        self.entries = json.loads(self.body)["entries"] if resource == "appends" else []
+        if self.entries:
+            method = "Append" if any("append" in entry for entry in self.entries) else "Locate"
+        step = self.server.proxy.next_step(method, headers)
         with contextlib.suppress(OSError, http.client.HTTPException):
             for response in step(self, lambda: self._forward(self.body, headers)):
                 if response:
@@ -249,6 +302,11 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
             self._send(b"")
 
     do_GET = do_POST
+
+    def _refuse_entries(self, result):
+        self._head = (200, {"content-type": "application/x-ndjson"})
+        self._send(*(json.dumps({"id": entry["id"], **result}).encode() + b"\n" for entry in self.entries), b"")
+        raise ConnectionAbortedError
 
     def _forward(self, body, headers):
         with contextlib.closing(http.client.HTTPConnection(*self.server.proxy.upstream)) as connection:
@@ -286,12 +344,14 @@ def refusal(code, retryable=False, retry_after_ms=0):
     detail = proto_bytes_field(1, code.encode()) + number(2, 1) + number(3, retryable) + number(4, retry_after_ms)
     packed = proto_bytes_field(1, b"type.googleapis.com/millrace.v1.ErrorDetail") + proto_bytes_field(2, detail)
     status = grpc.StatusCode.RESOURCE_EXHAUSTED if retry_after_ms else grpc.StatusCode.ABORTED
-    encoded = number(1, status.value[0]) + proto_bytes_field(2, b"scripted") + proto_bytes_field(3, packed)
+    head = number(1, status.value[0]) + proto_bytes_field(2, b"scripted")
 
     def step(context, _):
         if isinstance(context, _HttpCall):
             context.refuse(code, retry_after_ms)
-        context.set_trailing_metadata([("grpc-status-details-bin", encoded)])
+        if isinstance(context, _GrpcEntry):
+            raise _GrpcEntryError(head + proto_bytes_field(3, detail))
+        context.set_trailing_metadata([("grpc-status-details-bin", head + proto_bytes_field(3, packed))])
         context.abort(status, "scripted")
 
     return step

@@ -11,6 +11,7 @@ class HoldingProxy:
     """Forwards single requests to `target`. `appends` has the bodies of all appends, in the order of their arrival.
 
     The appends whose indexes are in `held` wait for `release`, and are then forwarded even if their client has left.
+    The other entries of their requests wait with them.
     """
 
     def __init__(self, target, held=()):
@@ -30,14 +31,15 @@ class HoldingProxy:
 
     async def _handle(self, request):
         body = await request.read()
-        is_append = request.method == "POST" and request.path.endswith("/records")
-        if is_append:
-            self.appends.append(json.loads(body))
-            if len(self.appends) - 1 in self._held:
-                await self.release.wait()
+        entries = json.loads(body)["entries"] if request.path == "/v1/appends" else []
+        appends = [entry["append"] for entry in entries if "append" in entry]
+        first_index = len(self.appends)
+        self.appends += appends
+        if any(index in self._held for index in range(first_index, len(self.appends))):
+            await self.release.wait()
         headers = {name: value for name, value in request.headers.items() if name.lower() != "host"}
         async with aiohttp.request(request.method, self._upstream + request.raw_path, headers=headers, data=body) as up:
-            self._forwarded_count += is_append
+            self._forwarded_count += len(appends)
             return web.Response(status=up.status, body=await up.read(), content_type=up.content_type)
 
     async def __aenter__(self):

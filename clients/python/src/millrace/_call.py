@@ -31,8 +31,15 @@ class Pace:
     latency: float = 0.0
     request_bytes: int = 0
 
-    def expected_latency(self, request_bytes: int) -> float:
-        return self.latency * max(1, request_bytes / max(self.request_bytes, _ONE_ROUND_TRIP_BYTES))
+    def patience(self, request_bytes: int, at_least: float) -> float:
+        """Returns the seconds after which a request of this size is overdue."""
+        expected = self.latency * max(1, request_bytes / max(self.request_bytes, _ONE_ROUND_TRIP_BYTES))
+        return max(at_least, min(2 * expected, TIMEOUT_MAX))
+
+
+def attempt_time_max(retry_time: float, request_bytes: int) -> float:
+    """Returns the seconds that an attempt may take. The client cannot see whether its upload progresses."""
+    return max(retry_time, _ATTEMPT_TIME_MIN) + request_bytes / _LINK_BYTES_PER_SECOND_MIN
 
 
 class HedgedRequest(abc.ABC, Generic[T]):
@@ -41,8 +48,6 @@ class HedgedRequest(abc.ABC, Generic[T]):
     def __init__(self, transport: Transport, request: Request, *, is_urgent: bool, open_max: int = 2) -> None:
         self.may_have_effect = False
         """True if an attempt has ended without a response, or with an error that leaves its outcome unknown."""
-        self.has_unanswered_attempt = False
-        """True if an attempt was abandoned while it was still open."""
         self._transport = transport
         self._request = request
         self._request_bytes = len(request.body or b"")
@@ -61,7 +66,7 @@ class HedgedRequest(abc.ABC, Generic[T]):
         finally:
             for attempt in self._open:
                 if attempt.cancel():
-                    self._record_unanswered_attempt()
+                    self.may_have_effect = True
         if error is not None and not self._result.done():
             raise error
         return self._result.result()
@@ -72,10 +77,8 @@ class HedgedRequest(abc.ABC, Generic[T]):
 
     async def _try_repeatedly(self, retrier: Retrier, pace: Pace) -> AttemptError | None:
         """Returns None after a success, or the error after which no attempt may start."""
-        silence_time = self._transport.settings.silence_time
-        patience = max(silence_time, min(2 * pace.expected_latency(self._request_bytes), TIMEOUT_MAX))
-        upload_time_max = self._request_bytes / _LINK_BYTES_PER_SECOND_MIN
-        time_limit = max(retrier.retry_time, patience, _ATTEMPT_TIME_MIN) + upload_time_max
+        patience = pace.patience(self._request_bytes, self._transport.settings.silence_time)
+        time_limit = attempt_time_max(max(retrier.retry_time, patience), self._request_bytes)
         while not self._result.done():
             error = await self._try_once(pace, patience, time_limit)
             if error is None or self._result.done():
@@ -111,7 +114,7 @@ class HedgedRequest(abc.ABC, Generic[T]):
         self._open = [attempt for attempt in self._open if not attempt.done()]
         if len(self._open) == self._open_max:
             self._open.pop().cancel()
-            self._record_unanswered_attempt()
+            self.may_have_effect = True
         # A repeat needs no slot, because the attempts at a frozen node could hold all of them.
         slots = None if self._open or self._is_urgent else self._transport.request_slots
         if slots:
@@ -134,7 +137,7 @@ class HedgedRequest(abc.ABC, Generic[T]):
             async with asyncio.timeout(time_limit):
                 result = await self._exchange(route)
         except TimeoutError:
-            self._record_unanswered_attempt()
+            self.may_have_effect = True
             return silence_error(route.pool.endpoint, time_limit)
         except AttemptError as error:
             self.may_have_effect |= error.may_have_effect
@@ -147,10 +150,6 @@ class HedgedRequest(abc.ABC, Generic[T]):
                 # This node may have been slow only because the next one was its leader, and has frozen.
                 self._transport.prefer(route.pool)
         return None
-
-    def _record_unanswered_attempt(self) -> None:
-        self.may_have_effect = True
-        self.has_unanswered_attempt = True
 
 
 class Call(HedgedRequest[T]):
@@ -175,10 +174,10 @@ class Call(HedgedRequest[T]):
             return self._decode(json.loads(body))
 
 
-async def query(transport: Transport, request: Request, decode: Callable[[Any], T], pace: Pace | None = None) -> T:
+async def query(transport: Transport, request: Request, decode: Callable[[Any], T]) -> T:
     """Sends a request that stores no records, and whose errors therefore count as having no effect."""
     try:
-        return await Call(transport, request, decode).run(pace=pace)
+        return await Call(transport, request, decode).run()
     except AttemptError as error:
         raise error.final() from error.__cause__
 

@@ -16,6 +16,8 @@ class Tokens:
     """The token of one transport. An async source runs in `application_loop`, to which its own connections belong."""
 
     def __init__(self, token: Token, application_loop: asyncio.AbstractEventLoop) -> None:
+        self.generation = 0
+        """Increases whenever the token may change."""
         self._token = token
         self._application_loop = application_loop
         self._fetch: asyncio.Task[str | None | AttemptError] | None = None
@@ -28,6 +30,7 @@ class Tokens:
 
     def reject(self, token: str | None) -> None:
         if self._fetch and self._fetch.done() and self._fetch.result() == token:
+            self.generation += 1
             self._fetch = None
 
     def close(self) -> None:

@@ -9,7 +9,7 @@ import os
 import time
 import urllib.parse
 import weakref
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
 import aiohttp
@@ -21,7 +21,6 @@ from .errors import AttemptError
 
 T = TypeVar("T")
 
-_BATCH_STARTS_MAX = 4
 _AVOIDANCE_TIME = 5.0
 """The seconds for which a silent endpoint is the last choice. The errors of an election would lead back to it."""
 
@@ -71,7 +70,11 @@ class Transport:
         self.loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self.request_slots = asyncio.Semaphore(settings.requests_max)
-        self.batch_starts = asyncio.Semaphore(_BATCH_STARTS_MAX)
+        self.tokens = Tokens(settings.token, application_loop or self.loop)
+        self.append_bytes = 0
+        """The memory of the unfinished calls of `Stream.append`."""
+        self.served_at = dict.fromkeys(settings.endpoints, -math.inf)
+        """When an entry of a multiplexed append last succeeded at each endpoint."""
         self.producer_yielded_at = -math.inf
         self.warned_at = -math.inf
         self._preferred = settings.endpoints[0]
@@ -80,23 +83,32 @@ class Transport:
         # They are closed when their last request ends.
         self._retired_pools: set[Pool] = set()
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._tokens = Tokens(settings.token, application_loop or self.loop)
+        self._shared: dict[object, Any] = {}
         _TRANSPORTS.add(self)
 
     @property
     def is_closed(self) -> bool:
         return self.closed.done()
 
+    def shared(self, kind: Callable[["Transport"], T]) -> T:
+        """Returns this transport's only instance of a class."""
+        if kind not in self._shared:
+            self._shared[kind] = kind(self)
+        instance: T = self._shared[kind]
+        return instance
+
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that outlives its caller, but not the transport."""
-        task = asyncio.create_task(work)
+        # An eager task factory would start the work inside the caller, and nothing would be coalesced.
+        task = asyncio.Task(work, loop=self.loop)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def route(self, call_result: asyncio.Future[Any]) -> Route:
-        """Waits for a token, unless the call ends first, and then chooses the preferred endpoint."""
-        fetch = None if self.is_closed else self._tokens.fetch()
+    async def route(self, call_result: asyncio.Future[Any] | None = None, endpoint: str | None = None) -> Route:
+        """Waits for a token, unless the call ends first. The default endpoint is the one that is then preferred."""
+        call_result = call_result or self.closed
+        fetch = None if self.is_closed else self.tokens.fetch()
         if fetch and not fetch.done():
             await asyncio.wait([fetch, call_result, self.closed], return_when=asyncio.FIRST_COMPLETED)
         if self.is_closed or not fetch:
@@ -105,26 +117,40 @@ class Transport:
             raise AttemptError("closed", "the call has ended")
         if isinstance(token := fetch.result(), AttemptError):
             raise token
-        if self._preferred not in self._pools:
-            self._pools[self._preferred] = Pool(self._preferred, self.settings)
-        return Route(self._pools[self._preferred], token)
+        endpoint = endpoint or self._preferred
+        if endpoint not in self._pools:
+            self._pools[endpoint] = Pool(endpoint, self.settings)
+        return Route(self._pools[endpoint], token)
 
     def prefer(self, pool: Pool) -> None:
-        self._preferred = pool.endpoint
+        """Moves to the endpoint that has won a hedged call, unless the preferred one serves other calls."""
         self._avoided_until[pool.endpoint] = -math.inf
+        if not self._is_serving(self._preferred):
+            self._preferred = pool.endpoint
 
     def report(self, pool: Pool, error: AttemptError) -> None:
         """Sends later attempts to the next endpoint, if `error` can be the fault of this one."""
-        if not error.is_retryable or error.code == "rate_limited":
+        if not error.may_be_fault_of_node:
             return
         if error.code == "timeout":
             self._avoided_until[pool.endpoint] = time.monotonic() + _AVOIDANCE_TIME
+            self._retire(pool)
         if self._preferred == pool.endpoint:
-            self._preferred = self._next_endpoint(is_responding=bool(error.body))
-        # Behind a load balancer, many of the idle connections can lead to the same silent node.
-        if error.code == "timeout" and self._pools.get(pool.endpoint) is pool:
-            self._retired_pools.add(self._pools.pop(pool.endpoint))
-            self._close_if_retired(pool)
+            self._preferred = self._endpoint_after(pool.endpoint, error)
+
+    def report_entry(self, pool: Pool, error: AttemptError) -> str | None:
+        """Like `report`, but the client stays with a node that serves other entries, and only this entry moves on.
+
+        Returns the endpoint for the entry's next attempt, or None for the preferred one.
+        """
+        if not self._is_serving(pool.endpoint):
+            self.report(pool, error)
+        elif error.code == "timeout":
+            self._retire(pool)
+        if not error.may_be_fault_of_node or not self._is_serving(self._preferred):
+            return None
+        endpoint = self._endpoint_after(pool.endpoint, error)
+        return None if endpoint == self._preferred else endpoint
 
     @contextlib.asynccontextmanager
     async def send(self, route: Route, request: Request) -> AsyncIterator[aiohttp.ClientResponse]:
@@ -149,7 +175,7 @@ class Transport:
                 yield response
         except AttemptError as error:
             if error.code == "authn":
-                self._tokens.reject(route.token)
+                self.tokens.reject(route.token)
             raise
         except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError) as error:
             raise _connection_error(pool.endpoint, error) from error
@@ -161,21 +187,30 @@ class Transport:
         """Fails the calls in progress, and waits for the background tasks."""
         if not self.is_closed:
             self.closed.set_result(None)
-        self._tokens.close()
+        self.tokens.close()
         for pool in [*self._pools.values(), *self._retired_pools]:
             await pool.session.close()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _next_endpoint(self, is_responding: bool) -> str:
-        """If all others are avoided, the client leaves the preferred endpoint only if that does not respond either."""
+    def _is_serving(self, endpoint: str) -> bool:
+        return time.monotonic() - self.served_at[endpoint] < self.settings.silence_time / 2
+
+    def _endpoint_after(self, failed: str, error: AttemptError) -> str:
+        """If all others are avoided, the client leaves the failed endpoint only if that does not respond either."""
         endpoints = list(self._avoided_until)
-        start = endpoints.index(self._preferred) + 1
+        start = endpoints.index(failed) + 1
         rotated = endpoints[start:] + endpoints[:start]
         for endpoint in rotated[:-1]:
             if self._avoided_until[endpoint] <= time.monotonic():
                 return endpoint
-        return self._preferred if is_responding else rotated[0]
+        return failed if error.body else rotated[0]
+
+    def _retire(self, pool: Pool) -> None:
+        """Behind a load balancer, many of the idle connections can lead to the same silent node."""
+        if self._pools.get(pool.endpoint) is pool:
+            self._retired_pools.add(self._pools.pop(pool.endpoint))
+            self._close_if_retired(pool)
 
     def _close_if_retired(self, pool: Pool) -> None:
         if pool.users_count == 0 and pool in self._retired_pools and not self.is_closed:

@@ -5,12 +5,14 @@ A client and its streams also work after a fork.
 """
 
 import concurrent.futures
+import copy
 import functools
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import client, consumer, producer, subscription
 from ._loop_thread import Call, run
+from .errors import OutcomeUnknown
 from .reader import Reader
 from .records import Batch, Record, StoredRecord, StreamError, Trimmed
 
@@ -27,12 +29,28 @@ class _Wrapper(Generic[A]):
         self._wrapped = wrapped
 
 
+def _wait_for(start: Callable[[], Awaitable[T]]) -> T:
+    """Like `run`, for a call whose error can offer a retry."""
+    try:
+        return run(start)
+    except OutcomeUnknown as error:
+        raise _with_blocking_retry(error) from error.__cause__
+
+
+def _with_blocking_retry(error: OutcomeUnknown) -> OutcomeUnknown:
+    """Returns a copy, because a producer raises the same error repeatedly."""
+    converted = copy.copy(error)
+    if error.retry:
+        converted.retry = functools.partial(_wait_for, error.retry)
+    return converted
+
+
 def _blocking(method: Callable[Concatenate[A, P], Awaitable[T]]) -> Callable[Concatenate[_Wrapper[A], P], T]:
     """Returns a method that waits for an async one, and has its parameters and documentation."""
 
     @functools.wraps(method)
     def call(self: _Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(lambda: method(self._wrapped, *args, **kwargs))
+        return _wait_for(lambda: method(self._wrapped, *args, **kwargs))
 
     return call
 
@@ -49,10 +67,20 @@ def _wrapping(
     return _blocking(call_in_loop)
 
 
+def _handle(method: Callable[Concatenate[A, P], T], wrap: Callable[[T], U]) -> Callable[Concatenate[_Wrapper[A], P], U]:
+    """Like `_wrapping`, for a method that needs no event loop. It saves two switches between threads."""
+
+    @functools.wraps(method)
+    def call(self: _Wrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> U:
+        return wrap(method(self._wrapped, *args, **kwargs))
+
+    return call
+
+
 class Ticket(_Wrapper[producer.Ticket]):
     def result(self) -> int:
         """Returns the record's sequence number once it is durable, or raises `Error`."""
-        return run(lambda: self._wrapped)
+        return _wait_for(lambda: self._wrapped)
 
 
 class Producer(_Wrapper[producer.Producer]):
@@ -63,7 +91,10 @@ class Producer(_Wrapper[producer.Producer]):
 
     def send(self, record: Record | str | bytes) -> Ticket:
         """Queues a record, and then waits while the buffer is full."""
-        ticket = self._wrapped.send_nowait(record)
+        try:
+            ticket = self._wrapped.send_nowait(record)
+        except OutcomeUnknown as error:
+            raise _with_blocking_retry(error) from error.__cause__
         if self._wrapped.is_full:
             run(self._wrapped.wait_for_room)
         return Ticket(ticket)
@@ -74,7 +105,7 @@ class Producer(_Wrapper[producer.Producer]):
     def __exit__(self, kind: object, exception: BaseException | None, traceback: object) -> None:
         # `sys.exit` is an orderly end, which must not drop the queued records.
         failure = None if isinstance(exception, SystemExit) else exception
-        run(lambda: self._wrapped.__aexit__(kind, failure, traceback))
+        _wait_for(lambda: self._wrapped.__aexit__(kind, failure, traceback))
 
 
 class Subscription(_Wrapper[subscription.Subscription]):
@@ -151,7 +182,7 @@ class Basin(_Wrapper[client.Basin]):
     """See `millrace.Basin`."""
 
     ensure = _blocking(client.Basin.ensure)
-    stream = _wrapping(client.Basin.stream, Stream)
+    stream = _handle(client.Basin.stream, Stream)
     consumer = _wrapping(client.Basin.consumer, Consumer)
     subscribe = _wrapping(client.Basin.subscribe, Subscription)
 
@@ -171,7 +202,7 @@ class Client(_Wrapper[client.Client]):
     """See `millrace.Client`, which describes the arguments. Use it in `with`, or call `close`."""
 
     __init__ = _constructing(client.Client)
-    basin = _wrapping(client.Client.basin, Basin)
+    basin = _handle(client.Client.basin, Basin)
     close = _blocking(client.Client.close)
 
     def __enter__(self) -> Self:

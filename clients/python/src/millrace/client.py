@@ -7,10 +7,11 @@ import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
+from ._append.queue import AppendQueue
+from ._append.writer import Conditions, Writer, encode_address
 from ._call import create, query
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
-from ._writer import Conditions, Writer
 from .consumer import Consumer
 from .errors import Error
 from .producer import BUFFER_BYTES, Producer
@@ -86,7 +87,7 @@ class Basin:
         await create(self._transports.current(), Request("POST", "/basins", {}, body))
 
     def stream(self, name: str, *, encryption_key: bytes | str | None = None) -> "Stream":
-        """Returns a handle. Keep it for further appends, which then need one request instead of two."""
+        """Returns a handle. A new one is as cheap as a kept one, but only the appends of one handle are ordered."""
         return Stream(self._transports, name, self._headers(encryption_key))
 
     def consumer(self, name: str, *, encryption_key: bytes | str | None = None) -> Consumer:
@@ -121,7 +122,8 @@ class Stream:
         self._transports = transports
         self._path = f"/streams/{quote(name)}"
         self._headers = headers
-        self._writer: Writer | None = None
+        self._address = encode_address(name, headers)
+        self._queue: AppendQueue | None = None
 
     async def ensure(self, config: Mapping[str, Any] | None = None) -> None:
         """Creates the stream, unless it exists. An existing stream keeps its configuration.
@@ -142,20 +144,21 @@ class Stream:
         """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
 
         The appends of one handle run one at a time, in the order of the calls. If a call is cancelled after its append
-        has started, that append continues in the background, and later ones follow it.
+        has started, that append continues in the background, and later ones follow it. If an append fails for the
+        retry time, the calls behind it fail too. Concurrent appends of different handles share requests.
 
         Raises:
             ConditionFailed: The tail differs from `match_seq_num`, or the stream's token from `fencing_token`.
-            OutcomeUnknown: The records may or may not be stored.
+            OutcomeUnknown: The records may or may not be stored. Its `retry` stores them once.
             Error: Nothing was stored.
         """
         encoded = [encode_record(record) for record in records]
         check_batch(len(encoded), sum(record.metered_bytes for record in encoded))
-        writer = self._writer
-        if writer is None or writer.transport is not self._transports.current():
-            writer = self._writer = self._new_writer()
-        conditions = Conditions(match_seq_num, fencing_token)
-        return await writer.append_in_turn([record.json for record in encoded], conditions)
+        transport = self._transports.current()
+        queue = self._queue
+        if queue is None or queue.transport is not transport:
+            queue = self._queue = AppendQueue(transport, self._address)
+        return await queue.append([record.json for record in encoded], Conditions(match_seq_num, fencing_token))
 
     async def fence(self, token: str, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
         """Sets the stream's fencing token, so that appends with another one fail. Those without a token still succeed.
@@ -173,7 +176,8 @@ class Stream:
         With `match_seq_num`, the first record must get that number, and no other writer may append in between.
         `Producer.send` waits while more than `buffer_bytes` are unacknowledged.
         """
-        return Producer(self._new_writer(), Conditions(match_seq_num, fencing_token), buffer_bytes)
+        writer = Writer(self._transports.current(), self._address)
+        return Producer(writer, Conditions(match_seq_num, fencing_token), buffer_bytes)
 
     def read(
         self,
@@ -203,6 +207,3 @@ class Stream:
             start["clamp"] = "true"
         cursor = Cursor(self._transports, self._path, self._headers, start, follow, wait_for_stream, include_commands)
         return Reader(cursor)
-
-    def _new_writer(self) -> Writer:
-        return Writer(self._transports.current(), self._path, self._headers)

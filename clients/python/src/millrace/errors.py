@@ -2,7 +2,7 @@
 
 import contextlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Literal
 
 Outcome = Literal["no_effect", "unknown"]
@@ -13,7 +13,7 @@ class Error(Exception):
 
     Attributes:
         code: The server's error code, such as `stream_not_found`. The client adds `connect`, `transport`, `timeout`,
-            `certificate`, `token_source`, `invalid_response` and `closed`.
+            `certificate`, `token_source`, `invalid_response`, `queue_full` and `closed`.
         message: An explanation for people.
         outcome: `no_effect` if no attempt can have changed anything. Otherwise the error is an `OutcomeUnknown`.
         status: The HTTP status, if there was one.
@@ -32,9 +32,20 @@ class Error(Exception):
 
 
 class OutcomeUnknown(Error):
-    """The call may or may not have taken effect. Sending its records again could store them twice."""
+    """The call may or may not have taken effect. A new append of its records could store them twice.
+
+    Attributes:
+        retry: Sends the records again so that they are stored once, and returns the `Ack` of the last batch. Await it,
+            except with `millrace.blocking`. A producer's retry includes its unsent records. The client must still be
+            open. It raises the errors of `Stream.append`. The attribute is None if the call was not an append.
+    """
 
     outcome: Outcome = "unknown"
+    retry: Callable[[], Any] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Omits the retry, which cannot move to another process."""
+        return type(self), self.args, self.__dict__ | {"retry": None}
 
     def __str__(self) -> str:
         return f"{super().__str__()} (the request may or may not have taken effect)"
@@ -94,7 +105,11 @@ class AttemptError(Exception):
 
     @property
     def is_retryable(self) -> bool:
-        return self.code in _RETRYABLE_WITHOUT_EFFECT or self.code in _RETRYABLE_WITH_UNKNOWN_EFFECT
+        return is_retryable(self.code)
+
+    @property
+    def may_be_fault_of_node(self) -> bool:
+        return self.is_retryable and self.code != "rate_limited"
 
     @property
     def may_have_effect(self) -> bool:
@@ -116,13 +131,17 @@ class AttemptError(Exception):
         return error
 
 
+def is_retryable(code: str) -> bool:
+    return code in _RETRYABLE_WITHOUT_EFFECT or code in _RETRYABLE_WITH_UNKNOWN_EFFECT
+
+
 @contextlib.contextmanager
 def decoding() -> Iterator[None]:
     """Reports a response that lacks the expected form as `invalid_response`."""
     try:
         yield
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        message = f"the response is not one of Millrace 0.7.0 or newer ({error!r}); check the endpoint"
+        message = f"the response is not one of Millrace 0.8.0 or newer ({error!r}); check the endpoint"
         raise AttemptError("invalid_response", message) from error
 
 

@@ -10,7 +10,8 @@ import time
 from collections.abc import Generator
 from typing import Any, Self
 
-from ._writer import Conditions, Writer
+from ._append.recovery import Recovery
+from ._append.writer import Conditions, Writer
 from .errors import Error, OutcomeUnknown
 from .records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ack, EncodedRecord, Record, check_batch, encode_record
 
@@ -65,6 +66,7 @@ class Producer:
     """Stores records once and in order. Those that arrive while a batch is in flight form the next batch.
 
     After its first error, a producer stores nothing more, so the stream has a prefix of the records and no hole.
+    The `retry` of an `OutcomeUnknown` stores all remaining records that have a ticket. The producer stays failed.
     Create one with `Stream.producer`, and use it in `async with`.
     """
 
@@ -181,16 +183,11 @@ class Producer:
 
     async def _send_batch(self) -> bool:
         """Sends the oldest batch. Returns true if another follows."""
-        # A request costs as much as dozens of records. Only a few start in each turn of the event loop, so the batches
-        # grow when the loop is busy, and nothing waits when it is idle.
-        async with self._writer.transport.batch_starts:
-            await asyncio.sleep(0)
         with self._lock:
             batch = self._batches[0]
             batch.is_started = True
         ack = await self._writer.append(batch.records, self._conditions)
-        if self._conditions.match_seq_num is not None:
-            self._conditions = dataclasses.replace(self._conditions, match_seq_num=ack.end)
+        self._conditions = self._conditions.after(ack)
         with self._lock:
             self._buffer_bytes -= batch.memory_bytes
             self._batches.popleft().end(ack)
@@ -198,6 +195,8 @@ class Producer:
 
     def _fail(self, error: Error) -> None:
         with self._lock:
+            if isinstance(error, OutcomeUnknown):
+                error.retry = Recovery(self._writer, [batch.records for batch in self._batches], self._conditions).retry
             self._error = error
             self._batches.popleft().end(error)
             while self._batches:

@@ -1,0 +1,111 @@
+"""The appends of one handle, which run one at a time in the order of the calls."""
+
+import asyncio
+import collections
+import dataclasses
+from collections.abc import Sequence
+
+from .._transport import Transport
+from ..errors import ConditionFailed, Error, OutcomeUnknown, is_retryable
+from ..records import Ack
+from .cache import WriterCache
+from .recovery import Recovery
+from .writer import Address, Conditions, Writer
+
+_CLIENT_BYTES_MAX = 1 << 30
+"""The memory for the unfinished appends of all handles. Further calls fail with `queue_full`."""
+_CALL_OVERHEAD_BYTES = 8 << 10
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class _Call:
+    records: Sequence[bytes]
+    conditions: Conditions
+    memory_bytes: int
+    result: asyncio.Future[Ack]
+
+
+class AppendQueue:
+    """A batch that has started is finished even if its caller is cancelled. It could otherwise overtake a later one."""
+
+    def __init__(self, transport: Transport, address: Address) -> None:
+        self.transport = transport
+        self._address = address
+        self._cache = transport.shared(WriterCache)
+        self._last_writer: Writer | None = None
+        self._waiting: collections.OrderedDict[_Call, None] = collections.OrderedDict()
+        self._task: asyncio.Task[None] | None = None
+
+    async def append(self, records: Sequence[bytes], conditions: Conditions) -> Ack:
+        transport = self.transport
+        memory_bytes = sum(map(len, records), _CALL_OVERHEAD_BYTES)
+        if transport.append_bytes + memory_bytes > _CLIENT_BYTES_MAX:
+            raise Error("queue_full", "the client has too many unfinished appends; await some before you start more")
+        transport.append_bytes += memory_bytes
+        call = _Call(records, conditions, memory_bytes, transport.loop.create_future())
+        self._waiting[call] = None
+        if self._task is None or self._task.done():
+            self._task = transport.spawn(self._run_calls())
+        try:
+            return await call.result
+        finally:
+            if call in self._waiting:
+                del self._waiting[call]
+                transport.append_bytes -= memory_bytes
+
+    async def _run_calls(self) -> None:
+        while self._waiting:
+            call, _ = self._waiting.popitem(last=False)
+            try:
+                if not call.result.done():
+                    _settle(call, await self._append_by_name(call))
+            except Exception as error:
+                _settle(call, error)
+                if isinstance(error, Error) and is_retryable(error.code) and not self.transport.is_closed:
+                    self._expire_waiting(error)
+            except asyncio.CancelledError:
+                for unfinished in (call, *self._waiting):
+                    unfinished.result.cancel()
+                raise
+            finally:
+                self.transport.append_bytes -= call.memory_bytes
+        self._task = None
+
+    def _expire_waiting(self, cause: Error) -> None:
+        message = f"the append was not sent, because an earlier one has failed for the retry time: {cause.message}"
+        for call in self._waiting:
+            _settle(call, Error("timeout", message))
+
+    async def _append_by_name(self, call: _Call) -> Ack:
+        """If the name belongs to a new stream by now, it appends to that one."""
+        if writer := self._cache.take(self._address, self._last_writer):
+            try:
+                return await self._append_with(writer, call)
+            except Error as error:
+                if error.code != "stream_not_found" or error.outcome == "unknown":
+                    raise
+        return await self._append_with(Writer(self.transport, self._address), call)
+
+    async def _append_with(self, writer: Writer, call: _Call) -> Ack:
+        self._last_writer = writer
+        try:
+            ack = await writer.append(call.records, call.conditions)
+        except OutcomeUnknown as error:
+            error.retry = Recovery(writer, [call.records], call.conditions).retry
+            raise
+        except ConditionFailed:
+            # If a late attempt can still arrive, its batch number must not be used for other records.
+            if not writer.effects.may_be_stored:
+                self._cache.put(writer)
+            raise
+        self._cache.put(writer)
+        return ack
+
+
+def _settle(call: _Call, result: Ack | Exception) -> None:
+    if call.result.done():
+        return
+    if isinstance(result, Ack):
+        call.result.set_result(result)
+    else:
+        call.result.set_exception(result)

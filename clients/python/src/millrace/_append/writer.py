@@ -1,0 +1,125 @@
+"""An idempotent writer with one batch in flight (docs/concepts/idempotent-appends.md)."""
+
+import asyncio
+import dataclasses
+import json
+import math
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, NewType
+
+from .._call import Pace
+from .._retry import Retrier
+from .._transport import Transport
+from ..errors import AttemptError, Error, Outcome
+from ..records import Ack
+from .entry import Effects, Entry, Operation
+from .multiplexer import Multiplexers
+
+_TAIL_AGE_MAX = 600.0
+"""A stream forgets a writer after 15 idle minutes, and then needs a recent tail."""
+
+Address = NewType("Address", bytes)
+"""The fields of an entry that name its basin, its stream and its encryption key, in JSON."""
+
+
+def encode_address(stream: str, headers: Mapping[str, str]) -> Address:
+    fields = f'"basin":{json.dumps(headers["s2-basin"])},"stream":{json.dumps(stream)}'
+    if key := headers.get("s2-encryption-key"):
+        fields += f',"encryption_key":"{key}"'
+    return Address(fields.encode())
+
+
+class Conditions(NamedTuple):
+    match_seq_num: int | None = None
+    fencing_token: str | None = None
+
+    def after(self, ack: Ack) -> "Conditions":
+        """Returns the conditions of a producer's next batch."""
+        return self if self.match_seq_num is None else Conditions(ack.end, self.fencing_token)
+
+
+class Writer:
+    """Appends to the stream that has the name at first. The caller starts a batch when the previous one has ended."""
+
+    def __init__(self, transport: Transport, address: Address) -> None:
+        self.transport = transport
+        self.address = address
+        self.token_generation = transport.tokens.generation
+        self.is_idle = False
+        """True while any handle may take this writer."""
+        self.effects = Effects()
+        """Those of the current batch. While it may be stored, `append` must get only that batch again."""
+        self._multiplexers = transport.shared(Multiplexers)
+        self._pace = Pace()
+        self._id = secrets.randbits(63) + 1
+        self._batch_num = 0
+        self._stream_id = 0
+        self._known_tail = 0
+        self._tail_seen_at = -math.inf
+
+    async def append(self, records: Sequence[bytes], conditions: Conditions) -> Ack:
+        """Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch."""
+        # With a newer tail, a stream that has forgotten this writer would store the batch again.
+        if time.monotonic() - self._tail_seen_at > _TAIL_AGE_MAX and not self.effects.may_be_stored:
+            await self._locate()
+        retrier = None
+        while isinstance(result := await self._entry(records, conditions).run(), AttemptError):
+            retrier = retrier or Retrier(self.transport, self.transport.settings.retry_time)
+            is_forgotten = result.code == "outcome_unknown" and not self.effects.may_be_stored
+            if not is_forgotten or (delay := retrier.back_off(result)) is None:
+                raise result.final(_outcome(self.effects, result, conditions)) from result.__cause__
+            await asyncio.sleep(delay)
+            await self._locate()
+        ack, self._known_tail = result
+        self._tail_seen_at = time.monotonic()
+        self._batch_num += 1
+        self.effects = Effects()
+        return ack
+
+    async def _locate(self) -> None:
+        # A later locate would erase what the appends have shown about the storage class.
+        pace = dataclasses.replace(self._pace) if self._stream_id else self._pace
+        operation = Operation(self.address + b',"locate":{}', None, _decode_location)
+        result = await Entry(self._multiplexers, operation, pace, Effects()).run()
+        if isinstance(result, AttemptError):
+            raise result.final() from result.__cause__
+        stream_id, tail = result
+        if self._stream_id not in (0, stream_id):
+            raise Error("stream_not_found", "the stream was deleted, and another one has its name")
+        self._stream_id = stream_id
+        self._known_tail = tail
+        self._tail_seen_at = time.monotonic()
+
+    def _entry(self, records: Sequence[bytes], conditions: Conditions) -> Entry[tuple[Ack, int]]:
+        writer = b'{"id":"%d","batch_num":%d,"known_tail":%d}' % (self._id, self._batch_num, self._known_tail)
+        fields = b'"stream_id":"%d","writer":%s' % (self._stream_id, writer)
+        if conditions.match_seq_num is not None:
+            fields += b',"match_seq_num":' + json.dumps(conditions.match_seq_num).encode()
+        if conditions.fencing_token is not None:
+            fields += b',"fencing_token":' + json.dumps(conditions.fencing_token).encode()
+        encoded = b'%s,"append":{%s,"records":[%s]}' % (self.address, fields, b",".join(records))
+        operation = Operation(encoded, self._stream_id >> 32, _decode_ack)
+        return Entry(self._multiplexers, operation, self._pace, self.effects)
+
+
+def _outcome(effects: Effects, error: AttemptError, conditions: Conditions) -> Outcome:
+    """Returns the outcome of all attempts of a batch, given the last error."""
+    if not effects.may_be_stored:
+        return "no_effect"
+    if effects.has_unanswered_attempt:
+        return "unknown"
+    # The server recognizes a stored batch before it checks conditions, and neither of these can hold again.
+    has_passed = error.code == "seq_num_mismatch" and error.body["seq_num_mismatch"] > (conditions.match_seq_num or 0)
+    return "no_effect" if has_passed or error.code == "fencing_token_mismatch" else "unknown"
+
+
+def _decode_ack(line: Any) -> tuple[Ack, int]:
+    ack = line["ack"]
+    return Ack(ack["start"]["seq_num"], ack["end"]["seq_num"]), int(ack["tail"]["seq_num"])
+
+
+def _decode_location(line: Any) -> tuple[int, int]:
+    location = line["location"]
+    return int(location["stream_id"]), int(location["tail"]["seq_num"])

@@ -1,0 +1,123 @@
+// The appends of one handle, which run one at a time in the order of the calls.
+
+import { ConditionFailed, isRetryable, MillraceError, OutcomeUnknown } from "../errors.js";
+import type { Ack } from "../records.js";
+import type { Transport } from "../transport.js";
+import { onAbort } from "../waiting.js";
+import { WriterCache } from "./cache.js";
+import { Multiplexers } from "./multiplexer.js";
+import { Recovery, waitForAppend } from "./recovery.js";
+import { type Conditions, Writer } from "./writer.js";
+
+/** The memory for the unfinished appends of all handles. Further calls fail with `queue_full`. */
+const CLIENT_BYTES_MAX = 1 << 30;
+const CALL_OVERHEAD_BYTES = 8 << 10;
+
+/** The state that the appends of one client share. */
+export class AppendContext {
+  readonly multiplexers: Multiplexers;
+  readonly cache: WriterCache;
+  freeBytes = CLIENT_BYTES_MAX;
+
+  constructor(readonly transport: Transport) {
+    this.multiplexers = new Multiplexers(transport);
+    this.cache = new WriterCache(transport);
+  }
+}
+
+interface Call {
+  records: string[];
+  conditions: Conditions;
+  memoryBytes: number;
+  signal?: AbortSignal;
+  unlink?: () => void;
+  resolve: (ack: Promise<Ack>) => void;
+  reject: (error: MillraceError) => void;
+}
+
+/** A batch that has started is finished even if its call is aborted. It could otherwise overtake a later one. */
+export class AppendQueue {
+  readonly #waiting = new Set<Call>();
+  #lastWriter?: Writer;
+  #isRunning = false;
+
+  constructor(
+    private readonly context: AppendContext,
+    private readonly address: string,
+  ) {}
+
+  append(records: string[], conditions: Conditions, signal?: AbortSignal): Promise<Ack> {
+    const memoryBytes = records.reduce((sum, record) => sum + record.length, CALL_OVERHEAD_BYTES);
+    if (memoryBytes > this.context.freeBytes) {
+      const message = "the client has too many unfinished appends; await some before you start more";
+      throw new MillraceError("queue_full", message);
+    }
+    this.context.freeBytes -= memoryBytes;
+    return new Promise((resolve, reject) => {
+      const call: Call = { records, conditions, memoryBytes, signal, resolve, reject };
+      this.#waiting.add(call);
+      const abort = () => this.#drop(call, new MillraceError("aborted", "the call was aborted", signal?.reason));
+      call.unlink = signal && onAbort(signal, abort);
+      if (!this.#isRunning) void this.#runCalls();
+    });
+  }
+
+  async #runCalls(): Promise<void> {
+    this.#isRunning = true;
+    for (const call of this.#waiting) {
+      this.#dequeue(call);
+      const append = this.#appendByName(call);
+      call.resolve(waitForAppend(append, call.signal));
+      try {
+        await append;
+      } catch (error) {
+        if (error instanceof MillraceError && isRetryable(error.code)) this.#expireWaiting(error);
+      }
+      this.context.freeBytes += call.memoryBytes;
+    }
+    this.#isRunning = false;
+  }
+
+  #dequeue(call: Call): void {
+    this.#waiting.delete(call);
+    call.unlink?.();
+  }
+
+  #drop(call: Call, error: MillraceError): void {
+    this.#dequeue(call);
+    this.context.freeBytes += call.memoryBytes;
+    call.reject(error);
+  }
+
+  #expireWaiting(cause: MillraceError): void {
+    const message = `the append was not sent, because an earlier one has failed for the retry time: ${cause.message}`;
+    const error = new MillraceError("timeout", message);
+    for (const call of this.#waiting) this.#drop(call, error);
+  }
+
+  /** If the name belongs to a new stream by now, it appends to that one. */
+  async #appendByName(call: Call): Promise<Ack> {
+    const cached = this.context.cache.take(this.address, this.#lastWriter);
+    try {
+      if (cached) return await this.#appendWith(cached, call);
+    } catch (error) {
+      const isGone = error instanceof MillraceError && error.code === "stream_not_found";
+      if (!isGone || error.outcome === "unknown") throw error;
+    }
+    return this.#appendWith(new Writer(this.context.multiplexers, this.address), call);
+  }
+
+  async #appendWith(writer: Writer, { records, conditions }: Call): Promise<Ack> {
+    this.#lastWriter = writer;
+    try {
+      const ack = await writer.append(records, conditions);
+      this.context.cache.put(writer);
+      return ack;
+    } catch (error) {
+      if (error instanceof OutcomeUnknown) error.retry = new Recovery(writer, [records], conditions).retry;
+      // If a late attempt can still arrive, its batch number must not be used for other records.
+      if (error instanceof ConditionFailed && !writer.effects.mayBeStored) this.context.cache.put(writer);
+      throw error;
+    }
+  }
+}

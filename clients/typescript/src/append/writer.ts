@@ -1,0 +1,118 @@
+// An idempotent writer with one batch in flight (docs/concepts/idempotent-appends.md).
+
+import { Pace } from "../call.js";
+import { AttemptError, MillraceError } from "../errors.js";
+import type { Headers } from "../http.js";
+import { type Ack, seqNumOf } from "../records.js";
+import { Retrier } from "../retry.js";
+import type { EntryResult } from "../wire.js";
+import { Effects, Entry } from "./entry.js";
+import type { Multiplexers } from "./multiplexer.js";
+
+/** A stream forgets a writer after 15 idle minutes, and then needs a recent tail. */
+const TAIL_AGE_MS_MAX = 600_000;
+
+export interface Conditions {
+  /** The sequence number that the first record must get. */
+  matchSeqNum?: number;
+  /** The fencing token that the stream must have. */
+  fencingToken?: string;
+}
+
+/** Returns the fields of an entry that name its basin, its stream and its encryption key, in JSON. */
+export function encodeAddress(stream: string, headers: Headers): string {
+  const fields = { basin: headers["s2-basin"], stream: String(stream), encryption_key: headers["s2-encryption-key"] };
+  return JSON.stringify(fields).slice(1, -1);
+}
+
+/** Appends to the stream that has the name at first. The caller starts a batch when the previous one has ended. */
+export class Writer {
+  readonly tokenGeneration: number;
+  /** True while any handle may take this writer. */
+  isIdle = false;
+  /** Those of the current batch. While it may be stored, `append` must get only that batch again. */
+  effects = new Effects();
+  readonly #pace = new Pace();
+  readonly #id = String(crypto.getRandomValues(new BigUint64Array(1))[0]! | 1n);
+  #batchNum = 0;
+  #streamId?: string;
+  #group?: number;
+  #knownTail = 0;
+  /** A time of the wall clock, because the monotonic one stops while a laptop sleeps. */
+  #tailSeenAt = -Infinity;
+
+  constructor(
+    private readonly multiplexers: Multiplexers,
+    readonly address: string,
+  ) {
+    this.tokenGeneration = multiplexers.transport.tokenGeneration;
+  }
+
+  /** Appends records that are encoded as JSON. It fails if the stream was deleted since the first batch. */
+  async append(records: string[], conditions: Conditions): Promise<Ack> {
+    const { transport } = this.multiplexers;
+    // With a newer tail, a stream that has forgotten this writer would store the batch again.
+    if (Date.now() - this.#tailSeenAt > TAIL_AGE_MS_MAX && !this.effects.mayBeStored) await this.#locate();
+    const retrier = new Retrier(transport);
+    for (;;) {
+      const result = await this.#newEntry(records, conditions).run();
+      if (!(result instanceof AttemptError)) {
+        this.#batchNum++;
+        this.#recordTail(result.tail);
+        this.effects = new Effects();
+        return { start: result.start, end: result.end };
+      }
+      const isForgotten = result.code === "outcome_unknown" && !this.effects.mayBeStored;
+      if (!isForgotten || !(await retrier.backOff(result, transport.closed).catch(() => false))) {
+        throw result.final(isOutcomeUnknown(this.effects, result, conditions));
+      }
+      await this.#locate();
+    }
+  }
+
+  #recordTail(tail: number): void {
+    this.#knownTail = tail;
+    this.#tailSeenAt = Date.now();
+  }
+
+  async #locate(): Promise<void> {
+    // A later locate would erase what the appends have shown about the storage class.
+    const pace = this.#streamId ? new Pace() : this.#pace;
+    const operation = { json: `${this.address},"locate":{}`, decode: decodeLocation };
+    const result = await new Entry(this.multiplexers, operation, pace, new Effects()).run();
+    if (result instanceof AttemptError) throw result.final();
+    this.#streamId ??= result.streamId;
+    if (this.#streamId !== result.streamId) {
+      throw new MillraceError("stream_not_found", "the stream was deleted, and another one has its name");
+    }
+    this.#group = result.group;
+    this.#recordTail(result.tail);
+  }
+
+  #newEntry(records: string[], conditions: Conditions): Entry<Ack & { tail: number }> {
+    const fields = JSON.stringify({
+      stream_id: this.#streamId,
+      writer: { id: this.#id, batch_num: this.#batchNum, known_tail: this.#knownTail },
+      match_seq_num: conditions.matchSeqNum,
+      fencing_token: conditions.fencingToken,
+    });
+    const json = `${this.address},"append":{"records":[${records.join(",")}],${fields.slice(1)}`;
+    return new Entry(this.multiplexers, { json, group: this.#group, decode: decodeAck }, this.#pace, this.effects);
+  }
+}
+
+/** Covers all attempts of a batch, given the last error. */
+function isOutcomeUnknown(effects: Effects, error: AttemptError, { matchSeqNum = 0 }: Conditions): boolean {
+  // The server recognizes a stored batch before it checks conditions, and neither of these can hold again.
+  const isExcluded = error.code === "fencing_token_mismatch" || (error.body.seq_num_mismatch ?? 0) > matchSeqNum;
+  return effects.hasUnansweredAttempt || (effects.mayBeStored && !isExcluded);
+}
+
+function decodeAck({ ack }: EntryResult): Ack & { tail: number } {
+  return { start: seqNumOf(ack.start), end: seqNumOf(ack.end), tail: seqNumOf(ack.tail) };
+}
+
+function decodeLocation({ location }: EntryResult): { streamId: string; group: number; tail: number } {
+  const streamId = location.stream_id;
+  return { streamId, group: Number(BigInt(streamId) >> 32n), tail: seqNumOf(location.tail) };
+}
