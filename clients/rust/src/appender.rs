@@ -1,39 +1,26 @@
-//! Idempotent unary appends. Concurrent appends are not ordered, so each takes its own writer from a pool.
+//! Idempotent appends outside a session. Concurrent appends are not ordered, so each takes its own writer from a pool.
+
+mod requester;
+mod safe_retry;
 
 use std::sync::{Arc, Mutex};
 
 use tokio::time::Instant;
 
-use crate::caller::{Attempts, Idempotency};
-use crate::codec;
+use self::requester::Requester;
+pub(crate) use self::safe_retry::offer_retry;
 use crate::error::{Error, Outcome, Result};
 use crate::error_code::ErrorCode;
-use crate::proto::Intent;
-use crate::record::{AppendAck, Conditions, check_batch};
-use crate::record::{AppendRecord, share_batch};
+use crate::position::AppendAck;
+use crate::record::{AppendRecord, Conditions, check_batch, share_batch};
 use crate::runtime::lock;
-use crate::target::Target;
-use crate::watchdog::Transfer;
-use crate::window::{TAIL_AGE_MAX, Window};
+use crate::stream_cache::{KnownStream, Secrets, StreamKey};
+use crate::target::{Location, Target};
+use crate::window::Window;
 
-/// The writers of a stream handle, once the stream has been located.
+/// The stream of a handle's last append. It outlasts an eviction from the client's cache.
 #[derive(Debug, Default)]
-pub(crate) struct Appender(Mutex<Option<WriterPool>>);
-
-#[derive(Debug)]
-struct WriterPool {
-    stream_id: u64,
-    tail: u64,
-    tail_seen_at: Instant,
-    /// Writers without an unacknowledged batch.
-    idle: Vec<Window>,
-}
-
-/// A writer that is in use. It is dropped if its append fails or is cancelled.
-struct ActiveWriter {
-    stream_id: u64,
-    window: Window,
-}
+pub(crate) struct Appender(Mutex<Option<Arc<KnownStream>>>);
 
 impl Appender {
     pub(crate) async fn append(
@@ -43,91 +30,98 @@ impl Appender {
         conditions: Conditions,
     ) -> Result<AppendAck> {
         check_batch(&records)?;
-        let records = share_batch(records);
-        let pooled = self.take_pooled(Instant::now());
-        if let Some(mut writer) = pooled {
-            writer.window.push(Arc::clone(&records), conditions.clone());
-            match self.send(target, writer).await {
-                // Another stream may have the name by now.
-                Err(error) if error.code() == ErrorCode::StreamNotFound && error.outcome() == Outcome::NoEffect => {}
-                result => return result,
+        let mut window = Window::default();
+        window.push(share_batch(records), conditions);
+        let requester = Requester::new(target);
+        let mut append = PendingAppend { handle: self, target, requester, window, known: None, relocations: 0 };
+        append.run().await.map_err(|error| match append.known {
+            Some(known) => offer_retry(error, target, known.id, append.window),
+            None => error,
+        })
+    }
+}
+
+struct PendingAppend<'a> {
+    handle: &'a Appender,
+    target: &'a Target,
+    requester: Requester<'a>,
+    window: Window,
+    /// The source of the window's writer. It never changes while the batch may be stored.
+    known: Option<Arc<KnownStream>>,
+    relocations: u32,
+}
+
+impl PendingAppend<'_> {
+    async fn run(&mut self) -> Result<AppendAck> {
+        loop {
+            let error = match self.attempt().await {
+                Ok(ack) => return Ok(ack),
+                Err(error) => self.window.fail_attempt(error),
+            };
+            if self.known.is_some() && error.outcome() == Outcome::NoEffect && suggests_stale_cache(&error) {
+                self.known = None;
+                self.relocations += 1;
+                if self.relocations <= RELOCATIONS_MAX {
+                    continue;
+                }
             }
+            self.requester.attempts.retry(error).await?;
         }
-        let mut writer = self.locate(target).await?;
-        writer.window.push(records, conditions);
-        self.send(target, writer).await
     }
 
-    /// Returns a writer, unless the stream must be located first.
-    fn take_pooled(&self, now: Instant) -> Option<ActiveWriter> {
-        lock(&self.0).as_mut().filter(|pool| now - pool.tail_seen_at < TAIL_AGE_MAX).map(WriterPool::take)
-    }
-
-    async fn locate(&self, target: &Target) -> Result<ActiveWriter> {
-        let location = target.locate(Intent::Append).await.map_err(|error| error.with_outcome(Outcome::NoEffect))?;
-        let stream_id = location.stream_id;
-        let tail = location.tail.seq_num;
-        let mut pool = lock(&self.0);
-        let idle = pool.take().filter(|pool| pool.stream_id == stream_id).map(|pool| pool.idle).unwrap_or_default();
-        Ok(pool.insert(WriterPool { stream_id, tail, tail_seen_at: Instant::now(), idle }).take())
-    }
-
-    async fn send(&self, target: &Target, mut writer: ActiveWriter) -> Result<AppendAck> {
-        let transfer = Transfer::Upload(writer.window.oldest_bytes());
-        let mut attempts =
-            target.caller.attempts(Idempotency::Idempotent).leaving_suspects(true).with_transfer(transfer);
-        let ack = loop {
-            match writer.attempt(target, &mut attempts).await {
-                Ok(ack) => break ack,
-                Err(error) => target.retry_append(&mut attempts, &mut writer.window, writer.stream_id, error).await?,
-            }
+    async fn attempt(&mut self) -> Result<AppendAck> {
+        let secrets = self.requester.secrets().await?;
+        let may_be_stored = self.window.outcome(0) == Outcome::Unknown;
+        let known = match self.known.take().filter(|known| may_be_stored || *known.secrets == secrets) {
+            Some(known) => known,
+            None => self.choose_writer(&secrets).await?,
         };
-        if let Some(pool) = lock(&self.0).as_mut().filter(|pool| pool.stream_id == writer.stream_id) {
-            pool.tail = ack.tail.seq_num;
-            pool.tail_seen_at = Instant::now();
-            if pool.idle.len() < IDLE_WRITERS_MAX {
-                pool.idle.push(writer.window);
-            }
-        }
+        let known = self.known.insert(known);
+        let ack = self.requester.append(&secrets, known.id, &mut self.window).await?;
+        known.acknowledge(self.window.writer(), ack.tail.seq_num);
         Ok(ack)
     }
-}
 
-impl WriterPool {
-    fn take(&mut self) -> ActiveWriter {
-        let mut window = self.idle.pop().unwrap_or_else(Window::new);
-        window.set_tail(self.tail);
-        ActiveWriter { stream_id: self.stream_id, window }
+    async fn choose_writer(&mut self, secrets: &Secrets) -> Result<Arc<KnownStream>> {
+        let kept = lock(&self.handle.0).clone();
+        let known = match kept.filter(|known| *known.secrets == *secrets && self.may_use(known)) {
+            Some(known) => known,
+            None => self.find_stream(secrets).await?,
+        };
+        let (writer, tail) = known.take_writer();
+        self.window.set_writer(writer);
+        self.window.set_tail(tail);
+        self.requester.attempts.set_route(Arc::clone(&known.route));
+        Ok(known)
+    }
+
+    /// Tries the client's cache, and then the server.
+    async fn find_stream(&mut self, secrets: &Secrets) -> Result<Arc<KnownStream>> {
+        let Target { caller, basin, stream, .. } = self.target;
+        let key = StreamKey { secrets: Arc::new(secrets.clone()), basin: basin.clone(), stream: stream.clone() };
+        let cached = lock(&caller.streams).get(&key);
+        let known = if let Some(known) = cached.filter(|known| self.may_use(known)) {
+            known
+        } else {
+            let response = Box::pin(self.requester.locate(secrets)).await?;
+            let Location { stream_id, tail } = Location::new(&response)?;
+            let route = self.target.learn_nodes(&response);
+            lock(&caller.streams).put(key, stream_id, tail.seq_num, route)
+        };
+        *lock(&self.handle.0) = Some(Arc::clone(&known));
+        Ok(known)
+    }
+
+    fn may_use(&self, known: &KnownStream) -> bool {
+        self.relocations == 0 && known.is_current(Instant::now())
     }
 }
 
-impl ActiveWriter {
-    async fn attempt(&mut self, target: &Target, attempts: &mut Attempts) -> Result<AppendAck> {
-        let channel = attempts.connect().await?;
-        let message = self.window.next_unsent().ok_or_else(|| Error::closed("the writer has no batch"))?;
-        let call = Box::pin(codec::append(channel, target.address(message, self.stream_id)));
-        let response = attempts.watchdog().guard(call).await?;
-        attempts.record_progress();
-        attempts.record_leader(&response.leader);
-        attempts.record_worker(response.worker_hint);
-        self.window.acknowledge(&response)
-    }
+/// Returns true if an append could succeed with the current ID and tail, and another writer.
+fn suggests_stale_cache(error: &Error) -> bool {
+    use ErrorCode::{OutcomeUnknown, StreamDeletionPending, StreamNotFound, WriterConflict};
+    matches!(error.code(), StreamNotFound | StreamDeletionPending | OutcomeUnknown | WriterConflict)
 }
 
-/// Further writers are dropped when their append completes.
-const IDLE_WRITERS_MAX: usize = 1024;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stream_is_located_again_before_the_server_can_forget_what_followed_its_tail() {
-        let start = Instant::now();
-        let pool = WriterPool { stream_id: 1, tail: 5, tail_seen_at: start, idle: Vec::new() };
-        let appender = Appender(Mutex::new(Some(pool)));
-        let has_writer =
-            |minutes: u64| appender.take_pooled(start + std::time::Duration::from_secs(60 * minutes)).is_some();
-        assert_eq!([1, 14].map(has_writer), [true, false]);
-    }
-}
+/// An append locates its stream again this often without counting a failure.
+const RELOCATIONS_MAX: u32 = 8;

@@ -9,18 +9,20 @@ use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 
 use crate::backoff::Backoff;
-use crate::channel::Channel;
+use crate::channel::{Channel, Destination};
 use crate::config::Token;
-use crate::connection::OpenConnection;
+use crate::connection::{Connection, OpenConnection};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::error_code::ErrorCode;
 use crate::liveness;
+use crate::multiplexer::Multiplexer;
 use crate::node::Node;
 use crate::proto::WorkerHint;
 use crate::retry_log::RetryLog;
 use crate::router::{Route, Router};
 use crate::runtime::lock;
 use crate::steering;
+use crate::stream_cache::StreamCache;
 use crate::watchdog::{Transfer, Watchdog};
 
 /// Whether a call may be repeated. Each method of `millrace.v1` declares its `idempotency_level`.
@@ -43,6 +45,8 @@ pub(crate) struct Caller {
     pub(crate) token: Arc<Token>,
     pub(crate) retry_time: Duration,
     pub(crate) route: Arc<Mutex<Route>>,
+    pub(crate) streams: Arc<Mutex<StreamCache>>,
+    pub(crate) multiplexer: Arc<Multiplexer>,
     pub(crate) headers: HeaderMap,
     pub(crate) on_retry: Option<RetryHook>,
 }
@@ -157,27 +161,46 @@ impl Attempts {
 
     /// Starts an attempt. It connects first, so that a timeout of the attempt implies that the request was sent.
     pub(crate) async fn connect(&mut self) -> Result<Channel> {
-        let mut headers = self.caller.headers.clone();
-        let (node, worker) = {
+        let destination = self.choose_destination().await?;
+        Ok(destination.channel(Arc::clone(&self.caller.token), self.caller.headers.clone()))
+    }
+
+    /// Like [`Self::connect`], for a caller that has the value of the `authorization` header.
+    pub(crate) async fn connect_with(&mut self, token: Option<HeaderValue>) -> Result<Channel> {
+        Ok(self.choose_destination().await?.channel_with(token, self.caller.headers.clone()))
+    }
+
+    /// Like [`Self::connect`], for an attempt that needs no call of its own.
+    pub(crate) async fn choose_destination(&mut self) -> Result<Destination> {
+        let (node, is_leader, worker) = {
             let route = lock(&self.caller.route);
             let node = self.caller.router.choose(&route, &mut self.tried);
-            if route.is_led_by(&node) {
-                headers.insert("millrace-routed", HeaderValue::from_static("1"));
-            }
-            (node, route.worker)
+            let is_leader = route.is_led_by(&node);
+            (node, is_leader, route.worker)
         };
         self.node = Some(Arc::clone(&node));
-        let channel = Channel::new(vec![Arc::clone(&node)], Arc::clone(&self.caller.token), headers);
-        let (channel, connection) = match worker.and_then(|worker| node.pool.steered(worker)) {
-            Some(steered) => (channel.preferring(&steered), steered),
-            None if self.may_leave() => (channel, liveness::connect(&self.caller.router, &node).await?),
-            None => (channel, node.pool.connection().await?),
+        let steered = worker.and_then(|worker| node.pool.steered(worker));
+        let is_steered = steered.is_some();
+        let connection = match steered {
+            Some(steered) => steered,
+            None if self.may_leave() => liveness::connect(&self.caller.router, &node).await?,
+            None => node.pool.connection().await?,
         };
-        if self.leaves_suspects {
-            liveness::monitor(&self.caller.router, &node, &connection);
+        self.set_connection(&connection);
+        Ok(Destination { node, connection, is_leader, is_steered })
+    }
+
+    /// Records the connection of the current attempt.
+    pub(crate) fn set_connection(&mut self, connection: &Connection) {
+        if let Some(node) = self.node.as_ref().filter(|_| self.leaves_suspects) {
+            liveness::monitor(&self.caller.router, node, connection);
         }
-        self.connection = Arc::downgrade(&connection);
-        Ok(channel)
+        self.connection = Arc::downgrade(connection);
+    }
+
+    /// Sets the route of later attempts.
+    pub(crate) fn set_route(&mut self, route: Arc<Mutex<Route>>) {
+        self.caller.route = route;
     }
 
     /// Records that the current attempt has received a successful response.

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tonic::body::Body;
@@ -85,6 +85,34 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let response = self.clone().send(request);
         Box::pin(async move { Ok(response.await?.map(HttpBody::into_grpc)) })
+    }
+}
+
+/// The node and the connection that were chosen for one attempt.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    pub(crate) node: Arc<Node>,
+    pub(crate) connection: Connection,
+    /// True if the node was chosen because it is the leader.
+    pub(crate) is_leader: bool,
+    /// True if the connection leads to the stream's worker.
+    pub(crate) is_steered: bool,
+}
+
+impl Destination {
+    pub(crate) fn channel(&self, token: Arc<Token>, mut headers: HeaderMap) -> Channel {
+        if self.is_leader {
+            headers.insert("millrace-routed", HeaderValue::from_static("1"));
+        }
+        let channel = Channel::new(vec![Arc::clone(&self.node)], token, headers);
+        // A shared connection can fill up while the channel waits for its token.
+        if self.is_steered { channel.preferring(&self.connection) } else { channel }
+    }
+
+    /// Like [`Self::channel`], for a caller that has the value of the `authorization` header.
+    pub(crate) fn channel_with(&self, token: Option<HeaderValue>, mut headers: HeaderMap) -> Channel {
+        headers.extend(token.map(|token| (AUTHORIZATION, token)));
+        self.channel(Arc::new(Token::NONE), headers).preferring(&self.connection)
     }
 }
 

@@ -52,8 +52,8 @@ impl ClientBuilder {
         Self { token: Token::Fixed(token.into()), ..self }
     }
 
-    /// Sets an asynchronous function that returns the current token. It is called for each request, so it should cache
-    /// the token.
+    /// Sets an asynchronous function that returns the current token. It is called for each attempt, so it should cache
+    /// the token. Only appends with the same token share a call.
     ///
     /// If the function fails, the request is retried like one that could not connect. If the server rejects a token,
     /// such as when it expires during a session, the client tries once more.
@@ -124,6 +124,8 @@ impl ClientBuilder {
             token: Arc::new(self.token),
             retry_time: self.retry_time,
             route: Arc::default(),
+            streams: Arc::default(),
+            multiplexer: Arc::default(),
             headers: HeaderMap::new(),
             on_retry: self.on_retry,
         };

@@ -10,6 +10,9 @@ use http::uri::Authority;
 
 use crate::error::Error;
 
+pub(crate) const ENCRYPTION_KEY_HEADER: &str = "s2-encryption-key";
+pub(crate) const STREAM_CONFIG_HEADER: &str = "s2-stream-config";
+
 /// An invalid setting of a client.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -72,7 +75,7 @@ impl EncryptionKey {
     }
 
     pub(crate) fn add_to(self, headers: &mut http::HeaderMap) {
-        headers.insert("s2-encryption-key", self.0);
+        headers.insert(ENCRYPTION_KEY_HEADER, self.0);
     }
 }
 

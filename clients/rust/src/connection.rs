@@ -4,7 +4,7 @@
 //! connection to a frozen node.
 
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -35,6 +35,11 @@ pub(crate) struct OpenConnection {
     sender: SendRequest<Body>,
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) liveness: Liveness,
+    /// The number of entries of shared calls that wait for their results.
+    pub(crate) waiting_entries: AtomicUsize,
+    /// The time of the last result of such an entry.
+    pub(crate) result_at: Mutex<Option<Instant>>,
+    has_left_pool: AtomicBool,
 }
 
 /// The state of the failure detector for one connection.
@@ -48,6 +53,15 @@ pub(crate) struct Liveness {
 impl OpenConnection {
     pub(crate) fn is_closed(&self) -> bool {
         self.sender.is_closed()
+    }
+
+    /// Returns true if the connection must get no new requests or entries.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.has_left_pool.load(Ordering::Relaxed) || self.is_closed()
+    }
+
+    fn has_room(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) <= REQUESTS_MAX && self.waiting_entries.load(Ordering::Relaxed) < BACKLOG_ENTRIES_MIN
     }
 }
 
@@ -66,7 +80,7 @@ impl SteeredConnection {
     }
 }
 
-/// The connections to one node. Another is opened whenever all have [`REQUESTS_MAX`] requests.
+/// The connections to one node. Another is opened whenever all have [`REQUESTS_MAX`] requests or a backlog.
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) address: Address,
@@ -100,15 +114,16 @@ impl Pool {
 
     /// Makes later requests use new connections. Requests in progress continue.
     pub(crate) fn clear(&self) {
-        lock(&self.open).clear();
-        lock(&self.steered).clear();
+        let retire = |connection: Connection| connection.has_left_pool.store(true, Ordering::Relaxed);
+        lock(&self.open).drain(..).for_each(retire);
+        lock(&self.steered).drain(..).filter_map(|steered| steered.connection).for_each(retire);
     }
 
     /// Returns the connection to `worker`, if it is open and has room for a request.
     pub(crate) fn steered(&self, worker: WorkerHint) -> Option<Connection> {
         let steered = lock(&self.steered);
         let connection = steered.iter().find(|steered| steered.worker == worker)?.open()?;
-        (Arc::strong_count(connection) <= REQUESTS_MAX).then(|| Arc::clone(connection))
+        connection.has_room().then(|| Arc::clone(connection))
     }
 
     /// Returns true if the caller should connect to `worker`, and then call [`Self::finish_steering`].
@@ -166,7 +181,7 @@ impl Pool {
     fn find_open(&self) -> Option<Connection> {
         let mut open = lock(&self.open);
         open.retain(|connection| !connection.is_closed());
-        open.iter().find(|connection| Arc::strong_count(connection) <= REQUESTS_MAX).cloned()
+        open.iter().find(|connection| connection.has_room()).cloned()
     }
 
     async fn open_shared(&self) -> io::Result<Connection> {
@@ -204,12 +219,21 @@ async fn handshake(
         .map_err(io::Error::other)?;
     // An error of the connection also fails each of its requests, and is reported there.
     tokio::spawn(async move { drop(connection.await) });
-    Ok(Arc::new(OpenConnection { sender, traffic, liveness: Liveness::default() }))
+    Ok(Arc::new(OpenConnection {
+        sender,
+        traffic,
+        liveness: Liveness::default(),
+        waiting_entries: AtomicUsize::new(0),
+        result_at: Mutex::default(),
+        has_left_pool: AtomicBool::new(false),
+    }))
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of concurrent requests that RFC 9113 advises every server and proxy to allow.
 const REQUESTS_MAX: usize = 100;
+/// A connection runs on one worker of its node. With this many waiting entries, new calls use another connection.
+const BACKLOG_ENTRIES_MIN: usize = 1000;
 /// The number of workers of one node to which a client opens connections. Other streams use the shared ones.
 const STEERED_MAX: usize = 16;
 /// The least time between two attempts to connect to the same worker.

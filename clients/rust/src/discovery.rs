@@ -38,6 +38,8 @@ async fn refresh(router: Arc<Router>, token: Arc<Token>) -> bool {
         token,
         retry_time: Duration::ZERO,
         route: Arc::default(),
+        streams: Arc::default(),
+        multiplexer: Arc::default(),
         headers: HeaderMap::new(),
         on_retry: None,
     };

@@ -5,12 +5,13 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::sync::SetOnce;
 use tonic::{Code, Status};
 
 use crate::error_code::ErrorCode;
-use crate::position::Position;
+use crate::position::{AppendAck, Position};
 use crate::proto::{self, error_detail};
 
 /// The result of a request.
@@ -22,10 +23,14 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// # async fn example(stream: millrace_client::StreamClient) {
 /// use millrace_client::Outcome;
 ///
-/// match stream.append(["order 17"]).await {
+/// let mut result = stream.append(["order 17"]).await;
+/// if let Some(retry) = result.as_ref().err().and_then(|error| error.retry()) {
+///     result = retry.await;
+/// }
+/// match result {
 ///     Ok(ack) => println!("stored at {}", ack.start.seq_num),
 ///     Err(error) if error.outcome() == Outcome::NoEffect => println!("not stored: {error}"),
-///     Err(error) => println!("read the stream before appending the record again: {error}"),
+///     Err(error) => println!("possibly stored: {error}"),
 /// }
 /// # }
 /// ```
@@ -98,7 +103,19 @@ impl ErrorDetail {
     }
 }
 
-#[derive(Debug)]
+/// The batches behind an unknown outcome.
+pub(crate) trait Retry: Send + Sync {
+    fn run(self: Arc<Self>) -> BoxFuture<'static, Result<AppendAck>>;
+}
+
+/// Hides the records.
+impl fmt::Debug for dyn Retry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Retry")
+    }
+}
+
+#[derive(Debug, Clone)]
 struct Cause {
     kind: ErrorKind,
     message: String,
@@ -108,6 +125,8 @@ struct Cause {
     grpc_code: Option<Code>,
     io_kind: Option<io::ErrorKind>,
     is_suspicion: bool,
+    spares_node: bool,
+    retry: Option<Arc<dyn Retry>>,
 }
 
 impl Cause {
@@ -131,6 +150,8 @@ impl Cause {
             grpc_code: None,
             io_kind: None,
             is_suspicion: false,
+            spares_node: false,
+            retry: None,
         }
     }
 }
@@ -159,6 +180,21 @@ impl Error {
         self.is_retryable
     }
 
+    /// Returns the safe retry of an append or a producer whose outcome is unknown, and `None` for all other errors.
+    ///
+    /// The future sends the records again as the same batches, so the stream stores them once, even if an earlier
+    /// attempt arrives later. It may be dropped, and this method may be called again.
+    ///
+    /// For a producer, it sends all unacknowledged records in order, including those whose tickets report no effect.
+    /// It returns the acknowledgement of the last batch. The producer stays stopped.
+    ///
+    /// If the retry fails, the outcome is still unknown, and the new error offers a retry too. No retry can succeed
+    /// once the stream is deleted, and one may fail once the server has forgotten the writer.
+    #[must_use]
+    pub fn retry(&self) -> Option<impl Future<Output = Result<AppendAck>> + Send + use<>> {
+        self.cause.retry.clone().filter(|_| self.outcome == Outcome::Unknown).map(Retry::run)
+    }
+
     /// Returns the reason for the error.
     #[must_use]
     pub fn code(&self) -> ErrorCode {
@@ -177,7 +213,7 @@ impl Error {
         match (self.outcome, self.is_retryable) {
             (Outcome::NoEffect, true) => "the request had no effect; try again later",
             (Outcome::NoEffect, false) => "the request had no effect; correct the cause before trying again",
-            (Outcome::Unknown, _) => "the request may have taken effect; check that before repeating it",
+            (Outcome::Unknown, _) => "the request may have taken effect, or may still do so; a new one could repeat it",
         }
     }
 
@@ -257,6 +293,17 @@ impl Error {
         self
     }
 
+    pub(crate) fn with_retry(mut self, retry: Arc<dyn Retry>) -> Self {
+        Arc::make_mut(&mut self.cause).retry = Some(retry);
+        self
+    }
+
+    /// Marks an error that must not make other requests leave the node.
+    pub(crate) fn sparing_node(mut self) -> Self {
+        Arc::make_mut(&mut self.cause).spares_node = true;
+        self
+    }
+
     /// Returns the delay that the server requested.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         self.cause.retry_after
@@ -265,7 +312,7 @@ impl Error {
     /// Returns true if other requests to the same node would probably fail as well.
     pub(crate) fn is_node_failure(&self) -> bool {
         let is_unreachable = matches!(self.kind(), ErrorKind::Connect | ErrorKind::Transport | ErrorKind::Timeout);
-        is_unreachable || self.code() == ErrorCode::ServerDraining
+        (is_unreachable && !self.cause.spares_node) || self.code() == ErrorCode::ServerDraining
     }
 
     fn new(cause: Cause, outcome: Outcome, is_retryable: bool) -> Self {

@@ -17,6 +17,7 @@ mod error_code;
 mod lease;
 mod listing;
 mod liveness;
+mod multiplexer;
 mod node;
 mod position;
 mod producer;
@@ -31,6 +32,7 @@ mod seek;
 mod socket;
 mod steering;
 mod stream;
+mod stream_cache;
 mod subscription;
 mod target;
 mod tls;
@@ -71,11 +73,11 @@ pub use self::error_code::ErrorCode;
 use self::generated as proto;
 pub use self::lease::{Lease, LeaseOptions};
 pub use self::listing::{Consumer, ConsumerLag, ConsumerStart, Page, StreamInfo};
-pub use self::position::Position;
+pub use self::position::{AppendAck, Position};
 pub use self::producer::{Producer, ProducerOptions, RecordAck, Tally, Ticket};
 pub use self::reader::{ReadOptions, Reader, Start};
 pub use self::record::{
-    AppendAck, AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, ReadBatch, SequencedRecord,
+    AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, ReadBatch, SequencedRecord,
 };
 pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, Timestamping};
 pub use self::seek::{Seek, SeekTarget};

@@ -16,3 +16,14 @@ impl Position {
         Self { seq_num: position.seq_num, timestamp: position.timestamp }
     }
 }
+
+/// The acknowledgement of a batch, which a quorum has synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AppendAck {
+    /// The position of the first record.
+    pub start: Position,
+    /// The position after the last record.
+    pub end: Position,
+    /// The stream's tail, which is at or after `end`.
+    pub tail: Position,
+}

@@ -46,6 +46,7 @@ impl Default for ProducerOptions {
 ///
 /// A record is sent at once if the producer is idle. Otherwise records gather into batches while earlier batches are in
 /// flight. The first error that cannot be retried fails all pending and later records, so the stream has no gaps.
+/// If its outcome is unknown, [`Error::retry`] on the error of [`Self::flush`] or [`Self::close`] completes the stream.
 ///
 /// A producer that is dropped keeps sending while the runtime runs. Call [`Self::close`] to wait for the result.
 ///

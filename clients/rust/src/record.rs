@@ -57,17 +57,6 @@ pub struct Conditions {
     pub match_seq_num: Option<u64>,
 }
 
-/// The acknowledgement of a batch, which a quorum has synced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AppendAck {
-    /// The position of the first record.
-    pub start: Position,
-    /// The position after the last record.
-    pub end: Position,
-    /// The stream's tail, which is at or after `end`.
-    pub tail: Position,
-}
-
 /// Consecutive records of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadBatch {

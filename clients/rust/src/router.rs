@@ -40,7 +40,7 @@ pub(crate) struct Router {
     witness: Mutex<Option<(Arc<Node>, Instant)>>,
 }
 
-/// The nodes of one stream.
+/// The nodes of one stream, or of all streams of a Raft group.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
     /// `None` until the stream has been located.
@@ -52,6 +52,10 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    pub(crate) fn replace_nodes(&mut self, located: Self) {
+        *self = Self { worker: self.worker, ..located };
+    }
+
     pub(crate) fn is_led_by(&self, node: &Arc<Node>) -> bool {
         self.leader.as_ref().is_some_and(|leader| Arc::ptr_eq(leader, node))
     }

@@ -6,20 +6,20 @@ use http::HeaderValue;
 
 use crate::appender::Appender;
 use crate::caller::{Caller, Idempotency};
-use crate::config::{ConfigError, EncryptionKey};
+use crate::config::{ConfigError, EncryptionKey, STREAM_CONFIG_HEADER};
 use crate::error::{Error, Result};
 use crate::lease::{Lease, LeaseOptions};
-use crate::position::Position;
+use crate::position::{AppendAck, Position};
 use crate::producer::{Producer, ProducerOptions};
 use crate::proto::CheckTailRequest;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::reader::{self, ReadOptions, Reader};
-use crate::record::{AppendAck, AppendRecord, Conditions, ReadBatch};
+use crate::record::{AppendRecord, Conditions, ReadBatch};
 use crate::target::Target;
 
 /// Appends to and reads one stream.
 ///
-/// Keep the handle, or clone it. It remembers the stream's leader, so a new handle needs one more request.
+/// Handles are cheap. The client caches what an append needs, so a program may create a handle for each append.
 #[derive(Debug, Clone)]
 pub struct StreamClient {
     target: Target,
@@ -29,7 +29,7 @@ pub struct StreamClient {
 impl StreamClient {
     pub(crate) fn new(caller: &Caller, basin: String, stream: String) -> Self {
         let caller = Caller { route: Arc::default(), ..caller.clone() };
-        Self { target: Target { caller, basin, stream }, appender: Arc::default() }
+        Self { target: Target { caller, basin, stream, is_coalescing: true }, appender: Arc::default() }
     }
 
     /// Returns the name of the stream.
@@ -52,19 +52,27 @@ impl StreamClient {
     /// Fails if `json` cannot be sent in a header.
     pub fn with_create_config(mut self, json: &str) -> Result<Self, ConfigError> {
         let value = HeaderValue::from_str(json).map_err(|_| ConfigError::InvalidStreamConfig)?;
-        self.target.caller.headers.insert("s2-stream-config", value);
+        self.target.caller.headers.insert(STREAM_CONFIG_HEADER, value);
         Ok(self)
+    }
+
+    /// Makes each append a unary call, which servers before Millrace 0.8 also accept.
+    #[must_use]
+    #[cfg(feature = "raw")]
+    pub const fn without_coalescing(mut self) -> Self {
+        self.target.is_coalescing = false;
+        self
     }
 
     /// Appends `records` atomically as one batch. Retries are idempotent, so the batch is stored at most once.
     ///
-    /// Concurrent appends are stored in any order. For order and for throughput, use [`Self::producer`]. If the future
-    /// is dropped, the outcome is unknown.
+    /// Concurrent appends share requests, also if their streams differ. They are stored in any order. For order, use
+    /// [`Self::producer`]. If the future is dropped, the outcome is unknown, and there is no safe retry.
     ///
     /// # Errors
     ///
     /// Fails if the records do not fit into a batch, if the server rejects them, or if the retry time passes.
-    /// [`Error::outcome`] reports whether they may have been stored.
+    /// [`Error::outcome`] reports whether they may have been stored. If so, use [`Error::retry`].
     pub async fn append(&self, records: impl IntoIterator<Item = impl Into<AppendRecord>>) -> Result<AppendAck> {
         let records = records.into_iter().map(Into::into).collect();
         self.append_with(records, Conditions::default()).await

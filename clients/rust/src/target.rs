@@ -7,6 +7,7 @@ use crate::error::{Error, Result};
 use crate::error_code::ErrorCode;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{Intent, LocateRequest, LocateResponse, Position};
+use crate::router::Route;
 use crate::runtime::lock;
 use crate::window::Window;
 
@@ -16,6 +17,8 @@ pub(crate) struct Target {
     pub(crate) caller: Caller,
     pub(crate) basin: String,
     pub(crate) stream: String,
+    /// False if appends use only unary calls.
+    pub(crate) is_coalescing: bool,
 }
 
 /// The identity of a stream, and a recent tail.
@@ -25,23 +28,37 @@ pub(crate) struct Location {
     pub(crate) tail: Position,
 }
 
+impl Location {
+    pub(crate) fn new(response: &LocateResponse) -> Result<Self> {
+        let tail = response.tail.ok_or_else(|| Error::invalid_response("a location lacks the tail"))?;
+        Ok(Self { stream_id: response.stream_id, tail })
+    }
+}
+
 impl Target {
     /// Calls `Locate`, and updates the route.
     pub(crate) async fn call_locate(&self, intent: Intent) -> Result<LocateResponse> {
-        let request = LocateRequest { basin: self.basin.clone(), stream: self.stream.clone(), intent: intent.into() };
+        let request = self.locate_request(intent);
         let rpc = |channel, request| async move { RecordServiceClient::new(channel).locate(request).await };
         let response = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
-        *lock(&self.caller.route) = self.caller.router.route(&response);
-        if !response.cluster_id.is_empty() {
-            discovery::start(&self.caller);
-        }
+        *lock(&self.caller.route) = self.learn_nodes(&response);
         Ok(response)
     }
 
     pub(crate) async fn locate(&self, intent: Intent) -> Result<Location> {
-        let LocateResponse { stream_id, tail, .. } = self.call_locate(intent).await?;
-        let tail = tail.ok_or_else(|| Error::invalid_response("a location lacks the tail"))?;
-        Ok(Location { stream_id, tail })
+        Location::new(&self.call_locate(intent).await?)
+    }
+
+    pub(crate) fn locate_request(&self, intent: Intent) -> LocateRequest {
+        LocateRequest { basin: self.basin.clone(), stream: self.stream.clone(), intent: intent.into() }
+    }
+
+    /// Returns the route that `response` describes, and starts to look for the other nodes.
+    pub(crate) fn learn_nodes(&self, response: &LocateResponse) -> Route {
+        if !response.cluster_id.is_empty() {
+            discovery::start(&self.caller);
+        }
+        self.caller.router.route(response)
     }
 
     /// Locates the stream once, for calls that need only its route.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use crate::codec::AppendMessage;
 use crate::error::{Error, ErrorDetail, ErrorKind, Outcome, Result};
 use crate::error_code::ErrorCode;
-use crate::position::Position;
+use crate::position::{AppendAck, Position};
 use crate::proto::{AppendRecord, AppendRequest, AppendResponse, Writer};
-use crate::record::{AppendAck, Conditions};
+use crate::record::Conditions;
 use crate::runtime::random;
 
 /// The number of batches that the server remembers for each writer.
@@ -18,8 +18,21 @@ pub(crate) const WINDOW_BATCHES_MAX: usize = 64;
 /// judge a retry if another writer has appended since that tail.
 pub(crate) const TAIL_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// One idempotent writer of one stream.
-#[derive(Debug)]
+/// A writer whose batches are all acknowledged.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdleWriter {
+    id: u64,
+    next_batch_num: u32,
+}
+
+impl IdleWriter {
+    pub(crate) fn new() -> Self {
+        Self { id: random().max(1), next_batch_num: 0 }
+    }
+}
+
+/// One idempotent writer of one stream. The default value needs [`Self::set_writer`] before it sends.
+#[derive(Debug, Default)]
 pub(crate) struct Window {
     writer_id: u64,
     /// The number of the oldest unacknowledged batch.
@@ -45,16 +58,19 @@ struct Batch {
 
 impl Window {
     pub(crate) fn new() -> Self {
-        let writer_id = random().max(1);
-        Self {
-            writer_id,
-            first_batch_num: 0,
-            known_tail: 0,
-            batches: VecDeque::new(),
-            sent: 0,
-            in_doubt: 0,
-            unanswered: 0,
-        }
+        Self { writer_id: IdleWriter::new().id, ..Self::default() }
+    }
+
+    /// Returns the writer of an empty window.
+    pub(crate) fn writer(&self) -> IdleWriter {
+        assert!(self.is_empty(), "a writer with an unacknowledged batch must not be reused");
+        IdleWriter { id: self.writer_id, next_batch_num: self.first_batch_num }
+    }
+
+    pub(crate) fn set_writer(&mut self, writer: IdleWriter) {
+        assert_eq!(self.outcome(0), Outcome::NoEffect, "a batch that may be stored must keep its writer");
+        self.writer_id = writer.id;
+        self.first_batch_num = writer.next_batch_num;
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -129,7 +145,7 @@ impl Window {
         // The stream can still reach a later expected number before a delayed attempt arrives.
         let has_failed_condition = code == ErrorCode::FencingTokenMismatch
             || (code == ErrorCode::SeqNumMismatch && !self.expects_later_seq_num(&error));
-        if error.kind() == ErrorKind::Timeout {
+        if error.kind() == ErrorKind::Timeout && error.outcome() == Outcome::Unknown {
             self.unanswered = self.unanswered.max(sent);
         }
         if has_failed_condition {
@@ -142,6 +158,13 @@ impl Window {
             is_retryable = self.in_doubt == 0;
         }
         error.with_outcome(self.outcome(0)).with_retryable(is_retryable)
+    }
+
+    /// Ends the current attempt, and counts all batches as possibly stored until they are acknowledged.
+    pub(crate) fn doubt_all(&mut self) {
+        self.sent = 0;
+        self.in_doubt = self.len();
+        self.unanswered = self.len();
     }
 
     fn expects_later_seq_num(&self, error: &Error) -> bool {
@@ -244,6 +267,18 @@ mod tests {
             send(&mut window);
             let error = window.fail_attempt(refusal("outcome_unknown"));
             assert_eq!((error.is_retryable(), error.outcome()), expected);
+        }
+    }
+
+    #[test]
+    fn safe_retry_keeps_its_tail_and_its_doubt_after_any_refusal() {
+        let mut window = in_doubt(1);
+        window.doubt_all();
+        for code in ["fencing_token_mismatch", "outcome_unknown", "stream_not_found"] {
+            window.set_tail(9);
+            assert_eq!(send(&mut window), [(0, 0, 0)]);
+            let error = window.fail_attempt(refusal(code));
+            assert_eq!((error.is_retryable(), error.outcome()), (false, Outcome::Unknown));
         }
     }
 

@@ -10,8 +10,9 @@ use futures_util::future::Shared;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 use crate::error::{Error, Failure, Outcome, Result};
+use crate::position::AppendAck;
 use crate::record::AppendRecord;
-use crate::record::{AppendAck, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
+use crate::record::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use crate::runtime::lock;
 
 /// The acknowledgement of one record.
@@ -175,16 +176,25 @@ impl SharedQueue {
     }
 
     /// Fails the batches that are `in_flight`, each with its outcome, and all queued and later ones with no effect.
-    pub(super) fn fail(&self, error: &Error, mut in_flight: Vec<(Receipt, Outcome)>) {
-        {
-            let mut queue = lock(&self.queue);
-            let unknown = in_flight.iter().filter(|(_, outcome)| *outcome == Outcome::Unknown);
-            queue.tally.unknown = unknown.map(|(receipt, _)| receipt.records).sum();
-            let outcome = if queue.tally.unknown > 0 { Outcome::Unknown } else { Outcome::NoEffect };
-            self.failure.set(error.clone().with_outcome(outcome));
-            self.room.close();
-            in_flight.extend(queue.batches.drain(..).map(|batch| (batch.receipt, Outcome::NoEffect)));
+    /// `to_error` gets the records of the queued batches.
+    pub(super) fn fail(
+        &self,
+        mut in_flight: Vec<(Receipt, Outcome)>,
+        to_error: impl FnOnce(Vec<Vec<AppendRecord>>) -> Error,
+    ) {
+        let mut queue = lock(&self.queue);
+        let unknown = in_flight.iter().filter(|(_, outcome)| *outcome == Outcome::Unknown);
+        queue.tally.unknown = unknown.map(|(receipt, _)| receipt.records).sum();
+        let outcome = if queue.tally.unknown > 0 { Outcome::Unknown } else { Outcome::NoEffect };
+        let mut unsent = Vec::new();
+        for batch in queue.batches.drain(..) {
+            unsent.push(batch.records);
+            in_flight.push((batch.receipt, Outcome::NoEffect));
         }
+        let error = to_error(unsent);
+        self.failure.set(error.clone().with_outcome(outcome));
+        self.room.close();
+        drop(queue);
         for (receipt, outcome) in in_flight {
             drop(receipt.result.send(Err(error.clone().with_outcome(outcome))));
         }
@@ -278,7 +288,7 @@ mod tests {
     fn failure_gives_each_record_its_own_outcome_and_flush_the_worst() {
         let queue = SharedQueue::new(1000, 1);
         let tickets = [1, 1].map(|body_bytes| push(&queue, body_bytes).unwrap().unwrap());
-        queue.fail(&Error::ended_early(), vec![(queue.pop(true).unwrap().receipt, Outcome::Unknown)]);
+        queue.fail(vec![(queue.pop(true).unwrap().receipt, Outcome::Unknown)], |_| Error::ended_early());
         let outcomes = tickets.map(|ticket| ticket.now_or_never().unwrap().unwrap_err().outcome());
         assert_eq!(outcomes, [Outcome::Unknown, Outcome::NoEffect]);
         assert_eq!(push(&queue, 1).unwrap().unwrap_err().outcome(), Outcome::NoEffect);

@@ -8,12 +8,12 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::queue::{Receipt, SharedQueue};
+use crate::appender::offer_retry;
 use crate::caller::{Attempts, Idempotency};
 use crate::codec;
 use crate::error::{Error, Result};
 use crate::proto::{AppendResponse, Intent};
-use crate::record::Conditions;
-use crate::record::share_batch;
+use crate::record::{AppendRecord, Conditions, share_batch};
 use crate::target::Target;
 use crate::watchdog::{Transfer, Watchdog};
 use crate::window::{TAIL_AGE_MAX, Window};
@@ -22,6 +22,8 @@ pub(super) struct Sender {
     target: Target,
     queue: Arc<SharedQueue>,
     attempts: Attempts,
+    /// It is 0 until the stream has been located.
+    stream_id: u64,
     window: Window,
     /// The receipts of the batches in `window`.
     receipts: VecDeque<Receipt>,
@@ -40,6 +42,7 @@ impl Sender {
             target,
             queue,
             attempts,
+            stream_id: 0,
             window,
             receipts: VecDeque::new(),
             conditions,
@@ -57,7 +60,13 @@ impl Sender {
         };
         if let Err(error) = result {
             let outcomes = (0..).map(|index| self.window.outcome(index));
-            queue.fail(&error, self.receipts.into_iter().zip(outcomes).collect());
+            let in_flight = self.receipts.drain(..).zip(outcomes).collect();
+            queue.fail(in_flight, |unsent| {
+                for records in unsent {
+                    self.push(records);
+                }
+                offer_retry(error, &self.target, self.stream_id, self.window)
+            });
         }
     }
 
@@ -66,15 +75,16 @@ impl Sender {
             return Ok(());
         }
         let location = self.target.locate(Intent::Append).await?;
+        self.stream_id = location.stream_id;
         self.window.set_tail(location.tail.seq_num);
         self.tail_seen_at = Instant::now();
         while self.wait_for_batch().await {
             if self.window.is_empty() && self.is_tail_old() {
-                self.target.refresh_tail(&mut self.window, location.stream_id).await?;
+                self.target.refresh_tail(&mut self.window, self.stream_id).await?;
                 self.tail_seen_at = Instant::now();
             }
-            if let Err(error) = self.run_session(location.stream_id).await {
-                self.target.retry_append(&mut self.attempts, &mut self.window, location.stream_id, error).await?;
+            if let Err(error) = self.run_session().await {
+                self.target.retry_append(&mut self.attempts, &mut self.window, self.stream_id, error).await?;
             }
         }
         Ok(())
@@ -96,7 +106,7 @@ impl Sender {
     }
 
     /// Runs one session. Returns `Ok` if it ends without an unacknowledged batch.
-    async fn run_session(&mut self, stream_id: u64) -> Result<()> {
+    async fn run_session(&mut self) -> Result<()> {
         let channel = self.attempts.connect().await?;
         // The window bounds this channel.
         let (requests, mut receiver) = mpsc::unbounded_channel();
@@ -116,7 +126,7 @@ impl Sender {
             while let Some(message) = self.window.next_unsent() {
                 let is_first = std::mem::take(&mut is_first);
                 // If the session has ended, `responses` reports why.
-                drop(requests.send(if is_first { self.target.address(message, stream_id) } else { message }));
+                drop(requests.send(if is_first { self.target.address(message, self.stream_id) } else { message }));
             }
             if was_idle {
                 watchdog = self.watchdog();
@@ -146,12 +156,16 @@ impl Sender {
     fn fill_window(&mut self) {
         while self.window.has_room() && self.window.len() < self.in_flight_max {
             let Some(batch) = self.queue.pop(self.window.len() < PARTIAL_BATCHES_MAX) else { return };
-            let conditions = self.conditions.clone();
-            let count = batch.records.len() as u64;
-            self.conditions.match_seq_num = conditions.match_seq_num.map(|seq_num| seq_num.saturating_add(count));
-            self.window.push(share_batch(batch.records), conditions);
+            self.push(batch.records);
             self.receipts.push_back(batch.receipt);
         }
+    }
+
+    fn push(&mut self, records: Vec<AppendRecord>) {
+        let conditions = self.conditions.clone();
+        let count = records.len() as u64;
+        self.conditions.match_seq_num = conditions.match_seq_num.map(|seq_num| seq_num.saturating_add(count));
+        self.window.push(share_batch(records), conditions);
     }
 
     /// Completes the oldest batch. Returns true if the session should drain and move to the leader or its worker.

@@ -173,7 +173,8 @@ impl Producer<'_> {
     }
 
     async fn append(&mut self, partition: u32, stream: &str, batch: Vec<AppendRecord>) -> client::Result<()> {
-        let open = || self.session.client.basin(self.session.basin.as_str()).stream(stream);
+        // The commands must also work with servers of the previous release.
+        let open = || self.session.client.basin(self.session.basin.as_str()).stream(stream).without_coalescing();
         let stream = self.streams.entry(partition).or_insert_with(open);
         // This remains if the command is interrupted.
         self.tally.unknown = batch.len() as u64;
@@ -259,7 +260,7 @@ impl Tally {
         if self.unknown == 0 {
             return error.context(message);
         }
-        let hint = "check with `millrace topic consume --last` before you produce the remaining lines again";
+        let hint = "records with an unknown outcome may still be stored, so producing them again can duplicate them";
         error.context(CommandError::new(message).hint(hint).status(EXIT_UNKNOWN_OUTCOME))
     }
 }

@@ -185,11 +185,10 @@ fn report_failure(args: &AppendArgs, tally: &AppendTally, error: anyhow::Error) 
         return error.context(message);
     }
     let hint = format!(
-        "records {} to {} of the input may have been appended, and later ones were not; check with `millrace tail {}` \
-         before you append them again",
+        "records {} to {} of the input may have been appended, or may still be, and later ones were not; appending \
+         them again can store them twice, unless both commands have --match-seq-num",
         acknowledged + 1,
-        acknowledged + unknown,
-        args.stream
+        acknowledged + unknown
     );
     error.context(CommandError::new(message).hint(hint).status(EXIT_UNKNOWN_OUTCOME))
 }

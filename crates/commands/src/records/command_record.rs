@@ -13,16 +13,15 @@ pub(super) async fn append_command(
     record: AppendRecord,
     conditions: Conditions,
 ) -> anyhow::Result<u64> {
-    let ack = stream.handle(client).append_with(vec![record], conditions).await;
+    // The commands must also work with servers of the previous release.
+    let ack = stream.handle(client).without_coalescing().append_with(vec![record], conditions).await;
     ack.map(|ack| ack.start.seq_num).map_err(|error| {
         let failure = CommandError::new(format!("cannot {name} {stream}"));
         let failure = match error.outcome() {
             Outcome::NoEffect => failure,
-            Outcome::Unknown => failure
-                .hint(format!(
-                    "the command may have taken effect; check with `millrace tail {stream} --json --commands`"
-                ))
-                .status(EXIT_UNKNOWN_OUTCOME),
+            Outcome::Unknown => {
+                failure.hint("the command may have taken effect, or may still do so").status(EXIT_UNKNOWN_OUTCOME)
+            }
         };
         anyhow::Error::new(error).context(failure)
     })

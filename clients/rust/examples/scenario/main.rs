@@ -9,12 +9,13 @@
 //! | Mode | Action | Output |
 //! |---|---|---|
 //! | `produce` | Sends each input line through a producer | `ack SEQ_NUM BODY` |
-//! | `append` | Sends each input line in a unary append | `ack SEQ_NUM BODY` |
+//! | `append` | Sends each input line in its own append | `ack SEQ_NUM BODY` |
 //! | `read` | Follows the stream from its start | `record STREAM SEQ_NUM BODY` |
 //! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
 //! | `run` | Runs a handler | `ready`, then `start` or `record`, and `STREAM SEQ_NUM ATTEMPT UNIX_MS BODY` |
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
 //! | `mixed` | Reads, subscribes and waits for the lease, all at once | That of the three modes |
+//! | `calls` | Starts a concurrent append, producer or retry for each command | `ack`, `failed` or `cancelled` |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
 //! The client's log goes to standard error. SIGTERM also ends `run`.
@@ -30,6 +31,8 @@
 //! | `crash:N` | Exits with status 3 up to attempt N |
 //! | `sleep:MS` | Sleeps for MS milliseconds |
 
+mod calls;
+
 use std::collections::HashMap;
 use std::num::ParseIntError;
 use std::process::{self, ExitCode};
@@ -37,7 +40,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Batch, Client, HandlerError, LeaseOptions, Outcome, ProducerOptions, Result, RetryAfter, RunOptions,
+    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryAfter, RunOptions,
     SequencedRecord, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -75,11 +78,11 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         }
         "lease" => lease(stream, Duration::ZERO, lines).await,
         "mixed" => Box::pin(mixed(basin, stream, lines)).await,
+        "calls" => calls::run(basin, lines).await.map(Ok)?,
         _ => return Err(USAGE.into()),
     };
     let Err(error) = result else { return Ok(ExitCode::SUCCESS) };
-    let outcome = if error.outcome() == Outcome::NoEffect { "no_effect" } else { "unknown" };
-    println!("error {outcome} {} {}", error.code(), error.message());
+    println!("error {} {} {}", calls::outcome(&error), error.code(), error.message());
     Ok(ExitCode::FAILURE)
 }
 
@@ -89,7 +92,10 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
         builder = builder.token(token);
     }
     if let Some(path) = flags.get("--token-file").cloned() {
-        builder = builder.token_source(move || std::future::ready(fs::read_to_string(&path)));
+        builder = builder.token_source(move || {
+            let own = calls::TOKEN.try_with(Clone::clone).ok().flatten();
+            std::future::ready(own.map_or_else(|| fs::read_to_string(&path), Ok))
+        });
     }
     if let Some(path) = flags.get("--ca") {
         builder = builder.tls(Tls::new(Some(path.as_ref()))?);
@@ -329,4 +335,4 @@ const FLAGS_WITH_VALUE: [&str; 14] = [
 ];
 const FAILURE_REASON: &str = "scripted failure";
 const USAGE: &str =
-    "usage: scenario produce|append|read|subscribe|run|lease|mixed --endpoints URL[,URL] --basin B [OPTIONS]";
+    "usage: scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL[,URL] --basin B [OPTIONS]";
