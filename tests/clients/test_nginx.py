@@ -11,6 +11,7 @@ import time
 import pytest
 
 from harness.clients.client_workload import cluster_workloads
+from harness.clients.concurrent_calls import Calls
 from harness.clients.official_clients import LARGE_BODY, Scenario, one_group_cluster
 from harness.commands.client_command import Cli
 from harness.faults.client_proxies import Relay
@@ -106,6 +107,19 @@ def test_session_has_no_size_limit_and_outlasts_a_slow_link(programs, server, ng
         for producer in producers:
             assert producer.finish() == 0, producer.lines[-1][:20]
     assert "too large" not in (nginx.folder / "nginx.log").read_text()
+
+
+def test_coalesced_appends_stay_within_the_default_size_limit(programs, server, tmp_path):
+    nginx = Nginx(tmp_path, [server] * 3)
+    config = tmp_path / "nginx.conf"
+    config.write_text(re.sub(r"client_max_body_size \w+;", "", config.read_text()))
+    commands = [f"append {number} s{number} {'x' * 30_000}" for number in range(100)]
+    with nginx:
+        for program in programs.values():
+            basin = RetryingBasin.create(server.target, config={"create_stream_on_append": True})
+            with Calls(program, nginx.target, basin, "--ca", nginx.ca) as client:
+                assert client.run(*commands) == [0] * len(commands)
+    assert "too large" not in (tmp_path / "nginx.log").read_text()
 
 
 @contextlib.contextmanager

@@ -70,6 +70,18 @@ def finalize(deployment):
 
 
 @step
+def append_with_new_commands(deployment, node):
+    """The new client libraries need new servers, but the commands must work before the upgrade."""
+    address = f"{records.STEPS_BASIN}/commands"
+    stream = records.basin(node, records.STEPS_BASIN).create_stream(name="commands")
+    lines = node.disks / "lines"
+    lines.write_text("first\nsecond\n")
+    for command in (["append", "--input", lines], ["fence", "token"], ["trim", "--before", 1, "--yes"]):
+        NEW.run(command[0], address, *command[1:], "--endpoint", node.target)
+    assert stream.tail()["seq_num"] == 4
+
+
+@step
 def check_clients(deployment):
     """Ends the load, checks every record, and prints the pauses."""
     load = deployment.load

@@ -30,6 +30,7 @@ def test_a_single_server_is_upgraded_rolled_back_and_finalized(deployment):
     procedure.deploy(deployment, OLD)
     (server,) = deployment.nodes
     procedure.prepare(deployment)
+    procedure.append_with_new_commands(deployment, server)
     refusals.finalization_fails(deployment, server)
     procedure.upgrade(deployment, server)
     write_every_format(deployment, server)
