@@ -1,9 +1,11 @@
 """Calls of the application's handler: an async one in the application's event loop, and any other in a thread."""
 
 import asyncio
+import collections
 import concurrent.futures
 import contextlib
 import contextvars
+import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
@@ -26,6 +28,7 @@ class Handlers:
         self._loop_thread = threading.get_ident()
         self._context = contextvars.copy_context()
         self._threads = concurrent.futures.ThreadPoolExecutor(concurrency, "millrace-handler")
+        self._unstarted: collections.deque[tuple[Batch, Callable[[], object], Report]] = collections.deque()
         # By the `id` of their batch. Only the application's loop uses this.
         self._tasks: dict[int, asyncio.Future[object]] = {}
 
@@ -62,19 +65,24 @@ class Handlers:
             report(None)
 
     def _await_in_loop(self, batch: Batch, call: Callable[[], object], report: Report) -> None:
-        async def run() -> object:
-            result = call()
-            assert isinstance(result, Awaitable)
-            return await result
+        self._unstarted.append((batch, call, report))
+        # In the application's loop, the caller is the `report` in `_end_task`.
+        if threading.get_ident() != self._loop_thread:
+            self._loop.call_soon_threadsafe(self._start_tasks)
 
-        def start_task() -> None:
-            task = self._tasks[id(batch)] = self._loop.create_task(run())
-            task.add_done_callback(end_task)
+    def _start_tasks(self) -> None:
+        while self._unstarted:
+            batch, call, report = self._unstarted.popleft()
+            task = self._tasks[id(batch)] = self._context.copy().run(self._loop.create_task, _await_result(call))
+            task.add_done_callback(functools.partial(self._end_task, batch, report))
 
-        def end_task(task: asyncio.Future[object]) -> None:
-            del self._tasks[id(batch)]
-            report(asyncio.CancelledError("the handler was cancelled") if task.cancelled() else task.exception())
+    def _end_task(self, batch: Batch, report: Report, task: asyncio.Future[object]) -> None:
+        del self._tasks[id(batch)]
+        report(asyncio.CancelledError("the handler was cancelled") if task.cancelled() else task.exception())
+        self._start_tasks()
 
-        is_in_loop = threading.get_ident() == self._loop_thread
-        schedule = self._loop.call_soon if is_in_loop else self._loop.call_soon_threadsafe
-        schedule(start_task, context=self._context.copy())
+
+async def _await_result(call: Callable[[], object]) -> object:
+    result = call()
+    assert isinstance(result, Awaitable)
+    return await result

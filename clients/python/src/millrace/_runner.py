@@ -172,7 +172,9 @@ class _Runner:
             async for event in events:
                 with decoding():
                     self._apply(event)
-                self._dispatch()
+                # The events of one read then reach the handlers as one run.
+                if self._claim_dispatch():
+                    self._loop.call_soon(self._dispatch)
                 await self._may_receive.wait()
 
     def _apply(self, event: Event) -> None:
@@ -226,12 +228,18 @@ class _Runner:
         with self._member.lock:
             self._member.end_job(job, error)
             self._start_jobs()
-            if self._is_dispatch_scheduled or (self._may_receive.is_set() and not self._committer.needs_wake()):
-                return
+            has_work = self._committer.needs_wake() or not self._may_receive.is_set()
+        if has_work and self._claim_dispatch():
+            # A handler that has ignored its cancellation can outlive this loop.
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._dispatch)
+
+    def _claim_dispatch(self) -> bool:
+        """Returns true if the caller must schedule `_dispatch`, because no other has done so."""
+        with self._member.lock:
+            was_scheduled = self._is_dispatch_scheduled
             self._is_dispatch_scheduled = True
-        # A handler that has ignored its cancellation can outlive this loop.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._dispatch)
+        return not was_scheduled
 
     def _cancel_jobs(self, time_max: float) -> None:
         now = time.monotonic()

@@ -70,8 +70,13 @@ class Batch:
     """At least one record. After a handler has failed, the records of that batch return one at a time."""
     attempt: int = 1
     """1, plus the number of times that the first record has failed. It starts again when the leader changes."""
-    cancelled: threading.Event = dataclasses.field(default_factory=threading.Event, repr=False, compare=False)
-    """Set when the handler must stop. Python cannot cancel a thread, so a long handler that is not async checks it."""
+    _lazy: dict[str, threading.Event] = dataclasses.field(default_factory=dict, repr=False, compare=False)
+
+    @property
+    def cancelled(self) -> threading.Event:
+        """Set when the handler must stop. Python cannot cancel a thread, so a long plain handler checks it."""
+        # An event is expensive to create, and few batches need one. `setdefault` is atomic.
+        return self._lazy.get("cancelled") or self._lazy.setdefault("cancelled", threading.Event())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
