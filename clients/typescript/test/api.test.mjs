@@ -50,6 +50,8 @@ async function proxied(t, isHeld, options) {
     if (isHeld(body)) requests.push({ body, response, forward });
     else forward();
   });
+  // On a busy machine, the proxy would close an idle connection just as the client uses it.
+  server.keepAliveTimeout = 0;
   await once(server.listen(0, "127.0.0.1"), "listening");
   const client = connect({ endpoints: `http://127.0.0.1:${server.address().port}`, ...options });
   t.after(() => {
@@ -200,9 +202,12 @@ test("an append that the server cannot decode fails alone", async () => {
 test("appends beyond the client's memory are refused until others have ended", async (t) => {
   const { basin, held } = await proxied(t, isAppend, { retryTimeMs: 0 });
   const stream = basin.stream("s");
-  const codes = Array.from({ length: 1 << 17 }, () => stream.append("x").catch((error) => error.code));
+  const append = () => stream.append("x").catch((error) => error.code);
+  const codes = [append()];
+  const { response } = await held(0);
+  while (codes.length < 1 << 17) codes.push(append());
   assert.equal(await codes.at(-1), "queue_full");
-  (await held(0)).response.destroy();
+  response.destroy();
   assert.deepEqual([...new Set(await Promise.all(codes))], ["transport", "timeout", "queue_full"]);
   await Promise.all([stream.append("x".repeat(100_000)), held(1).then(({ forward }) => forward())]);
 });
