@@ -1,8 +1,9 @@
 //! The Produce API.
 //!
-//! The batches of a request are validated and submitted to their shards in order. The connection then starts its next
-//! request, while a second future waits for the replies. With `acks=1` and `acks=all` alike, the response is sent once
-//! the batches are durable on a quorum. Transactional batches are verified first, which also keeps the order.
+//! The batches of a request are sorted by Raft group, so that those of one group share a Raft entry. They are then
+//! validated and submitted to their shards, which keeps the order within each partition. The connection then starts its
+//! next request, while a second future waits for the replies. With `acks=1` and `acks=all` alike, the response is sent
+//! once the batches are durable on a quorum. Transactional batches are verified first, which also keeps the order.
 
 mod response;
 mod unacknowledged;
@@ -22,7 +23,7 @@ use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use model::grant::AccessTarget;
 use model::kafka::{BatchHeader, ErrorCode, TopicId};
-use model::{Operation, StreamName};
+use model::{Operation, Slot, StreamName};
 use node::rate_limit::append_throttle::AppendThrottle;
 use node::shard_client::{PendingCall, SubmitError};
 use node::usage::worker::MeteredStream;
@@ -40,6 +41,9 @@ use super::permissions::{check_stream, may_describe};
 use super::time_slice::pace;
 use super::topics::{PartitionRoute, TopicKey, resolve_partition, resolve_topic};
 
+/// The most batches that are sorted at a time, which bounds the time of one sort.
+const SORTED_BATCHES_MAX: usize = 1024;
+
 /// Submits the batches of a request, and returns the future of its result.
 pub(crate) async fn produce(
     cx: RequestContext,
@@ -53,6 +57,7 @@ pub(crate) async fn produce(
         acks: request.acks,
         deadline: Instant::now() + timeout,
         verification: Verification::default(),
+        queued: Vec::new(),
         in_flight: Vec::new(),
     };
     if let Some(id) = &request.transactional_id {
@@ -61,8 +66,9 @@ pub(crate) async fn produce(
     }
     for data in request.topic_data {
         pace().await;
-        progress.submit_topic(data).await;
+        progress.queue_topic(data).await;
     }
+    progress.submit_queued().await;
     progress.finish()
 }
 
@@ -74,6 +80,8 @@ struct Progress {
     verification: Verification,
     unacknowledged: Rc<Unacknowledged>,
     response: ResponseBuilder,
+    /// The batches that are not submitted yet, at most [`SORTED_BATCHES_MAX`].
+    queued: Vec<(Batch, PartitionProduceData)>,
     in_flight: Vec<(Batch, Submitted)>,
 }
 
@@ -95,7 +103,7 @@ struct Submitted {
 }
 
 impl Progress {
-    async fn submit_topic(&mut self, data: TopicProduceData) {
+    async fn queue_topic(&mut self, data: TopicProduceData) {
         let topic = requested_topic(&self.cx, self.acks, &data);
         self.response.add_topic(&data);
         let topic_hash = hash_of((data.name.as_bytes(), data.topic_id.as_u128()));
@@ -114,6 +122,21 @@ impl Progress {
                     continue;
                 }
             };
+            self.queued.push((batch, partition));
+            if self.queued.len() == SORTED_BATCHES_MAX {
+                self.submit_queued().await;
+            }
+        }
+    }
+
+    async fn submit_queued(&mut self) {
+        let mut queued = mem::take(&mut self.queued);
+        queued.sort_by_cached_key(|(batch, partition)| {
+            let stream = batch.topic.stream(partition.index.cast_unsigned());
+            self.cx.services().router.group(Slot::of(&self.cx.basin.name, &stream))
+        });
+        for (batch, partition) in queued {
+            pace().await;
             let submitted = timeout_at(self.deadline, self.submit_partition(&batch, partition)).await;
             match submitted.unwrap_or_else(|_| Err(InvalidBatch::new(ErrorCode::RequestTimedOut, NOT_SUBMITTED))) {
                 Ok(submitted) => self.in_flight.push((batch, submitted)),
