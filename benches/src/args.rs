@@ -191,6 +191,8 @@ pub enum Scenario {
     BusyReaders,
     /// Append latency when appends are spread over very many streams.
     ManyStreams,
+    /// Throughput of single appends to many streams through the Rust client, which multiplexes them.
+    MultiplexedAppends,
     /// Creation of a million streams.
     MillionStreams,
     /// Delivery latency and time to resume of a named consumer of a million streams, of which 1,000 are active.
@@ -213,7 +215,7 @@ pub enum Scenario {
 
 impl Scenario {
     /// All scenarios, in execution order.
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::OpenLoop,
         Self::Sweep,
         Self::UnaryLatency,
@@ -228,6 +230,7 @@ impl Scenario {
         Self::TailFanout,
         Self::BusyReaders,
         Self::ManyStreams,
+        Self::MultiplexedAppends,
         Self::MillionStreams,
         Self::Subscription,
         Self::IdleTails,
@@ -272,6 +275,7 @@ impl Scenario {
             Self::TailFanout => "tail-fanout",
             Self::BusyReaders => "busy-readers",
             Self::ManyStreams => "many-streams",
+            Self::MultiplexedAppends => "multiplexed-appends",
             Self::MillionStreams => "million-streams",
             Self::Subscription => "subscription",
             Self::IdleTails => "idle-tails",

@@ -6,6 +6,7 @@ mod idle_tails;
 mod interleaved;
 pub(crate) mod kafka;
 mod many_streams;
+mod multiplexed;
 mod null;
 mod open_loop;
 mod open_sessions;
@@ -143,6 +144,7 @@ impl Scenario {
             Self::TailFanout => tail_fanout::run(context),
             Self::BusyReaders => busy_readers::run(context),
             Self::ManyStreams => many_streams::run(context),
+            Self::MultiplexedAppends => multiplexed::run(context),
             Self::MillionStreams => many_streams::create_a_million(context),
             Self::Subscription => subscription::run(context),
             Self::IdleTails => idle_tails::run(context),
@@ -176,6 +178,7 @@ impl Scenario {
             | Self::TailFanout
             | Self::BusyReaders
             | Self::ManyStreams
+            | Self::MultiplexedAppends
             | Self::MillionStreams
             | Self::Subscription
             | Self::IdleTails
@@ -191,6 +194,7 @@ impl Scenario {
             | Self::CatchUpInterleaved
             | Self::BusyReaders
             | Self::ManyStreams
+            | Self::MultiplexedAppends
             | Self::Subscription
             | Self::KafkaConsume => true,
             Self::OpenLoop

@@ -23,22 +23,23 @@ class Setup(typing.NamedTuple):
 
 
 SCHEDULED = ["scheduled-200", "scheduled-1000"]
+SPREAD = ["spread", "spread-4096"]
 # Catch-up reads and failovers come last, because they restart a node.
 SETUPS = {
     "single": Setup(
         1,
         False,
-        [["sequential", "scheduled-1000", "writers"], ["spread", "consumer", "fan-out"], ["bulk"], ["catch-up"]],
+        [["sequential", "scheduled-1000", "writers"], [*SPREAD, "consumer", "fan-out"], ["bulk"], ["catch-up"]],
     ),
-    "cluster": Setup(3, False, [["sequential", *SCHEDULED, "writers"], ["spread", "consumer"], ["failover"]]),
-    "zones": Setup(3, True, [SCHEDULED]),
+    "cluster": Setup(3, False, [["sequential", *SCHEDULED, "writers"], [*SPREAD, "consumer"], ["failover"]]),
+    "zones": Setup(3, True, [SCHEDULED, ["consumer-200"]]),
 }
 WORKLOADS = ["memory", *dict.fromkeys(each for setup in SETUPS.values() for phase in setup.phases for each in phase)]
-NEEDS_NEW_STREAMS = {"bulk", "catch-up", "consumer", "fan-out"}
+NEEDS_NEW_STREAMS = {"bulk", "catch-up", "consumer", "consumer-200", "fan-out"}
 # Every system runs these once before they are measured, so that its files and buffers have grown.
 NEEDS_WARM_UP = {"bulk"}
 # A JVM also runs these, because they use code that the first warm-up has not compiled.
-NEEDS_COMPILATION = {"spread", "consumer", "fan-out"}
+NEEDS_COMPILATION = {"spread", "consumer", "consumer-200", "fan-out"}
 
 
 class Column:
@@ -55,7 +56,7 @@ class Column:
         self.nodes = system.nodes
 
     def supports(self, workload):
-        return (self.client, workload) != ("s2", "consumer")
+        return not (self.client == "s2" and workload.startswith("consumer"))
 
     def warm_up(self):
         seconds = self.settings.seconds + self.system.compilation_seconds
@@ -87,7 +88,7 @@ class Column:
     def stream_for(self, workload, repetition):
         if workload in NEEDS_NEW_STREAMS:
             return f"{workload}-{self.client}-{repetition}"
-        return f"spread-{self.client}" if workload == "spread" else self.stream
+        return f"spread-{self.client}" if workload in SPREAD else self.stream
 
     def measure_memory(self):
         """Returns the memory of the largest node before and after a fixed load. The system must be new."""
@@ -118,8 +119,8 @@ class LoadError(Exception):
 FAILURES = (LoadError, OSError, AssertionError, RuntimeError)
 
 
-def run_load(*arguments):
-    result = subprocess.run([systems.LOAD, *arguments], capture_output=True, text=True, check=False)
+def run_load(*arguments, program=systems.LOAD):
+    result = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise LoadError(result.stderr.strip()[-300:])
     return {name: float(value) for name, value in map(str.split, result.stdout.splitlines())}

@@ -29,6 +29,8 @@ MANY_STREAMS = [
     Row("spread.appends_per_second", "256 writers, 10,000 streams", "appends/s"),
     Row("spread.p99_ms", "Their latency, p99", "ms", False),
     Row("spread.cpu_us", "Server CPU time for each of their appends", "µs", False),
+    Row("spread-4096.appends_per_second", "4,096 writers, 10,000 streams", "appends/s"),
+    Row("spread-4096.p99_ms", "Their latency, p99", "ms", False),
     Row("memory.populated_mib", "Memory with 10,000 streams", "MiB"),
     *latency_rows("consumer", "Delivery from 10,000 streams"),
 ]
@@ -60,6 +62,7 @@ ROWS = {
         *LOW_RATE,
         *HIGH_RATE,
         Row("scheduled-1000.cpu_percent", "CPU usage of the proxy at that rate", "% of a core", False),
+        *latency_rows("consumer-200", "Delivery from 10,000 streams at 200/s"),
     ],
 }
 TITLES = {"single": "One node", "cluster": "Three nodes", "zones": "Three nodes, {round_trip_ms:g} ms round trip"}

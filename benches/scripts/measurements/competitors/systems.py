@@ -29,6 +29,7 @@ from measurements.common import output, prepare_server
 
 TOOLS = ROOT / "target/competitors-tools"
 LOAD = TOOLS / "load"
+LOAD_SOURCE = pathlib.Path(__file__).with_name("load")
 READY_SECONDS_MAX = 180
 
 
@@ -288,9 +289,12 @@ def prepare():
         if not shutil.which("micromamba"):
             sys.exit("error: Redis is missing\nhint: install redis-server or micromamba, or set REDIS_SERVER")
         output("micromamba", "create", "-q", "-y", "-p", TOOLS / "redis", "-c", "conda-forge", "redis-server")
-    source = pathlib.Path(__file__).with_name("load")
-    output("go", "build", "-o", LOAD, ".", cwd=source, env=os.environ | {"CGO_ENABLED": "0"}, stderr=None)
+    build_load(LOAD)
     prepare_server()
+
+
+def build_load(path, *flags):
+    output("go", "build", *flags, "-o", path, ".", cwd=LOAD_SOURCE, env=os.environ | {"CGO_ENABLED": "0"}, stderr=None)
 
 
 def find_redis():

@@ -17,9 +17,8 @@ import (
 )
 
 const (
-	consumerAppendsPerSecond = 1000
-	readersCount             = 1000
-	fanOutAppendsPerSecond   = 5
+	readersCount           = 1000
+	fanOutAppendsPerSecond = 5
 	// The pause before the first append, in which a consumer commits the records that it has found.
 	settlingTime = 2 * time.Second
 )
@@ -28,12 +27,14 @@ const (
 var marker = []byte("scheduled")
 
 // consumer measures one consumer of a set, while each append goes to a random stream.
-func consumer(ctx context.Context, target streamSet, settings options) (results, error) {
-	var all audience
-	all.add(ctx, target.consume, streamsCount)
-	return all.measure(consumerAppendsPerSecond, settings.duration, func(record []byte) error {
-		return target.append(ctx, rand.N(streamsCount), record)
-	})
+func consumer(perSecond int) func(context.Context, streamSet, options) (results, error) {
+	return func(ctx context.Context, target streamSet, settings options) (results, error) {
+		var all audience
+		all.add(ctx, target.consume, streamsCount)
+		return all.measure(perSecond, settings.duration, func(record []byte) error {
+			return target.append(ctx, rand.N(streamsCount), record)
+		})
+	}
 }
 
 // fanOut measures many readers of one stream. Each has its own client and connection.

@@ -1,5 +1,5 @@
 // Millrace through gRPC, with its own Go client. The writers of one stream share an idempotent producer. A set has real
-// streams, an idempotent call for each append, and a named consumer.
+// streams, a plain idempotent append for each record, and a named consumer.
 
 package main
 
@@ -77,23 +77,42 @@ func (g *grpcStream) follow(ctx context.Context, receive func([]byte)) error {
 
 type grpcSet struct {
 	settings options
-	streams  []*millrace.Stream
+	handle   func(index int) *millrace.Stream
 }
 
+// openGrpcSet keeps one handle for each stream.
 func openGrpcSet(ctx context.Context, settings options) (streamSet, error) {
+	newHandle, err := createStreams(ctx, settings)
+	if err != nil {
+		return nil, err
+	}
+	kept := make([]*millrace.Stream, streamsCount)
+	for index := range kept {
+		kept[index] = newHandle(index)
+	}
+	return &grpcSet{settings, func(index int) *millrace.Stream { return kept[index] }}, nil
+}
+
+// openGrpcSetWithNewHandles takes a new handle for each append, as a web handler does.
+func openGrpcSetWithNewHandles(ctx context.Context, settings options) (streamSet, error) {
+	newHandle, err := createStreams(ctx, settings)
+	return &grpcSet{settings, newHandle}, err
+}
+
+// createStreams creates the streams of a set, and returns a function that makes a new handle to one of them.
+func createStreams(ctx context.Context, settings options) (func(index int) *millrace.Stream, error) {
 	client, err := connectGrpc(ctx, settings)
 	if err != nil {
 		return nil, err
 	}
-	opened := &grpcSet{settings, make([]*millrace.Stream, streamsCount)}
-	return opened, forEach(streamsCount, func(index int) error {
-		opened.streams[index] = client.Stream(basin, fmt.Sprintf("%s/%d", settings.stream, index))
-		return opened.streams[index].Ensure(ctx)
-	})
+	newHandle := func(index int) *millrace.Stream {
+		return client.Stream(basin, fmt.Sprintf("%s/%d", settings.stream, index))
+	}
+	return newHandle, forEach(streamsCount, func(index int) error { return newHandle(index).Ensure(ctx) })
 }
 
 func (g *grpcSet) append(ctx context.Context, index int, record []byte) error {
-	_, err := g.streams[index].Append(ctx, millrace.Record{Body: record})
+	_, err := g.handle(index).Append(ctx, millrace.Record{Body: record})
 	return err
 }
 

@@ -59,12 +59,13 @@ type client struct {
 }
 
 var clients = map[string]client{
-	"grpc":  {openGrpc, openGrpcSet},
-	"s2":    {openS2, openS2Set},
-	"kafka": {openKafka, openKafkaSet},
-	"redis": {openRedis, openRedisSet},
-	"nats":  {openNats, openNatsSet},
-	"etcd":  {openEtcd, openEtcdSet},
+	"grpc":             {openGrpc, openGrpcSet},
+	"grpc-new-handles": {openGrpc, openGrpcSetWithNewHandles},
+	"s2":               {openS2, openS2Set},
+	"kafka":            {openKafka, openKafkaSet},
+	"redis":            {openRedis, openRedisSet},
+	"nats":             {openNats, openNatsSet},
+	"etcd":             {openEtcd, openEtcdSet},
 }
 
 // results has the measured values by name.
@@ -83,8 +84,11 @@ var workloads = map[string]workload{
 	"catch-up":       onStream(catchUp),
 	"fan-out":        onStream(fanOut),
 	"populate":       onSet(populate),
-	"spread":         onSet(spread),
-	"consumer":       onSet(consumer),
+	"spread":         onSet(spread(spreadWritersCount)),
+	"spread-4096":    onSet(spread(writersMax)),
+	"first-appends":  firstAppends,
+	"consumer":       onSet(consumer(1000)),
+	"consumer-200":   onSet(consumer(200)),
 }
 
 func main() {

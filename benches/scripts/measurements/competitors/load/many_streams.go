@@ -14,39 +14,67 @@ import (
 const (
 	streamsCount       = 10_000
 	spreadWritersCount = 256
+	// The number of writers in the workload with a deep backlog.
+	writersMax = 4096
 	// The number of records that populate leaves in each stream.
 	populatedRecords = 10
 )
 
 // spread measures writers that each append a record to a random stream, and wait for its acknowledgement.
-func spread(ctx context.Context, target streamSet, settings options) (results, error) {
-	writeFor := func(duration time.Duration, measured *latencies) error {
-		end := time.Now().Add(duration)
-		return forEach(spreadWritersCount, func(int) error {
-			for {
-				sentAt := time.Now()
-				err := target.append(ctx, rand.N(streamsCount), nextRecord())
-				measured.add(time.Since(sentAt))
-				if err != nil || time.Now().After(end) {
-					return err
+func spread(writersCount int) func(context.Context, streamSet, options) (results, error) {
+	return func(ctx context.Context, target streamSet, settings options) (results, error) {
+		writeFor := func(duration time.Duration, measured *latencies) error {
+			end := time.Now().Add(duration)
+			return inParallel(writersCount, func() error {
+				for {
+					err := timedAppend(ctx, target, rand.N(streamsCount), measured)
+					if err != nil || time.Now().After(end) {
+						return err
+					}
 				}
-			}
-		})
+			})
+		}
+		if err := writeFor(warmup(settings.duration), &latencies{}); err != nil {
+			return nil, err
+		}
+		return measureAppends(settings, func(measured *latencies) error { return writeFor(settings.duration, measured) })
 	}
-	if err := writeFor(warmup(settings.duration), &latencies{}); err != nil {
+}
+
+// firstAppends measures the first append of a new client to each stream.
+func firstAppends(ctx context.Context, settings options) (results, error) {
+	target, err := settings.client.openSet(ctx, settings)
+	if err != nil {
 		return nil, err
 	}
+	return measureAppends(settings, func(measured *latencies) error {
+		return forEach(streamsCount, func(index int) error { return timedAppend(ctx, target, index, measured) })
+	})
+}
+
+func timedAppend(ctx context.Context, target streamSet, index int, measured *latencies) error {
+	sentAt := time.Now()
+	err := target.append(ctx, index, nextRecord())
+	measured.add(time.Since(sentAt))
+	return err
+}
+
+// measureAppends returns the rate and the latency of the appends that write makes, and the CPU time for each.
+func measureAppends(settings options, write func(*latencies) error) (results, error) {
 	var measured latencies
-	cpuBefore := cpuTime(settings.watched)
+	self := []string{"self"}
+	serverBefore, clientBefore := cpuTime(settings.watched), cpuTime(self)
 	start := time.Now()
-	if err := writeFor(settings.duration, &measured); err != nil {
+	if err := write(&measured); err != nil {
 		return nil, err
 	}
 	elapsed := time.Since(start)
-	cpu := cpuTime(settings.watched) - cpuBefore
+	server, client := cpuTime(settings.watched)-serverBefore, cpuTime(self)-clientBefore
+	count := float64(len(measured.values))
 	found := measured.percentiles()
-	found["appends_per_second"] = float64(len(measured.values)) / elapsed.Seconds()
-	found["cpu_us"] = float64(cpu.Microseconds()) / float64(len(measured.values))
+	found["appends_per_second"] = count / elapsed.Seconds()
+	found["cpu_us"] = float64(server.Microseconds()) / count
+	found["client_cpu_us"] = float64(client.Microseconds()) / count
 	return found, nil
 }
 
@@ -68,18 +96,25 @@ func appendToEach(ctx context.Context, target streamSet) error {
 // forEach runs the operation for each index below count, in as many goroutines as there are writers.
 func forEach(count int, operation func(index int) error) error {
 	var next atomic.Int64
-	var running sync.WaitGroup
-	errs := make([]error, spreadWritersCount)
-	for worker := range errs {
-		running.Go(func() {
-			for errs[worker] == nil {
-				index := int(next.Add(1)) - 1
-				if index >= count {
-					return
-				}
-				errs[worker] = operation(index)
+	return inParallel(spreadWritersCount, func() error {
+		for {
+			index := int(next.Add(1)) - 1
+			if index >= count {
+				return nil
 			}
-		})
+			if err := operation(index); err != nil {
+				return err
+			}
+		}
+	})
+}
+
+// inParallel runs the operation in count goroutines, and returns the first error.
+func inParallel(count int, operation func() error) error {
+	var running sync.WaitGroup
+	errs := make([]error, count)
+	for index := range errs {
+		running.Go(func() { errs[index] = operation() })
 	}
 	running.Wait()
 	return cmp.Or(errs...)

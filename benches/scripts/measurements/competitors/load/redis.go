@@ -18,7 +18,7 @@ const redisReadRecords = 1000
 func connectRedis(settings options) *redis.Client {
 	// Without retries or timeouts, a slow append is measured instead of sent twice.
 	return redis.NewClient(&redis.Options{
-		Addr: settings.addresses[0], PoolSize: spreadWritersCount, MaxRetries: -1, ReadTimeout: -1, WriteTimeout: -1,
+		Addr: settings.addresses[0], PoolSize: writersMax, MaxRetries: -1, ReadTimeout: -1, WriteTimeout: -1,
 	})
 }
 

@@ -33,7 +33,7 @@ func connectS2(ctx context.Context, settings options) ([]*s2.BasinClient, error)
 			BaseURL: url, MakeBasinBaseURL: func(string) string { return url },
 			RetryConfig: &s2.RetryConfig{MaxAttempts: 1},
 			// By default, the SDK keeps only two connections, so most unary appends would open a new one.
-			HTTPClient: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: spreadWritersCount}},
+			HTTPClient: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: writersMax}},
 		})
 		nodes = append(nodes, client.Basin(basin))
 	}
