@@ -266,7 +266,7 @@ impl Subscription {
                 return Some(request);
             } else {
                 self.wakeups.remove(&(at_us, group));
-                self.wakeups.extend(attachment.commit_at_us().filter(|at_us| *at_us > now_us).map(|at| (at, group)));
+                self.wakeups.extend(attachment.deadlines_us().filter(|at_us| *at_us > now_us).map(|at| (at, group)));
             }
         }
         None

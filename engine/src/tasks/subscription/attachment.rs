@@ -3,6 +3,9 @@
 //! Progress is reported by sending a new poll while the previous one waits. The group then replies to the previous one,
 //! so no poll is cancelled and no granted turn has to be sent again. At most two polls are outstanding, which makes the
 //! reports of one round trip share a request.
+//!
+//! After a grant, the next poll waits briefly for the first report. It would otherwise be replaced at once, and a lone
+//! record would cost six peer messages instead of four.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -70,6 +73,8 @@ pub(super) struct SessionAttachment {
     /// The number of consecutive failures, and the time of the first.
     failures: Option<(u32, u64)>,
     retry_at_us: u64,
+    /// The time before which a poll is sent only if it has something to report.
+    idle_poll_at_us: u64,
     received_count: u64,
     lanes: [LaneTurns; 2],
     /// The number of the latest notice, and the turns that it has recalled.
@@ -132,6 +137,7 @@ impl SessionAttachment {
             outstanding_count: 0,
             failures: None,
             retry_at_us: at_us,
+            idle_poll_at_us: 0,
             received_count: 0,
             lanes: Default::default(),
             notices_seen: 0,
@@ -162,9 +168,9 @@ impl SessionAttachment {
         self.temporary.as_ref().map_or(0, TemporaryConsumer::uncommitted_count)
     }
 
-    /// Returns the time at which an unnamed subscription commits next, if it has anything to commit.
-    pub(super) fn commit_at_us(&self) -> Option<u64> {
-        self.temporary.as_ref()?.commit_at_us()
+    /// Returns the times at which a delayed poll, or the commit of an unnamed subscription, becomes due.
+    pub(super) fn deadlines_us(&self) -> impl Iterator<Item = u64> {
+        self.temporary.as_ref().and_then(TemporaryConsumer::commit_at_us).into_iter().chain([self.idle_poll_at_us])
     }
 
     /// Returns true if no record that is appended from now on can go unnoticed, and the next gets a turn at once.
@@ -260,7 +266,7 @@ impl SessionAttachment {
         let has_reports = self.sent_count < self.confirmed_count + self.reports.len() as u64;
         let has_news = has_reports || self.extension.is_some() || self.failures.is_some();
         let outstanding_max = if self.phase == Phase::Attached && has_news { 2 } else { 1 };
-        if must_flush || self.outstanding_count >= outstanding_max {
+        if must_flush || self.outstanding_count >= outstanding_max || (!has_news && now_us < self.idle_poll_at_us) {
             return None;
         }
         let action = match (self.phase, &self.temporary) {
@@ -271,6 +277,7 @@ impl SessionAttachment {
             (Phase::Attached, _) => ConsumerAction::Poll(self.poll(turns_max)),
         };
         self.outstanding_count += 1;
+        self.idle_poll_at_us = 0;
         Some(self.request(action))
     }
 
@@ -289,7 +296,9 @@ impl SessionAttachment {
             (Phase::Attached, Reply::Consumer(ConsumerReply::Notice(notice))) => {
                 return self.on_notice(request, notice);
             }
-            (Phase::Attached, Reply::Consumer(ConsumerReply::Turns(turns))) => return self.on_turns(request, turns),
+            (Phase::Attached, Reply::Consumer(ConsumerReply::Turns(turns))) => {
+                return self.on_turns(now_us, request, turns);
+            }
             (Phase::Attaching, Reply::Consumer(ConsumerReply::NotInstalled)) if is_unnamed => {
                 return Change::Ended(SubscriptionEnd::Lost);
             }
@@ -378,7 +387,7 @@ impl SessionAttachment {
         self.failures = None;
     }
 
-    fn on_turns(&mut self, request: RequestId, turns: Vec<Turn>) -> Change {
+    fn on_turns(&mut self, now_us: u64, request: RequestId, turns: Vec<Turn>) -> Change {
         if let Some((temporary, turn)) = self.temporary.as_mut().zip(turns.last())
             && !temporary.accept_term(turn.term)
         {
@@ -390,6 +399,7 @@ impl SessionAttachment {
             let is_new = turn.number == self.received_count;
             self.received_count += u64::from(is_new);
             if planted!(is_new, TurnReadTwice => true) {
+                self.idle_poll_at_us = now_us + REPORT_WAIT_US;
                 self.accept(turn);
             }
         }
@@ -438,6 +448,9 @@ const fn unread(turn: &Turn) -> TurnProgress {
     TurnProgress { turn: turn.number, end: TurnEnd::At(turn.seq_num) }
 }
 
+/// The time for which a poll waits for the first report after a grant. It covers a read in another zone, and limits the
+/// delay that a slow read causes for the other streams of its group.
+pub(super) const REPORT_WAIT_US: u64 = 3_000;
 /// Maximum concurrent reads of one group in one lane, so that a group whose reads hang leaves room for the others.
 const READS_MAX: usize = 32;
 /// Maximum turns of one group in the slow lane. They leave most of [`TurnPoll::OPEN_TURNS_MAX`] to the fast one.

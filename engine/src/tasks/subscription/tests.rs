@@ -7,6 +7,7 @@ use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, MemberId, StreamPo
 use model::lineage::RESTORE_TERM_STEP;
 use model::{Position, StreamName};
 
+use super::attachment::REPORT_WAIT_US;
 use super::*;
 use crate::event::{ConsumerAction, ConsumerReply, MemberKey, Op, ReadBatch, TurnProgress, WholeFrames};
 
@@ -53,6 +54,12 @@ impl Session {
         requests.remove(0)
     }
 
+    /// Returns the poll that follows a grant if no read ends.
+    fn delayed_poll(&mut self) -> Request {
+        self.now_us += REPORT_WAIT_US;
+        self.only_request()
+    }
+
     fn reply(&mut self, request: &Request, reply: Reply) {
         self.subscription.on_reply(self.now_us, request.id, reply);
     }
@@ -81,7 +88,7 @@ impl Session {
         let poll = self.start().remove(0);
         self.reply(&poll, turns(0..1));
         let read = self.reads().remove(0);
-        let poll = self.only_request();
+        let poll = self.delayed_poll();
         (self, read, poll)
     }
 }
@@ -183,6 +190,25 @@ fn command_records_are_counted_but_left_out_unless_they_are_requested() {
 }
 
 #[test]
+fn a_lone_record_needs_one_poll_unless_its_read_is_slow() {
+    let mut session = Session::named(&[FIRST]);
+    let poll = session.start().remove(0);
+    session.reply(&poll, turns(0..1));
+    let read = session.reads().remove(0);
+    assert!(session.requests().is_empty());
+    session.subscription.on_read(0, &read, records(&[10], 0, 11));
+    let poll = session.only_request();
+    assert_eq!(poll_of(&poll).progress.len(), 1);
+
+    session.now_us = 2 * REPORT_WAIT_US;
+    session.reply(&poll, turns(1..2));
+    assert!(session.requests().is_empty());
+    session.wait_for_deadline();
+    assert_eq!(session.now_us, 3 * REPORT_WAIT_US);
+    assert!(poll_of(&session.only_request()).progress.is_empty());
+}
+
+#[test]
 fn groups_alternate() {
     let mut session = Session::named(&[FIRST, SECOND]);
     let polls = session.start();
@@ -209,7 +235,7 @@ fn session_without_reads_asks_for_no_more_turns_but_keeps_polling() {
     let mut session = Session::named(&[FIRST]);
     let poll = session.start().remove(0);
     session.reply(&poll, turns(0..u64::from(poll_of(&poll).turns_max)));
-    assert_eq!(poll_of(&session.only_request()).turns_max, 0);
+    assert_eq!(poll_of(&session.delayed_poll()).turns_max, 0);
 }
 
 #[test]
@@ -225,7 +251,7 @@ fn progress_is_repeated_until_a_poll_with_it_is_answered() {
     assert_eq!(poll_of(&repeated).progress, progress);
     session.reply(&waiting, turns(0..0));
     session.reply(&repeated, turns(1..2));
-    let next = session.only_request();
+    let next = session.delayed_poll();
     assert_eq!((poll_of(&next).received, poll_of(&next).progress.len()), (2, 0));
 }
 

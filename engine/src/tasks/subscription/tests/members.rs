@@ -24,6 +24,7 @@ impl Member {
     fn reply(&mut self, reply: ConsumerReply) {
         let poll = self.polls.remove(0);
         self.session.reply(&poll, Reply::Consumer(reply));
+        self.session.now_us += REPORT_WAIT_US;
         self.polls.extend(self.session.requests());
     }
 
