@@ -226,6 +226,7 @@ choices!(Op {
     2 OpenSession { target, create };
     3 EndSession(session);
     4 CheckTail { target, create };
+    140 Locate { target, create };
     5 Read(read);
     6 Follow(follow);
     32 Watch(watch);
@@ -357,6 +358,7 @@ choices!(Reply {
     2 SessionOpened(stream, cipher);
     3 CipherMismatch(stream, cipher);
     4 Tail(tail);
+    140 Located(stream, tail);
     50 Trimmed(trim_point);
     75 Producers(producers);
     5 Read(read);

@@ -118,6 +118,8 @@ struct Dispatcher {
     lineage: LineageSchedule,
     /// True if the leaders must compare their configurations with their targets.
     are_targets_due: bool,
+    /// The batches of idempotent writers that were applied since the last check of their memory.
+    unchecked_writer_batches: usize,
     timer: Timer,
 }
 

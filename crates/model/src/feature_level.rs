@@ -20,6 +20,8 @@ pub struct FeatureLevel(pub u32);
 pub enum Feature {
     /// A stream's row stores the time of each skip, so that a read can rebuild the gap without its chunk.
     SkipTimes,
+    /// A leader returns the ID and the tail of a stream in one reply, which saves a quorum round.
+    LocateInOneRound,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -67,13 +69,13 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 1] = [Self::SkipTimes];
+    pub const ALL: [Self; 2] = [Self::SkipTimes, Self::LocateInOneRound];
 
     /// Returns the first level that has the feature.
     #[must_use]
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Self::SkipTimes => FeatureLevel(4),
+            Self::SkipTimes | Self::LocateInOneRound => FeatureLevel(4),
         }
     }
 
@@ -82,6 +84,7 @@ impl Feature {
     pub const fn description(self) -> &'static str {
         match self {
             Self::SkipTimes => "a more robust format for the sequence numbers that a restore or a recovery skips",
+            Self::LocateInOneRound => "a faster first append of a client to a stream",
         }
     }
 }

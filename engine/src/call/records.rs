@@ -91,6 +91,28 @@ impl Call for OpenSession {
     }
 }
 
+/// Returns the ID and the durable tail of a stream.
+#[derive(Debug, Clone)]
+pub struct Locate {
+    /// The stream.
+    pub target: Target,
+    /// Present if a missing stream is to be created.
+    pub create: Option<StreamSpec>,
+}
+
+impl Call for Locate {
+    type Output = (StreamId, Position);
+
+    fn into_op(self) -> Op {
+        let Self { target, create } = self;
+        Op::Locate { target, create }
+    }
+
+    fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {
+        if let Reply::Located(stream, tail) = reply { Ok((stream, tail)) } else { Err(reply.into()) }
+    }
+}
+
 /// Returns the durable tail of a stream.
 #[derive(Debug, Clone)]
 pub struct CheckTail {

@@ -49,6 +49,8 @@ pub struct ShardLimits {
     pub basins_max: usize,
     /// Maximum number of streams on the node.
     pub streams_max: usize,
+    /// Memory for idempotent writers on the node, in bytes. The shards of storage classes, if any, get a quarter.
+    pub writers_bytes_max: usize,
     /// Memory for keyed rows on the node, in bytes. The metadata group gets a fixed part, as if it were one more shard.
     /// The shards share the rest for their data groups.
     pub keyed_rows_bytes_max: usize,
@@ -68,6 +70,7 @@ impl Default for ShardLimits {
             readers_max: 16_384,
             basins_max: 100_000,
             streams_max: usize::MAX,
+            writers_bytes_max: usize::MAX,
             keyed_rows_bytes_max: 256 << 20,
             consumer_groups: GroupConfig::DEFAULT,
             transactions: TransactionConfig::DEFAULT,
@@ -265,6 +268,8 @@ impl NodeConfig {
             },
             transactions: self.limits.transactions,
             writer_idle_s: ShardConfig::WRITER_IDLE_S,
+            writers_bytes_max: (self.limits.writers_bytes_max - self.class_writers_bytes())
+                / usize::from(superblock.placement.shards_count),
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
@@ -292,11 +297,16 @@ impl NodeConfig {
             in_flight_max: CLASS_IN_FLIGHT_MAX,
             cache_bytes_max: CLASS_CACHE_BYTES,
             index_bytes_max: CLASS_INDEX_BYTES / 5 * 4,
+            writers_bytes_max: self.class_writers_bytes() / self.class_groups().len().max(1),
             checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
             tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
             accept_data_loss: false,
             ..self.shard_config(ShardId(0), Routes::for_class(group), &superblock, CLASS_SEGMENTS_MAX)
         }
+    }
+
+    fn class_writers_bytes(&self) -> usize {
+        if self.class_groups().is_empty() { 0 } else { self.limits.writers_bytes_max / 4 }
     }
 
     /// Returns the memory budget of all shards together.

@@ -248,12 +248,16 @@ pub enum Effect {
 
 /// The effects of one or more steps, in order. The driver drains them.
 #[derive(Debug, Default)]
-pub struct Effects(Vec<Effect>);
+pub struct Effects {
+    list: Vec<Effect>,
+    /// The number of effects that [`Self::extract_new_replies`] has examined and kept.
+    examined_count: usize,
+}
 
 impl Effects {
     /// Appends an effect.
     pub fn push(&mut self, effect: Effect) {
-        self.0.push(effect);
+        self.list.push(effect);
     }
 
     /// Appends a reply to a worker.
@@ -264,24 +268,46 @@ impl Effects {
     /// Removes and returns the replies for which `should_hold` returns true.
     pub(crate) fn extract_replies(
         &mut self,
-        mut should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
+        should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
     ) -> Vec<(ReplyTo, Reply)> {
-        let held = self.0.extract_if(.., |effect| {
-            if let Effect::Reply { to, reply } = effect { should_hold(*to, reply) } else { false }
-        });
-        let reply = |effect| if let Effect::Reply { to, reply } = effect { Some((to, reply)) } else { None };
-        held.filter_map(reply).collect()
+        let held = self.extract_replies_from(0, should_hold);
+        self.examined_count = self.examined_count.saturating_sub(held.len());
+        held
+    }
+
+    /// Like [`Self::extract_replies`], but skips what an earlier call of this method has kept. The effects of a burst
+    /// accumulate, so examining all of them in each step would take quadratic time.
+    pub(crate) fn extract_new_replies(
+        &mut self,
+        should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
+    ) -> Vec<(ReplyTo, Reply)> {
+        let held = self.extract_replies_from(self.examined_count, should_hold);
+        self.examined_count = self.list.len();
+        held
     }
 
     /// Removes and returns all effects, in order.
     pub fn drain(&mut self) -> impl Iterator<Item = Effect> + '_ {
-        self.0.drain(..)
+        self.examined_count = 0;
+        self.list.drain(..)
     }
 
     /// Returns whether there are no effects.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.list.is_empty()
+    }
+
+    fn extract_replies_from(
+        &mut self,
+        start: usize,
+        mut should_hold: impl FnMut(ReplyTo, &Reply) -> bool,
+    ) -> Vec<(ReplyTo, Reply)> {
+        let held = self.list.extract_if(start.., |effect| {
+            if let Effect::Reply { to, reply } = effect { should_hold(*to, reply) } else { false }
+        });
+        let reply = |effect| if let Effect::Reply { to, reply } = effect { Some((to, reply)) } else { None };
+        held.filter_map(reply).collect()
     }
 }
 

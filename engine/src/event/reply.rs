@@ -33,6 +33,8 @@ pub enum Reply {
     /// The batch was not appended, because the stream with this ID requires the given cipher. The only possible
     /// side effect is the creation of the stream.
     CipherMismatch(StreamId, Option<StreamCipher>),
+    /// The ID and the durable tail of a stream.
+    Located(StreamId, Position),
     /// The durable tail.
     Tail(Position),
     /// The first sequence number that a trim has kept.

@@ -83,6 +83,14 @@ pub enum Op {
         /// Present when the basin creates missing streams on append.
         create: Option<StreamSpec>,
     },
+    /// Resolves, or auto-creates, a stream. Replies with `Reply::Located`. Only a node at the level of
+    /// `Feature::LocateInOneRound` may send it to another.
+    Locate {
+        /// The stream.
+        target: Target,
+        /// Present if a missing stream is to be created.
+        create: Option<StreamSpec>,
+    },
     /// Discards the shard's record of whether the session is poisoned. Has no reply.
     EndSession(SessionId),
     /// Returns the tail of a stream in `Reply::Tail`.
@@ -389,6 +397,7 @@ macro_rules! target_of {
             | Op::Follow(Follow { target, .. })
             | Op::OpenSession { target, .. }
             | Op::CheckTail { target, .. }
+            | Op::Locate { target, .. }
             | Op::CreateStream { target, .. }
             | Op::EnsureStream { target, .. }
             | Op::ReconfigureStream { target, .. }
@@ -523,6 +532,7 @@ impl Op {
             | Self::Follow(Follow { target, .. })
             | Self::OpenSession { target, .. }
             | Self::CheckTail { target, .. }
+            | Self::Locate { target, .. }
             | Self::CreateStream { target, .. }
             | Self::EnsureStream { target, .. }
             | Self::ReconfigureStream { target, .. }
@@ -614,6 +624,7 @@ impl Op {
             | Self::OpenSession { .. }
             | Self::EndSession(_)
             | Self::CheckTail { .. }
+            | Self::Locate { .. }
             | Self::GetStreamConfig { .. }
             | Self::DescribeStream { .. }
             | Self::NoteClaim { .. }
@@ -664,6 +675,7 @@ impl Op {
                 | Self::Read(Read { create: Some(_), .. })
                 | Self::OpenSession { create: Some(_), .. }
                 | Self::CheckTail { create: Some(_), .. }
+                | Self::Locate { create: Some(_), .. }
         )
     }
 }

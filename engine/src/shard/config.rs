@@ -64,6 +64,8 @@ pub struct ShardConfig {
     pub transactions: TransactionConfig,
     /// The seconds after which a stream forgets an idle writer.
     pub writer_idle_s: u32,
+    /// Memory for idempotent writers, in bytes. Beyond it, the idlest are forgotten before `writer_idle_s`.
+    pub writers_bytes_max: usize,
     /// The amount of log written between two checkpoints. Large checkpoints are further apart.
     pub checkpoint_log_bytes: u64,
     /// True if a tier is configured. Indexed segments are then uploaded, after which the log may evict them.
@@ -111,6 +113,7 @@ impl ShardConfig {
             consumer_groups: GroupConfig::default(),
             transactions: TransactionConfig::default(),
             writer_idle_s: Self::WRITER_IDLE_S,
+            writers_bytes_max: usize::MAX,
             checkpoint_log_bytes: 1 << 20,
             has_tier: false,
             tier_flush_us: 5_000_000,

@@ -24,6 +24,7 @@ pub(crate) mod retained_entries;
 pub(crate) mod sizes;
 mod stage;
 pub(crate) mod step;
+mod table;
 pub(crate) mod tasks;
 pub(crate) mod temporary_consumers;
 pub(crate) mod tiered;
@@ -38,7 +39,6 @@ use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::pool::Occupancy;
 use model::{BasinId, BasinName, GroupId, Holder, Pool, StreamId};
-use slotmap::SlotMap;
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, Target, TokenChange};
@@ -51,6 +51,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::claims::CreateTokens;
 use crate::shard::groups::group::{Group, LogEntry, not_leader_reply};
 use crate::shard::groups::keyed_rows::RowSchedule;
+use crate::shard::groups::table::{GroupTable, Summary};
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::Log;
@@ -64,7 +65,7 @@ use crate::stream::state::{Lifecycle, Stream, seconds};
 /// The state of all groups of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
-    groups: SlotMap<GroupSlot, Group>,
+    groups: GroupTable,
     /// The slot of each group, ordered by ID. It is shared so that [`Groups::slots`] neither borrows nor allocates.
     by_id: Arc<[(GroupId, GroupSlot)]>,
     /// The removed replicas, including those that are still in `groups`. See [`Groups::is_removed`].
@@ -372,7 +373,7 @@ impl Groups {
 
     /// Returns false if a group has been removed.
     pub(crate) fn contains(&self, slot: GroupSlot) -> bool {
-        self.groups.contains_key(slot)
+        self.groups.get(slot).is_some()
     }
 
     /// Returns all groups, in the order of their slots.
@@ -382,6 +383,16 @@ impl Groups {
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Group> {
         self.groups.values_mut()
+    }
+
+    /// Returns the active groups, in any order. They include every group with an unapplied entry.
+    pub(crate) fn active(&self) -> impl Iterator<Item = &Group> {
+        self.groups.active()
+    }
+
+    /// Returns the summary of all groups. It visits only the active ones.
+    pub(crate) fn summary(&mut self) -> Summary {
+        self.groups.settle()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -624,6 +635,7 @@ impl Groups {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self) {
+        self.groups.check_invariants();
         self.groups.values().for_each(Group::check_invariants);
         assert!(self.by_id.is_sorted_by(|a, b| a.0 < b.0), "groups must be ordered by ID");
         assert!(
@@ -697,7 +709,7 @@ impl Groups {
         if planted!(!config.membership.has_peers, TableBeforeApplied => true) {
             return log.applied_end();
         }
-        let waiting = self.groups.values().filter_map(Group::settled_to);
+        let waiting = self.active().filter_map(Group::settled_to);
         waiting.min().map_or(log.applied_end(), |lsn| lsn.min(log.applied_end()))
     }
 

@@ -60,6 +60,7 @@ impl StepKind {
                 | Op::Watch(_)
                 | Op::CancelFollow(_)
                 | Op::CheckTail { .. }
+                | Op::Locate { .. }
                 | Op::AppliedIndex { .. }
                 | Op::Probe { .. }
                 | Op::AwaitApplied { .. }

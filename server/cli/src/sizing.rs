@@ -81,6 +81,7 @@ pub fn engine_config(settings: &Settings) -> NodeConfig {
         config.shard_read_bytes_max.min(settings.memory_bytes_max.as_usize() / 128).max(1 << 20);
     config.index_bytes_max = settings.index_bytes_max.as_usize();
     config.append_bytes_max = settings.worker_bytes_max.as_usize() / 2;
+    config.limits.writers_bytes_max = writers_bytes(settings).as_usize();
     config
 }
 
@@ -90,8 +91,14 @@ pub fn total_bytes(settings: &Settings, shards_count: u16, engine: MemoryBudget)
     let workers_bytes = settings.worker_bytes_max.0.saturating_mul(WORKER_OVERHEAD * u64::from(settings.workers));
     let kafka_state_bytes = if settings.kafka_ports().is_empty() { 0 } else { settings.kafka_state_bytes_max.0 };
     let jwt_bytes = (settings.jwt_cache_bytes() as u64).saturating_mul(settings.workers.into());
-    let other_bytes = engine.total_bytes() + tier::bytes_max(settings, shards_count) + PROGRAM_BYTES;
+    let other_bytes =
+        engine.total_bytes() + tier::bytes_max(settings, shards_count) + writers_bytes(settings).0 + PROGRAM_BYTES;
     workers_bytes.saturating_add(kafka_state_bytes).saturating_add(jwt_bytes).saturating_add(other_bytes)
+}
+
+/// Returns the memory for the rows of idempotent writers.
+const fn writers_bytes(settings: &Settings) -> ByteSize {
+    ByteSize(settings.memory_bytes_max.0 / WRITERS_SHARE)
 }
 
 /// The resources that are available to this process.
@@ -313,6 +320,8 @@ const INDEX_BYTES_MAX: u64 = 1024 * MIB;
 const KAFKA_STATE_BYTES_MAX: u64 = 1024 * MIB;
 /// Stream metadata may take the memory limit divided by this.
 const STREAMS_SHARE: u64 = 4;
+/// Idempotent writers may take the memory limit divided by this.
+const WRITERS_SHARE: u64 = 32;
 /// Memory of an idle stream, with its name (docs/performance.md).
 const STREAM_BYTES: u64 = 512;
 

@@ -104,7 +104,7 @@ impl Cluster {
         let attempt = self.next_token(node);
         let context = self.request_context(client, stream);
         let (pending_request, op) = if self.rng.one_in(8) {
-            (PendingClusterRequest::Tail(context), Op::CheckTail { target: self.target(stream), create: None })
+            (PendingClusterRequest::Tail(context), self.tail_request(node, stream))
         } else {
             (PendingClusterRequest::Append(context), Op::Append(self.batch(attempt, stream)))
         };
@@ -218,6 +218,17 @@ impl Cluster {
         }
     }
 
+    /// Half of the streams get their tails from Locate, once the node may send that.
+    fn tail_request(&self, node: usize, stream: usize) -> Op {
+        let target = self.target(stream);
+        if stream.is_multiple_of(2) && self.nodes[node].directory.level.active.enables(model::Feature::LocateInOneRound)
+        {
+            Op::Locate { target, create: None }
+        } else {
+            Op::CheckTail { target, create: None }
+        }
+    }
+
     fn on_tail_reply(&mut self, node: usize, context: RequestContext, reply: &Reply) -> Result<(), ScenarioViolation> {
         let RequestContext { client, stream, acked_before } = context;
         if matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
@@ -225,7 +236,7 @@ impl Cluster {
             return Ok(());
         }
         // A missing stream counts as empty.
-        let tail = if let Reply::Tail(tail) = reply { tail.seq_num } else { 0 };
+        let tail = if let Reply::Tail(tail) | Reply::Located(_, tail) = reply { tail.seq_num } else { 0 };
         if tail < acked_before {
             return Err(violation!(
                 "node {node} reports tail {tail} for s{stream}, but records up to {acked_before} were acknowledged"

@@ -107,6 +107,7 @@ impl SingleNodeSim {
             Reply::Failed(failure) => self.check_failure(node, token, pending, failure),
             Reply::Appended(_)
             | Reply::SessionOpened(..)
+            | Reply::Located(..)
             | Reply::CipherMismatch(..)
             | Reply::Lease(_)
             | Reply::LeaseHeld(_)
@@ -653,7 +654,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Appended(_) => "appended",
         Reply::SessionOpened(..) => "opened",
         Reply::CipherMismatch(..) => "other cipher",
-        Reply::Tail(_) => "tail",
+        Reply::Tail(_) | Reply::Located(..) => "tail",
         Reply::Read(_) => "read",
         Reply::Watched(_) => "watched",
         Reply::Stream(..) => "stream",
@@ -691,7 +692,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::SessionOpened(id, _) | Reply::CipherMismatch(id, _) => [token, id.0, 0],
         Reply::Producers(producers) => [token, producers.len() as u64, 0],
         Reply::Backup(response) => [token, response.frames.len() as u64, 0],
-        Reply::Tail(tail) => [token, tail.seq_num, tail.timestamp],
+        Reply::Tail(tail) | Reply::Located(_, tail) => [token, tail.seq_num, tail.timestamp],
         Reply::Read(read) => [token, read.next_seq_num, read.tail.seq_num],
         Reply::Watched(statuses) => [token, statuses.len() as u64, 0],
         Reply::Streams(streams, _) => [token, streams.len() as u64, 0],

@@ -53,10 +53,13 @@ impl Dispatcher {
         append: Append,
     ) -> Result<Option<StreamRef>, PendingFailure> {
         // A writer learns the outcome of a stored batch even if the log is full or the conditions no longer hold.
-        if let Some(writer) = &append.writer
-            && let Some((stream_ref, original)) = Self::find_original(step, &append, writer)?
-        {
-            return self.acknowledge_retry(step, stream_ref, original, to, arrived_us).map(|()| None);
+        let mut found = None;
+        if let Some(writer) = &append.writer {
+            let stream_ref = step.groups.require_stream(step.cx, &append.target)?;
+            if let Some(original) = Self::find_original(step, stream_ref, &append, writer)? {
+                return self.acknowledge_retry(step, stream_ref, original, to, arrived_us).map(|()| None);
+            }
+            found = Some(stream_ref);
         }
         let Append { target, batch, match_seq_num, fencing_token, create, session: _, origin, writer } = append;
         if let Err(full) = self.check_space(step, target.group, step.groups.write_purpose(step.cx, &target, &batch)) {
@@ -68,7 +71,7 @@ impl Dispatcher {
                 .filter(|(reason, _)| matches!(reason, Failure::Redirect(_)))
                 .unwrap_or(full));
         }
-        let stream_ref = self.resolve_to_write(step, &target, create)?;
+        let stream_ref = found.map_or_else(|| self.resolve_to_write(step, &target, create), Ok)?;
         let stream = step.groups[stream_ref.slot].view(stream_ref.id).expect("just resolved");
         let index =
             planted!(stream.last_index(), TokenMismatchEarly => match_seq_num.map_or(0, |_| stream.last_index()));
@@ -105,6 +108,16 @@ impl Dispatcher {
         match self.resolve_to_write(step, target, create) {
             Ok(stream_ref) => {
                 let reply = Reply::SessionOpened(stream_ref.id, step.groups.stream(stream_ref).applied.stream_cipher());
+                step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
+            }
+            Err(failure) => step.fail(to, failure),
+        }
+    }
+
+    pub(super) fn locate(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, create: Option<StreamSpec>) {
+        match self.resolve_to_write(step, target, create) {
+            Ok(stream_ref) => {
+                let reply = Reply::Located(stream_ref.id, step.groups.stream(stream_ref).applied.tail);
                 step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
             }
             Err(failure) => step.fail(to, failure),

@@ -231,6 +231,9 @@ impl Dispatcher {
         let change = step.groups.apply_batch(slot, index, op, lsn, indexing);
         self.count_trimmed(step, slot, &change);
         step.cx.stats.writers_evicted_early_total += step.groups[slot].applied.streams.take_early_evictions();
+        if op.writer.is_some() {
+            self.limit_writers(step);
+        }
         let id = step.groups[slot].id;
         let stream = step.groups[slot].applied.streams.get(op.stream);
         // Only the leader counts, so that the sum over all nodes has each append once.

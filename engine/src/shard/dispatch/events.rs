@@ -239,6 +239,7 @@ impl Dispatcher {
             Op::Produce(produce) => self.produce(step, to, arrived_us, &produce),
             Op::Producers(request) => self.serve_producers(step, to, &request),
             Op::OpenSession { target, create } => self.open_session(step, to, &target, create),
+            Op::Locate { target, create } => self.locate(step, to, &target, create),
             Op::EndSession(session) => {
                 self.poisoned.remove(&session);
                 step.groups.forget_session(&step.cx.config, session);
@@ -249,7 +250,7 @@ impl Dispatcher {
             Op::Watch(watch) => self.reader.watch(step, to, watch),
             Op::CancelFollow(token) => {
                 self.replicator.forget_request(ReplyTo { worker: to.worker, token });
-                step.groups.cancel_early_ack_waiter(&step.cx.config, ReplyTo { worker: to.worker, token });
+                step.groups.cancel_early_ack_waiter(ReplyTo { worker: to.worker, token });
                 self.reader.cancel_read(step.cx, step.log, ReplyTo { worker: to.worker, token });
                 self.subscriptions.cancel(step.now.mono_us, ReplyTo { worker: to.worker, token });
                 self.replicator.cancel_repair(ReplyTo { worker: to.worker, token });
@@ -358,7 +359,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         Op::Consumer(request) => usize::from(request.action.is_mutation()) * CONSUMER_CHANGE_BYTES_MAX,
         Op::Produce(produce) => produce.batch.stored_bytes() + CONTROL_BYTES_MAX,
         Op::Producers(request) => usize::from(request.action.is_mutation()) * CONTROL_BYTES_MAX,
-        Op::OpenSession { create, .. } | Op::CheckTail { create, .. } => match create {
+        Op::OpenSession { create, .. } | Op::Locate { create, .. } | Op::CheckTail { create, .. } => match create {
             Some(_) => CONTROL_BYTES_MAX,
             None => 0,
         },

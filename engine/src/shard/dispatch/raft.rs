@@ -21,10 +21,7 @@ use crate::shard::step_budget::StepKind;
 impl Dispatcher {
     /// Serves the waiting requests whose entries are now applied.
     pub(super) fn serve_early_ack_waiters(&mut self, step: &mut Step<'_>) {
-        if !step.cx.config.membership.has_peers {
-            return;
-        }
-        for slot in step.groups.slots() {
+        for slot in step.groups.with_early_ack_waiters() {
             while let Some(request) = step.groups.pop_early_ack_waiter(slot) {
                 // A read needs no space, and must not be deferred, because a cancellation would not find it there.
                 let needed_bytes = log_bytes_max(&request.op);

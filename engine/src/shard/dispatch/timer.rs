@@ -210,8 +210,9 @@ impl Dispatcher {
         // No stream deadline fires sooner than this.
         let soonest_us = step.now.mono_us + DUE_PAUSE_MS * 1000;
         let is_sooner_anyway = self.timer.armed_us.is_some_and(|armed| armed <= soonest_us);
-        let next_s = || step.groups.next_deadline_s().into_iter().chain(Self::next_idle_writer_s(step)).min();
-        let deadline_s = if is_sooner_anyway || step.cx.halt.is_some() { None } else { next_s() };
+        let is_halted = step.cx.halt.is_some();
+        let mut next_s = || step.groups.next_deadline_s().into_iter().chain(Self::next_idle_writer_s(step)).min();
+        let deadline_s = if is_sooner_anyway || is_halted { None } else { next_s() };
         let deadline_us = deadline_s.map(|at_s| {
             let wait_ms = (u64::from(at_s) * 1000).saturating_sub(step.now.wall_ms);
             step.now.mono_us + wait_ms.clamp(DUE_PAUSE_MS, CLOCK_CHECK_MS) * 1000

@@ -64,6 +64,14 @@ impl Groups {
         acks
     }
 
+    /// Returns the groups with requests that wait for acknowledged entries, in the order of their IDs.
+    pub(crate) fn with_early_ack_waiters(&self) -> Vec<GroupSlot> {
+        let has_waiters = |group: &&Group| group.leader_state.as_ref().is_some_and(|it| it.early_acks.has_waiters());
+        let mut slots: Vec<_> = self.active().filter(has_waiters).map(|group| group.slot).collect();
+        slots.sort_unstable_by_key(|slot| self[*slot].id);
+        slots
+    }
+
     pub(crate) fn pop_early_ack_waiter(&mut self, slot: GroupSlot) -> Option<Request> {
         let Group { leader_state, applied_index, .. } = &mut self.groups[slot];
         let waiting = &mut leader_state.as_mut()?.early_acks.waiting;
@@ -72,12 +80,9 @@ impl Groups {
     }
 
     /// Removes a waiting request whose client no longer waits for the reply.
-    pub(crate) fn cancel_early_ack_waiter(&mut self, config: &ShardConfig, to: ReplyTo) {
-        if !config.membership.has_peers {
-            return;
-        }
-        for leader_state in self.groups.values_mut().filter_map(|group| group.leader_state.as_mut()) {
-            leader_state.early_acks.waiting.retain(|(_, request)| request.reply_to != to);
+    pub(crate) fn cancel_early_ack_waiter(&mut self, to: ReplyTo) {
+        for slot in self.with_early_ack_waiters() {
+            self[slot].leader_state().early_acks.waiting.retain(|(_, request)| request.reply_to != to);
         }
     }
 
@@ -87,6 +92,6 @@ impl Groups {
         let is_committed = |group: &Group| {
             group.log.last().is_none_or(|(index, _)| index <= group.committed || group.log.is_durable(index))
         };
-        config.membership.has_peers && self.groups.values().all(is_committed)
+        config.membership.has_peers && self.active().all(is_committed)
     }
 }

@@ -34,6 +34,10 @@ impl EarlyAcks {
         index <= self.up_to
     }
 
+    pub(super) fn has_waiters(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     /// Queues a request that could observe the gap between acknowledged and applied entries. Returns true if it was
     /// queued.
     pub(crate) fn defer_if_ahead(&mut self, request: &Request, applied_index: u64) -> bool {

@@ -278,11 +278,15 @@ impl Groups {
     ) -> Vec<PersistId> {
         let mut persists = Vec::new();
         let records_applied = log.take_records_applied();
-        for (slot, group) in &mut self.groups {
-            // Outputs caused by peers are handled on arrival, and a new leader forces an extent with `must_seal`.
-            if !log.must_seal() && !parts.iter().any(|part| part.slot == slot) {
-                continue;
-            }
+        // Outputs caused by peers are handled on arrival, and a new leader forces an extent with `request_seal`.
+        let mut slots: Vec<_> = match log.sealing_groups() {
+            Some(requesters) => requesters.iter().copied().chain(parts.iter().map(|part| part.slot)).collect(),
+            None => self.slots().collect(),
+        };
+        slots.sort_unstable();
+        slots.dedup();
+        for slot in slots {
+            let Some(group) = self.groups.get_mut(slot) else { continue };
             group.on_extent_sealed(lsn);
             let persist = group.leader_state.as_ref().and_then(|_| next_persist(&mut group.replica));
             let hard_state = persist

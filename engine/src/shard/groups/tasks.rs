@@ -106,9 +106,8 @@ impl Groups {
     }
 
     /// Returns the earliest deadline of a stream or of a basin drop.
-    pub(crate) fn next_deadline_s(&self) -> Option<u32> {
-        let leading = self.groups.values().filter(|group| group.leader_state.is_some());
-        leading.filter_map(|group| group.applied.streams.first_deadline_s()).chain(self.next_drop_s()).min()
+    pub(crate) fn next_deadline_s(&mut self) -> Option<u32> {
+        self.summary().deadline_s.into_iter().chain(self.next_drop_s()).min()
     }
 }
 

@@ -41,8 +41,8 @@ impl CompactedBytes {
 
 impl Indexer {
     /// Recomputes the reserve, and requests a liveness scan if the last one is too old for that.
-    pub(super) fn update_compaction_reserve(&mut self, config: &ShardConfig, log: &mut Log, groups: &Groups) {
-        let has_compacted = groups.iter().any(|group| group.applied.streams.has_compacted());
+    pub(super) fn update_compaction_reserve(&mut self, config: &ShardConfig, log: &mut Log, groups: &mut Groups) {
+        let has_compacted = groups.summary().has_compacted;
         let had_compacted = std::mem::replace(&mut self.has_compacted, has_compacted);
         let unscanned_count = self.tables.unscanned_segments_count;
         if has_compacted && (!had_compacted || unscanned_count > log.segments().segments_max() / UNSCANNED_DIVISOR) {

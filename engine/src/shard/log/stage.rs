@@ -110,8 +110,10 @@ pub(crate) struct StagingArea {
     replicated_persists: Vec<PersistId>,
     /// The groups with frames in this extent that no entry will cover, or with overwritten entries.
     orphaned_groups: BTreeSet<GroupSlot>,
-    /// True if some group has state to persist even though nothing was staged.
+    /// True if any group may have state to persist even though nothing was staged.
     must_seal: bool,
+    /// The groups for which replication needs this extent. One may be listed several times, or have been removed.
+    replicated_groups: Vec<GroupSlot>,
     /// True if the extent must record each group's applied index as its commit index.
     records_applied: bool,
 }
@@ -143,6 +145,7 @@ impl StagingArea {
             replicated_persists: Vec::new(),
             orphaned_groups: BTreeSet::new(),
             must_seal: false,
+            replicated_groups: Vec::new(),
             records_applied: false,
         }
     }
@@ -213,6 +216,16 @@ impl Log {
     /// Requests that the open extent is sealed even if it has no frames.
     pub(crate) fn request_seal(&mut self) {
         self.stage.must_seal = true;
+    }
+
+    /// Like [`Self::request_seal`], for the replicated entries or the hard state of one group.
+    pub(crate) fn request_seal_for(&mut self, slot: GroupSlot) {
+        self.stage.replicated_groups.push(slot);
+    }
+
+    /// Returns the groups that have requested a seal, or `None` if a request concerns all groups.
+    pub(crate) fn sealing_groups(&self) -> Option<&[GroupSlot]> {
+        (!self.stage.must_seal).then_some(&self.stage.replicated_groups)
     }
 
     /// Requests an extent that records the applied index of every group.
@@ -315,12 +328,13 @@ impl Log {
     }
 
     pub(crate) fn must_seal(&self) -> bool {
-        self.stage.must_seal
+        self.stage.must_seal || !self.stage.replicated_groups.is_empty()
     }
 
     /// Submits a sealed extent to the device, which satisfies any request to seal.
     pub(crate) fn write_extent(&mut self, lsn: Lsn, bytes: Bytes, effects: &mut Effects) {
         self.stage.must_seal = false;
+        self.stage.replicated_groups.clear();
         let segment = self.geometry.segment(lsn);
         let offset = self.geometry.offset(lsn);
         effects.push(Effect::WriteExtent { lsn, segment, offset, bytes });

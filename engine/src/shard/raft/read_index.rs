@@ -28,7 +28,7 @@ pub(crate) struct ReadIndexTracker {
     /// Requests without a reply, each with its group and the round that must be confirmed first, or
     /// [`NO_ROUND`].
     requests: BTreeMap<ReplyTo, (GroupSlot, u64)>,
-    /// Groups with replies that wait for a round that has not started.
+    /// Groups that must start a round in this step.
     needs_round: BTreeSet<GroupSlot>,
 }
 
@@ -90,7 +90,8 @@ impl ReadIndexTracker {
         let rounds = per_group.get(*slot).and_then(|state| state.read_index.rounds.as_ref());
         let confirmed = rounds.map_or(0, |rounds| rounds.confirmed);
         if planted!(!needs_no_confirmation && confirmed < *round, DeposedLeaderReads => false) {
-            if rounds.is_some_and(|rounds| rounds.started < *round) {
+            // A group runs one round at a time. Its end releases the held replies, which then share the next one.
+            if rounds.is_some_and(|rounds| rounds.started == rounds.confirmed && rounds.started < *round) {
                 self.needs_round.insert(*slot);
             }
             return true;
@@ -134,7 +135,7 @@ impl Replicator {
         let read_index = &mut self.read_index;
         let groups = &*step.groups;
         let per_group = &self.per_group;
-        let held = step.effects.extract_replies(|to, reply| read_index.must_hold(groups, per_group, to, reply));
+        let held = step.effects.extract_new_replies(|to, reply| read_index.must_hold(groups, per_group, to, reply));
         for (to, reply) in held {
             let (slot, round) = *read_index.requests.get(&to).expect("only replies to registered requests are held");
             if round == DEPOSED_ROUND {
@@ -144,17 +145,12 @@ impl Replicator {
                 self.per_group[slot].read_index.held.push((to, reply));
             }
         }
-        // Run one round per group at a time. Requests that arrive meanwhile share the next round.
-        let needs_round: Vec<GroupSlot> = read_index.needs_round.iter().copied().collect();
-        for slot in needs_round {
+        while let Some(slot) = self.read_index.needs_round.pop_first() {
             let rounds = self.per_group[slot].read_index.rounds.get_or_insert_default();
-            if rounds.started == rounds.confirmed {
-                rounds.started += 1;
-                rounds.started_us = self.step_us;
-                step.groups[slot].replica.read_index(rounds.started);
-                self.read_index.needs_round.remove(&slot);
-                self.handle_ready(step, slot, &mut Vec::new());
-            }
+            rounds.started += 1;
+            rounds.started_us = self.step_us;
+            step.groups[slot].replica.read_index(rounds.started);
+            self.handle_ready(step, slot, &mut Vec::new());
         }
     }
 
@@ -169,7 +165,6 @@ impl Replicator {
 
     /// Handles the loss of leadership. Every outstanding request is redirected, even if its reply is produced later.
     pub(crate) fn abort_read_index(&mut self, slot: GroupSlot, effects: &mut Effects) {
-        self.read_index.needs_round.remove(&slot);
         for (_, round) in self.read_index.requests.values_mut().filter(|(other, _)| *other == slot) {
             *round = DEPOSED_ROUND;
         }

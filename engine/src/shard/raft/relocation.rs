@@ -154,9 +154,9 @@ fn group_to_relocate(step: &Step<'_>) -> Option<(GroupSlot, Lsn)> {
     if planted!(step.cx.is_draining, EntriesNotRelocated => true) {
         return None;
     }
-    let settled = step.groups.iter().filter(|group| !group.log.is_relocating());
+    let settled = step.groups.active().filter(|group| !group.log.is_relocating());
     let firsts = settled.filter_map(|group| Some((group, group.log.iter().next().filter(|entry| entry.is_durable)?)));
-    let (group, first) = firsts.min_by_key(|(_, entry)| entry.lsn)?;
+    let (group, first) = firsts.min_by_key(|(group, entry)| (entry.lsn, group.slot))?;
     let age_segments = step.log.segments().current()?.0 - step.log.geometry().segment(first.lsn).0;
     let is_old = age_segments >= 2 || (age_segments == 1 && step.now.mono_us >= first.submitted_us + AGE_US_MIN);
     let all_bytes = || step.groups.iter().map(|group| group.log.relocation_bytes()).sum::<u64>();

@@ -262,7 +262,7 @@ pub(crate) fn write_hard_state(log: &mut Log, groups: &mut Groups, next: &Persis
 /// Makes the open extent complete a request whose entries are all written.
 pub(crate) fn finish_persist(log: &mut Log, next: &PersistRequest) {
     log.add_replicated_persist(next.slot, next.number);
-    log.request_seal();
+    log.request_seal_for(next.slot);
 }
 
 /// Copies a replicated entry's frames into the open extent byte for byte, followed by the entry itself.
@@ -285,7 +285,7 @@ fn write_replicated_entry(log: &mut Log, groups: &mut Groups, now: Now, slot: Gr
     let submitted_us = now.mono_us;
     let entry = LogEntry { index, term, descriptor, lsn, spans, is_durable: false, submitted_us, ops };
     groups[slot].log.push(entry);
-    log.request_seal();
+    log.request_seal_for(slot);
 }
 
 /// Splits a message into its entries with their frames. Returns `None` if the frames do not match the entries.

@@ -267,6 +267,7 @@ impl Shard {
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),
                 lineage: LineageSchedule::new(&state),
+                unchecked_writer_batches: 0,
                 are_targets_due: false,
                 timer: Timer::default(),
             },

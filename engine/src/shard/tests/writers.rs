@@ -6,7 +6,8 @@ use model::{Batch, Failure, Rejected, Unavailable};
 use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
 use crate::event::{Append, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId};
-use crate::shard::test_harness::{MemoryDisk, Rig, batch, command, target};
+use crate::shard::ShardConfig;
+use crate::shard::test_harness::{MemoryDisk, Rig, batch, command, config, target};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -191,4 +192,18 @@ fn a_restore_does_not_acknowledge_a_batch_that_only_the_catalog_knows() {
     let mut rig = restored_rig(&new, &old);
     assert_eq!(start(&mut rig, numbered(0)), 1);
     assert_eq!(rig.read_all("s", 0).len(), 2, "the retry has stored the lost batch");
+}
+
+#[test]
+fn a_shard_forgets_its_idlest_writers_to_stay_within_its_memory() {
+    let small = ShardConfig { writers_bytes_max: 10_000, ..config() };
+    let mut rig = with_stream(Rig::recover_with(small, MemoryDisk::default()).expect("empty").0);
+    let of_writer = |id| {
+        let batch = batch(&[b"record"]);
+        let tag = WriterTag::new(id, 0, 0, batch.fingerprint()).expect("valid");
+        Append { writer: Some(Box::new(AppendWriter { tag, known_tail: id })), ..Append::new(target("s"), batch) }
+    };
+    (1..=128).for_each(|id| assert_eq!(start(&mut rig, of_writer(id)), id));
+    assert_eq!(rejection(&mut rig, of_writer(90)), Rejected::OutcomeUnknown);
+    assert_eq!(start(&mut rig, of_writer(100)), 100);
 }

@@ -29,9 +29,22 @@ impl StreamTable {
         }
         // An append adds one batch. The second eviction removes any excess that a fuzzy checkpoint or snapshot has.
         for _ in 0..2 {
-            let Some(key) = self.writer_totals.next_excess() else { break };
+            let Some(key) = self.writer_totals.next_excess(GROUP_BATCHES_MAX) else { break };
             self.evict_early(key.stream, key.id);
         }
+    }
+
+    /// Evicts writers that have at least `count` batches together, in the same order as at the group's own bound.
+    pub(crate) fn forget_batches(&mut self, count: usize) {
+        let batches_max = self.writer_batches_count().saturating_sub(count);
+        while let Some(key) = self.writer_totals.next_excess(batches_max) {
+            self.evict_early(key.stream, key.id);
+        }
+    }
+
+    /// Returns the number of batches that the group remembers for its writers.
+    pub(crate) const fn writer_batches_count(&self) -> usize {
+        self.writer_totals.batches_count
     }
 
     /// Evicts up to `count_max` writers whose last batch arrived at or before `cutoff_s` (Unix seconds). Returns how
@@ -141,9 +154,9 @@ impl WriterTotals {
         }
     }
 
-    /// Returns the writer to evict, if the group remembers too many batches.
-    fn next_excess(&self) -> Option<WriterKey> {
-        if self.batches_count <= GROUP_BATCHES_MAX {
+    /// Returns the writer to evict, if the group remembers more than `batches_max` batches.
+    fn next_excess(&self, batches_max: usize) -> Option<WriterKey> {
+        if self.batches_count <= batches_max {
             return None;
         }
         let (_, largest) = *self.holders_by_size.last()?;

@@ -134,6 +134,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         | Op::OpenSession { .. }
         | Op::EndSession(_)
         | Op::CheckTail { .. }
+        | Op::Locate { .. }
         | Op::Read(_)
         | Op::Follow(_)
         | Op::Watch(_)

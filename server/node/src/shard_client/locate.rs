@@ -7,7 +7,7 @@ use engine::call;
 use engine::event::{StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::StreamCipher;
-use model::{Failure, NodeId, Position, Rejected, StreamId};
+use model::{Failure, Feature, GroupId, NodeId, Position, Rejected, StreamId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{AuthorizedClient, ShardClient};
@@ -29,6 +29,17 @@ impl ResolvedStream {
     pub const fn public_id(&self) -> u64 {
         public_stream_id(self.target.group, self.id)
     }
+}
+
+/// The result of [`AuthorizedClient::locate`].
+#[derive(Debug, Clone, Copy)]
+pub struct LocatedStream {
+    /// The data group or class shard that holds the stream's records.
+    pub group: GroupId,
+    /// The ID by which clients know the stream.
+    pub public_id: u64,
+    /// The position after the last record.
+    pub tail: Position,
 }
 
 /// Direct-mapped cache of resolved streams by public ID. Its contents never change, and a shard rejects a deleted
@@ -74,18 +85,20 @@ impl AuthorizedClient<'_> {
         Ok(ResolvedStream { target: location.redirect(Target { stream_id: Some(id), ..target }), id, cipher })
     }
 
-    /// Like [`Self::resolve_name`], and also returns the stream's tail.
+    /// Like [`Self::resolve_name`], but returns what a client needs for idempotent appends.
     ///
     /// # Errors
     /// See [`AuthorizedClient::request`].
-    pub async fn locate(
-        self,
-        target: Target,
-        create: Option<StreamSpec>,
-    ) -> Result<(ResolvedStream, Position), Failure> {
+    pub async fn locate(self, target: Target, create: Option<StreamSpec>) -> Result<LocatedStream, Failure> {
+        if self.client.0.router.cluster_directory().feature_level().enables(Feature::LocateInOneRound) {
+            let (located, location) = self.request_and_locate(call::Locate { target: target.clone(), create }).await?;
+            let (id, tail) = located;
+            let group = location.redirect(target).group;
+            return Ok(LocatedStream { group, public_id: public_stream_id(group, id), tail });
+        }
         let stream = self.resolve_name(target, create).await?;
         let tail = self.request(call::CheckTail { target: stream.target.clone(), create: None }).await?;
-        Ok((stream, tail))
+        Ok(LocatedStream { group: stream.target.group, public_id: stream.public_id(), tail })
     }
 
     /// Finds the stream with the name in `target` and this public ID. It may have been deleted since it was cached.
@@ -121,13 +134,13 @@ impl ShardClient {
         leader.and_then(|leader| self.client_address(leader)).unwrap_or_default()
     }
 
-    /// Returns the advertised addresses of a resolved stream's leader and of its other voters. Nodes that are down or
+    /// Returns the advertised addresses of a located stream's leader and of its other voters. Nodes that are down or
     /// advertise no address are left out. The leader of a class stream is the owner of its shard.
     #[must_use]
-    pub fn replica_addresses(&self, stream: &ResolvedStream) -> (Option<String>, Vec<String>) {
+    pub fn replica_addresses(&self, stream: &LocatedStream) -> (Option<String>, Vec<String>) {
         let router = &self.0.router;
         let map = router.cached_map();
-        let group = router.host_of(stream.target.group);
+        let group = router.host_of(stream.group);
         let leader = router.leaders().leader_of(group);
         let voters = map.group(group).into_iter().flat_map(|group| &group.target().voters).map(|store| store.node);
         let others = voters.filter(|node| Some(*node) != leader).filter_map(|node| self.client_address(node));

@@ -73,11 +73,11 @@ impl SingleRequest<'_> {
         check_not_deleting(&basin)?;
         let create = self.stream_to_create(&basin, &name, intent)?;
         let client = services.shard_client.authorized(&access).routed(is_routed);
-        let (stream, tail) = client.locate(services.router.target(&basin, name), create).await?;
+        let stream = client.locate(services.router.target(&basin, name), create).await?;
         let (leader, replicas) = services.shard_client.replica_addresses(&stream);
         Ok(v1::LocateResponse {
-            stream_id: stream.public_id(),
-            tail: Some(tail.into()),
+            stream_id: stream.public_id,
+            tail: Some(stream.tail.into()),
             leader: leader.unwrap_or_default(),
             replicas,
             cluster_id: services.shard_client.cluster_id(),

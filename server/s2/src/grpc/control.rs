@@ -163,6 +163,7 @@ mod tests {
                 | Route::Tail(_)
                 | Route::LegacyAppend(..)
                 | Route::Locate(_)
+                | Route::AppendMany
                 | Route::Lease(_)
                 | Route::Subscription
                 | Route::ConsumerCommit(_)

@@ -119,8 +119,8 @@ impl ControlRequest<'_> {
         let create = should_create_stream(basin, &name, &self.access).then(|| stream_spec(basin, &config));
         let services = &self.worker.services;
         let client = services.shard_client.authorized(&self.access);
-        let (stream, tail) = client.locate(services.router.target(basin, name), create).await?;
-        Ok(response::serialized(StatusCode::OK, &LocateResponse::new(stream.public_id(), tail)))
+        let stream = client.locate(services.router.target(basin, name), create).await?;
+        Ok(response::serialized(StatusCode::OK, &LocateResponse::new(stream.public_id, stream.tail)))
     }
 }
 
