@@ -109,6 +109,11 @@ def test_a_malformed_entry_fails_alone(account, stream):
     assert bodies(stream) == ["stored"]
 
 
+def test_an_error_does_not_repeat_a_long_input(account, stream):
+    (result,) = post(account, entry(stream, "refused") | {"x" * 100_000: 0})
+    assert len(result["error"]["message"]) <= 2048
+
+
 def test_a_malformed_request_stores_nothing(account, stream):
     valid = {"id": 1, **entry(stream, "refused")}
     for body, headers, advice in [
@@ -198,7 +203,7 @@ def test_a_stalled_group_delays_and_limits_only_its_own_entries(tmp_path, driver
     uploads_allowed.set()
     with Bucket().endpoint() as endpoint:
         endpoint.intercept = lambda request: request.operation == "PUT" and not uploads_allowed.wait(120)
-        server = Millrace(tmp_path / "data", driver, ["--tier", Bucket.URL])
+        server = Millrace(tmp_path / "data", driver, ["--tier", Bucket.URL, "--worker-bytes-max", "64MiB"])
         server.environment = endpoint.environment
         with server, Call(server.target) as call, raw_http.Conversation(server.target) as http:
             basin = raw_http.Account(server.target).create_basin()
@@ -218,6 +223,15 @@ def test_a_stalled_group_delays_and_limits_only_its_own_entries(tmp_path, driver
             excess = next(call.results)
             assert (excess.id, excess.error.detail.code, excess.error.detail.no_effect) == (1024, "rate_limited", True)
             assert next(call.results).id == 2000
+
+            # The memory budget also covers the first entry of a call. The second shows that the first has started.
+            large = append | {"records": [{"body": bytes(1_000_000)}]}
+            probe = append | {"records": []}
+            request = call.api.types.AppendManyRequest(entries=[{"id": 1, "append": large}, {"id": 2, "append": probe}])
+            calls = []
+            while not calls or next(calls[-1]).results[0].id == 2:
+                assert len(calls) < 20, "one connection holds more than its share"
+                calls.append(call.api.AppendMany(iter([request])))
 
             uploads_allowed.set()
             assert all(next(call.results).HasField("ack") for _ in range(1024))

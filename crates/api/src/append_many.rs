@@ -11,10 +11,13 @@ use bytes::Bytes;
 
 use crate::grpc::append::{AppendInput, Destination, append_request};
 use crate::grpc::v1;
+use crate::status::ErrorBody;
 use crate::{ApiError, Code, Format};
 
 /// The maximum number of entries in one message.
 pub const ENTRIES_MAX: usize = 1000;
+/// The maximum length of the message in an entry's error, in bytes.
+const ERROR_BYTES_MAX: usize = 2 << 10;
 
 /// One entry of a message.
 pub struct Entry {
@@ -68,6 +71,17 @@ pub struct EntryError {
     pub error: ApiError,
     /// False if the entry has stored no records, whatever the error's code implies.
     pub is_started_append: bool,
+}
+
+impl EntryError {
+    /// Limits the length of the message, which can quote input of any size.
+    #[must_use]
+    pub fn shortened(mut self) -> Self {
+        if let ErrorBody::Coded(_, message) = &mut self.error.body {
+            message.truncate(message.floor_char_boundary(ERROR_BYTES_MAX));
+        }
+        self
+    }
 }
 
 impl From<ApiError> for EntryError {

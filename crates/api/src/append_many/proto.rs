@@ -7,11 +7,11 @@ use super::{
     ENTRIES_MAX, EncodedAppend, Entry, EntryError, EntryOperation, EntryOutput, EntryRequest, not_one_operation,
     too_many_entries,
 };
-use crate::ApiError;
 use crate::grpc::append::{Destination, text};
 use crate::grpc::status::Status;
 use crate::grpc::v1::append_many_result::Outcome;
 use crate::grpc::{decode, unknown_field, v1};
+use crate::{ApiError, Code};
 
 /// Splits an `AppendManyRequest` into its entries.
 ///
@@ -106,6 +106,12 @@ fn append_of(message: &[u8]) -> Result<(Destination, EntryOperation), ApiError> 
 }
 
 fn locate_of(message: &[u8]) -> Result<(Destination, EntryOperation), ApiError> {
+    // The decoder is too slow for a flood of repeated fields.
+    if Fields::new(message).take(LOCATE_FIELDS_MAX + 1).count() > LOCATE_FIELDS_MAX {
+        return Err(ApiError::new(Code::BadProto, "`locate` has too many fields; set each of them once"));
+    }
     let v1::LocateRequest { basin, stream, intent } = decode(Bytes::copy_from_slice(message))?;
     Ok((Destination { basin, stream, stream_id: 0 }, EntryOperation::Locate(intent)))
 }
+
+const LOCATE_FIELDS_MAX: usize = 8;

@@ -21,7 +21,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use api::append_many::{Entry, EntryError, EntryOutput};
+use api::append_many::{Entry, EntryError, EntryOutput, EntryRequest};
 use api::{ApiError, Code};
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -118,7 +118,11 @@ impl Call {
         if let Some(message) = &mut self.message {
             let access = message.access.clone();
             match message.entries.pop() {
-                Some(entry) => self.start_entry(entry, access),
+                Some(entry) => {
+                    // The admission charges these bytes again.
+                    drop(message.charge.split(entry.request.as_ref().map_or(0, EntryRequest::bytes)));
+                    self.start_entry(entry, access);
+                }
                 None => self.message = None,
             }
             return Poll::Ready(());
@@ -169,6 +173,7 @@ impl Call {
     }
 
     fn finish(&mut self, label: EntryLabel, result: Result<EntryOutput, EntryError>) {
+        let result = result.map_err(EntryError::shortened);
         self.open_ids.remove(&label.id);
         self.context.record_request(label, result.as_ref().map_or_else(|failed| failed.error.status(), |_| 200));
         self.outbox.push(label.id, result);

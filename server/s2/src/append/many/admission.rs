@@ -38,7 +38,7 @@ struct GroupLoad {
 }
 
 impl Admission {
-    /// Admits an entry. The only entry of a call always passes, because it needs no more than a single request.
+    /// Admits an entry.
     ///
     /// # Errors
     /// 429 `rate_limited`.
@@ -54,20 +54,19 @@ impl Admission {
         let bytes = ENTRY_OVERHEAD_BYTES + request.bytes();
         let load = self.groups.get(&group).copied().unwrap_or_default();
         let shard_count = self.shard_counts.entry(shard).or_default();
-        if self.count > 0 {
-            if load.count >= GROUP_ENTRIES_MAX.min(CALL_ENTRIES_MAX - self.count)
-                || *shard_count + RESERVED_SLOTS >= services.shard_client.free_request_slots(shard)
-            {
-                return Err(too_many_entries());
-            }
-            if !call.budget_client.can_charge(MemoryCategory::Appends, load.bytes + bytes) {
-                return Err(memory_busy_error());
-            }
+        if load.count >= GROUP_ENTRIES_MAX.min(CALL_ENTRIES_MAX - self.count)
+            || *shard_count + RESERVED_SLOTS >= services.shard_client.free_request_slots(shard)
+        {
+            return Err(too_many_entries());
         }
+        // As much as the group holds must still be free. A failure also requests the eviction of stalled clients.
+        let charge = call.budget_client.try_charge(MemoryCategory::Appends, load.bytes + bytes);
+        let mut charge = charge.ok_or_else(memory_busy_error)?;
+        charge.resize(bytes);
         self.count += 1;
         *shard_count += 1;
         self.groups.insert(group, GroupLoad { count: load.count + 1, bytes: load.bytes + bytes });
-        Ok(Permit { charge: call.budget_client.force_charge(MemoryCategory::Appends, bytes), group, shard, bytes })
+        Ok(Permit { charge, group, shard, bytes })
     }
 
     pub(super) fn release(&mut self, permit: &Permit) {
@@ -83,7 +82,7 @@ impl Admission {
 }
 
 fn too_many_entries() -> ApiError {
-    let reason = "too many entries of this call are still running; wait for their results, and send this one again";
+    let reason = "too many requests are waiting for this stream's Raft group or shard; send the entry again later";
     ApiError { retry_after_ms: Some(RETRY_AFTER_MS), ..ApiError::new(Code::RateLimited, reason) }
 }
 
