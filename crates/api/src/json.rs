@@ -61,7 +61,6 @@ pub(crate) fn response_schemas() -> Vec<(&'static str, Value)> {
         ("FirstFormAck", legacy_append::ack_schema()),
         ("LocationInfo", location::response_schema()),
     ];
-    schemas.extend(crate::append_many::json::schemas());
     schemas.extend(config::response_schemas());
     schemas.extend(read::response_schemas());
     schemas.extend(resource::response_schemas());

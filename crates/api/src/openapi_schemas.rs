@@ -22,7 +22,7 @@ pub fn components() -> Map<String, Value> {
     generator.subschema_for::<crate::rate_limit::SetRateLimitsRequest>();
     generator.subschema_for::<crate::subscription::CommitRequest>();
     let mut schemas = generator.take_definitions(true);
-    for (name, schema) in json::response_schemas() {
+    for (name, schema) in json::response_schemas().into_iter().chain(crate::append_many::json::schemas()) {
         let previous = schemas.insert(name.to_owned(), schema);
         assert!(previous.is_none(), "duplicate schema name {name}");
     }
