@@ -27,7 +27,7 @@ pub struct Entry {
     pub request: Result<EntryRequest, ApiError>,
 }
 
-/// What an entry requests. It shares no memory with other entries, so a slow one does not retain its whole message.
+/// The request of an entry. It shares no memory with other entries, so a slow one does not retain its whole message.
 pub struct EntryRequest {
     /// The stream. In JSON, its ID is only known after the second stage, and is 0 here.
     pub destination: Destination,
@@ -109,7 +109,7 @@ impl EncodedAppend {
     ///
     /// # Errors
     ///
-    /// Those of the decoder of a single append.
+    /// The errors of the decoder of a single append.
     pub fn decode(self, destination: Destination) -> Result<AppendInput, ApiError> {
         match self {
             Self::Proto(message) => append_request(&message),

@@ -45,10 +45,10 @@ pub(crate) struct Message {
     pub(crate) charge: Charge,
 }
 
-/// What a call receives.
+/// An input of a call.
 pub(crate) enum CallInput {
     Message(Message),
-    /// The call ends with this error as soon as no entry is running. Until then, it still answers new entries.
+    /// The call ends with this error as soon as no entry is running. Until then, new entries still get results.
     Close(ApiError),
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Admission {
     shard_counts: BTreeMap<ShardId, usize>,
 }
 
-/// What one running entry holds.
+/// The resources of one running entry.
 pub(super) struct Permit {
     pub(super) charge: Charge,
     group: GroupId,

@@ -22,7 +22,7 @@ use crate::append::single::{SingleRequest, full_stream_name};
 use crate::append::{AppendRequestOptions, STREAM_CONFIG};
 use crate::compression::INLINE_JSON_BYTES_MAX;
 
-/// What all entries of a call share.
+/// The state that all entries of a call share.
 pub(crate) struct CallContext {
     pub(super) worker: Rc<Worker>,
     pub(super) budget_client: Rc<BudgetClient>,
