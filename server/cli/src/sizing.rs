@@ -166,6 +166,11 @@ impl Plan {
             plan.settings.worker_bytes_max = ByteSize(0);
             let share = budget_bytes.saturating_sub(plan.bytes()) / WORKER_OVERHEAD / u64::from(workers);
             plan.settings.worker_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
+            if given.cache_bytes_max.0 == 0 && plan.bytes() > budget_bytes {
+                // The workers' buffers cannot shrink further, so the cache gives up its minimum.
+                let cache_bytes = plan.settings.cache_bytes_max.0.min(whole_mib(machine.memory_bytes / 32));
+                plan.settings.cache_bytes_max = ByteSize(cache_bytes);
+            }
         }
         plan
     }
