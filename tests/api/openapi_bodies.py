@@ -355,6 +355,10 @@ def body_cases(account):
     stream.send("PUT", "", {"timestamping": {"uncapped": True}})
     yield "POST", stream.path + "/records", list(append_bodies()), basin_header
     yield "POST", f"/{basin.name}/{stream.name}", list(legacy_append_bodies()), {}
+    # An invalid entry with an ID fails alone, in a response with status 200.
+    entry = {"id": 1, "basin": basin.name, "stream": stream.name, "locate": {}}
+    lists = [[], [entry], [entry | {"id": -1}], [{}], [entry] * 1001, None]
+    yield "POST", "/appends", [*({"entries": each} for each in lists), {"entries": [], "unknown": 1}, {}, None], {}
     yield "POST", "/access-tokens", list(token_bodies()), {}
     yield "POST", "/network-policies", list(policy_bodies()), {}
     yield "POST", "/consumers", list(consumer_bodies()), basin_header

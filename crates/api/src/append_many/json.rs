@@ -88,7 +88,9 @@ pub(crate) fn schemas() -> [(&'static str, Value); 2] {
             ("retry_after_ms", schema::u32("The time to wait before a retry, in milliseconds.")),
         ],
     );
-    [("AppendManyRequest", object("Appends to any streams.", [("entries", entries)])), ("AppendManyResult", result)]
+    let mut request = object("Appends to any streams. An unknown field fails its entry.", [("entries", entries)]);
+    request["additionalProperties"] = false.into();
+    [("AppendManyRequest", request), ("AppendManyResult", result)]
 }
 
 #[derive(Deserialize)]
