@@ -202,6 +202,31 @@ def test_stalled_group_holds_back_no_other_and_leaves_connections_free(stack, co
 
 
 @http_clients
+@pytest.mark.full
+@pytest.mark.rule("Isolation")
+@pytest.mark.parametrize("rounds_count, streams_count", [(150, 1), (1, 2500)], ids=["requests", "entries"])
+def test_stalled_locates_leave_room_for_other_streams(stack, connect, scripted, basin, rounds_count, streams_count):
+    end = threading.Event()
+    stack.callback(end.set)
+    sent = set()
+
+    def stall(context, forward):
+        sent.update(entry["stream"] for entry in context.entries)
+        if b"healthy" in context.body:
+            return forward()
+        end.wait()
+        raise ConnectionAbortedError
+
+    proxy = scripted(Locate=itertools.repeat(stall))
+    client = connect(proxy.target, basin, "--retry-secs", "600", "--silence-ms", "1000")
+    for turn in range(rounds_count):
+        names = {f"s{turn}-{number}" for number in range(streams_count)}
+        client.start(*(f"append {name} {name} a" for name in names))
+        wait_until(lambda names=names: names <= sent, "the locates are sent")
+    assert client.run("append 1 healthy a") == [0]
+
+
+@http_clients
 @pytest.mark.rule("Isolation")
 def test_only_the_failed_entry_leaves_a_node_that_serves_others(connect, scripted, basin):
     def refuse_one_stream(context, forward):

@@ -118,9 +118,15 @@ export class Entry<Result extends object> implements Caller {
   #startAttempt(): Promise<void> {
     this.#abandon(this.#hedge);
     this.#error = undefined;
-    this.#hedge = undefined;
-    if (this.#first?.isOpen) this.#hedge = new Attempt(this);
-    else this.#first = new Attempt(this);
+    const isLocate = this.group === undefined;
+    if (this.#first?.isOpen || (isLocate && this.#hedge)) {
+      this.#hedge = new Attempt(this);
+      // All locates count as one group, so an overdue one must leave its room to those of other streams.
+      if (isLocate && this.multiplexers.main.hasManyLocates()) this.#abandon(this.#first);
+    } else {
+      this.#first = new Attempt(this);
+      this.#hedge = undefined;
+    }
     this.multiplexers.submit(this.#latest, this.#endpoint, this.#hedge !== undefined);
     return this.#nextChange();
   }

@@ -23,11 +23,13 @@ export class Expired extends AttemptError {}
 
 /** The multiplexers of a client. Repeats have their own, because a frozen node can occupy all other requests. */
 export class Multiplexers {
+  readonly main: Multiplexer;
   readonly #firsts = new Map<Endpoint | undefined, Multiplexer>();
   readonly #hedges = new Map<Endpoint | undefined, Multiplexer>();
 
   constructor(readonly transport: Transport) {
-    this.#firsts.set(undefined, new Multiplexer(transport, undefined, REQUESTS_MAX, transport.requestSlots));
+    this.main = new Multiplexer(transport, undefined, REQUESTS_MAX, transport.requestSlots);
+    this.#firsts.set(undefined, this.main);
   }
 
   submit(attempt: Attempt, endpoint: Endpoint | undefined, isHedge: boolean): void {
@@ -91,6 +93,13 @@ class Multiplexer {
         attempt.fail(error);
       }
     }
+  }
+
+  /** Returns true if the locates occupy more than half of what one group can get. */
+  hasManyLocates(): boolean {
+    const group = this.#groups.get(undefined);
+    if (!group) return false;
+    return group.unansweredByExchange.size > this.requestsMax / 4 || group.unansweredCount > UNANSWERED_MAX / 4;
   }
 
   #groupOf({ caller }: Attempt): Group {

@@ -110,8 +110,12 @@ class Entry(Generic[T]):
         self._abandon(self._hedge)
         self._error = None
         attempt = Attempt(self, time.monotonic())
-        if self._first and self._first.is_open:
+        is_locate = self.group is None
+        if (self._first and self._first.is_open) or (is_locate and self._hedge):
             self._hedge = attempt
+            # All locates count as one group, so an overdue one must leave its room to those of other streams.
+            if is_locate and self._multiplexers.main.has_many_locates():
+                self._abandon(self._first)
         else:
             self._first = attempt
             self._hedge = None

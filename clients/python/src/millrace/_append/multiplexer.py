@@ -64,6 +64,12 @@ class Multiplexer:
             if not group.queue:
                 del self._waiting[group]
 
+    def has_many_locates(self) -> bool:
+        """Returns true if the locates occupy more than half of what one group can get."""
+        group = self._groups[None]
+        has_many_requests = len(group.unanswered_by_exchange) > self._requests_max / 4
+        return has_many_requests or group.unanswered_count > _UNANSWERED_MAX / 4
+
     def _wake(self) -> None:
         if self._waiting and (self._sender is None or self._sender.done()):
             self._sender = self._transport.spawn(self._send_queued())
@@ -140,8 +146,8 @@ class Multiplexers:
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
-        main = Multiplexer(transport, None, transport.request_slots, transport.settings.requests_max)
-        self._all: dict[tuple[str | None, bool], Multiplexer] = {(None, False): main}
+        self.main = Multiplexer(transport, None, transport.request_slots, transport.settings.requests_max)
+        self._all: dict[tuple[str | None, bool], Multiplexer] = {(None, False): self.main}
 
     def submit(self, attempt: Attempt, endpoint: str | None, *, is_hedge: bool) -> None:
         key = (endpoint, is_hedge)
