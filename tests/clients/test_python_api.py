@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 import math
 import os
@@ -447,6 +448,27 @@ async def test_handler_behind_a_lambda_is_awaited_before_its_commit(account):
         assert [await attempts.get() for _ in range(2)] == [(n, threading.current_thread()) for n in (1, 2)]
         member.cancel()
         await asyncio.wait([member])
+
+
+async def test_queued_handlers_take_one_turn_of_the_loop_each_and_share_no_context():
+    variable = contextvars.ContextVar("variable", default="unset")
+    seen = []
+
+    async def handle(_):
+        seen.append(variable.get())
+        variable.set("set")
+
+    def start_next(error=None):
+        if error is None and len(seen) < 20:
+            handlers.start(millrace.Batch("s", 1, []), start_next)
+
+    handlers = millrace._handlers.Handlers(handle, 1, asyncio.get_running_loop())
+    member_thread = threading.Thread(target=start_next)
+    member_thread.start()
+    member_thread.join()
+    for _ in range(22):
+        await asyncio.sleep(0)
+    assert seen == ["unset"] * 20
 
 
 async def test_handler_that_blocks_the_event_loop_does_not_stop_the_heartbeats(account):

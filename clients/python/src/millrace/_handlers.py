@@ -8,7 +8,8 @@ import contextvars
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from typing import Any
 
 from .records import Batch
 
@@ -30,7 +31,7 @@ class Handlers:
         self._threads = concurrent.futures.ThreadPoolExecutor(concurrency, "millrace-handler")
         self._unstarted: collections.deque[tuple[Batch, Callable[[], object], Report]] = collections.deque()
         # By the `id` of their batch. Only the application's loop uses this.
-        self._tasks: dict[int, asyncio.Future[object]] = {}
+        self._tasks: dict[int, asyncio.Task[None]] = {}
 
     def start(self, batch: Batch, report: Report) -> None:
         """Calls the handler. Once that has really ended, its thread calls `report` with its exception or None."""
@@ -73,16 +74,23 @@ class Handlers:
     def _start_tasks(self) -> None:
         while self._unstarted:
             batch, call, report = self._unstarted.popleft()
-            task = self._tasks[id(batch)] = self._context.copy().run(self._loop.create_task, _await_result(call))
-            task.add_done_callback(functools.partial(self._end_task, batch, report))
+            end = functools.partial(self._end_task, batch, report)
+            context = self._context.copy()
+            # With an eager task factory, each handler would run inside the previous one.
+            task = asyncio.Task(self._run_task(batch, call, end), loop=self._loop, context=context)
+            task.add_done_callback(end, context=context)
+            self._tasks[id(batch)] = task
 
-    def _end_task(self, batch: Batch, report: Report, task: asyncio.Future[object]) -> None:
+    async def _run_task(self, batch: Batch, call: Callable[[], Any], end: Callable[[Any], None]) -> None:
+        await call()
+        # A success is reported at once. The callback would cost each event a second turn of the event loop.
+        self._tasks[id(batch)].remove_done_callback(end)
+        end(None)
+
+    def _end_task(self, batch: Batch, report: Report, failed: asyncio.Task[None] | None) -> None:
         del self._tasks[id(batch)]
-        report(asyncio.CancelledError("the handler was cancelled") if task.cancelled() else task.exception())
+        if failed is None:
+            report(None)
+        else:
+            report(asyncio.CancelledError("the handler was cancelled") if failed.cancelled() else failed.exception())
         self._start_tasks()
-
-
-async def _await_result(call: Callable[[], object]) -> object:
-    result = call()
-    assert isinstance(result, Awaitable)
-    return await result

@@ -17,7 +17,7 @@ _REPLAYED = 1
 _FAILED = 2
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class EventOutcome:
     session: int
     stream_id: int

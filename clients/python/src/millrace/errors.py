@@ -1,8 +1,7 @@
 """The errors of the client. docs/reference/errors.md lists the server's codes."""
 
-import contextlib
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
 Outcome = Literal["no_effect", "unknown"]
@@ -135,14 +134,19 @@ def is_retryable(code: str) -> bool:
     return code in _RETRYABLE_WITHOUT_EFFECT or code in _RETRYABLE_WITH_UNKNOWN_EFFECT
 
 
-@contextlib.contextmanager
-def decoding() -> Iterator[None]:
-    """Reports a response that lacks the expected form as `invalid_response`."""
-    try:
-        yield
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
-        message = f"the response is not one of Millrace 0.8.0 or newer ({error!r}); check the endpoint"
-        raise AttemptError("invalid_response", message) from error
+class decoding:
+    """Reports a response that lacks the expected form as `invalid_response`.
+
+    It runs twice for each event, and `contextlib.contextmanager` is several times slower than a class.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None and isinstance(error, ValueError | LookupError | TypeError | AttributeError):
+            message = f"the response is not one of Millrace 0.8.0 or newer ({error!r}); check the endpoint"
+            raise AttemptError("invalid_response", message) from error
 
 
 _RETRYABLE_WITHOUT_EFFECT = frozenset(
