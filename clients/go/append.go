@@ -49,7 +49,7 @@ func (p *pendingAppend) run(ctx context.Context) (Ack, *Error) {
 		if p.known != nil && !p.mayBeStored && failure.suggestsStaleCache() && p.relocations < relocationsMax {
 			p.known = nil
 			p.relocations++
-		} else if !p.retries.backOff(ctx, failure) {
+		} else if failure.cause == errQueueExpired || !p.retries.backOff(ctx, failure) {
 			return Ack{}, finalError(ctx, failure, p.mayBeStored)
 		}
 	}
@@ -79,7 +79,7 @@ func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 	if failure != nil {
 		return Ack{}, failure
 	}
-	result, failure := p.exchange(ctx, current.token, e)
+	result, failure := p.exchange(ctx, current.token, p.request.rest.StreamId>>32, e)
 	return result.ack, failure
 }
 
@@ -105,7 +105,7 @@ func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream
 	if failure != nil {
 		return nil, failure
 	}
-	result, failure := p.exchange(ctx, key.secrets.Value().token, e)
+	result, failure := p.exchange(ctx, key.secrets.Value().token, locateGroup, e)
 	if failure != nil {
 		return nil, failure
 	}
@@ -115,13 +115,20 @@ func (p *pendingAppend) locate(ctx context.Context, key streamKey) (*knownStream
 }
 
 // exchange sends an entry. Its failure may concern only its group, so only this append then avoids the node.
-func (p *pendingAppend) exchange(ctx context.Context, token string, e *entry) (entryResult, *Error) {
+func (p *pendingAppend) exchange(ctx context.Context, token string, group uint64, e *entry) (entryResult, *Error) {
+	admitted, failure := p.route.client.admission.admit(ctx, group, p.retries.limit)
+	if failure != nil {
+		e.release()
+		return entryResult{}, failure
+	}
+	e.permit = admitted
 	settings := p.route.settings(secrets{token: token}, p.retries.mayLeave())
 	if settings.node == p.failedNode {
 		settings.node = p.route.client.nodes.pickOther(p.failedNode)
 		settings.isLeader = settings.isLeader && settings.node == p.failedNode
 	}
 	result, failure := settings.node.multiplexer.exchange(ctx, p.route, settings, e, p.retries.attemptTimeout())
+	admitted.release(failure)
 	p.failedNode = nil
 	if failure != nil && failure.dependsOnNode() {
 		p.failedNode = settings.node

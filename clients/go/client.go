@@ -75,6 +75,7 @@ type Client struct {
 	// The route of the calls that concern no stream.
 	route         *route
 	streams       streamCache
+	admission     *admission
 	isDiscovering atomic.Bool
 }
 
@@ -99,7 +100,7 @@ func New(config Config) (*Client, error) {
 	}
 	options := dialOptions(config)
 	newPool := func(address string) *pool { return &pool{address: address, security: security, options: options} }
-	client := &Client{config: config, streams: streamCache{groups: map[uint32]*route{}}}
+	client := &Client{config: config, admission: newAdmission(), streams: streamCache{groups: map[uint32]*route{}}}
 	client.ctx, client.cancel = context.WithCancel(context.Background())
 	client.nodes = &nodeSet{ctx: client.ctx, newPool: newPool, byAddress: map[string]*node{}}
 	client.route = &route{client: client}

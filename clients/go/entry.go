@@ -33,8 +33,9 @@ type entry struct {
 	records, rest []byte
 	encryptionKey string
 
-	call *sharedCall
-	id   int
+	permit permit
+	call   *sharedCall
+	id     int
 	// The size of the entries that were waiting in the call when this one joined it.
 	bytesAhead int
 	timeout    time.Duration
@@ -49,6 +50,7 @@ type entry struct {
 var freeEntries = sync.Pool{New: func() any {
 	e := &entry{done: make(chan struct{}, 1)}
 	e.watchdog.onExpiry = func() { e.call.expire(e, e.timeout) }
+	e.watchdog.isExtended = func() bool { return e.permit.isBacklogMoving() }
 	return e
 }}
 

@@ -34,6 +34,8 @@ var download = transfer{bytes: batchResponseBytesMax, isDownload: true}
 type watchdog struct {
 	conn     *connection
 	onExpiry func()
+	// If it is set, the watchdog does not expire while it returns true.
+	isExtended func() bool
 
 	mutex     sync.Mutex
 	timer     *time.Timer
@@ -90,7 +92,7 @@ func (w *watchdog) endStep() {
 	counted := w.counter().Load()
 	w.countdown.step(counted-w.counted, int64(w.transfer.bytes)*(w.conn.calls.Load()+1))
 	w.counted = counted
-	if w.countdown.remaining > 0 {
+	if w.countdown.remaining > 0 || w.isExtended != nil && w.isExtended() {
 		w.startStep()
 	} else {
 		w.onExpiry()

@@ -94,3 +94,30 @@ def test_idle_call_is_closed_and_the_next_append_opens_another(connect, scripted
 def test_server_without_the_call_is_reported(connect, scripted):
     client = connect(scripted(AppendMany=[proxy_error(StatusCode.UNIMPLEMENTED)]))
     assert client.run("append 1 s a") == [("no_effect", "not_implemented")]
+
+
+@grpc_clients
+@pytest.mark.full
+@pytest.mark.rule("Coalescing")
+def test_burst_beyond_the_limits_on_entries_is_stored_once(stack, program, target, basin, stream):
+    client = stack.enter_context(Calls(program, target, basin, *PATIENT))
+    results = client.run(*(f"append {number} {stream.name} a" for number in range(6000)))
+    assert set(results) == set(range(6000))
+
+
+@grpc_clients
+@pytest.mark.full
+@pytest.mark.rule("Coalescing")
+def test_appends_that_wait_for_admission_at_a_frozen_node_expire_unsent(stack, program, scripted, basin, stream):
+    end = threading.Event()
+
+    def freeze(_, forward):
+        end.wait()
+        yield from forward()
+
+    proxy = scripted(Append=[lambda _, forward: forward(), *[freeze] * 100])
+    stack.callback(end.set)
+    client = stack.enter_context(Calls(program, proxy.target, basin, *PATIENT, "--retry-secs", "1"))
+    assert client.run(f"append first {stream.name} a") == [0]
+    outcomes = [outcome for outcome, _ in client.run(*(f"append {number} {stream.name} a" for number in range(6000)))]
+    assert outcomes.count("no_effect") > 1000

@@ -15,7 +15,7 @@ use crate::connection::{Connection, OpenConnection};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::error_code::ErrorCode;
 use crate::liveness;
-use crate::multiplexer::Multiplexer;
+use crate::multiplexer::{Admission, Multiplexer};
 use crate::node::Node;
 use crate::proto::WorkerHint;
 use crate::retry_log::RetryLog;
@@ -47,6 +47,7 @@ pub(crate) struct Caller {
     pub(crate) route: Arc<Mutex<Route>>,
     pub(crate) streams: Arc<Mutex<StreamCache>>,
     pub(crate) multiplexer: Arc<Multiplexer>,
+    pub(crate) admission: Arc<Admission>,
     pub(crate) headers: HeaderMap,
     pub(crate) on_retry: Option<RetryHook>,
 }
@@ -196,6 +197,11 @@ impl Attempts {
             liveness::monitor(&self.caller.router, node, connection);
         }
         self.connection = Arc::downgrade(connection);
+    }
+
+    /// Makes the next failure final.
+    pub(crate) const fn end_retries(&mut self) {
+        self.backoff = Backoff::new(Duration::ZERO);
     }
 
     /// Sets the route of later attempts.

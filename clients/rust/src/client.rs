@@ -126,6 +126,7 @@ impl ClientBuilder {
             route: Arc::default(),
             streams: Arc::default(),
             multiplexer: Arc::default(),
+            admission: Arc::default(),
             headers: HeaderMap::new(),
             on_retry: self.on_retry,
         };

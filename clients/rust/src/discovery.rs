@@ -40,6 +40,7 @@ async fn refresh(router: Arc<Router>, token: Arc<Token>) -> bool {
         route: Arc::default(),
         streams: Arc::default(),
         multiplexer: Arc::default(),
+        admission: Arc::default(),
         headers: HeaderMap::new(),
         on_retry: None,
     };

@@ -3,6 +3,7 @@
 //! An entry joins the call in which others are waiting, because large messages save more than the right worker does.
 //! If there is none, it uses the connection that was chosen for it.
 
+mod admission;
 mod call;
 mod queue;
 
@@ -11,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use http::{HeaderMap, HeaderValue};
 
+pub(crate) use self::admission::{Admission, Permit};
 use self::call::{PendingEntry, SharedCall};
 pub(crate) use self::queue::Entry;
 use crate::channel::{Channel, Destination};

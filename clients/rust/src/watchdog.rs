@@ -83,6 +83,17 @@ impl Watchdog {
         Error::timeout(self.countdown.elapsed)
     }
 
+    /// Like [`Self::expired`], but the time does not run out while `is_extended` returns true.
+    pub(crate) async fn expired_unless(&mut self, is_extended: impl Fn() -> bool) -> Error {
+        loop {
+            let error = self.expired().await;
+            if !self.countdown.remaining.is_zero() || !is_extended() {
+                return error;
+            }
+            self.countdown.remaining = self.countdown.step_time;
+        }
+    }
+
     /// Returns the most that the connection carries until the message has passed.
     fn expected_bytes(&self) -> usize {
         let message_bytes = match self.transfer {

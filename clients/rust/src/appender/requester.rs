@@ -1,13 +1,16 @@
 //! The requests of an append outside a session. Each is an entry of a shared call, or a unary call if it is large.
 
+use std::mem;
+
 use http::HeaderValue;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::caller::{Attempts, Idempotency, TIMEOUT_MAX};
+use crate::caller::{Attempts, Caller, Idempotency, TIMEOUT_MAX};
 use crate::codec::{self, AppendMessage};
 use crate::config::{ENCRYPTION_KEY_HEADER, STREAM_CONFIG_HEADER};
-use crate::error::{Error, Result};
-use crate::multiplexer::Entry;
+use crate::error::{Error, Outcome, Result};
+use crate::multiplexer::{Entry, Permit};
 use crate::position::AppendAck;
 use crate::proto::append_many_entry::Operation;
 use crate::proto::append_many_result::Outcome as Response;
@@ -75,18 +78,63 @@ impl<'a> Requester<'a> {
 
     async fn exchange(&mut self, secrets: &Secrets, operation: Operation) -> Result<Response> {
         let caller = &self.target.caller;
+        let group = match &operation {
+            Operation::Append(request) => Some(request.stream_id >> 32),
+            Operation::Locate(_) => None,
+        };
         let entry = Entry::new(AppendManyEntry {
             id: 0,
             operation: Some(operation),
             encryption_key: text(secrets.encryption_key.as_ref()),
             stream_config: text(caller.headers.get(STREAM_CONFIG_HEADER)),
         })?;
-        let destination = self.attempts.choose_destination().await?;
-        let pending = caller.multiplexer.submit(destination, secrets.token.clone(), entry);
-        self.attempts.set_connection(pending.connection());
+        let exchange = Exchange { entry, group, token: secrets.token.clone() };
+        if let Some(_inline) = caller.admission.try_inline() {
+            return exchange.run(caller, &mut self.attempts).await;
+        }
+        Box::pin(self.run_in_task(exchange)).await
+    }
+
+    /// Lends the attempts to a task. Dropping the future aborts that task.
+    async fn run_in_task(&mut self, exchange: Exchange) -> Result<Response> {
+        let caller = self.target.caller.clone();
+        let mut attempts = mem::replace(&mut self.attempts, caller.attempts(Idempotency::Idempotent));
+        let mut task = JoinSet::new();
+        task.spawn(async move { (exchange.run(&caller, &mut attempts).await, attempts) });
+        let Some(Ok((result, attempts))) = task.join_next().await else {
+            return Err(Error::closed("the task of the append has ended"));
+        };
+        self.attempts = attempts;
+        result
+    }
+}
+
+/// One attempt of an entry.
+struct Exchange {
+    entry: Entry,
+    /// The Raft group, if it is known.
+    group: Option<u64>,
+    token: Option<HeaderValue>,
+}
+
+impl Exchange {
+    async fn run(self, caller: &Caller, attempts: &mut Attempts) -> Result<Response> {
+        let Some(permit) = caller.admission.admit(self.group, caller.retry_time).await else {
+            attempts.end_retries();
+            return Err(Error::timeout(caller.retry_time).with_outcome(Outcome::NoEffect).sparing_node());
+        };
+        let result = self.send(caller, attempts, &permit).await;
+        permit.finish(result.as_ref().err());
+        result
+    }
+
+    async fn send(self, caller: &Caller, attempts: &mut Attempts, permit: &Permit<'_>) -> Result<Response> {
+        let destination = attempts.choose_destination().await?;
+        let pending = caller.multiplexer.submit(destination, self.token, self.entry);
+        attempts.set_connection(pending.connection());
         let is_alone = pending.is_alone;
-        let watchdog = self.attempts.watchdog_for(pending.transfer);
-        let mut response = pending.response(watchdog).await?;
+        let watchdog = attempts.watchdog_for(pending.transfer);
+        let mut response = pending.response(watchdog, permit).await?;
         // Entries that wait together stay together, so they need no connections to their workers.
         if !is_alone && let Response::Ack(ack) = &mut response {
             ack.worker_hint = None;

@@ -10,6 +10,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
+use super::admission::Permit;
 use super::queue::{Entry, EntryQueue};
 use crate::channel::Channel;
 use crate::connection::Connection;
@@ -157,12 +158,12 @@ impl PendingEntry {
     }
 
     /// Returns the acknowledgement or the location, unless `watchdog` expires first.
-    pub(crate) async fn response(mut self, mut watchdog: Watchdog) -> Result<Response> {
+    pub(crate) async fn response(mut self, mut watchdog: Watchdog, permit: &Permit<'_>) -> Result<Response> {
         let started_at = Instant::now();
         let result = tokio::select! {
             biased;
             result = &mut self.result => result.ok(),
-            error = watchdog.expired() => {
+            error = watchdog.expired_unless(|| permit.is_backlog_moving()) => {
                 self.expire(error, started_at.elapsed());
                 self.result.try_recv().ok()
             }

@@ -1,0 +1,69 @@
+package millrace
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func fillGroup(t *testing.T, a *admission, group uint64) (last permit) {
+	for range groupEntriesMax {
+		var failure *Error
+		last, failure = a.admit(t.Context(), group, time.Minute)
+		expect(t, failure, nil)
+	}
+	return last
+}
+
+func TestAppendWaitsUnsentOnlyIfItsGroupOrItsClientIsFull(t *testing.T) {
+	for _, fullGroups := range [][]uint64{{0}, {2, 3, 4}} {
+		stream := (&scriptedServer{}).stream(t)
+		fillGroup(t, stream.route.client.admission, 1)
+		_, err := stream.Append(t.Context(), Record{})
+		must(t, err)
+		for _, group := range fullGroups {
+			fillGroup(t, stream.route.client.admission, group)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		_, err = stream.Append(ctx, Record{})
+		cancel()
+		expect(t, errors.Is(err, ErrNoEffect), true)
+	}
+}
+
+func TestQueuedEntryExpiresOnlyWithoutProgress(t *testing.T) {
+	timeout := attemptError(errTimeout, true)
+	for _, last := range []*Error{nil, timeout} {
+		synctest.Test(t, func(t *testing.T) {
+			a := newAdmission()
+			ahead := fillGroup(t, a, 0)
+			ahead.group.record(timeout)
+			time.AfterFunc(time.Hour, func() { ahead.release(last) })
+			_, failure := a.admit(t.Context(), 0, time.Minute)
+			expect(t, failure != nil && failure.NoEffect, last != nil)
+		})
+	}
+}
+
+func TestTimeoutCountsOnlyTheResultsOfEntriesAhead(t *testing.T) {
+	for delay, wantExpired := range map[time.Duration]bool{0: false, 2 * time.Second: true} {
+		synctest.Test(t, func(t *testing.T) {
+			a := newAdmission()
+			own := fillGroup(t, a, 0)
+			expired := make(chan struct{}, 1)
+			w := watchdog{conn: &connection{}, onExpiry: func() { expired <- struct{}{} }}
+			w.isExtended = own.isBacklogMoving
+			w.start(attemptTimeoutMin, transfer{})
+			time.Sleep(delay)
+			others := fillGroup(t, a, 1)
+			for range 60 {
+				others.release(nil)
+				time.Sleep(time.Second)
+			}
+			expect(t, len(expired) == 1, wantExpired)
+			<-expired
+		})
+	}
+}
