@@ -3,6 +3,7 @@
 //! Drivers deliver [`Event`]s and execute [`Effect`]s. Workers send [`Op`]s and receive [`Reply`]s. All of these are
 //! plain data, so the simulator can replace any driver.
 
+mod append;
 mod backup;
 mod compaction;
 mod consumer;
@@ -18,6 +19,7 @@ mod target;
 pub use model::consumer::{InstallState, StreamPosition};
 pub use model::{BasinChange, BasinInfo, LeaseInfo, StreamInfo, TokenChange};
 
+pub use self::append::{Append, Origin, Produce, SessionId};
 pub use self::backup::{BackupMessage, BackupRequest};
 pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
@@ -31,14 +33,14 @@ pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,
 };
 pub use self::layout::{ReplicaLag, StoredRange, StreamLayout};
-pub use self::producers::ProducersAction;
+pub use self::producers::{ProducersAction, ProducersRequest};
 pub use self::read::{Follow, Read, ReadLimits, ReadStart, Watch, WatchMode, WatchedStream};
 pub use self::reply::{
     AppendTimes, Appended, LineageStatus, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
 };
 pub use self::request::{
-    Append, ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op,
-    Origin, Produce, ProducersRequest, ReplyTo, Request, SessionId, UsageScope,
+    ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, ReplyTo,
+    Request, UsageScope,
 };
 pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
 pub use self::target::{StreamSpec, Target};

@@ -1,7 +1,20 @@
 //! Requests that concern the producers and transactions of a Kafka partition.
 
 use coordinators::producers::Guard;
-use model::kafka::{Marker, ProducerEpoch};
+use model::kafka::{Marker, ProducerEpoch, TopicId};
+
+use crate::event::target::Target;
+
+/// An action on the producers of a partition.
+#[derive(Debug, Clone)]
+pub struct ProducersRequest {
+    /// The stream of the partition.
+    pub target: Target,
+    /// The topic to which the stream must be bound.
+    pub topic_id: TopicId,
+    /// The action.
+    pub action: ProducersAction,
+}
 
 /// The action of an `Op::Producers`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,22 +4,19 @@ use std::sync::Arc;
 
 use coordinators::CoordinatorRequest;
 use coordinators::consumer_groups::GroupRequest;
-use coordinators::producers::Guard;
 use coordinators::transactions::TransactionRequest;
 use model::config::{BasinConfig, BasinReconfiguration, StreamReconfiguration};
-use model::kafka::{KafkaBatch, Marker, TopicId};
+use model::kafka::{Marker, TopicId};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::writer::AppendWriter;
-use model::{
-    AccessToken, BasinId, BasinName, Batch, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId,
-};
+use model::{AccessToken, BasinId, BasinName, FencingToken, GroupId, Holder, NamePrefix, NodeId, StreamName, TokenId};
 use registry::{PartitionAction, RegistryRequest};
 use replication::control::{ClusterRequest, ReplicaCommand};
 
+use crate::event::append::{Append, Origin, Produce, SessionId};
 use crate::event::backup::BackupMessage;
 use crate::event::compaction::CompactionRequest;
 use crate::event::consumer::{ConsumerAction, ConsumerRequest};
-use crate::event::producers::ProducersAction;
+use crate::event::producers::{ProducersAction, ProducersRequest};
 use crate::event::read::{Follow, Read, Watch};
 use crate::event::restore::{RestoreAction, RestoreRequest};
 use crate::event::target::{StreamSpec, Target};
@@ -55,15 +52,6 @@ pub struct ReplyTo {
     pub worker: u16,
     /// A request ID that the worker chooses and uses only once.
     pub token: u64,
-}
-
-/// The ID of an append session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SessionId {
-    /// The worker that serves the session.
-    pub worker: u16,
-    /// A number that the worker chooses and uses only once.
-    pub number: u64,
 }
 
 /// An operation that a worker can request from a shard.
@@ -678,86 +666,6 @@ impl Op {
                 | Self::Locate { create: Some(_), .. }
         )
     }
-}
-
-/// One batch to append.
-#[derive(Debug, Clone)]
-pub struct Append {
-    /// The stream.
-    pub target: Target,
-    /// The records.
-    pub batch: Batch,
-    /// The sequence number that the first record must receive.
-    pub match_seq_num: Option<u64>,
-    /// The fencing token that the stream must currently have.
-    pub fencing_token: Option<FencingToken>,
-    /// Present when the basin creates missing streams on append.
-    pub create: Option<StreamSpec>,
-    /// The append session, if any. Its batches are applied in order, and none after the first failure.
-    pub session: Option<SessionId>,
-    /// Present if another node forwarded the append.
-    pub origin: Option<Box<Origin>>,
-    /// Present if the append is idempotent.
-    pub writer: Option<Box<AppendWriter>>,
-}
-
-impl Append {
-    /// Returns an unconditional append to an existing stream, outside any session.
-    #[must_use]
-    pub const fn new(target: Target, batch: Batch) -> Self {
-        Self {
-            target,
-            batch,
-            match_seq_num: None,
-            fencing_token: None,
-            create: None,
-            session: None,
-            origin: None,
-            writer: None,
-        }
-    }
-}
-
-/// One Kafka batch to append.
-#[derive(Debug, Clone)]
-pub struct Produce {
-    /// The stream of the partition.
-    pub target: Target,
-    /// The topic to which the stream must be bound.
-    pub topic_id: TopicId,
-    /// The records.
-    pub batch: KafkaBatch,
-    /// The leader epoch to store in the batch.
-    pub leader_epoch: i32,
-    /// The guard, which a batch needs to open a transaction. See [`ProducersAction::Check`].
-    pub guard: Option<Guard>,
-    /// True if the connection has carried an earlier batch of the producer for this partition that is not acknowledged.
-    pub follows_unacknowledged: bool,
-}
-
-/// An action on the producers of a partition.
-#[derive(Debug, Clone)]
-pub struct ProducersRequest {
-    /// The stream of the partition.
-    pub target: Target,
-    /// The topic to which the stream must be bound.
-    pub topic_id: TopicId,
-    /// The action.
-    pub action: ProducersAction,
-}
-
-/// The ID of a forwarded append. If the leader becomes unreachable, the forwarding node uses it to find the append on
-/// another replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Origin {
-    /// The node to which the client is connected.
-    pub node: NodeId,
-    /// A number that the forwarding node chooses and uses only once.
-    pub number: u64,
-    /// The group of the stream.
-    pub group: GroupId,
-    /// The term of the leader that was addressed. A leader of any other term rejects the append.
-    pub term: u64,
 }
 
 /// An operation on a stream's lease.

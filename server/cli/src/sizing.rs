@@ -168,7 +168,7 @@ impl Plan {
             plan.settings.worker_bytes_max = ByteSize(whole_mib(share).clamp(WORKER_BYTES_MIN.0, WORKER_BYTES_MAX));
             if given.cache_bytes_max.0 == 0 && plan.bytes() > budget_bytes {
                 // The workers' buffers cannot shrink further, so the cache gives up its minimum.
-                let cache_bytes = plan.settings.cache_bytes_max.0.min(whole_mib(machine.memory_bytes / 32));
+                let cache_bytes = plan.settings.cache_bytes_max.0.min(whole_mib(machine.memory_bytes / CACHE_SHARE));
                 plan.settings.cache_bytes_max = ByteSize(cache_bytes);
             }
         }
@@ -178,7 +178,7 @@ impl Plan {
     fn new(given: &Settings, machine: &Machine, workers: u16, shards_count: u16) -> Self {
         let memory_bytes = machine.memory_bytes;
         let affordable = |bytes: u64| bytes.min(memory_bytes / 16);
-        let cache_bytes = (memory_bytes / 32).min(CACHE_BYTES_MAX).max(affordable(CACHE_BYTES_WANTED));
+        let cache_bytes = (memory_bytes / CACHE_SHARE).min(CACHE_BYTES_MAX).max(affordable(CACHE_BYTES_WANTED));
         let index_bytes_min = affordable(SHARD_INDEX_BYTES_WANTED * u64::from(shards_count));
         let index_bytes = (memory_bytes / 64).min(INDEX_BYTES_MAX).max(index_bytes_min);
         let kafka_state_bytes = (memory_bytes / 32).min(KAFKA_STATE_BYTES_MAX);
@@ -316,6 +316,8 @@ const WORKER_OVERHEAD: u64 = 2;
 /// A worker or shard is added only if every worker keeps this much.
 const WORKER_BYTES_WANTED: u64 = 64 * MIB;
 const WORKER_BYTES_MAX: u64 = 512 * MIB;
+/// The cache takes the memory limit divided by this, within the next two bounds.
+const CACHE_SHARE: u64 = 32;
 const CACHE_BYTES_WANTED: u64 = 64 * MIB;
 const CACHE_BYTES_MAX: u64 = 4096 * MIB;
 /// The index of a segment in which every frame has an entry.

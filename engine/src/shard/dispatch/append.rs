@@ -98,26 +98,18 @@ impl Dispatcher {
         Ok(None)
     }
 
-    pub(super) fn open_session(
+    /// Finds or creates a stream, and replies with `reply_for` it once its creation is applied.
+    pub(super) fn open_stream(
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,
         target: &Target,
         create: Option<StreamSpec>,
+        reply_for: fn(&Stream) -> Reply,
     ) {
         match self.resolve_to_write(step, target, create) {
             Ok(stream_ref) => {
-                let reply = Reply::SessionOpened(stream_ref.id, step.groups.stream(stream_ref).applied.stream_cipher());
-                step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
-            }
-            Err(failure) => step.fail(to, failure),
-        }
-    }
-
-    pub(super) fn locate(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, create: Option<StreamSpec>) {
-        match self.resolve_to_write(step, target, create) {
-            Ok(stream_ref) => {
-                let reply = Reply::Located(stream_ref.id, step.groups.stream(stream_ref).applied.tail);
+                let reply = reply_for(step.groups.stream(stream_ref).applied);
                 step.reply_after(step.groups.creation_apply_point(stream_ref), to, reply);
             }
             Err(failure) => step.fail(to, failure),

@@ -238,8 +238,12 @@ impl Dispatcher {
             Op::Append(append) => self.append(step, to, arrived_us, append),
             Op::Produce(produce) => self.produce(step, to, arrived_us, &produce),
             Op::Producers(request) => self.serve_producers(step, to, &request),
-            Op::OpenSession { target, create } => self.open_session(step, to, &target, create),
-            Op::Locate { target, create } => self.locate(step, to, &target, create),
+            Op::OpenSession { target, create } => {
+                self.open_stream(step, to, &target, create, |it| Reply::SessionOpened(it.id, it.stream_cipher()));
+            }
+            Op::Locate { target, create } => {
+                self.open_stream(step, to, &target, create, |it| Reply::Located(it.id, it.tail));
+            }
             Op::EndSession(session) => {
                 self.poisoned.remove(&session);
                 step.groups.forget_session(&step.cx.config, session);

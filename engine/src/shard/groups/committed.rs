@@ -66,8 +66,8 @@ impl Groups {
 
     /// Returns the groups with requests that wait for acknowledged entries, in the order of their IDs.
     pub(crate) fn with_early_ack_waiters(&self) -> Vec<GroupSlot> {
-        let has_waiters = |group: &&Group| group.leader_state.as_ref().is_some_and(|it| it.early_acks.has_waiters());
-        let mut slots: Vec<_> = self.active().filter(has_waiters).map(|group| group.slot).collect();
+        let mut slots: Vec<_> =
+            self.active().filter(|group| group.has_early_ack_waiters()).map(|group| group.slot).collect();
         slots.sort_unstable_by_key(|slot| self[*slot].id);
         slots
     }

@@ -519,6 +519,11 @@ impl Group {
         (self.applied_index < index && !self.log.is_durable(index)).then_some(lsn)
     }
 
+    /// Returns true if requests wait until entries that were acknowledged early are applied.
+    pub(crate) fn has_early_ack_waiters(&self) -> bool {
+        self.leader_state.as_ref().is_some_and(|leader| leader.early_acks.has_waiters())
+    }
+
     /// Returns the extent before which every entry is applied or never will be, or `None` if that holds for all.
     pub(crate) fn settled_to(&self) -> Option<Lsn> {
         self.log.first_lsn().into_iter().chain(self.revivable_from()).min()

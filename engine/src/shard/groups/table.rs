@@ -155,8 +155,7 @@ impl TableEntry {
 
 impl Activity {
     fn of(group: &Group) -> Self {
-        let has_waiters = group.leader_state.as_ref().is_some_and(|leader| leader.early_acks.has_waiters());
-        if has_waiters || group.settled_to().is_some() { Self::Busy } else { Self::Idle }
+        if group.has_early_ack_waiters() || group.settled_to().is_some() { Self::Busy } else { Self::Idle }
     }
 }
 

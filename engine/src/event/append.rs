@@ -1,0 +1,86 @@
+//! Requests that append a batch to a stream or to a Kafka partition.
+
+use coordinators::producers::Guard;
+use model::kafka::{KafkaBatch, TopicId};
+use model::writer::AppendWriter;
+use model::{Batch, FencingToken, GroupId, NodeId};
+
+use crate::event::target::{StreamSpec, Target};
+
+/// One batch to append.
+#[derive(Debug, Clone)]
+pub struct Append {
+    /// The stream.
+    pub target: Target,
+    /// The records.
+    pub batch: Batch,
+    /// The sequence number that the first record must receive.
+    pub match_seq_num: Option<u64>,
+    /// The fencing token that the stream must currently have.
+    pub fencing_token: Option<FencingToken>,
+    /// Present when the basin creates missing streams on append.
+    pub create: Option<StreamSpec>,
+    /// The append session, if any. Its batches are applied in order, and none after the first failure.
+    pub session: Option<SessionId>,
+    /// Present if another node forwarded the append.
+    pub origin: Option<Box<Origin>>,
+    /// Present if the append is idempotent.
+    pub writer: Option<Box<AppendWriter>>,
+}
+
+impl Append {
+    /// Returns an unconditional append to an existing stream, outside any session.
+    #[must_use]
+    pub const fn new(target: Target, batch: Batch) -> Self {
+        Self {
+            target,
+            batch,
+            match_seq_num: None,
+            fencing_token: None,
+            create: None,
+            session: None,
+            origin: None,
+            writer: None,
+        }
+    }
+}
+
+/// One Kafka batch to append.
+#[derive(Debug, Clone)]
+pub struct Produce {
+    /// The stream of the partition.
+    pub target: Target,
+    /// The topic to which the stream must be bound.
+    pub topic_id: TopicId,
+    /// The records.
+    pub batch: KafkaBatch,
+    /// The leader epoch to store in the batch.
+    pub leader_epoch: i32,
+    /// The guard, which a batch needs to open a transaction. See `ProducersAction::Check`.
+    pub guard: Option<Guard>,
+    /// True if the connection has carried an earlier batch of the producer for this partition that is not acknowledged.
+    pub follows_unacknowledged: bool,
+}
+
+/// The ID of an append session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SessionId {
+    /// The worker that serves the session.
+    pub worker: u16,
+    /// A number that the worker chooses and uses only once.
+    pub number: u64,
+}
+
+/// The ID of a forwarded append. If the leader becomes unreachable, the forwarding node uses it to find the append on
+/// another replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Origin {
+    /// The node to which the client is connected.
+    pub node: NodeId,
+    /// A number that the forwarding node chooses and uses only once.
+    pub number: u64,
+    /// The group of the stream.
+    pub group: GroupId,
+    /// The term of the leader that was addressed. A leader of any other term rejects the append.
+    pub term: u64,
+}
