@@ -4,14 +4,16 @@
 //! session continues after a retry that is recognized here, so the reply to that retry must never become such a failure
 //! unless the later batches are lost too.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::Unavailable;
 use model::planted_bugs::planted;
 use model::writer::AppendWriter;
+use model::{Holder, Unavailable};
 
 use crate::event::{Append, AppendTimes, Appended, Reply, ReplyTo};
 use crate::shard::Dispatcher;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::now_s;
@@ -77,7 +79,7 @@ impl Dispatcher {
 
     /// Keeps the shard within its memory for writers, after a batch of one was applied.
     ///
-    /// The group with the most batches loses writers, so one busy group can use the memory that the others leave.
+    /// The limit is not divided among the groups, so one busy group can use the memory that the others leave.
     pub(super) fn limit_writers(&mut self, step: &mut Step<'_>) {
         self.unchecked_writer_batches += 1;
         if self.unchecked_writer_batches < CHECK_INTERVAL_BATCHES {
@@ -92,8 +94,7 @@ impl Dispatcher {
             if excess == 0 {
                 return;
             }
-            let largest =
-                step.groups.iter().max_by_key(|group| batches_of(group)).expect("a group has the excess").slot;
+            let largest = group_of_largest_holder(step).expect("a group has the excess");
             let streams = &mut step.groups[largest].applied.streams;
             streams.forget_batches(excess.min(GROUP_EVICTIONS_MAX));
             step.cx.stats.writers_evicted_early_total += streams.take_early_evictions();
@@ -119,6 +120,19 @@ impl Dispatcher {
         let idlest_s = step.groups.summary().idlest_writer_s;
         idlest_s.map(|active_s| active_s.saturating_add(step.cx.config.writer_idle_s))
     }
+}
+
+/// Returns the group in which the shard's largest holder of writers has the most batches.
+///
+/// Only the largest holder of each group counts, so the work does not grow with the number of holders.
+fn group_of_largest_holder(step: &Step<'_>) -> Option<GroupSlot> {
+    let largest_in = |group: &Group| group.applied.streams.largest_writer_holder();
+    let mut totals = BTreeMap::<Holder, usize>::new();
+    for (batches_count, holder) in step.groups.iter().filter_map(largest_in) {
+        *totals.entry(holder).or_default() += batches_count;
+    }
+    let rank = |group: &&Group| largest_in(group).map(|(batches_count, holder)| (totals[&holder], batches_count));
+    step.groups.iter().max_by_key(rank).map(|group| group.slot)
 }
 
 /// The maximum number of idle writers that one step evicts.

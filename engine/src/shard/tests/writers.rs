@@ -1,13 +1,14 @@
 //! Idempotent appends: retries, conflicts, eviction, and the survival of the writers' state.
 
+use model::placement::Placement;
 use model::writer::{AppendWriter, WriterTag};
-use model::{Batch, Failure, Rejected, Unavailable};
+use model::{Batch, Failure, GroupId, Holder, Rejected, Routes, Unavailable};
 
 use super::tier::{request_and_wait, restored, rig, tiered};
 use super::{appended, rejected};
-use crate::event::{Append, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId};
+use crate::event::{Append, Event, Op, Read, ReadLimits, ReadStart, Reply, SessionId, Target};
 use crate::shard::ShardConfig;
-use crate::shard::test_harness::{MemoryDisk, Rig, batch, command, config, target};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config, target};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -206,4 +207,28 @@ fn a_shard_forgets_its_idlest_writers_to_stay_within_its_memory() {
     (1..=128).for_each(|id| assert_eq!(start(&mut rig, of_writer(id)), id));
     assert_eq!(rejection(&mut rig, of_writer(90)), Rejected::OutcomeUnknown);
     assert_eq!(start(&mut rig, of_writer(100)), 100);
+}
+
+#[test]
+fn a_holder_that_fills_the_shard_evicts_no_writer_of_a_smaller_one() {
+    // The limit is 104 writers. The smaller holder has 48 in one group, and thus more than any other group keeps.
+    let routes = Routes::for_single_node(Placement { groups_count: 4, shards_count: 1 });
+    let small = ShardConfig { writers_bytes_max: 30_000, ..ShardConfig::for_tests(routes) };
+    let mut rig = Rig::recover_with(small, MemoryDisk::default()).expect("empty").0;
+    let target_in = |group| Target { group: GroupId(group), ..target("s") };
+    for (group, holder) in (1..).zip(["quiet", "busy", "busy", "busy"]) {
+        let target = Target { holder: Holder::named(holder), ..target_in(group) };
+        start(&mut rig, Append { target, ..append_op("s", batch(&[b"first"])) });
+    }
+    let of_writer = |group, id| {
+        let batch = batch(&[b"record"]);
+        let tag = WriterTag::new(id, 0, 0, batch.fingerprint()).expect("valid");
+        Append { writer: Some(Box::new(AppendWriter { tag, known_tail: id })), ..Append::new(target_in(group), batch) }
+    };
+    (1..=48).for_each(|id| assert_eq!(start(&mut rig, of_writer(1, id)), id));
+    for id in 1..=100 {
+        (2..=4).for_each(|group| assert_eq!(start(&mut rig, of_writer(group, id)), id));
+    }
+    assert_eq!(rejection(&mut rig, of_writer(2, 1)), Rejected::OutcomeUnknown);
+    assert_eq!(start(&mut rig, of_writer(1, 1)), 1);
 }

@@ -47,6 +47,11 @@ impl StreamTable {
         self.writer_totals.batches_count
     }
 
+    /// Returns the highest number of batches that the group remembers for one holder, and that holder.
+    pub(crate) fn largest_writer_holder(&self) -> Option<(usize, Holder)> {
+        self.writer_totals.holders_by_size.last().copied()
+    }
+
     /// Evicts up to `count_max` writers whose last batch arrived at or before `cutoff_s` (Unix seconds). Returns how
     /// many it has evicted.
     pub(crate) fn evict_idle_writers(&mut self, cutoff_s: u32, count_max: usize) -> usize {
