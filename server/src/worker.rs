@@ -29,6 +29,7 @@ use node::memory::WorkerMemoryBudget;
 use node::origin::OriginPolicy;
 use node::pool::Permits;
 use node::rate_limit::{self, RateLimiter};
+use node::running_entries::RunningEntries;
 use node::service::Services;
 use node::service::leases::LeaseWaiters;
 use node::service::token_activity::TokenActivity;
@@ -192,6 +193,7 @@ async fn serve(
         level_writer,
         connections: Rc::new(ConnectionMonitor::new(memory_budget, Arc::clone(&metrics))),
         connection_permits: Permits::new(Pool::Connections, settings.connections_max),
+        running_entries: RunningEntries::default(),
         sessions: Rc::new(SessionRegistry::new(settings.sessions_max, Arc::clone(&metrics))),
         rate_limiter: RateLimiter::new(limits, Arc::clone(&metrics)),
         metrics,

@@ -2,13 +2,13 @@
 
 import base64
 import json
-import queue
 import threading
 
 import grpc
 import pytest
 
-from harness.protocols import grpc_client, raw_grpc, raw_http
+from harness.protocols import raw_grpc, raw_http
+from harness.protocols.append_many import Call
 from harness.protocols.raw_grpc import field, framed
 from harness.servers.millrace_process import Millrace
 from harness.services.fake_s3 import Bucket
@@ -41,37 +41,6 @@ def post(account, *entries):
 
 def bodies(stream, headers=None):
     return [record["body"] for record in stream.read(headers, seq_num=0).json().get("records", [])]
-
-
-class Call:
-    """An open call of AppendMany."""
-
-    def __init__(self, target, token="ignored"):
-        self.channel = grpc_client.plain(target)
-        self.api = grpc_client.ReflectionClient(self.channel)
-        self.requests = queue.SimpleQueue()
-        caller = self.api.with_metadata(("authorization", f"Bearer {token}")).within(120)
-        responses = caller.AppendMany(iter(self.requests.get, None))
-        self.results = (result for response in responses for result in response.results)
-
-    def append(self, stream, *ids):
-        append = {"basin": stream.basin.name, "stream": stream.name, "records": [{"body": b"record"}]}
-        self.send(*({"id": id, "append": append} for id in ids))
-
-    def send(self, *entries):
-        self.requests.put(self.api.types.AppendManyRequest(entries=entries))
-
-    def final_error(self):
-        with pytest.raises(grpc.RpcError) as caught:
-            next(self.results)
-        return grpc_client.detail(caught.value, self.api)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        self.requests.put(None)
-        self.channel.close()
 
 
 def test_one_request_creates_and_appends_to_streams_of_several_basins(account):

@@ -16,6 +16,7 @@ pub mod pool;
 pub mod rate_limit;
 pub mod root_token;
 pub mod root_token_output;
+pub mod running_entries;
 pub mod service;
 pub mod session;
 pub mod settings;

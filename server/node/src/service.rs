@@ -82,16 +82,17 @@ impl Services {
     /// # Errors
     /// Fails if the metadata group has no leader, or this node lags too far behind.
     pub async fn refresh_metadata(&self, name: Option<&BasinName>) -> Result<(), Failure> {
-        match name {
-            Some(name)
-                if self.authenticator.tokens().is_up_to_date()
-                    && self.router.basin(name).is_some_and(|basin| basin.deleted_at_ms.is_none()) =>
-            {
-                Ok(())
-            }
-            Some(_) | None if self.shard_client.has_peers() => self.metadata_barrier().await.map(drop),
-            Some(_) | None => Ok(()),
+        if !self.shard_client.has_peers() || name.is_some_and(|name| self.has_fresh_metadata(name)) {
+            return Ok(());
         }
+        self.metadata_barrier().await.map(drop)
+    }
+
+    /// Returns true if [`Self::refresh_metadata`] has nothing to do for the basin `name`.
+    #[must_use]
+    pub fn has_fresh_metadata(&self, name: &BasinName) -> bool {
+        let is_live = || self.router.basin(name).is_some_and(|basin| basin.deleted_at_ms.is_none());
+        !self.shard_client.has_peers() || (self.authenticator.tokens().is_up_to_date() && is_live())
     }
 
     /// Authenticates a request. In a cluster, a failed or uncertain result is retried with refreshed metadata, because

@@ -22,6 +22,7 @@ use crate::memory::{MemoryPool, memory_busy_error};
 use crate::origin::OriginPolicy;
 use crate::pool::Permits;
 use crate::rate_limit::RateLimiter;
+use crate::running_entries::RunningEntries;
 use crate::service::Services;
 use crate::session::SessionRegistry;
 use crate::shutdown_phase::ShutdownPhase;
@@ -46,6 +47,8 @@ pub struct Worker {
     pub connection_permits: Permits,
     /// Open sessions.
     pub sessions: Rc<SessionRegistry>,
+    /// The running entries of multiplexed appends.
+    pub running_entries: RunningEntries,
     /// Rate and session limits of tokens, basins and streams.
     pub rate_limiter: RateLimiter,
     /// Host and CORS policy.

@@ -35,6 +35,7 @@ pub(crate) use self::entry::CallContext;
 use self::entry::EntryLabel;
 use self::outbox::Outbox;
 pub(crate) use self::outbox::{Protocol, Results};
+use super::single::MetadataRefresh;
 
 /// The entries of one message of the client.
 pub(crate) struct Message {
@@ -59,6 +60,7 @@ pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallIn
         context: Rc::new(context),
         inputs: Some(inputs),
         message: None,
+        refresh: Rc::default(),
         open_ids: HashSet::new(),
         admission: Admission::default(),
         running: FuturesUnordered::new(),
@@ -74,6 +76,8 @@ struct Call {
     inputs: Option<LocalBoxStream<'static, CallInput>>,
     /// The message whose entries are being started. The next entry is the last one.
     message: Option<Message>,
+    /// Shared by the entries of `message`.
+    refresh: Rc<MetadataRefresh>,
     /// The IDs of the entries without a result.
     open_ids: HashSet<u64>,
     admission: Admission,
@@ -151,6 +155,7 @@ impl Call {
         }
         message.entries.reverse();
         self.message = Some(message);
+        self.refresh = Rc::default();
     }
 
     fn start_entry(&mut self, entry: Entry, access: Result<Access, ApiError>) {
@@ -163,8 +168,9 @@ impl Call {
         match admitted {
             Ok((request, access, mut permit)) => {
                 let context = Rc::clone(&self.context);
+                let refresh = Rc::clone(&self.refresh);
                 self.running.push(Box::pin(async move {
-                    let result = context.execute(request, &access, &mut permit.charge).await;
+                    let result = context.execute(request, &access, &refresh, &mut permit.charge).await;
                     Completion { label, permit, result }
                 }));
             }

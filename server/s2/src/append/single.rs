@@ -9,13 +9,15 @@ use api::{ApiError, Code};
 use engine::event::{BasinInfo, StreamSpec, Target};
 use http::HeaderMap;
 use model::grant::AccessTarget;
-use model::{Operation, StreamName};
+use model::{BasinName, Failure, Operation, StreamName};
 use node::audit;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
+use node::service::Services;
 use node::shard_client::router::{check_not_deleting, stream_spec};
 use node::usage::Meter;
 use node::worker::Worker;
+use tokio::sync::OnceCell;
 
 use super::wire::ack;
 use super::worker_hint::worker_hint;
@@ -30,16 +32,33 @@ pub(crate) struct SingleRequest<'a> {
     pub(crate) headers: &'a HeaderMap,
 }
 
+/// One refresh of the node's metadata, for requests that have arrived together. It costs a quorum round, and any client
+/// can cause it by naming a missing basin.
+#[derive(Default)]
+pub(crate) struct MetadataRefresh(OnceCell<Result<(), Failure>>);
+
+impl MetadataRefresh {
+    /// Like [`Services::refresh_metadata`], but refreshes at most once.
+    async fn run(&self, services: &Services, basin: &BasinName) -> Result<(), Failure> {
+        if services.has_fresh_metadata(basin) {
+            return Ok(());
+        }
+        Box::pin(self.0.get_or_init(|| services.refresh_metadata(None))).await.clone()
+    }
+}
+
 impl SingleRequest<'_> {
     /// Authorizes, meters and appends one batch, and waits until it is durable.
-    pub(crate) async fn append(self, input: AppendInput) -> Result<v1::AppendResponse, ApiError> {
+    pub(crate) async fn append(
+        self,
+        input: AppendInput,
+        refresh: &MetadataRefresh,
+    ) -> Result<v1::AppendResponse, ApiError> {
         let AppendInput { destination, batch, conditions, writer } = input;
         let services = &self.worker.services;
         let name = full_stream_name(self.access, &destination.stream)?;
         let basin = basin_name(&destination.basin)?;
-        if services.shard_client.has_peers() {
-            services.refresh_metadata(Some(&basin)).await?;
-        }
+        refresh.run(services, &basin).await?;
         let access = self.access.require_on_names(&APPEND_OPERATIONS, Some(&basin), Some(&name))?;
         let basin = services.router.basin_for(&APPEND_OPERATIONS, &basin)?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
@@ -59,13 +78,14 @@ impl SingleRequest<'_> {
         self,
         request: v1::LocateRequest,
         is_routed: bool,
+        refresh: &MetadataRefresh,
     ) -> Result<v1::LocateResponse, ApiError> {
         let intent = Intent::try_from(request.intent)
             .map_err(|_| ApiError::new(Code::Invalid, format!("unknown intent {}", request.intent)))?;
         let services = &self.worker.services;
         let name = full_stream_name(self.access, &request.stream)?;
         let basin = basin_name(&request.basin)?;
-        services.refresh_metadata(Some(&basin)).await?;
+        refresh.run(services, &basin).await?;
         let operations = locate_operations(&request.basin, intent);
         let access = self.access.require_on_names(operations, Some(&basin), Some(&name))?;
         let basin = services.router.basin_for(operations, &basin)?;

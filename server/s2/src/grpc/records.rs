@@ -21,7 +21,7 @@ use super::append_start::AppendStart;
 use super::body::GrpcBodyState;
 use super::status::CallError;
 use super::{CallOutput, GrpcCall};
-use crate::append::single::SingleRequest;
+use crate::append::single::{MetadataRefresh, SingleRequest};
 use crate::append::{APPEND_OPERATIONS, AppendRequestOptions};
 use crate::read::wire::ReadWire;
 use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
@@ -39,7 +39,7 @@ impl GrpcCall<'_> {
     pub(super) async fn append(&self, message: Bytes) -> Result<CallOutput, CallError> {
         let queue = JobQueue::Requests(self.access.holder());
         let input = offload_if(proto::has_many_fields(&message), queue, move || append_request(&message)).await?;
-        Ok(CallOutput::from_message(&self.single_request().append(input).await?))
+        Ok(CallOutput::from_message(&self.single_request().append(input, &MetadataRefresh::default()).await?))
     }
 
     /// Starts an append session. The response starts immediately; the first message names the basin and the stream.
@@ -90,7 +90,8 @@ impl GrpcCall<'_> {
     }
 
     pub(super) async fn locate(&self, message: Bytes) -> Result<CallOutput, CallError> {
-        Ok(CallOutput::from_message(&self.single_request().locate(decode(message)?, true).await?))
+        let location = self.single_request().locate(decode(message)?, true, &MetadataRefresh::default()).await?;
+        Ok(CallOutput::from_message(&location))
     }
 
     pub(super) async fn ping(&self, message: Bytes) -> Result<CallOutput, CallError> {

@@ -1,16 +1,18 @@
 //! Admission control for the entries of one multiplexed append.
 //!
 //! If a call stopped reading at a limit, one stalled Raft group would block all entries behind its own. An entry beyond
-//! a limit is therefore rejected without effect. The limits are dynamic thresholds: a group or a shard may hold only as
+//! a limit is therefore rejected without effect. The limits are dynamic thresholds: a call or a group may hold only as
 //! much as remains free, so some always remains for the others.
 
 use std::collections::BTreeMap;
 
 use api::append_many::EntryRequest;
 use api::{ApiError, Code};
-use model::{GroupId, ShardId};
+use model::GroupId;
 use node::auth::Access;
 use node::memory::{Charge, MemoryCategory, memory_busy_error};
+use node::running_entries::{Queue, RunningEntry};
+use node::worker::Worker;
 
 use super::entry::CallContext;
 
@@ -20,14 +22,13 @@ pub(super) struct Admission {
     count: usize,
     /// Only the groups that have running entries.
     groups: BTreeMap<GroupId, GroupLoad>,
-    shard_counts: BTreeMap<ShardId, usize>,
+    queue_counts: BTreeMap<Queue, usize>,
 }
 
 /// The resources of one running entry.
 pub(super) struct Permit {
     pub(super) charge: Charge,
-    group: GroupId,
-    shard: ShardId,
+    entry: RunningEntry,
     bytes: usize,
 }
 
@@ -48,36 +49,54 @@ impl Admission {
         request: &EntryRequest,
         access: &Access,
     ) -> Result<Permit, ApiError> {
-        let services = &call.worker.services;
+        let worker = &call.worker;
         let group = call.group_of(request, access);
-        let shard = services.router.shard(group);
+        let queue = queue_of(worker, group);
         let bytes = ENTRY_OVERHEAD_BYTES + request.bytes();
         let load = self.groups.get(&group).copied().unwrap_or_default();
-        let shard_count = self.shard_counts.entry(shard).or_default();
+        let queue_count = self.queue_counts.entry(queue).or_default();
+        let free_slots = free_slots(worker, queue).saturating_sub(RESERVED_SLOTS);
+        // The call's own entries count twice for their group, so a busy call is rejected before a quiet one.
         if load.count >= GROUP_ENTRIES_MAX.min(CALL_ENTRIES_MAX - self.count)
-            || *shard_count + RESERVED_SLOTS >= services.shard_client.free_request_slots(shard)
+            || *queue_count >= free_slots
+            || load.count + worker.running_entries.in_group(group) >= free_slots
         {
             return Err(too_many_entries());
         }
         // As much as the group holds must still be free. A failure also requests the eviction of stalled clients.
-        let charge = call.budget_client.try_charge(MemoryCategory::Appends, load.bytes + bytes);
+        let charge = call.budget_client_of(request, access).try_charge(MemoryCategory::Appends, load.bytes + bytes);
         let mut charge = charge.ok_or_else(memory_busy_error)?;
         charge.resize(bytes);
         self.count += 1;
-        *shard_count += 1;
+        *queue_count += 1;
         self.groups.insert(group, GroupLoad { count: load.count + 1, bytes: load.bytes + bytes });
-        Ok(Permit { charge, group, shard, bytes })
+        Ok(Permit { charge, entry: worker.running_entries.add(group, queue), bytes })
     }
 
-    pub(super) fn release(&mut self, permit: &Permit) {
+    pub(super) fn release(&mut self, Permit { entry, bytes, charge: _ }: &Permit) {
         self.count -= 1;
-        *self.shard_counts.get_mut(&permit.shard).expect("the permit was counted") -= 1;
-        let load = self.groups.get_mut(&permit.group).expect("the permit was counted");
+        *self.queue_counts.get_mut(&entry.queue()).expect("the permit was counted") -= 1;
+        let load = self.groups.get_mut(&entry.group()).expect("the permit was counted");
         load.count -= 1;
-        load.bytes -= permit.bytes;
+        load.bytes -= bytes;
         if load.count == 0 {
-            self.groups.remove(&permit.group);
+            self.groups.remove(&entry.group());
         }
+    }
+}
+
+fn queue_of(worker: &Worker, group: GroupId) -> Queue {
+    let router = &worker.services.router;
+    match router.leaders().leader_of(group) {
+        Some(leader) if leader != router.leaders().local_id() => Queue::Node(leader),
+        Some(_) | None => Queue::Shard(router.shard(group)),
+    }
+}
+
+fn free_slots(worker: &Worker, queue: Queue) -> usize {
+    match queue {
+        Queue::Shard(shard) => worker.services.shard_client.free_request_slots(shard),
+        Queue::Node(_) => FORWARDED_ENTRIES_MAX - worker.running_entries.in_queue(queue),
     }
 }
 
@@ -90,6 +109,8 @@ fn too_many_entries() -> ApiError {
 const CALL_ENTRIES_MAX: usize = 8192;
 /// The most running entries of one call in one Raft group.
 const GROUP_ENTRIES_MAX: usize = 1024;
+/// The most entries that a worker forwards to one node. Those of two followers leave room in the leader's queue.
+const FORWARDED_ENTRIES_MAX: usize = 3072;
 /// The slots of a worker's queue to a shard that any number of calls leave to single requests.
 const RESERVED_SLOTS: usize = 64;
 /// The memory of a running entry in addition to its request: its futures, its operation and the slot for its reply.

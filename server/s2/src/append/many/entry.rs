@@ -18,7 +18,7 @@ use node::worker::Worker;
 use telemetry::metrics::routes::{APPEND_ROW, TAIL_ROW};
 
 use super::outbox::Protocol;
-use crate::append::single::{SingleRequest, full_stream_name};
+use crate::append::single::{MetadataRefresh, SingleRequest, full_stream_name};
 use crate::append::{AppendRequestOptions, STREAM_CONFIG};
 use crate::compression::INLINE_JSON_BYTES_MAX;
 
@@ -71,6 +71,16 @@ impl CallContext {
         proto::group_of_stream(*stream_id).or_else(group_of_name).unwrap_or(GroupId::METADATA)
     }
 
+    /// Returns the budget that the entry would use as a single request. Only HTTP gives each basin a share.
+    pub(super) fn budget_client_of(&self, request: &EntryRequest, access: &Access) -> Rc<BudgetClient> {
+        if self.protocol == Protocol::Grpc {
+            return Rc::clone(&self.budget_client);
+        }
+        let name = basin_name(&request.destination.basin).ok();
+        let basin = name.and_then(|name| self.worker.services.router.basin(&name));
+        self.connection.budget_client_for(access, basin.map(|basin| basin.id))
+    }
+
     pub(super) fn label(&self, entry: &Entry) -> EntryLabel {
         let is_locate = entry.request.as_ref().is_ok_and(|it| matches!(it.operation, EntryOperation::Locate(_)));
         let metrics_row = if is_locate { TAIL_ROW } else { APPEND_ROW };
@@ -88,6 +98,7 @@ impl CallContext {
         &self,
         request: EntryRequest,
         access: &Access,
+        refresh: &MetadataRefresh,
         charge: &mut Charge,
     ) -> Result<EntryOutput, EntryError> {
         let headers = self.headers_of(&request)?;
@@ -99,11 +110,12 @@ impl CallContext {
                 let queue = JobQueue::Requests(access.holder());
                 let input = offload_if(is_slow_to_decode(&append), queue, move || append.decode(destination)).await?;
                 charge.resize(charge.bytes() + size_of_val(input.batch.records()));
-                single.append(input).await.map(EntryOutput::Ack)
+                single.append(input, refresh).await.map(EntryOutput::Ack)
             }
             EntryOperation::Locate(intent) => {
                 let request = v1::LocateRequest { basin: destination.basin, stream: destination.stream, intent };
-                Box::pin(single.locate(request, self.protocol == Protocol::Grpc)).await.map(EntryOutput::Location)
+                let is_routed = self.protocol == Protocol::Grpc;
+                Box::pin(single.locate(request, is_routed, refresh)).await.map(EntryOutput::Location)
             }
         };
         result.map_err(|mut error| {
