@@ -85,7 +85,7 @@ impl PeerFrame {
     /// Encodes the frame.
     #[must_use]
     pub fn encode(&self) -> EncodedFrame {
-        let mut out = Encoder::default();
+        let mut out = Encoder { head: Writer::with_capacity(USUAL_HEAD_BYTES), payload: Vec::new() };
         out.head.u32(0);
         self.put(&mut out);
         let mut head = out.head.finish();
@@ -109,6 +109,9 @@ impl PeerFrame {
         if from.head.is_empty() && from.payload.is_empty() { Ok(frame) } else { Err(Malformed) }
     }
 }
+
+/// Enough for the head of an AppendEntries message with a few entries.
+const USUAL_HEAD_BYTES: usize = 192;
 
 #[derive(Default)]
 struct Encoder {
@@ -653,7 +656,7 @@ plain! {
     ClusterResponse: |value, w| w.bytes(&value.encode()), |r| {
         ClusterResponse::decode(r.bytes()?).map_err(|_| Malformed)
     };
-    PeerMessage: |value, w| w.bytes(&value.encode()), |r| PeerMessage::decode(&Bytes::copy_from_slice(r.bytes()?));
+    PeerMessage: |value, w| w.bytes(&value.encode()), |r| PeerMessage::decode(r.bytes()?);
 }
 
 impl Wire for SnapshotMessage {

@@ -38,9 +38,10 @@ pub fn push(out: &mut Vec<u8>, mut value: u64) {
 #[must_use]
 #[inline]
 pub fn get(bytes: &[u8], at: usize) -> Option<(u64, usize)> {
-    // Nearly all tags and lengths take one byte.
-    match *bytes.get(at)? {
-        byte @ ..0x80 => Some((byte.into(), at + 1)),
+    // Nearly all tags and lengths take one or two bytes.
+    match *bytes.get(at..)? {
+        [byte @ ..0x80, ..] => Some((byte.into(), at + 1)),
+        [low, high @ ..0x80, ..] => Some((u64::from(low & 0x7f) | u64::from(high) << 7, at + 2)),
         _ => get_long(bytes, at),
     }
 }
@@ -97,7 +98,8 @@ impl<'a> Fields<'a> {
         self.at
     }
 
-    #[inline]
+    // A call returns the field through memory, which takes longer than parsing it.
+    #[inline(always)]
     fn field(&mut self) -> Option<(u32, Value<'a>)> {
         let (key, at) = get(self.bytes, self.at)?;
         let number = u32::try_from(key >> 3).ok().filter(|n| *n != 0)?;
@@ -132,7 +134,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Result<(u32, Value<'a>), Malformed>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.at >= self.bytes.len() {
             return None;

@@ -16,6 +16,12 @@ impl Writer {
         Self(Vec::new())
     }
 
+    /// Returns an empty writer that can hold `bytes` without growing.
+    #[must_use]
+    pub fn with_capacity(bytes: usize) -> Self {
+        Self(Vec::with_capacity(bytes))
+    }
+
     /// Writes a `u8`.
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.0.push(value);

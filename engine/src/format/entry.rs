@@ -27,7 +27,7 @@ impl EntryPayload {
     /// Encodes the payload.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::new();
+        let mut w = Writer::with_capacity(ENTRY_BYTES);
         w.u64(self.term).u64(self.index);
         if let Some(descriptor) = &self.descriptor {
             w.raw(&descriptor.encode());

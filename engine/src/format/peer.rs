@@ -181,7 +181,7 @@ impl PeerMessage {
     /// # Errors
     ///
     /// If the bytes are not a valid message of this version.
-    pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let snapshot = match r.u8()? {
             READERS_WAITING => return if r.is_empty() { Ok(Self::ReadersWaiting) } else { Err(Malformed) },
@@ -194,7 +194,7 @@ impl PeerMessage {
                     _ => return Err(Malformed),
                 };
                 let applied_index = r.u64()?;
-                let pieces = bytes.slice_ref(r.rest());
+                let pieces = Bytes::copy_from_slice(r.rest());
                 return Ok(Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }));
             }
             FETCH_RECORDS => SnapshotMessage::FetchRecords(StreamId(r.u64()?), r.u64()?),

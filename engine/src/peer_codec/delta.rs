@@ -13,6 +13,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::format::codec::{Malformed, Reader};
 use crate::format::frame::FRAME_HEADER_BYTES;
@@ -49,7 +50,8 @@ impl DeltaCodec {
         let mut out = Vec::with_capacity(bytes);
         out.extend(head_bytes.to_le_bytes());
         put_delta(self.head(head_bytes), head, &mut out);
-        for (header, payload) in frames {
+        for frame in frames {
+            let (header, payload) = frame.split_at(FRAME_HEADER_BYTES);
             put_delta(&mut self.header, header, &mut out);
             out.extend_from_slice(payload);
         }
@@ -85,12 +87,12 @@ impl DeltaCodec {
     }
 }
 
-/// Splits `bytes` into frame headers and payloads. The receiver verifies the checksums.
-fn frames(mut bytes: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
-    let mut frames = Vec::new();
+/// Splits `bytes` into frames. The receiver verifies the checksums.
+fn frames(mut bytes: &[u8]) -> Option<SmallVec<[&[u8]; 8]>> {
+    let mut frames = SmallVec::new();
     while !bytes.is_empty() {
         let frame = bytes.split_off(..FRAME_HEADER_BYTES + payload_bytes(bytes)?)?;
-        frames.push(frame.split_at(FRAME_HEADER_BYTES));
+        frames.push(frame);
     }
     Some(frames)
 }
@@ -102,12 +104,15 @@ fn payload_bytes(header: &[u8]) -> Option<usize> {
 /// Writes the delta from `previous` to `next`, and updates `previous`.
 fn put_delta(previous: &mut [u8], next: &[u8], out: &mut Vec<u8>) {
     for (previous, next) in previous.chunks(64).zip(next.chunks(64)) {
-        let words = previous.chunks(8).zip(next.chunks(8));
-        out.push(bits(words.clone()));
-        for (previous, next) in words.filter(|(previous, next)| previous != next) {
-            let bytes = previous.iter().zip(next);
-            out.push(bits(bytes.clone()));
-            out.extend(bytes.filter(|(previous, next)| previous != next).map(|(_, next)| next));
+        let bitmap_at = out.len();
+        out.push(0);
+        for (at, (previous, next)) in previous.chunks(8).zip(next.chunks(8)).enumerate() {
+            let changed = changed_bytes(previous, next);
+            if changed != 0 {
+                out[bitmap_at] |= 1 << at;
+                out.push(changed);
+                out.extend(marked(changed, next.len()).map(|at| next[at]));
+            }
         }
     }
     previous.copy_from_slice(next);
@@ -115,22 +120,32 @@ fn put_delta(previous: &mut [u8], next: &[u8], out: &mut Vec<u8>) {
 
 fn apply_delta<'a>(previous: &'a mut [u8], from: &mut Reader<'_>) -> Result<&'a [u8], Malformed> {
     for words in previous.chunks_mut(64) {
-        for word in marked(words.chunks_mut(8), from.u8()?) {
-            for byte in marked(word.iter_mut(), from.u8()?) {
-                *byte = from.u8()?;
+        for word in marked(from.u8()?, words.len().div_ceil(8)) {
+            let bytes = &mut words[8 * word..];
+            for at in marked(from.u8()?, bytes.len()) {
+                bytes[at] = from.u8()?;
             }
         }
     }
     Ok(previous)
 }
 
-/// Returns a bitmap of the differing pairs among at most eight, starting with the lowest bit.
-fn bits<T: PartialEq>(pairs: impl Iterator<Item = (T, T)>) -> u8 {
-    pairs.enumerate().map(|(at, (previous, next))| u8::from(previous != next) << at).sum()
+/// Returns a bitmap of the differing bytes among at most eight, starting with the lowest bit.
+fn changed_bytes(previous: &[u8], next: &[u8]) -> u8 {
+    // Most words are equal, and a whole one takes a single comparison.
+    if previous.first_chunk::<8>().is_some_and(|word| Some(word) == next.first_chunk()) {
+        return 0;
+    }
+    previous.iter().zip(next).rfold(0, |bits, (previous, next)| bits << 1 | u8::from(previous != next))
 }
 
-fn marked<T>(all: impl Iterator<Item = T>, bits: u8) -> impl Iterator<Item = T> {
-    all.enumerate().filter(move |(at, _)| bits >> at & 1 == 1).map(|(_, one)| one)
+/// Returns the positions of the set bits that are below `end`, in ascending order.
+fn marked(mut bits: u8, end: usize) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let at = bits.trailing_zeros() as usize;
+        bits &= bits.checked_sub(1)?;
+        (at < end).then_some(at)
+    })
 }
 
 /// Number of head slots. It is prime because head lengths grow in regular steps. This and the next two limits are part

@@ -32,6 +32,8 @@ pub struct StreamTable {
     /// The unused slots.
     free: BTreeSet<u32>,
     names: BTreeMap<BasinId, BTreeMap<StreamName, u32>>,
+    /// The IDs of all streams, which are ordered by generation.
+    ids: BTreeSet<StreamId>,
     /// The dropped basins, at least the latest. A request with stale basin metadata cannot create a stream in them.
     dropped: DeletedBasins,
     /// The dropped basins whose streams have not all been removed yet. Lookups no longer find those streams.
@@ -161,6 +163,7 @@ impl StreamTable {
         self.usage.add(stream.basin, stream.index.metered_bytes());
         let names = self.names.entry(stream.basin).or_default();
         assert!(names.insert(stream.name.clone(), slot).is_none(), "stream names are unique");
+        self.ids.insert(stream.id);
         let cell = &mut self.slots[slot as usize];
         assert!(cell.is_none(), "a slot holds one stream");
         self.counts.add(&stream);
@@ -210,6 +213,7 @@ impl StreamTable {
             let names = of_basin.iter().map(|(_, name, id)| (name.clone(), slot_of(*id)));
             self.names.insert(of_basin[0].0, names.collect());
         }
+        self.ids = names.iter().map(|(_, _, id)| *id).collect();
         let mut deadlines = Vec::new();
         for (slot_index, slot) in (0u32..).zip(&mut self.slots) {
             let Some(stream) = slot else {
@@ -321,6 +325,14 @@ impl StreamTable {
         self.slots[slot as usize].as_ref().map(|s| s.id)
     }
 
+    /// Like [`Self::find`], for a stream that probably has `generation`. It may return `None` if that guess is wrong.
+    ///
+    /// It compares only one name. Each comparison is a cache miss, and a search among a million names needs dozens.
+    pub(crate) fn find_at_generation(&self, basin: BasinId, name: &StreamName, generation: u32) -> Option<StreamId> {
+        let stream = self.get(*self.ids.range(stream_id(generation, 0)..).next()?)?;
+        (stream.basin == basin && stream.name == *name && !self.is_purging(basin)).then_some(stream.id)
+    }
+
     /// Removes a stream, and frees its name and slot.
     pub fn remove(&mut self, id: StreamId) -> Option<Stream> {
         self.get(id)?;
@@ -331,6 +343,7 @@ impl StreamTable {
         if names.is_empty() {
             self.names.remove(&stream.basin);
         }
+        self.ids.remove(&id);
         self.free.insert(slot_of(id));
         self.compacted.remove(&slot_of(id));
         self.counts.subtract(&stream);
@@ -526,6 +539,10 @@ impl StreamTable {
         self.streams_from_slot(0).for_each(|(_, stream)| counts.add(stream));
         assert_eq!(counts, self.counts, "the counts match the streams");
         assert_eq!(self.names.values().map(BTreeMap::len).sum::<usize>(), self.len(), "every name belongs to a stream");
+        assert!(
+            self.ids.len() == self.len() && self.ids.iter().all(|id| self.get(*id).is_some()),
+            "all IDs are listed"
+        );
         let mut totals = ProducerTotals::default();
         self.streams_from_slot(0).for_each(|(_, stream)| totals.add(stream));
         assert_eq!(totals, self.producer_totals, "the totals match the producers");

@@ -12,11 +12,10 @@
 //! batch    first seq_num u64 | first timestamp u64 | last timestamp u64 | records u32 | fingerprint u32
 //! ```
 
-use std::collections::VecDeque;
-
 use model::planted_bugs::planted;
 use model::writer::{AppendWriter, UNACKNOWLEDGED_MAX, WriterTag};
 use model::{Position, Rejected};
+use smallvec::SmallVec;
 
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::stream::op::BatchOp;
@@ -66,7 +65,7 @@ struct WriterState {
     first_unacknowledged: u32,
     /// The batches up to `last_num`. It is never empty. It starts after `first_unacknowledged` if this replica has
     /// evicted the writer in between, and the leader has not.
-    batches: VecDeque<StoredBatch>,
+    batches: SmallVec<[StoredBatch; 1]>,
 }
 
 impl Writers {
@@ -164,7 +163,7 @@ impl Writers {
         }
         let unacknowledged = (tag.batch_num() - tag.first_unacknowledged()) as usize;
         writer.batches.drain(..writer.batches.len().saturating_sub(unacknowledged));
-        writer.batches.push_back(StoredBatch::new(tag, op));
+        writer.batches.push(StoredBatch::new(tag, op));
         if writer.batches.capacity() > SPARE_FACTOR * writer.batches.len() {
             writer.batches.shrink_to_fit();
         }
@@ -235,7 +234,7 @@ impl Writers {
             // Most streams have one writer.
             self.list.reserve_exact(1);
         }
-        let batches = VecDeque::with_capacity(1);
+        let batches = SmallVec::new();
         self.list.insert(at, WriterState { id, active_s: 0, last_num: 0, first_unacknowledged: 0, batches });
         at
     }
@@ -247,7 +246,7 @@ impl WriterState {
     }
 
     fn end_seq_num(&self) -> u64 {
-        self.batches.back().map_or(0, |last| last.end().seq_num)
+        self.batches.last().map_or(0, |last| last.end().seq_num)
     }
 
     fn summary(&self) -> WriterSummary {
@@ -263,12 +262,12 @@ impl WriterState {
         if !(1..=UNACKNOWLEDGED_MAX + 1).contains(&u32::from(count)) {
             return Err(Malformed);
         }
-        let mut batches = VecDeque::with_capacity(count.into());
+        let mut batches = SmallVec::with_capacity(count.into());
         for _ in 0..count {
             let first = Position { seq_num: r.u64()?, timestamp: r.u64()? };
             let batch = StoredBatch { first, last_timestamp: r.u64()?, records_count: r.u32()?, fingerprint: r.u32()? };
             first.seq_num.checked_add(batch.records_count.into()).ok_or(Malformed)?;
-            batches.push_back(batch);
+            batches.push(batch);
         }
         Ok(Self { id, active_s, last_num, first_unacknowledged, batches })
     }

@@ -174,7 +174,9 @@ impl Groups {
         if slot_of(id) != Target::ANY_SLOT {
             return None;
         }
-        let stream = self.groups[slot].view(self.groups[slot].find(target.basin_id, &target.stream)?)?.applied;
+        let group = &self.groups[slot];
+        let applied = group.applied.streams.find_at_generation(target.basin_id, &target.stream, generation_of(id));
+        let stream = group.view(applied.or_else(|| group.find(target.basin_id, &target.stream))?)?.applied;
         // The client has chosen the generation, so it must not reach a row that a lookup by name refuses.
         let is_usable = stream.config.claimed_by().is_none() && !is_restoring(stream);
         (is_usable && generation_of(stream.id) == generation_of(id)).then_some(stream.id)

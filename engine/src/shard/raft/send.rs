@@ -116,6 +116,7 @@ impl Replicator {
                 None => return (frames, count, StopReason::Full),
             };
             match self.frames_of_entry(log, groups, to, slot, head, descriptor) {
+                Ok(own_frames) if frames.is_empty() => frames = own_frames,
                 Ok(own_frames) => frames.extend(own_frames),
                 Err(stopped) => return (frames, count, stopped),
             }

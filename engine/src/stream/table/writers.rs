@@ -57,7 +57,7 @@ impl StreamTable {
     pub(crate) fn evict_idle_writers(&mut self, cutoff_s: u32, count_max: usize) -> usize {
         let mut count = 0;
         while count < count_max
-            && let Some(key) = self.writer_totals.by_age.first().copied().filter(|key| key.active_s <= cutoff_s)
+            && let Some(key) = self.writer_totals.idlest.first().copied().filter(|key| key.active_s <= cutoff_s)
         {
             self.evict_writer(key.stream, key.id);
             count += 1;
@@ -67,12 +67,12 @@ impl StreamTable {
 
     /// Returns the arrival time of the last batch of the idlest writer, in Unix seconds.
     pub(crate) fn idlest_writer_s(&self) -> Option<u32> {
-        self.writer_totals.by_age.first().map(|key| key.active_s)
+        self.writer_totals.idlest.first().map(|key| key.active_s)
     }
 
     /// Returns the number of writers, summed over the streams.
     pub(crate) fn writers_count(&self) -> usize {
-        self.writer_totals.by_age.len()
+        self.writer_totals.by_holder.len()
     }
 
     /// Returns the number of writers that were evicted for a bound since the previous call.
@@ -105,8 +105,9 @@ impl StreamTable {
 /// The writers of all streams of a group, in the orders in which they are evicted.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct WriterTotals {
-    by_age: BTreeSet<WriterKey>,
     by_holder: BTreeSet<(Holder, WriterKey)>,
+    /// The first writer of each holder in `by_holder`.
+    idlest: BTreeSet<WriterKey>,
     /// The number of remembered batches, in total and of each holder that has any.
     batches_count: usize,
     holder_batches: BTreeMap<Holder, usize>,
@@ -139,12 +140,7 @@ impl WriterTotals {
     fn update(&mut self, holder: Holder, stream: StreamId, old: Option<WriterSummary>, new: Option<WriterSummary>) {
         let key = |writer: WriterSummary| WriterKey { active_s: writer.active_s, stream, id: writer.id };
         if old.map(key) != new.map(key) {
-            if let Some(key) = old.map(key) {
-                self.by_age.remove(&key);
-                self.by_holder.remove(&(holder, key));
-            }
-            self.by_age.extend(new.map(key));
-            self.by_holder.extend(new.map(|writer| (holder, key(writer))));
+            self.replace_key(holder, old.map(key), new.map(key));
         }
         let [removed, added] = [old, new].map(|writer| writer.map_or(0, |writer| writer.batches_count));
         if removed != added {
@@ -159,14 +155,33 @@ impl WriterTotals {
         }
     }
 
+    fn replace_key(&mut self, holder: Holder, old: Option<WriterKey>, new: Option<WriterKey>) {
+        // Usually a writer that is not the idlest becomes more recent.
+        let keeps_idlest = old.is_some_and(|old| Some(old) < new && !self.idlest.contains(&old));
+        if !keeps_idlest && let Some(key) = self.idlest_of(holder) {
+            self.idlest.remove(&key);
+        }
+        if let Some(key) = old {
+            self.by_holder.remove(&(holder, key));
+        }
+        self.by_holder.extend(new.map(|key| (holder, key)));
+        if !keeps_idlest {
+            self.idlest.extend(self.idlest_of(holder));
+        }
+    }
+
+    fn idlest_of(&self, holder: Holder) -> Option<WriterKey> {
+        let first = WriterKey { active_s: 0, stream: StreamId(0), id: 0 };
+        self.by_holder.range((holder, first)..).next().filter(|(owner, _)| *owner == holder).map(|(_, key)| *key)
+    }
+
     /// Returns the writer to evict, if the group remembers more than `batches_max` batches.
     fn next_excess(&self, batches_max: usize) -> Option<WriterKey> {
         if self.batches_count <= batches_max {
             return None;
         }
         let (_, largest) = *self.holders_by_size.last()?;
-        let first = WriterKey { active_s: 0, stream: StreamId(0), id: 0 };
-        self.by_holder.range((largest, first)..).next().map(|(_, key)| *key)
+        self.idlest_of(largest)
     }
 }
 
