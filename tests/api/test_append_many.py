@@ -86,6 +86,7 @@ def test_an_error_does_not_repeat_a_long_input(account, stream):
 def test_a_malformed_request_stores_nothing(account, stream):
     valid = {"id": 1, **entry(stream, "refused")}
     for body, headers, advice in [
+        ([[valid]], {}, "send an object"),
         ({"entries": [valid, valid]}, {}, "its own ID"),
         ({"entries": [valid, entry(stream, "refused")]}, {}, "needs an `id`"),
         (numbered([entry(stream, "refused")] * 1001), {}, "at most 1000 entries"),

@@ -245,6 +245,21 @@ async fn append_with_cipher(
             }
         }
     }
+    let conditions = AppendConditions { match_seq_num, fencing_token };
+    // Boxed, because every append would otherwise have to copy this large future.
+    Box::pin(find_cipher_and_append(worker, options, target, batch, conditions, create)).await
+}
+
+async fn find_cipher_and_append(
+    worker: &Worker,
+    options: &AppendRequestOptions<'_>,
+    target: Target,
+    batch: Batch,
+    AppendConditions { match_seq_num, fencing_token }: AppendConditions,
+    create: Option<StreamSpec>,
+) -> Result<Appended, ApiError> {
+    let client = options.shard_client(worker);
+    let headers = options.headers;
     let mut resolved = None;
     for _ in 0..CIPHER_ATTEMPTS_MAX {
         let (stream, cipher, location) = match resolved {

@@ -28,6 +28,10 @@ pub const RESULTS_CONTENT_TYPE: &str = "application/x-ndjson";
 ///
 /// 400 `bad_json` if the body is malformed or an entry has no ID, or 422 `invalid` for too many entries.
 pub fn entries(body: &[u8], format: Format) -> Result<Vec<Entry>, ApiError> {
+    // Serde would take the elements of an array for the fields.
+    if body.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::new(Code::BadJson, "the body is an array; send an object with that array as `entries`"));
+    }
     let RequestJson { entries } = serde_json::from_slice(body).map_err(bad_json)?;
     if entries.len() > ENTRIES_MAX {
         return Err(too_many_entries());
@@ -88,7 +92,8 @@ pub(crate) fn schemas() -> [(&'static str, Value); 2] {
             ("retry_after_ms", schema::u32("The time to wait before a retry, in milliseconds.")),
         ],
     );
-    let mut request = object("Appends to any streams. An unknown field fails its entry.", [("entries", entries)]);
+    let mut request =
+        object("Appends to any streams. An unknown field beside `id` fails its entry.", [("entries", entries)]);
     request["additionalProperties"] = false.into();
     [("AppendManyRequest", request), ("AppendManyResult", result)]
 }
@@ -101,7 +106,7 @@ struct RequestJson<'a> {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "an entry, which is an object")]
 struct EntryJson<'a> {
     id: u64,
     basin: String,

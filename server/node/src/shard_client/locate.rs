@@ -106,7 +106,7 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// `StreamNotFound` if the name belongs to another stream now. See also [`AuthorizedClient::request`].
     pub async fn resolve_id(self, target: Target, public_id: u64) -> Result<ResolvedStream, Failure> {
-        if let Some(stream) = self.client.cached_stream(&target, public_id) {
+        if let Some(stream) = self.client.0.resolved.get(&target, public_id) {
             return Ok(stream);
         }
         let stream = Box::pin(self.resolve_name(target, None)).await?;
@@ -119,18 +119,24 @@ impl AuthorizedClient<'_> {
 }
 
 impl ShardClient {
-    /// Returns what [`AuthorizedClient::resolve_id`] has recently found for these arguments, if anything.
-    #[must_use]
-    pub fn cached_stream(&self, target: &Target, public_id: u64) -> Option<ResolvedStream> {
-        self.0.resolved.get(target, public_id)
-    }
-
     /// Returns the advertised address of the stream's leader if that is another node, or else an empty string.
     #[must_use]
     pub fn leader_hint(&self, target: &Target) -> String {
+        self.group_leader_hint(self.recent_group(target))
+    }
+
+    /// Returns the data group or class shard in which this worker has last found the stream.
+    #[must_use]
+    pub fn recent_group(&self, target: &Target) -> GroupId {
+        let may_be_in_class = target.stream_id.is_none() && !self.classes().is_empty();
+        may_be_in_class.then(|| self.0.hints.get(target)).flatten().unwrap_or(target.group)
+    }
+
+    /// Like [`Self::leader_hint`], for any stream of `group`.
+    #[must_use]
+    pub fn group_leader_hint(&self, group: GroupId) -> String {
         let Some(peers) = self.peers() else { return String::new() };
-        let class = if target.stream_id.is_none() { self.0.hints.get(target) } else { None };
-        let leader = peers.leaders.leader_of(class.unwrap_or(target.group)).filter(|leader| *leader != peers.me);
+        let leader = peers.leaders.leader_of(group).filter(|leader| *leader != peers.me);
         leader.and_then(|leader| self.client_address(leader)).unwrap_or_default()
     }
 

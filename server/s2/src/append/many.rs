@@ -28,7 +28,7 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{FuturesUnordered, LocalBoxStream};
 use node::auth::Access;
 use node::memory::Charge;
-use node::time_slice::poll_pace;
+use node::time_slice::pace;
 
 use self::admission::{Admission, Permit};
 pub(crate) use self::entry::CallContext;
@@ -56,7 +56,7 @@ pub(crate) enum CallInput {
 /// Starts a call that executes the entries of `inputs`. Dropping the result cancels the call.
 pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallInput>) -> Results {
     let outbox = Outbox::new(context.protocol, &context.budget_client);
-    let mut call = Call {
+    let call = Call {
         context: Rc::new(context),
         inputs: Some(inputs),
         message: None,
@@ -67,7 +67,7 @@ pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallIn
         outbox: outbox.clone(),
         error: None,
     };
-    Results::spawn(outbox, poll_fn(move |cx| call.poll(cx)))
+    Results::spawn(outbox, call.run())
 }
 
 struct Call {
@@ -95,22 +95,26 @@ struct Completion {
 
 impl Call {
     /// Runs the call. When it ends, even with an error, every entry that was started has its result.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ApiError>> {
-        loop {
-            if let Poll::Ready(Some(Completion { label, permit, result })) = self.running.poll_next_unpin(cx) {
-                self.admission.release(&permit);
-                self.finish(label, result);
-            } else if self.running.is_empty() && self.message.is_none() && self.is_closing() {
-                return Poll::Ready(self.error.take().map_or(Ok(()), Err));
-            } else {
-                ready!(self.poll_input(cx));
-            }
-            ready!(poll_pace(cx));
+    async fn run(mut self) -> Result<(), ApiError> {
+        while !self.is_finished() {
+            poll_fn(|cx| self.poll_step(cx)).await;
+            pace().await;
         }
+        self.error.map_or(Ok(()), Err)
     }
 
-    const fn is_closing(&self) -> bool {
-        self.inputs.is_none() || self.error.is_some()
+    fn is_finished(&self) -> bool {
+        self.running.is_empty() && self.message.is_none() && (self.inputs.is_none() || self.error.is_some())
+    }
+
+    /// Completes one entry if possible, and otherwise continues with the input.
+    fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Poll::Ready(Some(Completion { label, permit, result })) = self.running.poll_next_unpin(cx) else {
+            return self.poll_input(cx);
+        };
+        self.admission.release(&permit);
+        self.finish(label, result);
+        Poll::Ready(())
     }
 
     /// Starts one entry, or receives one input.
@@ -142,7 +146,7 @@ impl Call {
 
     fn accept(&mut self, mut message: Message) {
         if let Some(Entry { id, .. }) = message.entries.iter().find(|entry| !self.open_ids.insert(entry.id)) {
-            let reason = format!("two entries without a result have the ID {id}; give each entry its own ID");
+            let reason = format!("two unfinished entries have the ID {id}; give each entry its own ID");
             self.error = Some(ApiError::new(Code::Invalid, reason));
             self.inputs = None;
             return;

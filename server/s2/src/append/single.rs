@@ -5,8 +5,9 @@ use std::rc::Rc;
 use api::grpc::append::{AppendInput, append_response};
 use api::grpc::v1::{self, Intent};
 use api::grpc::{basin_name, stream_name};
+use api::proto::group_of_stream;
 use api::{ApiError, Code};
-use engine::event::{BasinInfo, StreamSpec, Target};
+use engine::event::{BasinInfo, StreamSpec};
 use http::HeaderMap;
 use model::grant::AccessTarget;
 use model::{BasinName, Failure, Operation, StreamName};
@@ -66,9 +67,10 @@ impl SingleRequest<'_> {
         let options = options.for_grpc(destination.stream_id, writer)?;
         let metered_bytes = batch.metered_bytes().into();
         let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
-        let target = self.recent_target(&basin, name, destination.stream_id);
-        let leader = services.shard_client.leader_hint(&target);
-        Ok(append_response(&ack(&appended), leader, worker_hint(self.worker, target.group, metered_bytes)))
+        let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, name));
+        let group = group_of_stream(destination.stream_id).unwrap_or_else(group_of_name);
+        let leader = services.shard_client.group_leader_hint(group);
+        Ok(append_response(&ack(&appended), leader, worker_hint(self.worker, group, metered_bytes)))
     }
 
     /// Returns the ID, the tail and the nodes of a stream, which it creates if the intent and the basin allow that.
@@ -102,12 +104,6 @@ impl SingleRequest<'_> {
             replicas,
             cluster_id: services.shard_client.cluster_id(),
         })
-    }
-
-    /// Returns the target of a stream that this worker has just reached. `stream_id` is its public ID, or 0.
-    fn recent_target(self, basin: &BasinInfo, name: StreamName, stream_id: u64) -> Target {
-        let target = self.worker.services.router.target(basin, name);
-        self.worker.services.shard_client.cached_stream(&target, stream_id).map_or(target, |stream| stream.target)
     }
 
     /// Returns the settings with which Locate creates a missing stream, if the basin and the client allow that.

@@ -168,11 +168,11 @@ pub(super) fn read() -> OperationSpec {
         .errors(&[Invalid, DecryptionFailed])
 }
 
-/// Returns the response headers that only sessions have.
+/// Returns the response headers that only streamed responses have.
 pub(super) fn streaming_headers() -> Value {
     json!({
-        "cache-control": { "description": "On sessions: `no-cache, no-transform`.", "schema": { "type": "string" } },
-        "x-accel-buffering": { "description": "On sessions: `no`.", "schema": { "type": "string" } },
+        "cache-control": { "description": "If streamed: `no-cache, no-transform`.", "schema": { "type": "string" } },
+        "x-accel-buffering": { "description": "If streamed: `no`.", "schema": { "type": "string" } },
     })
 }
 
