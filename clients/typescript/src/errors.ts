@@ -130,7 +130,12 @@ export class AttemptError extends Error {
   }
 
   final(isOutcomeUnknown = false): MillraceError {
-    if (isOutcomeUnknown) return new OutcomeUnknown(this.code, this.message, this.cause);
+    if (isOutcomeUnknown)
+      return new OutcomeUnknown(
+        this.code,
+        `${this.message} (the request may or may not have taken effect)`,
+        this.cause,
+      );
     if (!this.isFailedCondition) return new MillraceError(this.code, this.message, this.cause);
     const error = new ConditionFailed(this.code, this.message);
     error.seqNum = this.body.seq_num_mismatch;
