@@ -4,25 +4,35 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
+
+// From this many waiting entries at one node on, each goes to its own worker, so that several workers decode them.
+const spreadEntriesMin = 128
 
 // A multiplexer coalesces the concurrent appends to one node into calls of AppendMany.
 //
 // An entry joins the call in which others are waiting, because large messages save more than the right worker does.
-// If there is none, it uses the connection to its worker.
+// If there is none, or if the node has enough entries for several large messages, it uses the connection to its worker.
 type multiplexer struct {
 	// It also guards the calls and their entries.
 	mutex sync.Mutex
 	// The calls that accept entries. Each of a list is on another connection.
 	open map[callSettings][]*sharedCall
+	// The number of entries without an outcome.
+	waitingCount atomic.Int64
 }
+
+func (m *multiplexer) isSpreading() bool { return m.waitingCount.Load() >= spreadEntriesMin }
 
 // exchange makes one attempt of an entry, and releases it. The key is in the entry, so the settings must have none.
 func (m *multiplexer) exchange(
 	ctx context.Context, r *route, settings callSettings, e *entry, timeout time.Duration,
 ) (entryResult, *Error) {
 	defer e.release()
+	m.waitingCount.Add(1)
+	defer m.waitingCount.Add(-1)
 	if failure := m.submit(r, settings, e); failure != nil {
 		return entryResult{}, failure
 	}
@@ -30,7 +40,7 @@ func (m *multiplexer) exchange(
 	if e.result.hasAck {
 		taken := path{r, settings.node, e.call.attempt.conn}
 		taken.recordLeader(e.result.leader)
-		if e.bytesAhead == 0 {
+		if e.bytesAhead == 0 || m.isSpreading() {
 			taken.recordWorker(e.result.hint)
 		}
 	}
@@ -57,7 +67,7 @@ func (m *multiplexer) submit(r *route, settings callSettings, e *entry) *Error {
 // choose returns the call for the next entry of a route, and starts it if necessary. The caller holds the mutex.
 func (m *multiplexer) choose(r *route, settings callSettings) (*sharedCall, *Error) {
 	calls := m.open[settings]
-	if index := slices.IndexFunc(calls, (*sharedCall).isBusy); index >= 0 {
+	if index := slices.IndexFunc(calls, (*sharedCall).isBusy); index >= 0 && !m.isSpreading() {
 		return calls[index], nil
 	}
 	conn, failure := r.connect(settings)

@@ -8,6 +8,7 @@ import contextlib
 import pytest
 
 from harness.clients.client_workload import stored_bodies
+from harness.clients.concurrent_calls import Calls
 from harness.clients.official_clients import ANY_STREAM, Scenario, one_group_cluster
 from harness.faults.client_proxies import Relay
 from harness.servers.millrace_cluster import RetryingBasin
@@ -66,6 +67,21 @@ def test_appends_move_to_the_worker_of_their_shard(start, server):
         writer = start(server.target, stream)
         append_until_on_the_right_worker(writer, server)
         assert_stored_once(writer, stream)
+
+
+@grpc_clients
+@pytest.mark.rule("Workers")
+def test_many_concurrent_appends_spread_over_the_workers_of_their_shards(program, server):
+    basin = RetryingBasin.create(server.target, config={"create_stream_on_append": True})
+    with Calls(program, server.target, basin) as client:
+
+        def most_reach_their_worker():
+            hints = server.metric(HINTS)
+            client.run(*(f"append {number} s{number} record" for number in range(900)))
+            # In a single call, at least two thirds of them would get a hint.
+            return server.metric(HINTS) - hints < 450
+
+        wait_until(most_reach_their_worker, "appends without hints", 90)
 
 
 @grpc_clients

@@ -1,13 +1,15 @@
 //! Coalescing: the concurrent appends to one node share calls of `AppendMany`.
 //!
 //! An entry joins the call in which others are waiting, because large messages save more than the right worker does.
-//! If there is none, it uses the connection that was chosen for it.
+//! If there is none, or if the node has enough entries for several large messages, it uses the connection that was
+//! chosen for it.
 
 mod admission;
 mod call;
 mod queue;
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use http::{HeaderMap, HeaderValue};
@@ -40,14 +42,16 @@ impl Multiplexer {
         let mut all_calls = lock(&self.0);
         let calls = all_calls.entry(settings.clone()).or_default();
         calls.extract_if(.., |call| !call.accepts(&entry)).for_each(|call| call.seal());
-        let busy = calls.iter().find(|call| call.is_busy());
+        let waiting_count: usize = calls.iter().map(|call| call.connection.waiting_entries.load(Relaxed)).sum();
+        let is_spreading = waiting_count >= SPREAD_ENTRIES_MIN;
+        let busy = calls.iter().find(|call| !is_spreading && call.is_busy());
         let chosen = busy.or_else(|| calls.iter().find(|call| Arc::ptr_eq(&call.connection, &to.connection)));
         if let Some(call) = chosen {
-            return call.add(entry);
+            return call.add(entry, is_spreading);
         }
         let channel = to.channel_with(settings.token.clone(), HeaderMap::new());
         let call = Arc::new(SharedCall::new(to.connection));
-        let pending = call.add(entry);
+        let pending = call.add(entry, is_spreading);
         calls.push(Arc::clone(&call));
         drop(all_calls);
         tokio::spawn(CallTask { multiplexer: Arc::clone(self), settings, call, _node: to.node }.run(channel));
@@ -99,3 +103,6 @@ impl Drop for CallTask {
         self.call.fail(&Error::ended_early());
     }
 }
+
+/// From this many waiting entries at one node on, each goes to its own worker, so that several workers decode them.
+const SPREAD_ENTRIES_MIN: usize = 128;

@@ -132,11 +132,11 @@ impl Exchange {
         let destination = attempts.choose_destination().await?;
         let pending = caller.multiplexer.submit(destination, self.token, self.entry);
         attempts.set_connection(pending.connection());
-        let is_alone = pending.is_alone;
+        let follows_hint = pending.follows_hint;
         let watchdog = attempts.watchdog_for(pending.transfer);
         let mut response = pending.response(watchdog, permit).await?;
         // Entries that wait together stay together, so they need no connections to their workers.
-        if !is_alone && let Response::Ack(ack) = &mut response {
+        if !follows_hint && let Response::Ack(ack) = &mut response {
             ack.worker_hint = None;
         }
         Ok(response)

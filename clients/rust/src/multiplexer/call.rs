@@ -39,8 +39,8 @@ pub(crate) struct PendingEntry {
     call: Arc<SharedCall>,
     id: usize,
     result: oneshot::Receiver<Result<Response>>,
-    /// True if no other entry was waiting in the call.
-    pub(crate) is_alone: bool,
+    /// True if the entry has not joined a call merely because others were waiting in it.
+    pub(crate) follows_hint: bool,
     /// The entry, and those ahead of it.
     pub(crate) transfer: Transfer,
 }
@@ -65,16 +65,16 @@ impl SharedCall {
         !is_retired && lock(&self.queue).has_room(entry)
     }
 
-    pub(super) fn add(self: &Arc<Self>, entry: Entry) -> PendingEntry {
+    pub(super) fn add(self: &Arc<Self>, entry: Entry, is_spreading: bool) -> PendingEntry {
         let (sender, result) = oneshot::channel();
         let mut queue = lock(&self.queue);
-        let is_alone = queue.waiting_bytes() == 0;
+        let follows_hint = is_spreading || queue.waiting_bytes() == 0;
         let id = queue.push(entry, sender);
         let transfer = Transfer::Upload(queue.waiting_bytes());
         drop(queue);
         self.connection.waiting_entries.fetch_add(1, Ordering::Relaxed);
         self.changed.notify_one();
-        PendingEntry { call: Arc::clone(self), id, result, is_alone, transfer }
+        PendingEntry { call: Arc::clone(self), id, result, follows_hint, transfer }
     }
 
     /// Ends the requests once the queued entries are sent.
