@@ -1,16 +1,18 @@
 """Measures the Go client's plain appends to 10,000 streams, with 256 in flight and records of 1 KiB.
 
 Each run starts new servers with the default settings. With --old, that version and its own Go client take turns with
-this one.
+this one in each workload. As a control, franz-go appends to 10,000 partitions through Kafka's Produce. That uses the
+same engine and as many streams, but each request has only one response.
 """
 
 import collections
+import contextlib
 import os
 import shutil
 
 from measurements import common
 from measurements.competitors import systems
-from measurements.competitors.comparison import run_load, wait_for_quiet_disk
+from measurements.competitors.comparison import progress, run_load, wait_for_quiet_disk
 
 Version = collections.namedtuple("Version", "name server load")
 # The client and the workload of competitors/load.
@@ -18,6 +20,7 @@ WORKLOADS = {
     "A client's first append to each stream": ("grpc", "first-appends"),
     "Kept handles": ("grpc", "spread"),
     "A new handle for each append": ("grpc-new-handles", "spread"),
+    "Control: Kafka's Produce": ("kafka-partitions", "spread"),
 }
 RESULTS = {"appends_per_second": "Appends per second", "cpu_us": "Server CPU, µs", "client_cpu_us": "Client CPU, µs"}
 SETUPS = {"single": 1, "cluster": 3}
@@ -46,23 +49,42 @@ def build_old_load(source):
 
 def rows(settings, versions):
     for nodes_count in map(SETUPS.get, settings.only):
-        runs = common.alternate(lambda version: measure(settings, version, nodes_count), versions, settings.repeat)
+        # The version that goes first alternates.
+        orders = [versions[::-1] if number % 2 else versions for number in range(settings.repeat)]
+        runs = [measure(settings, order, nodes_count) for order in orders]
         for title in WORKLOADS:
-            for version, results in zip(versions, runs, strict=True):
-                medians = [common.median([each[title][key] for each in results]) for key in RESULTS]
+            for version in versions:
+                medians = [common.median([run[title, version][key] for run in runs]) for key in RESULTS]
                 yield [title, str(nodes_count), version.name, *medians]
 
 
-def measure(settings, version, nodes_count):
-    """Returns the results of each workload by its title."""
-    os.environ["MILLRACE_BIN"] = str(version.server)
-    with common.new_folder(settings.dir) as folder, systems.Millrace(folder, nodes_count, systems.Network()) as system:
-        addresses = ",".join(system.address(node, "grpc") for node in system.nodes)
-        watched = ",".join(str(node.pid) for node in system.nodes)
-        flags = [f"-addresses={addresses}", f"-watch={watched}", "-stream=user", f"-duration={3 * settings.scale:f}s"]
+def measure(settings, versions, nodes_count):
+    """Returns the results by the title of the workload and the version."""
+    with contextlib.ExitStack() as stack:
+        running = {}
+        for version in versions:
+            os.environ["MILLRACE_BIN"] = str(version.server)
+            folder = stack.enter_context(common.new_folder(settings.dir))
+            running[version] = stack.enter_context(systems.Millrace(folder, nodes_count, systems.Network()))
+        return {
+            (title, version): run_workload(settings, version, system, title)
+            for title in WORKLOADS
+            for version, system in running.items()
+        }
 
-        def run(client, workload):
-            wait_for_quiet_disk()
-            return run_load(*flags, f"-client={client}", f"-workload={workload}", program=version.load)
 
-        return {title: run(*selection) for title, selection in WORKLOADS.items()}
+def run_workload(settings, version, system, title):
+    client, workload = WORKLOADS[title]
+    protocol = client.partition("-")[0]
+    flags = {
+        "client": client,
+        "workload": workload,
+        "addresses": ",".join(system.address(node, protocol) for node in system.nodes),
+        "watch": ",".join(str(node.pid) for node in system.nodes),
+        "stream": "user",
+        "duration": f"{3 * settings.scale:f}s",
+    }
+    wait_for_quiet_disk()
+    results = run_load(*(f"-{name}={value}" for name, value in flags.items()), program=version.load)
+    progress(f"{title}, {version.name}: " + ", ".join(f"{key} {common.quantity(results[key])}" for key in RESULTS))
+    return results

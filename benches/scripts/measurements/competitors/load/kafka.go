@@ -76,13 +76,22 @@ type kafkaSet struct {
 }
 
 func openKafkaSet(ctx context.Context, settings options) (streamSet, error) {
-	client, err := connectKafka(settings)
+	return openTopic(ctx, settings, len(settings.addresses))
+}
+
+// openKafkaPartitions gives each stream a partition of its own, which Millrace stores as a real stream.
+func openKafkaPartitions(ctx context.Context, settings options) (streamSet, error) {
+	return openTopic(ctx, settings, streamsCount, kgo.RecordPartitioner(kgo.ManualPartitioner()))
+}
+
+func openTopic(ctx context.Context, settings options, partitionsCount int, more ...kgo.Opt) (streamSet, error) {
+	client, err := connectKafka(settings, more...)
 	if err != nil {
 		return nil, err
 	}
 	request := kmsg.NewPtrCreateTopicsRequest()
 	request.Topics = []kmsg.CreateTopicsRequestTopic{
-		{Topic: settings.stream, NumPartitions: int32(len(settings.addresses)), ReplicationFactor: -1},
+		{Topic: settings.stream, NumPartitions: int32(partitionsCount), ReplicationFactor: -1},
 	}
 	response, err := request.RequestWith(ctx, client)
 	if err != nil {
@@ -95,7 +104,9 @@ func openKafkaSet(ctx context.Context, settings options) (streamSet, error) {
 }
 
 func (k *kafkaSet) append(ctx context.Context, index int, record []byte) error {
-	return k.client.ProduceSync(ctx, kgo.KeySliceRecord([]byte(strconv.Itoa(index)), record)).FirstErr()
+	// Only the manual partitioner uses this partition. The default one hashes the key.
+	message := &kgo.Record{Key: []byte(strconv.Itoa(index)), Value: record, Partition: int32(index)}
+	return k.client.ProduceSync(ctx, message).FirstErr()
 }
 
 func (k *kafkaSet) consume(ctx context.Context, receive func([]byte)) error {

@@ -63,6 +63,7 @@ var clients = map[string]client{
 	"grpc-new-handles": {openGrpc, openGrpcSetWithNewHandles},
 	"s2":               {openS2, openS2Set},
 	"kafka":            {openKafka, openKafkaSet},
+	"kafka-partitions": {openKafka, openKafkaPartitions},
 	"redis":            {openRedis, openRedisSet},
 	"nats":             {openNats, openNatsSet},
 	"etcd":             {openEtcd, openEtcdSet},
