@@ -283,7 +283,7 @@ mod tests {
         #[test]
         fn a_message_round_trips(snapshot in arbitrary_snapshot_message()) {
             let message = PeerMessage::Snapshot(snapshot);
-            prop_assert_eq!(PeerMessage::decode(&message.encode().into()), Ok(message));
+            prop_assert_eq!(PeerMessage::decode(&message.encode()), Ok(message));
         }
 
         #[test]
