@@ -51,26 +51,22 @@ def rows(settings, versions):
     for nodes_count in map(SETUPS.get, settings.only):
         # The version that goes first alternates.
         orders = [versions[::-1] if number % 2 else versions for number in range(settings.repeat)]
-        runs = [measure(settings, order, nodes_count) for order in orders]
         for title in WORKLOADS:
+            runs = [measure(settings, order, nodes_count, title) for order in orders]
             for version in versions:
-                medians = [common.median([run[title, version][key] for run in runs]) for key in RESULTS]
+                medians = [common.median([run[version][key] for run in runs]) for key in RESULTS]
                 yield [title, str(nodes_count), version.name, *medians]
 
 
-def measure(settings, versions, nodes_count):
-    """Returns the results by the title of the workload and the version."""
+def measure(settings, versions, nodes_count, title):
+    """Returns the results of each version. A second workload on the same servers would pay for indexing the first."""
     with contextlib.ExitStack() as stack:
         running = {}
         for version in versions:
             os.environ["MILLRACE_BIN"] = str(version.server)
             folder = stack.enter_context(common.new_folder(settings.dir))
             running[version] = stack.enter_context(systems.Millrace(folder, nodes_count, systems.Network()))
-        return {
-            (title, version): run_workload(settings, version, system, title)
-            for title in WORKLOADS
-            for version, system in running.items()
-        }
+        return {version: run_workload(settings, version, system, title) for version, system in running.items()}
 
 
 def run_workload(settings, version, system, title):
