@@ -134,7 +134,7 @@ async function exchange(url: string, init: RequestInit, signal?: AbortSignal) {
     return { response, text: await response.text() };
   } catch {
     signal?.throwIfAborted();
-    const advice = init.method ? "Check whether the change took effect before you try again." : "Check that it runs.";
+    const advice = init.method ? "The change may have taken effect, or may still do so." : "Check that it runs.";
     throw new ApiError(0, `The server at ${location.host} did not respond. ${advice}`);
   } finally {
     clearTimeout(timer);
