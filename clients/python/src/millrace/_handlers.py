@@ -76,8 +76,10 @@ class Handlers:
             batch, call, report = self._unstarted.popleft()
             end = functools.partial(self._end_task, batch, report)
             context = self._context.copy()
-            # With an eager task factory, each handler would run inside the previous one.
-            task = asyncio.Task(self._run_task(batch, call, end), loop=self._loop, context=context)
+            # Tools such as Sentry wrap each task with a factory. An eager one starts the task inside this call.
+            has_factory = self._loop.get_task_factory() is not None
+            work = _await(call) if has_factory else self._run_task(batch, call, end)
+            task = context.run(self._loop.create_task, work)
             task.add_done_callback(end, context=context)
             self._tasks[id(batch)] = task
 
@@ -87,10 +89,15 @@ class Handlers:
         self._tasks[id(batch)].remove_done_callback(end)
         end(None)
 
-    def _end_task(self, batch: Batch, report: Report, failed: asyncio.Task[None] | None) -> None:
+    def _end_task(self, batch: Batch, report: Report, task: asyncio.Task[None] | None) -> None:
+        """`task` is None if it is still running, and its handler has succeeded."""
         del self._tasks[id(batch)]
-        if failed is None:
+        if task is None:
             report(None)
         else:
-            report(asyncio.CancelledError("the handler was cancelled") if failed.cancelled() else failed.exception())
+            report(asyncio.CancelledError("the handler was cancelled") if task.cancelled() else task.exception())
         self._start_tasks()
+
+
+async def _await(call: Callable[[], Any]) -> None:
+    await call()
