@@ -169,12 +169,30 @@ def test_tokens_with_automatic_prefixes_share_no_stream_id(stack, programs, tmp_
             issued = basin.send("POST", "/access-tokens", {"id": user, "scope": scope, "auto_prefix_streams": True})
             token = issued.json()["access_token"]
             token_file.write_text(token)
-            # Python and TypeScript change their token in the first call, when the server rejects the revoked one.
-            for stream in (user, "shared"):
-                assert client.run(f"append 1 {stream} {user} handle=new token={token}") == [0]
+            # Python and TypeScript change their token within this call, when the server rejects the revoked one.
+            assert client.run(f"append 1 shared {user} handle=new token={token}") == [0]
             assert stored_bodies(basin.stream(f"{user}/shared")) == [user]
             assert basin.send("DELETE", f"/access-tokens/{user}").status < 300
         assert requests_count(basin, "append", 200) and not requests_count(basin, "append", 404), language
+
+
+@http_clients
+@pytest.mark.rule("Isolation")
+@pytest.mark.parametrize("may_be_stored", [False, True])
+def test_cached_writer_passes_to_the_next_token_only_with_a_batch_that_may_be_stored(
+    connect, scripted, basin, tmp_path, may_be_stored
+):
+    writers = []
+
+    def note_writer(context, forward):
+        writers.append(context.entries[0]["append"]["writer"]["id"])
+        return forward()
+
+    steps = [note_writer, *[lost_response] * may_be_stored, refusal("authn"), note_writer]
+    (tmp_path / "token").write_text("any")
+    client = connect(scripted(Append=steps).target, basin, "--token-file", tmp_path / "token")
+    assert client.run("append 1 s first") + client.run("append 2 s second") == [0, 1]
+    assert (writers[0] == writers[1]) == may_be_stored and stored_bodies(basin.stream("s")) == ["first", "second"]
 
 
 @pytest.mark.full

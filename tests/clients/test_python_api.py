@@ -173,6 +173,18 @@ async def test_cancelled_append_stays_before_later_ones_or_is_never_sent(stream)
     assert stored_bodies(stream) == ["started", "later"]
 
 
+async def test_failure_of_a_cancelled_append_is_logged(stream, caplog):
+    async with HoldingProxy(stream.target, held=[0]) as proxy, connect(stream, proxy.target) as handle:
+        cancelled = asyncio.create_task(handle.append("cancelled", match_seq_num=7))
+        await proxy.wait_for_appends(1)
+        cancelled.cancel()
+        proxy.release.set()
+        with pytest.raises(millrace.ConditionFailed):
+            await handle.append("awaited", match_seq_num=7)
+    (warning,) = caplog.messages
+    assert f"{stream.name!r} with outcome no_effect: seq_num_mismatch" in warning
+
+
 async def test_unanswered_append_is_repeated_unchanged_and_stored_once(stream):
     async with (
         HoldingProxy(stream.target, held=[0]) as proxy,
@@ -302,6 +314,19 @@ async def test_producer_stores_nothing_after_its_first_error(stream):
         with pytest.raises(millrace.Error, match="an earlier record has failed") as error:
             await unsent
         assert error.value.outcome == "no_effect" and len(proxy.appends) == 2
+
+
+async def test_record_that_a_failed_producer_refuses_has_no_effect_and_no_retry(stream):
+    with ScriptedHttpProxy(stream.target, Append=[lost_response]) as proxy:
+        async with connect(stream, proxy.target, retry_time=0) as handle:
+            with pytest.raises(millrace.Error) as refused:
+                async with handle.producer() as producer:
+                    with pytest.raises(millrace.OutcomeUnknown) as unknown:
+                        await (await producer.send("queued"))
+                    await producer.send("refused")
+            assert (type(refused.value), refused.value.code) == (millrace.Error, unknown.value.code)
+            assert await refused.value.__cause__.retry() == millrace.Ack(0, 1)
+    assert stored_bodies(stream) == ["queued"]
 
 
 async def test_producer_waits_while_its_buffer_is_full(stream):
@@ -469,6 +494,35 @@ async def test_queued_handlers_take_one_turn_of_the_loop_each_and_share_no_conte
     for _ in range(22):
         await asyncio.sleep(0)
     assert seen == ["unset"] * 20
+
+
+async def test_task_factory_of_the_loop_wraps_each_handler():
+    """Like Sentry's integration, the factory gives each task a scope, and sees its exception."""
+    loop = asyncio.get_running_loop()
+    scope = contextvars.ContextVar("scope", default=None)
+    reports, scopes = asyncio.Queue(), []
+
+    async def wrap(coroutine):
+        scope.set([])
+        try:
+            await coroutine
+        except ValueError as error:
+            scope.get().append(error)
+            raise
+
+    async def handle(batch):
+        scopes.append(scope.get())
+        int(batch.stream)
+
+    handlers = millrace._handlers.Handlers(handle, 2, loop)
+    loop.set_task_factory(lambda loop, coroutine, **options: asyncio.Task(wrap(coroutine), loop=loop, **options))
+    try:
+        for name in ("1", "no number"):
+            await asyncio.to_thread(handlers.start, millrace.Batch(name, 1, []), reports.put_nowait)
+        success, failure = await reports.get(), await reports.get()
+    finally:
+        loop.set_task_factory(None)
+    assert success is None and scopes == [[], [failure]]
 
 
 async def test_handler_that_blocks_the_event_loop_does_not_stop_the_heartbeats(account):

@@ -97,8 +97,8 @@ def test_retry_of_an_unknown_outcome_blocks(basin, stream):
         retry = pytest.raises(millrace.OutcomeUnknown, append.retry).value
         with pytest.raises(millrace.OutcomeUnknown) as end, handle.producer() as producer:
             producer.send("produced")
-        send = pytest.raises(millrace.OutcomeUnknown, producer.send, "refused").value
-        assert [error.retry().start for error in (retry, end.value, send)] == [0, 1, 1]
+        refusal = pytest.raises(millrace.Error, producer.send, "refused").value
+        assert [error.retry().start for error in (retry, end.value, refusal.__cause__)] == [0, 1, 1]
     assert stored_bodies(stream) == ["appended", "produced"]
 
 

@@ -69,9 +69,12 @@ export class Producer {
   /**
    * Queues a record, and then waits while the buffer is full. It does not wait until the record is durable.
    *
-   * @throws {MillraceError} The record is invalid, or the producer is closed. If it has failed, this is that error.
+   * @throws {MillraceError} The record was not queued: it is invalid, or the producer is closed or has failed. After an
+   * unknown outcome, `cause` is that `OutcomeUnknown`. Any other failure is thrown as it is.
    */
   async send(record: NewRecord, { signal }: CallOptions = {}): Promise<Ticket> {
+    // Its retry would succeed without this record.
+    if (this.#error instanceof OutcomeUnknown) throw refusal(this.#error);
     if (this.#error) throw this.#error;
     if (this.#isClosed) throw new MillraceError("closed", "the producer is closed");
     if (signal?.aborted) throw new MillraceError("aborted", "the call was aborted", signal.reason);
@@ -133,6 +136,12 @@ export class Producer {
       for (const batch of this.#batches.splice(0)) batch.result.resolve(unsent);
     }
   }
+}
+
+function refusal(cause: OutcomeUnknown): MillraceError {
+  const message =
+    "this record was not queued, because earlier ones have an unknown outcome; `flush` throws their error";
+  return new MillraceError(cause.code, `${message}, which offers a retry`, cause);
 }
 
 async function waitFor(batch: PendingBatch, signal?: AbortSignal): Promise<void> {

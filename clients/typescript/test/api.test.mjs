@@ -238,6 +238,19 @@ test("a full producer waits, and a failed one sends nothing more", async (t) => 
   assert.equal(requests.length, 1);
 });
 
+test("a record that a failed producer refuses has no effect and no retry", async (t) => {
+  const { basin, held } = await proxied(t, isAppend, { retryTimeMs: 0 });
+  const producer = basin.stream("s").producer();
+  await producer.send("queued");
+  (await held(0)).response.destroy();
+  const unknown = await producer.flush().catch((error) => error);
+  const refused = await producer.send("refused").catch((error) => error);
+  assert.deepEqual([refused.outcome, refused.code, refused.retry], ["no_effect", unknown.code, undefined]);
+  const retry = refused.cause.retry();
+  (await held(1)).forward();
+  assert.deepEqual(await retry, { start: 0, end: 1 });
+});
+
 test("only a plain append continues in a new stream of the same name", async () => {
   const basin = await newBasin();
   const stream = basin.stream("s");

@@ -12,7 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import client, consumer, producer, subscription
 from ._loop_thread import Call, run
-from .errors import OutcomeUnknown
+from .errors import Error, OutcomeUnknown
 from .reader import Reader
 from .records import Batch, Record, StoredRecord, StreamError, Trimmed
 
@@ -93,8 +93,10 @@ class Producer(_Wrapper[producer.Producer]):
         """Queues a record, and then waits while the buffer is full."""
         try:
             ticket = self._wrapped.send_nowait(record)
-        except OutcomeUnknown as error:
-            raise _with_blocking_retry(error) from error.__cause__
+        except Error as error:
+            if isinstance(error.__cause__, OutcomeUnknown):
+                raise error from _with_blocking_retry(error.__cause__)
+            raise
         if self._wrapped.is_full:
             run(self._wrapped.wait_for_room)
         return Ticket(ticket)

@@ -144,8 +144,9 @@ class Stream:
         """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
 
         The appends of one handle run one at a time, in the order of the calls. If a call is cancelled after its append
-        has started, that append continues in the background, and later ones follow it. If an append fails for the
-        retry time, the calls behind it fail too. Concurrent appends of different handles share requests.
+        has started, that append continues in the background, and later ones follow it. Its failure is then only
+        logged. If an append fails for the retry time, the calls behind it fail too. Concurrent appends of different
+        handles share requests.
 
         Raises:
             ConditionFailed: The tail differs from `match_seq_num`, or the stream's token from `fencing_token`.
@@ -157,7 +158,7 @@ class Stream:
         transport = self._transports.current()
         queue = self._queue
         if queue is None or queue.transport is not transport:
-            queue = self._queue = AppendQueue(transport, self._address)
+            queue = self._queue = AppendQueue(transport, self.name, self._address)
         return await queue.append([record.json for record in encoded], Conditions(match_seq_num, fencing_token))
 
     async def fence(self, token: str, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:

@@ -85,7 +85,8 @@ class Producer:
         """Queues a record, and then waits while the buffer is full. If that wait is cancelled, the record stays queued.
 
         Raises:
-            Error: The record is larger than 1 MiB, or the producer is closed. If it has failed, this is that error.
+            Error: The record was not queued: it is larger than 1 MiB, or the producer is closed or has failed. After an
+                unknown outcome, `__cause__` is that `OutcomeUnknown`. Any other failure is raised as it is.
         """
         self._check_loop()
         ticket = self.send_nowait(record)
@@ -105,6 +106,9 @@ class Producer:
         encoded = encode_record(record)
         check_batch(1, encoded.metered_bytes)
         with self._lock:
+            if isinstance(self._error, OutcomeUnknown):
+                # Its retry would succeed without this record.
+                raise _refusal(self._error) from self._error
             self._check_error()
             if self._is_closed:
                 raise Error("closed", "the producer is closed")
@@ -201,3 +205,8 @@ class Producer:
             self._batches.popleft().end(error)
             while self._batches:
                 self._batches.popleft().end(Error("closed", f"an earlier record has failed with {error.code}"))
+
+
+def _refusal(cause: OutcomeUnknown) -> Error:
+    message = "this record was not queued, because earlier ones have an unknown outcome; `flush` raises their error"
+    return Error(cause.code, f"{message}, which offers a retry: {cause.message}", cause.status)

@@ -23,6 +23,7 @@ export class WriterCache {
     if (writers?.length === 0) this.#idle.delete(address);
     if (!writer?.isIdle) return undefined;
     writer.isIdle = false;
+    writer.isReused = true;
     return writer.tokenGeneration === this.transport.tokenGeneration ? writer : undefined;
   }
 

@@ -10,10 +10,15 @@ import type { EntryResult } from "../wire.js";
 import { Attempt, type Caller, DELAY_SHARE, type Exchange, SharedRejection } from "./exchange.js";
 import { Expired, type Multiplexers } from "./multiplexer.js";
 
+/** The code of an entry whose cached stream ID and writer belong to an earlier token. No application sees it. */
+export const TOKEN_CHANGED = "token_changed";
+
 /** An append or a locate. */
 export interface Operation<Result> extends Pick<Caller, "json" | "group"> {
   /** Converts a successful result. */
   decode: (line: EntryResult) => Result;
+  /** The only token that may send the entry, unless it may be stored already. By default, any token may. */
+  tokenGeneration?: number;
 }
 
 /** The possible effects of the attempts of a batch. */
@@ -55,6 +60,14 @@ export class Entry<Result extends object> implements Caller {
   async run(): Promise<Result | AttemptError> {
     await this.#startAttempt();
     return this.#result ?? this.#retry();
+  }
+
+  beforeSend(attempt: Attempt): void {
+    const { tokenGeneration } = this.operation;
+    if (tokenGeneration === undefined || tokenGeneration === this.#transport.tokenGeneration) return;
+    const hasOpenRequest = this.#first?.isOpen && this.#first.exchange;
+    if (hasOpenRequest || this.effects.mayBeStored) return;
+    attempt.fail(new AttemptError(TOKEN_CHANGED, "the token has changed"));
   }
 
   onResult({ route, startedAt }: Exchange, line: EntryResult): void {

@@ -18,6 +18,8 @@ export interface Caller {
   /** The Raft group of the stream, if it is known. */
   readonly group?: number;
   readonly travelsAlone: boolean;
+  /** The token of the request is known. The entry may still fail the attempt. */
+  beforeSend(attempt: Attempt): void;
   onResult(exchange: Exchange, line: EntryResult): void;
   onError(attempt: Attempt, error: AttemptError): void;
   onDelay(): void;

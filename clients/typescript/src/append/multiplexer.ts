@@ -150,6 +150,7 @@ class Multiplexer {
       }
       for (const attempt of group.queue) {
         if (!this.#hasRoom(group)) break;
+        attempt.caller.beforeSend(attempt);
         if (attempt.isOpen) {
           const { travelsAlone, json } = attempt.caller;
           freeBytes -= travelsAlone ? REQUEST_BYTES_MAX : json.length + ENTRY_FRAMING_BYTES;

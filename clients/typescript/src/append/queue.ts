@@ -5,6 +5,7 @@ import type { Ack } from "../records.js";
 import type { Transport } from "../transport.js";
 import { onAbort } from "../waiting.js";
 import { WriterCache } from "./cache.js";
+import { TOKEN_CHANGED } from "./entry.js";
 import { Multiplexers } from "./multiplexer.js";
 import { Recovery, waitForAppend } from "./recovery.js";
 import { type Conditions, Writer } from "./writer.js";
@@ -95,14 +96,14 @@ export class AppendQueue {
     for (const call of this.#waiting) this.#drop(call, error);
   }
 
-  /** If the name belongs to a new stream by now, it appends to that one. */
+  /** If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer. */
   async #appendByName(call: Call): Promise<Ack> {
     const cached = this.context.cache.take(this.address, this.#lastWriter);
     try {
       if (cached) return await this.#appendWith(cached, call);
     } catch (error) {
-      const isGone = error instanceof MillraceError && error.code === "stream_not_found";
-      if (!isGone || error.outcome === "unknown") throw error;
+      const isStale = error instanceof MillraceError && ["stream_not_found", TOKEN_CHANGED].includes(error.code);
+      if (!isStale || error.outcome === "unknown") throw error;
     }
     return this.#appendWith(new Writer(this.context.multiplexers, this.address), call);
   }

@@ -30,6 +30,8 @@ export class Writer {
   readonly tokenGeneration: number;
   /** True while any handle may take this writer. */
   isIdle = false;
+  /** True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens. */
+  isReused = false;
   /** Those of the current batch. While it may be stored, `append` must get only that batch again. */
   effects = new Effects();
   readonly #pace = new Pace();
@@ -97,7 +99,9 @@ export class Writer {
       fencing_token: conditions.fencingToken,
     });
     const json = `${this.address},"append":{"records":[${records.join(",")}],${fields.slice(1)}`;
-    return new Entry(this.multiplexers, { json, group: this.#group, decode: decodeAck }, this.#pace, this.effects);
+    const tokenGeneration = this.isReused ? this.tokenGeneration : undefined;
+    const operation = { json, group: this.#group, decode: decodeAck, tokenGeneration };
+    return new Entry(this.multiplexers, operation, this.#pace, this.effects);
   }
 }
 

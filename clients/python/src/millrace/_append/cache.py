@@ -26,6 +26,7 @@ class WriterCache:
         if writer is None or not writer.is_idle:
             return None
         writer.is_idle = False
+        writer.is_reused = True
         return writer if writer.token_generation == self._tokens.generation else None
 
     def put(self, writer: Writer) -> None:

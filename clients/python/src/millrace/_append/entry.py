@@ -14,6 +14,9 @@ from .multiplexer import Expired, Multiplexers
 
 T = TypeVar("T")
 
+TOKEN_CHANGED = "token_changed"
+"""The code of an entry whose cached stream ID and writer belong to an earlier token. No application sees it."""
+
 
 @dataclasses.dataclass(slots=True)
 class Operation(Generic[T]):
@@ -22,6 +25,8 @@ class Operation(Generic[T]):
     json: bytes
     group: int | None
     decode: Callable[[Any], T]
+    token_generation: int | None = None
+    """The only token that may send the entry, unless it may be stored already. None allows any token."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -43,6 +48,7 @@ class Entry(Generic[T]):
         self._multiplexers = multiplexers
         self._transport = multiplexers.transport
         self._decode = operation.decode
+        self._token_generation = operation.token_generation
         self._pace = pace
         self._patience_min = self._transport.settings.silence_time
         self._first: Attempt | None = None
@@ -63,6 +69,13 @@ class Entry(Generic[T]):
             self._abandon(self._hedge)
             # The attempts refer to this entry. A cycle would keep the records until the next garbage collection.
             self._first = self._hedge = None
+
+    def before_send(self, attempt: Attempt) -> None:
+        if self._token_generation in (None, self._transport.tokens.generation):
+            return
+        has_open_request = self._first and self._first.is_open and self._first.exchange
+        if not has_open_request and not self._effects.may_be_stored:
+            attempt.fail(AttemptError(TOKEN_CHANGED, "the token has changed"))
 
     def on_result(self, attempt: Attempt, line: Any) -> None:
         assert attempt.exchange

@@ -22,6 +22,9 @@ class Caller(Protocol):
     """The Raft group of the stream, if it is known."""
     travels_alone: bool
 
+    def before_send(self, attempt: "Attempt") -> None:
+        """The token of the request is known. The entry may still fail the attempt."""
+
     def on_result(self, attempt: "Attempt", line: Any) -> None: ...
 
     def on_error(self, attempt: "Attempt", error: AttemptError) -> None: ...

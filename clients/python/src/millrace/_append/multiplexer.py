@@ -101,6 +101,7 @@ class Multiplexer:
                 self._waiting[group] = self._waiting.pop(group)
             while group.queue and self._has_room(group):
                 attempt = group.queue[0]
+                attempt.caller.before_send(attempt)
                 if attempt.is_open:
                     free_bytes -= _space_bytes(attempt.caller)
                     if attempts and (free_bytes < 0 or len(attempts) == _REQUEST_ENTRIES_MAX):

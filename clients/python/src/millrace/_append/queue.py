@@ -5,10 +5,12 @@ import collections
 import dataclasses
 from collections.abc import Sequence
 
+from .._retry import logger
 from .._transport import Transport
 from ..errors import ConditionFailed, Error, OutcomeUnknown, is_retryable
 from ..records import Ack
 from .cache import WriterCache
+from .entry import TOKEN_CHANGED
 from .recovery import Recovery
 from .writer import Address, Conditions, Writer
 
@@ -28,8 +30,9 @@ class _Call:
 class AppendQueue:
     """A batch that has started is finished even if its caller is cancelled. It could otherwise overtake a later one."""
 
-    def __init__(self, transport: Transport, address: Address) -> None:
+    def __init__(self, transport: Transport, stream: str, address: Address) -> None:
         self.transport = transport
+        self._stream = stream
         self._address = address
         self._cache = transport.shared(WriterCache)
         self._last_writer: Writer | None = None
@@ -48,6 +51,11 @@ class AppendQueue:
             self._task = transport.spawn(self._run_calls())
         try:
             return await call.result
+        except asyncio.CancelledError:
+            # The cancellation can arrive in the same turn of the event loop as the failure.
+            if call.result.done() and not call.result.cancelled() and (error := call.result.exception()):
+                self._log_discarded(error)
+            raise
         finally:
             if call in self._waiting:
                 del self._waiting[call]
@@ -60,6 +68,8 @@ class AppendQueue:
                 if not call.result.done():
                     _settle(call, await self._append_by_name(call))
             except Exception as error:
+                if call.result.cancelled():
+                    self._log_discarded(error)
                 _settle(call, error)
                 if isinstance(error, Error) and is_retryable(error.code) and not self.transport.is_closed:
                     self._expire_waiting(error)
@@ -71,18 +81,22 @@ class AppendQueue:
                 self.transport.append_bytes -= call.memory_bytes
         self._task = None
 
+    def _log_discarded(self, error: BaseException) -> None:
+        outcome = error.outcome if isinstance(error, Error) else "unknown"
+        logger.warning("cancelled append has failed for stream %r with outcome %s: %s", self._stream, outcome, error)
+
     def _expire_waiting(self, cause: Error) -> None:
         message = f"the append was not sent, because an earlier one has failed for the retry time: {cause.message}"
         for call in self._waiting:
             _settle(call, Error("timeout", message))
 
     async def _append_by_name(self, call: _Call) -> Ack:
-        """If the name belongs to a new stream by now, it appends to that one."""
+        """If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer."""
         if writer := self._cache.take(self._address, self._last_writer):
             try:
                 return await self._append_with(writer, call)
             except Error as error:
-                if error.code != "stream_not_found" or error.outcome == "unknown":
+                if error.code not in ("stream_not_found", TOKEN_CHANGED) or error.outcome == "unknown":
                     raise
         return await self._append_with(Writer(self.transport, self._address), call)
 

@@ -49,6 +49,8 @@ class Writer:
         self.token_generation = transport.tokens.generation
         self.is_idle = False
         """True while any handle may take this writer."""
+        self.is_reused = False
+        """True once it has come from the cache. A batch then fails with `TOKEN_CHANGED` instead of changing tokens."""
         self.effects = Effects()
         """Those of the current batch. While it may be stored, `append` must get only that batch again."""
         self._multiplexers = transport.shared(Multiplexers)
@@ -100,7 +102,8 @@ class Writer:
         if conditions.fencing_token is not None:
             fields += b',"fencing_token":' + json.dumps(conditions.fencing_token).encode()
         encoded = b'%s,"append":{%s,"records":[%s]}' % (self.address, fields, b",".join(records))
-        operation = Operation(encoded, self._stream_id >> 32, _decode_ack)
+        token_generation = self.token_generation if self.is_reused else None
+        operation = Operation(encoded, self._stream_id >> 32, _decode_ack, token_generation)
         return Entry(self._multiplexers, operation, self._pace, self.effects)
 
 
