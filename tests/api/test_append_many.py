@@ -1,6 +1,7 @@
 """The multiplexed append, over HTTP and gRPC: each entry behaves like a single request, and affects no other."""
 
 import base64
+import contextlib
 import json
 import threading
 
@@ -8,7 +9,7 @@ import grpc
 import pytest
 
 from harness.protocols import raw_grpc, raw_http
-from harness.protocols.append_many import Call
+from harness.protocols.append_many import Call, Post
 from harness.protocols.raw_grpc import field, framed
 from harness.servers.millrace_process import Millrace
 from harness.services.fake_s3 import Bucket
@@ -206,3 +207,28 @@ def test_a_stalled_group_delays_and_limits_only_its_own_entries(tmp_path, driver
             uploads_allowed.set()
             assert all(next(call.results).HasField("ack") for _ in range(1024))
             assert "ack" in json.loads(http.read_rest())
+
+
+def test_anonymous_http_entries_use_up_only_the_memory_share_of_their_basin(tmp_path, driver):
+    uploads_allowed = threading.Event()
+    uploads_allowed.set()
+    with Bucket().endpoint() as endpoint, contextlib.ExitStack() as stack:
+        endpoint.intercept = lambda request: request.operation == "PUT" and not uploads_allowed.wait(120)
+        arguments = ["--tier", Bucket.URL, "--workers", "1", "--worker-bytes-max", "64MiB"]
+        server = Millrace(tmp_path / "data", driver, arguments)
+        server.environment = endpoint.environment
+        account = raw_http.Account(stack.enter_context(server).target)
+        stack.callback(uploads_allowed.set)
+        greedy, other = account.create_basin(), account.create_basin()
+        slow = greedy.create_stream({"storage_class": "standard"})
+        fast_streams = [greedy.create_stream(), other.create_stream()]
+        body = "x" * 500_000
+        uploads_allowed.clear()
+
+        def is_admitted():
+            """The result of the second entry, which is invalid, shows that the first has started."""
+            entries = [entry(slow, body), entry(slow, append={"records": []})]
+            return next(stack.enter_context(Post(server.target, entries)).results)["id"] == 1
+
+        assert not all(is_admitted() for _ in range(200))
+        assert [post(account, entry(stream, body))[0].get("status") for stream in fast_streams] == [429, None]

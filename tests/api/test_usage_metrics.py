@@ -6,6 +6,7 @@ import time
 import pytest
 
 from harness.protocols import raw_http
+from harness.protocols.append_many import Call
 from harness.servers import millrace_process
 
 pytestmark = pytest.mark.millrace_only
@@ -82,6 +83,32 @@ def test_metered_usage_matches_the_operations(server):
     ]
     usage = metric_set(account, "/metrics", "estimated-billable-usage")
     assert usage == [{"accumulation": {"name": "total", "unit": "usd", "interval": "hour", "values": []}}]
+
+
+def test_entries_of_a_multiplexed_append_are_metered_like_single_appends(server):
+    account = raw_http.Account(server.target)
+    basins = [account.create_basin() for _ in range(3)]
+    singles, over_http, over_grpc = ([basin.create_stream() for _ in range(5)] for basin in basins)
+
+    def entries(streams):
+        return [(number, {"basin": each.basin.name, "stream": each.name}) for number, each in enumerate(streams)]
+
+    for stream in singles:
+        assert stream.send("POST", "/records", {"records": RECORDS}).status == 200
+    body = {"entries": [{"id": id, **names, "append": {"records": RECORDS}} for id, names in entries(over_http)]}
+    assert account.send("POST", "/appends", body).body.count(b'"ack"') == 5
+    with Call(server.target) as call:
+        records = [{"body": record["body"].encode()} for record in RECORDS]
+        call.send(*({"id": id, "append": {**names, "records": records}} for id, names in entries(over_grpc)))
+        assert all(next(call.results).HasField("ack") for _ in over_grpc)
+
+    def usage(basin):
+        sets = ("append-throughput", "append-ops", "basin-ops")
+        return [totals(metric_set(account, f"/metrics/{basin.name}", name)) for name in sets]
+
+    zero = {"standard": 0, "express": 0}
+    expected = [{**zero, "native": 5 * METERED}, {**zero, "native": 5}, {"create-stream": 5, "append": 5}]
+    eventually(lambda: [usage(basin) for basin in basins], [expected] * 3)
 
 
 def test_throughput_is_reported_per_storage_class(server):

@@ -314,21 +314,24 @@ def test_sessions_continue_when_their_jwts_expire(programs, tmp_path, driver):
         for language, program in programs.items():
             flags = ["--basin", basin.name, "--stream", language, "--token-file", token_file]
             clients.append([])
-            for mode in ("produce", "read", "subscribe", "run"):
+            for mode in ("produce", "append", "read", "subscribe", "run"):
                 client = Scenario(program, mode, server.target, *flags, "--consumer", f"{language}-{mode}")
                 clients[-1].append(stack.enter_context(client))
-            clients[-1][0].send("before")
-        # Over HTTP, a producer has no session.
+            for writer in clients[-1][:2]:
+                writer.send("before")
+        # A plain append has no session. Over HTTP, a producer has none either.
         count = 3 * len(programs) + len(GRPC_LANGUAGES)
         # On a slow machine, some sessions open with the second token. The test then checks less, but passes.
         wait_until(lambda: server.metric("millrace_sessions ") == count or time.time() > expires_at - JWT_SECONDS / 2)
         renew(600)
         time.sleep(max(0, expires_at + 1 - time.time()))
-        for producer, *readers in clients:
+        for producer, appender, *readers in clients:
+            appender.send("appended")
+            appender.wait_for_lines(2)
             producer.send("after")
             for reader in readers:
                 reader.wait_for(lambda lines: any(line[-1] == "after" for line in lines), "the second record")
-            assert [client.finish() for client in (producer, *readers)] == [0, 0, 0, 0]
+            assert [client.finish() for client in (producer, appender, *readers)] == [0] * 5
 
 
 @pytest.mark.rule("Certificates")

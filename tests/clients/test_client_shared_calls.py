@@ -12,7 +12,7 @@ from grpc import StatusCode
 from harness.clients.client_workload import stored_bodies
 from harness.clients.concurrent_calls import Calls
 from harness.clients.official_clients import PATIENT
-from harness.faults.client_proxies import ScriptedProxy, proxy_error, refusal
+from harness.faults.client_proxies import Relay, ScriptedProxy, proxy_error, refusal
 from harness.protocols import raw_http
 from harness.servers.millrace_process import Millrace
 from harness.suite.markers import grpc_clients
@@ -73,6 +73,19 @@ def test_only_the_refused_entry_leaves_its_node(connect, scripted, basin):
         return len(other.calls_of("Append")) == 1
 
     assert any(others_stay() for _ in range(5))
+
+
+@grpc_clients
+@pytest.mark.rule("Slow links")
+def test_shared_upload_may_take_longer_than_its_timeout(stack, program, basin):
+    """The link needs 8 s. Without counting progress, a client would give up after its first attempt of 3 s."""
+    body = "x" * 30_000
+    commands = [f"append {number} {basin.create_stream().name} {body}" for number in range(30)]
+    total_bytes = len(commands) * len(body)
+    relay = stack.enter_context(Relay(basin.target, upload_bytes_per_second=total_bytes // 8))
+    client = stack.enter_context(Calls(program, relay.target, basin, "--retry-secs", "1"))
+    assert client.run(*commands) == [0] * len(commands)
+    assert total_bytes < relay.uploaded_bytes < 2 * total_bytes
 
 
 @grpc_clients

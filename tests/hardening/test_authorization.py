@@ -9,12 +9,14 @@ import socket
 import subprocess
 import time
 
+import grpc
 import h2.config
 import h2.connection
 import h2.events
 import pytest
 
 from harness.protocols import raw_grpc, raw_http
+from harness.protocols.append_many import Call
 from harness.servers import millrace_process
 
 ROOT = "the-root-token-of-these-attacks"
@@ -132,6 +134,8 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
     record = {"records": [{"body": "too late"}]}
     scope = {**EVERYTHING, "op_groups": ALL_GROUPS}
     config = {"default_stream_config": {"retention_policy": {"age": 77}}}
+    entry = {"id": 1, "basin": "the-basin", "stream": "rest", "append": record}
+    multiplexed = PartialRequest(server, token, "POST", "/appends", {"entries": [entry]}, "the-basin")
     requests = {
         name: PartialRequest(server, token, method, path, value, "the-basin")
         for name, method, path, value in [
@@ -148,10 +152,12 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
         ]
     }
     field = raw_grpc.field
+    entries = field(1, field(1, 1) + field(2, raw_grpc.append_request("the-basin", "call", b"late")))
     calls = {
         name: PartialCall(server, token, path, message, keep)
         for name, path, message, keep in [
             ("append", "RecordService/Append", raw_grpc.append_request("the-basin", "call", b"late"), 2),
+            ("multiplexed append", "RecordService/AppendMany", entries, 2),
             ("session", "RecordService/AppendSession", raw_grpc.append_request("the-basin", "session", b"late"), 1000),
             ("create basin", "BasinService/CreateBasin", field(1, "called-too-late"), 2),
             ("delete basin", "BasinService/DeleteBasin", field(1, "the-basin"), 2),
@@ -164,6 +170,8 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
     responses = {name: partial.finish() for name, partial in requests.items()}
     assert {name: status for name, (status, _) in responses.items()} == dict.fromkeys(requests, 401)
     assert all(json.loads(body)["code"] == "authn" for _, body in responses.values()), responses
+    # The status is 200, unless a slow machine has let the token end before the headers.
+    assert b'"code":"authn"' in multiplexed.finish()[1]
     assert {name: call.finish() for name, call in calls.items()} == dict.fromkeys(calls, 16)
     for stream in ("rest", "first", "call", "session"):
         tail = send(server, ROOT, "GET", f"/streams/{stream}/records/tail", basin="the-basin").json()["tail"]
@@ -221,6 +229,22 @@ def test_inputs_of_a_session_that_come_after_the_revocation_are_not_appended(ser
         assert (status, body["code"]) == (401, "authn")
     tail = send(server, ROOT, "GET", "/streams/session/records/tail", basin="the-basin").json()["tail"]
     assert tail["seq_num"] == 1
+
+
+def test_open_multiplexed_append_ends_when_its_token_expires(server):
+    token, end = expired(server)
+    basin = raw_http.Basin(server.target, "the-basin")
+    basin.token = ROOT
+    # On a slow machine, the token expires before the first entry. The test then checks less, but passes.
+    with Call(server.target, token) as call, pytest.raises(grpc.RpcError) as ended:
+        call.append(basin.stream("first"), 1)
+        next(call.results)
+        end()
+        call.append(basin.stream("call"), 2)
+        # Until the server has ended the call, it rejects each entry.
+        assert all(result.error.detail.code == "authn" for result in call.results)
+    assert ended.value.code() == grpc.StatusCode.UNAUTHENTICATED
+    assert basin.stream("call").tail()["seq_num"] == 0
 
 
 # ---------------------------------------------------------------- lockout protection

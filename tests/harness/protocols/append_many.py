@@ -1,11 +1,12 @@
-"""A gRPC client for the multiplexed append."""
+"""Clients for the multiplexed append, over gRPC and HTTP."""
 
+import json
 import queue
 
 import grpc
 import pytest
 
-from harness.protocols import grpc_client
+from harness.protocols import grpc_client, raw_http
 
 
 class Call:
@@ -37,3 +38,22 @@ class Call:
     def __exit__(self, *_):
         self.requests.put(None)
         self.channel.close()
+
+
+class Post(raw_http.Conversation):
+    """A request to POST /v1/appends on its own connection. The ID of an entry is its index."""
+
+    def __init__(self, target, entries):
+        super().__init__(target)
+        body = json.dumps({"entries": [{"id": id, **entry} for id, entry in enumerate(entries)]}).encode()
+        self.send_head("POST", "/v1/appends", {"content-type": "application/json", "content-length": len(body)})
+        self.socket.sendall(body)
+        self.results = self._read_results()
+
+    def _read_results(self):
+        assert self.read_head() == 200, self.received_body()
+        chunks = [self.received_body()] if "content-length" in self.headers else iter(self.read_chunk, None)
+        rest = b""
+        for chunk in chunks:
+            *lines, rest = (rest + chunk).split(b"\n")
+            yield from map(json.loads, lines)
