@@ -13,9 +13,11 @@ import (
 var errQueueExpired = status.Error(codes.DeadlineExceeded, "the appends ahead of this one have made no progress")
 
 const (
-	// The most entries in flight, for a client and for one Raft group. A stalled group leaves room for the others.
-	clientEntriesMax = 4096
-	groupEntriesMax  = 1024
+	// The most entries in flight for one Raft group.
+	groupEntriesMax = 1024
+	// Each group has this many slots for itself, so that stalled groups cannot stop it. It then uses the shared slots.
+	reservedSlotsCount = 16
+	sharedSlotsCount   = 4096
 	// All locates count as one group, because their groups are not known yet. No stream has this group.
 	locateGroup = 1 << 32
 	// The server may complete entries in any order if they were sent within this time.
@@ -24,47 +26,85 @@ const (
 
 // admission is the backpressure for coalesced appends. Entries beyond its limits wait in order, and their timeouts do
 // not run. Otherwise a large burst would time out as a whole, and its repeats would keep the server overloaded.
+//
+// A waiting entry needs no timer, because each entry ahead of it has a timeout.
 type admission struct {
-	total *entryLimit
+	shared semaphore
 
+	// It also guards failingSince of each group.
 	mutex  sync.Mutex
-	groups map[uint64]*entryLimit
+	groups map[uint64]*groupLimit
 	// When the last successful entry was admitted, and when it got its result.
 	lastAdmittedAt, lastResultAt time.Time
 }
 
+// A semaphore has one value for each slot that is in use.
+type semaphore chan struct{}
+
+type groupLimit struct {
+	entries, reserved semaphore
+	// The time of the first retryable failure since the last final result, if any.
+	failingSince time.Time
+}
+
 func newAdmission() *admission {
-	return &admission{total: newEntryLimit(clientEntriesMax), groups: map[uint64]*entryLimit{}}
+	return &admission{shared: make(semaphore, sharedSlotsCount), groups: map[uint64]*groupLimit{}}
 }
 
 // A permit lets one entry be in flight. It must be released.
 type permit struct {
-	owner      *admission
-	group      *entryLimit
+	owner *admission
+	group *groupLimit
+	// The reserved or the shared slots.
+	slots      semaphore
 	admittedAt time.Time
 }
 
-// admit waits for room. It fails if the entries ahead have only failed for the retry time.
+// admit waits for room. It fails if the entries of the group have only failed for the retry time.
 func (a *admission) admit(ctx context.Context, group uint64, retryTime time.Duration) (permit, *Error) {
 	queuedAt := time.Now()
-	limit := a.limitOf(group)
-	if failure := limit.acquire(ctx, queuedAt, retryTime); failure != nil {
-		return permit{}, failure
+	p := permit{owner: a, group: a.limitOf(group)}
+	if acquireEither(ctx, p.group.entries, nil) == nil {
+		return permit{}, contextError(ctx.Err(), true)
 	}
-	if failure := a.total.acquire(ctx, queuedAt, retryTime); failure != nil {
-		limit.release()
-		return permit{}, failure
+	if p.slots = acquireEither(ctx, p.group.reserved, a.shared); p.slots == nil {
+		<-p.group.entries
+		return permit{}, contextError(ctx.Err(), true)
 	}
-	return permit{a, limit, time.Now()}, nil
+	p.admittedAt = time.Now()
+	if p.admittedAt.Sub(queuedAt) > max(retryTime, attemptTimeoutMin) && p.hasGroupFailedFor(retryTime) {
+		p.freeSlots()
+		return permit{}, attemptError(errQueueExpired, false)
+	}
+	return p, nil
 }
 
-func (a *admission) limitOf(group uint64) *entryLimit {
+func (a *admission) limitOf(group uint64) *groupLimit {
 	a.mutex.Lock()
 	defer a.mutex.Unlock()
-	if a.groups[group] == nil {
-		a.groups[group] = newEntryLimit(groupEntriesMax)
+	limit := a.groups[group]
+	if limit == nil {
+		limit = &groupLimit{entries: make(semaphore, groupEntriesMax), reserved: make(semaphore, reservedSlotsCount)}
+		a.groups[group] = limit
 	}
-	return a.groups[group]
+	return limit
+}
+
+// acquireEither waits for a slot, and returns the semaphore that had one. It returns nil if the context ends first.
+func acquireEither(ctx context.Context, preferred, other semaphore) semaphore {
+	select {
+	case preferred <- struct{}{}:
+		return preferred
+	default:
+	}
+	select {
+	case preferred <- struct{}{}:
+		return preferred
+	case other <- struct{}{}:
+		return other
+	case <-ctx.Done():
+		return nil
+	}
 }
 
 // isBacklogMoving reports whether the server is still completing the entries ahead of this one.
@@ -77,58 +117,34 @@ func (p permit) isBacklogMoving() bool {
 
 // release takes the failure of the entry, or nil.
 func (p permit) release(failure *Error) {
-	if failure == nil {
-		p.owner.mutex.Lock()
-		p.owner.lastAdmittedAt = p.admittedAt
-		p.owner.lastResultAt = time.Now()
-		p.owner.mutex.Unlock()
-	}
-	for _, limit := range []*entryLimit{p.owner.total, p.group} {
-		limit.record(failure)
-		limit.release()
-	}
-}
-
-// An entryLimit is a semaphore. Its waiters need no timers, because each holder has a timeout.
-type entryLimit struct {
-	slots chan struct{}
-
-	mutex sync.Mutex
-	// The time of the first retryable failure since the last final result, if any.
-	failingSince time.Time
-}
-
-func newEntryLimit(count int) *entryLimit { return &entryLimit{slots: make(chan struct{}, count)} }
-
-func (l *entryLimit) acquire(ctx context.Context, queuedAt time.Time, retryTime time.Duration) *Error {
-	select {
-	case l.slots <- struct{}{}:
-	case <-ctx.Done():
-		return contextError(ctx.Err(), true)
-	}
-	if patience := max(retryTime, attemptTimeoutMin); time.Since(queuedAt) > patience && l.hasFailedFor(retryTime) {
-		l.release()
-		return attemptError(errQueueExpired, false)
-	}
-	return nil
-}
-
-func (l *entryLimit) release() { <-l.slots }
-
-func (l *entryLimit) hasFailedFor(duration time.Duration) bool {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
-	return !l.failingSince.IsZero() && time.Since(l.failingSince) >= duration
+	p.record(failure)
+	p.freeSlots()
 }
 
 // record ignores a cancellation, which shows nothing about the server.
-func (l *entryLimit) record(failure *Error) {
-	l.mutex.Lock()
-	defer l.mutex.Unlock()
+func (p permit) record(failure *Error) {
+	now := time.Now()
+	p.owner.mutex.Lock()
+	defer p.owner.mutex.Unlock()
+	if failure == nil {
+		p.owner.lastAdmittedAt = p.admittedAt
+		p.owner.lastResultAt = now
+	}
 	switch {
 	case failure == nil || !failure.Retryable && failure.Detail != nil:
-		l.failingSince = time.Time{}
-	case failure.Retryable && l.failingSince.IsZero():
-		l.failingSince = time.Now()
+		p.group.failingSince = time.Time{}
+	case failure.Retryable && p.group.failingSince.IsZero():
+		p.group.failingSince = now
 	}
+}
+
+func (p permit) hasGroupFailedFor(duration time.Duration) bool {
+	p.owner.mutex.Lock()
+	defer p.owner.mutex.Unlock()
+	return !p.group.failingSince.IsZero() && time.Since(p.group.failingSince) >= duration
+}
+
+func (p permit) freeSlots() {
+	<-p.slots
+	<-p.group.entries
 }

@@ -17,20 +17,33 @@ func fillGroup(t *testing.T, a *admission, group uint64) (last permit) {
 	return last
 }
 
-func TestAppendWaitsUnsentOnlyIfItsGroupOrItsClientIsFull(t *testing.T) {
-	for _, fullGroups := range [][]uint64{{0}, {2, 3, 4}} {
-		stream := (&scriptedServer{}).stream(t)
-		fillGroup(t, stream.route.client.admission, 1)
-		_, err := stream.Append(t.Context(), Record{})
-		must(t, err)
-		for _, group := range fullGroups {
-			fillGroup(t, stream.route.client.admission, group)
+func TestAppendWaitsUnsentOnlyIfItsOwnGroupIsFull(t *testing.T) {
+	stream := (&scriptedServer{}).stream(t)
+	fillGroup(t, stream.route.client.admission, 1)
+	_, err := stream.Append(t.Context(), Record{})
+	must(t, err)
+	fillGroup(t, stream.route.client.admission, 0)
+	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+	defer cancel()
+	_, err = stream.Append(ctx, Record{})
+	expect(t, errors.Is(err, ErrNoEffect), true)
+}
+
+func TestStalledGroupsLeaveEachGroupItsReservedSlots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAdmission()
+		var admittedCounts [6]int
+		for group := range admittedCounts {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			for ctx.Err() == nil {
+				if _, failure := a.admit(ctx, uint64(group), time.Minute); failure == nil {
+					admittedCounts[group]++
+				}
+			}
+			cancel()
 		}
-		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
-		_, err = stream.Append(ctx, Record{})
-		cancel()
-		expect(t, errors.Is(err, ErrNoEffect), true)
-	}
+		expect(t, admittedCounts, [6]int{1024, 1024, 1024, 1024, 80, 16})
+	})
 }
 
 func TestQueuedEntryExpiresOnlyWithoutProgress(t *testing.T) {
@@ -39,7 +52,7 @@ func TestQueuedEntryExpiresOnlyWithoutProgress(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			a := newAdmission()
 			ahead := fillGroup(t, a, 0)
-			ahead.group.record(timeout)
+			ahead.record(timeout)
 			time.AfterFunc(time.Hour, func() { ahead.release(last) })
 			_, failure := a.admit(t.Context(), 0, time.Minute)
 			expect(t, failure != nil && failure.NoEffect, last != nil)

@@ -14,11 +14,13 @@ use crate::error::Error;
 use crate::runtime::lock;
 
 /// The limits on the entries that one client has in flight.
+///
+/// A waiting entry needs no timer, because each entry ahead of it has a timeout.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    total: EntryLimit,
+    shared: Arc<Semaphore>,
     /// All locates count as the group `None`, because their groups are not known yet.
-    groups: Mutex<HashMap<Option<u64>, Arc<EntryLimit>>>,
+    groups: Mutex<HashMap<Option<u64>, Arc<GroupLimit>>>,
     inline: Semaphore,
     last_success: Mutex<Option<Success>>,
 }
@@ -26,7 +28,7 @@ pub(crate) struct Admission {
 /// Lets one entry be in flight.
 pub(crate) struct Permit<'a> {
     owner: &'a Admission,
-    group: Arc<EntryLimit>,
+    group: Arc<GroupLimit>,
     admitted_at: Instant,
     _slots: [OwnedSemaphorePermit; 2],
 }
@@ -37,10 +39,10 @@ struct Success {
     result_at: Instant,
 }
 
-/// Its waiters need no timers, because each holder has a timeout.
 #[derive(Debug)]
-struct EntryLimit {
-    slots: Arc<Semaphore>,
+struct GroupLimit {
+    entries: Arc<Semaphore>,
+    reserved: Arc<Semaphore>,
     /// The time of the first retryable failure since the last final result.
     failing_since: Mutex<Option<Instant>>,
 }
@@ -48,7 +50,7 @@ struct EntryLimit {
 impl Default for Admission {
     fn default() -> Self {
         Self {
-            total: EntryLimit::new(CLIENT_ENTRIES_MAX),
+            shared: Arc::new(Semaphore::new(SHARED_SLOTS_COUNT)),
             groups: Mutex::default(),
             inline: Semaphore::new(GROUP_ENTRIES_MAX / 2),
             last_success: Mutex::default(),
@@ -64,13 +66,20 @@ impl Admission {
         self.inline.try_acquire().ok()
     }
 
-    /// Waits for room. Returns `None` if the entries ahead have only failed for `retry_time`.
+    /// Waits for room. Returns `None` if the entries of the group have only failed for `retry_time`.
     pub(crate) async fn admit(&self, group: Option<u64>, retry_time: Duration) -> Option<Permit<'_>> {
         let queued_at = Instant::now();
-        let new_limit = || Arc::new(EntryLimit::new(GROUP_ENTRIES_MAX));
-        let group = Arc::clone(lock(&self.groups).entry(group).or_insert_with(new_limit));
-        let slots = [group.acquire(queued_at, retry_time).await?, self.total.acquire(queued_at, retry_time).await?];
-        Some(Permit { owner: self, group, admitted_at: Instant::now(), _slots: slots })
+        let group = Arc::clone(lock(&self.groups).entry(group).or_default());
+        let entry = Arc::clone(&group.entries).acquire_owned().await.ok()?;
+        let slot = tokio::select! {
+            biased;
+            reserved = Arc::clone(&group.reserved).acquire_owned() => reserved.ok()?,
+            shared = Arc::clone(&self.shared).acquire_owned() => shared.ok()?,
+        };
+        if group.is_expired(queued_at, retry_time) {
+            return None;
+        }
+        Some(Permit { owner: self, group, admitted_at: Instant::now(), _slots: [entry, slot] })
     }
 }
 
@@ -88,29 +97,33 @@ impl Permit<'_> {
         if error.is_none() {
             *lock(&self.owner.last_success) = Some(Success { admitted_at: self.admitted_at, result_at: now });
         }
-        for limit in [&self.owner.total, &*self.group] {
-            let mut since = lock(&limit.failing_since);
-            *since = error.is_some_and(Error::is_retryable).then(|| since.unwrap_or(now));
+        let mut since = lock(&self.group.failing_since);
+        *since = error.is_some_and(Error::is_retryable).then(|| since.unwrap_or(now));
+    }
+}
+
+impl Default for GroupLimit {
+    fn default() -> Self {
+        Self {
+            entries: Arc::new(Semaphore::new(GROUP_ENTRIES_MAX)),
+            reserved: Arc::new(Semaphore::new(RESERVED_SLOTS_COUNT)),
+            failing_since: Mutex::default(),
         }
     }
 }
 
-impl EntryLimit {
-    fn new(count: usize) -> Self {
-        Self { slots: Arc::new(Semaphore::new(count)), failing_since: Mutex::default() }
-    }
-
-    async fn acquire(&self, queued_at: Instant, retry_time: Duration) -> Option<OwnedSemaphorePermit> {
-        let slot = Arc::clone(&self.slots).acquire_owned().await.ok()?;
+impl GroupLimit {
+    fn is_expired(&self, queued_at: Instant, retry_time: Duration) -> bool {
         let has_failed = lock(&self.failing_since).is_some_and(|since| since.elapsed() >= retry_time);
-        let is_expired = has_failed && queued_at.elapsed() > retry_time.max(QUEUE_TIME_MIN);
-        (!is_expired).then_some(slot)
+        has_failed && queued_at.elapsed() > retry_time.max(QUEUE_TIME_MIN)
     }
 }
 
-const CLIENT_ENTRIES_MAX: usize = 4096;
-/// A stalled Raft group leaves room for the others.
+/// The most entries in flight for one Raft group.
 const GROUP_ENTRIES_MAX: usize = 1024;
+/// Each group has this many slots for itself, so that stalled groups cannot stop it. It then uses the shared slots.
+const RESERVED_SLOTS_COUNT: usize = 16;
+const SHARED_SLOTS_COUNT: usize = 4096;
 /// The server may complete entries in any order if they were sent within this time.
 const REORDERING_TIME: Duration = Duration::from_secs(1);
 /// An older result extends no timeout.
@@ -129,10 +142,10 @@ mod tests {
     }
 
     #[test]
-    fn entry_waits_only_if_its_group_or_its_client_is_full() {
+    fn stalled_groups_leave_each_group_its_reserved_slots() {
         let admission = Admission::default();
         let fill = |group| std::iter::from_fn(|| admit(&admission, group)).collect::<Vec<_>>();
-        assert_eq!([0, 1, 2, 3, 4].map(fill).map(|permits| permits.len()), [1024, 1024, 1024, 1024, 0]);
+        assert_eq!([0, 1, 2, 3, 4, 5].map(fill).map(|permits| permits.len()), [1024, 1024, 1024, 1024, 80, 16]);
         assert_eq!(fill(4).len(), 1024);
     }
 
@@ -142,8 +155,7 @@ mod tests {
         let queued_at = Instant::now() - 2 * QUEUE_TIME_MIN;
         for error in [Some(Error::ended_early()), None] {
             admit(&admission, 0).unwrap().finish(error.as_ref());
-            let slot = admission.total.acquire(queued_at, Duration::ZERO).now_or_never().unwrap();
-            assert_eq!(slot.is_none(), error.is_some());
+            assert_eq!(lock(&admission.groups)[&Some(0)].is_expired(queued_at, Duration::ZERO), error.is_some());
         }
     }
 
