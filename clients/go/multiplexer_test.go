@@ -3,6 +3,7 @@ package millrace
 import (
 	"context"
 	"errors"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -92,6 +93,21 @@ func TestIdleCallEnds(t *testing.T) {
 		expect(t, len(call.owner.open), 0)
 	case <-time.After(time.Minute):
 		t.Error("the call is still open")
+	}
+}
+
+func TestCallsOfManyTokensEndSooner(t *testing.T) {
+	client, release := heldClient(t, &scriptedServer{})
+	defer close(release)
+	call, _ := submitAppend(t, client, "a", 1)
+	for tokensCount := 1; tokensCount <= keptSettingsMax+1; tokensCount++ {
+		call.owner.mutex.Lock()
+		isShort := call.idleTime() == shortCallIdleTime
+		call.owner.mutex.Unlock()
+		expect(t, isShort, tokensCount > keptSettingsMax)
+		e, _ := newEntry(entryAppendField, &millracepb.AppendRequest{}, nil, "")
+		settings := client.route.settings(secrets{token: strconv.Itoa(tokensCount)}, true)
+		expect(t, call.owner.submit(client.route, settings, e), nil)
 	}
 }
 

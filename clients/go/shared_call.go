@@ -18,8 +18,11 @@ const (
 	callBytesMax   = 1 << 20
 
 	coalescedMessageBytesMax = 256 << 10
-	// Idle calls are closed, because an application can have a token for each of its users.
+	// Idle calls are closed, because tokens rotate and proxies end such calls.
 	callIdleTime = 2 * time.Second
+	// An application can have a token for each of its users. Beyond this many settings, calls are closed sooner.
+	keptSettingsMax   = 64
+	shortCallIdleTime = 20 * time.Millisecond
 )
 
 // A sharedCall is one call of AppendMany. One goroutine sends whatever is queued, and another receives the results.
@@ -232,9 +235,16 @@ func (c *sharedCall) finish(e *entry) {
 	c.waitingBytes -= e.size()
 	c.attempt.conn.entries.Add(-1)
 	if !c.isBusy() {
-		c.idleTimer.Reset(callIdleTime)
+		c.idleTimer.Reset(c.idleTime())
 	}
 	e.done <- struct{}{}
+}
+
+func (c *sharedCall) idleTime() time.Duration {
+	if !c.isSealed && len(c.owner.open) > keptSettingsMax {
+		return shortCallIdleTime
+	}
+	return callIdleTime
 }
 
 func (c *sharedCall) seal() {

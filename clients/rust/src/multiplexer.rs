@@ -11,6 +11,7 @@ mod queue;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
 
@@ -40,6 +41,7 @@ impl Multiplexer {
     pub(crate) fn submit(self: &Arc<Self>, to: Destination, token: Option<HeaderValue>, entry: Entry) -> PendingEntry {
         let settings = CallSettings { node: Arc::as_ptr(&to.node).addr(), is_leader: to.is_leader, token };
         let mut all_calls = lock(&self.0);
+        let idle_time = if all_calls.len() < KEPT_SETTINGS_MAX { IDLE_TIME } else { SHORT_IDLE_TIME };
         let calls = all_calls.entry(settings.clone()).or_default();
         calls.extract_if(.., |call| !call.accepts(&entry)).for_each(|call| call.seal());
         let waiting_count: usize = calls.iter().map(|call| call.connection.waiting_entries.load(Relaxed)).sum();
@@ -54,7 +56,9 @@ impl Multiplexer {
         let pending = call.add(entry, is_spreading);
         calls.push(Arc::clone(&call));
         drop(all_calls);
-        tokio::spawn(CallTask { multiplexer: Arc::clone(self), settings, call, _node: to.node }.run(channel));
+        tokio::spawn(
+            CallTask { multiplexer: Arc::clone(self), settings, call, idle_time, _node: to.node }.run(channel),
+        );
         pending
     }
 }
@@ -64,6 +68,7 @@ struct CallTask {
     multiplexer: Arc<Multiplexer>,
     settings: CallSettings,
     call: Arc<SharedCall>,
+    idle_time: Duration,
     _node: Arc<Node>,
 }
 
@@ -80,9 +85,9 @@ impl CallTask {
 
     /// First lets the server end the call. Returns if that does not happen.
     async fn close_when_idle(&self) {
-        self.call.idle().await;
+        self.call.idle_for(self.idle_time).await;
         self.withdraw();
-        self.call.idle().await;
+        self.call.idle_for(IDLE_TIME).await;
     }
 
     /// Seals the call. That happens only under the multiplexer's lock, so no entry joins a sealed call.
@@ -106,3 +111,8 @@ impl Drop for CallTask {
 
 /// From this many waiting entries at one node on, each goes to its own worker, so that several workers decode them.
 const SPREAD_ENTRIES_MIN: usize = 128;
+/// Idle calls are closed, because tokens rotate and proxies end such calls.
+const IDLE_TIME: Duration = Duration::from_secs(2);
+/// An application can have a token for each of its users. Beyond this many settings, calls are closed sooner.
+const KEPT_SETTINGS_MAX: usize = 64;
+const SHORT_IDLE_TIME: Duration = Duration::from_millis(20);

@@ -102,11 +102,11 @@ impl SharedCall {
         }
     }
 
-    /// Waits until no entry has been added for a while, and none is waiting.
-    pub(super) async fn idle(&self) {
+    /// Waits until no entry has been added for `time`, and none is waiting.
+    pub(super) async fn idle_for(&self, time: Duration) {
         loop {
             let count = lock(&self.queue).total_count();
-            sleep(IDLE_TIME).await;
+            sleep(time).await;
             let queue = lock(&self.queue);
             if queue.total_count() == count && queue.waiting_bytes() == 0 {
                 return;
@@ -189,6 +189,4 @@ impl Drop for PendingEntry {
     }
 }
 
-/// Idle calls are closed, because tokens rotate and proxies end such calls.
-const IDLE_TIME: Duration = Duration::from_secs(2);
 const OLD_SERVER: &str = "the server lacks the call AppendMany; upgrade all servers to Millrace 0.8 or later";
