@@ -88,6 +88,7 @@ def test_a_malformed_request_stores_nothing(account, stream):
     valid = {"id": 1, **entry(stream, "refused")}
     for body, headers, advice in [
         ([[valid]], {}, "send an object"),
+        ({"entries": [valid, [2, stream.basin.name, stream.name]]}, {}, "must be an object"),
         ({"entries": [valid, valid]}, {}, "its own ID"),
         ({"entries": [valid, entry(stream, "refused")]}, {}, "needs an `id`"),
         (numbered([entry(stream, "refused")] * 1001), {}, "at most 1000 entries"),

@@ -29,7 +29,7 @@ pub struct Entry {
 
 /// The request of an entry. It shares no memory with other entries, so a slow one does not retain its whole message.
 pub struct EntryRequest {
-    /// The stream. In JSON, its ID is only known after the second stage, and is 0 here.
+    /// The stream. Its ID is 0 if the entry has none.
     pub destination: Destination,
     /// The operation.
     pub operation: EntryOperation,

@@ -17,6 +17,7 @@ use crate::grpc::v1;
 use crate::json::{append_ack, bad_json};
 use crate::json_writer::JsonWriter;
 use crate::schema::{self, list_of, object, reference, text, with_optional};
+use crate::writer::JsonId;
 use crate::{ApiError, AppendAck, Code, Format};
 
 /// The content type of the response.
@@ -129,7 +130,16 @@ struct IdJson {
     id: u64,
 }
 
+/// The part of an append that admission control needs.
+#[derive(Deserialize)]
+struct StreamIdJson {
+    stream_id: JsonId,
+}
+
 fn entry_of(json: &str, format: Format) -> Result<Entry, ApiError> {
+    if !json.starts_with('{') {
+        return Err(ApiError::new(Code::BadJson, "each entry must be an object"));
+    }
     match serde_json::from_str::<EntryJson<'_>>(json) {
         Ok(entry) => Ok(Entry { id: entry.id, request: request_of(entry, format) }),
         Err(error) => match serde_json::from_str(json) {
@@ -145,8 +155,11 @@ fn request_of(entry: EntryJson<'_>, format: Format) -> Result<EntryRequest, ApiE
         (None, Some(LocateJson {})) => EntryOperation::Locate(v1::Intent::Append.into()),
         (Some(_), Some(_)) | (None, None) => return Err(not_one_operation()),
     };
+    // The second stage reports an invalid ID.
+    let named = entry.append.and_then(|input| serde_json::from_str::<StreamIdJson>(input.get()).ok());
+    let stream_id = named.map_or(0, |named| named.stream_id.0);
     Ok(EntryRequest {
-        destination: Destination { basin: entry.basin, stream: entry.stream, stream_id: 0 },
+        destination: Destination { basin: entry.basin, stream: entry.stream, stream_id },
         operation,
         encryption_key: entry.encryption_key,
         stream_config: entry.stream_config.map(|config| config.get().to_owned()),
