@@ -319,11 +319,13 @@ async def test_producer_stores_nothing_after_its_first_error(stream):
 async def test_record_that_a_failed_producer_refuses_has_no_effect_and_no_retry(stream):
     with ScriptedHttpProxy(stream.target, Append=[lost_response]) as proxy:
         async with connect(stream, proxy.target, retry_time=0) as handle:
-            with pytest.raises(millrace.Error) as refused:
+            with pytest.raises(millrace.OutcomeUnknown) as unknown:
                 async with handle.producer() as producer:
-                    with pytest.raises(millrace.OutcomeUnknown) as unknown:
+                    with pytest.raises(millrace.OutcomeUnknown):
                         await (await producer.send("queued"))
-                    await producer.send("refused")
+                    with pytest.raises(millrace.Error) as refused:
+                        await producer.send("refused")
+                    raise refused.value
             assert (type(refused.value), refused.value.code) == (millrace.Error, unknown.value.code)
             assert await refused.value.__cause__.retry() == millrace.Ack(0, 1)
     assert stored_bodies(stream) == ["queued"]

@@ -146,7 +146,8 @@ class Producer:
     async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
         """Waits for the queued records, unless the task is cancelled. They are then sent while the client is open."""
         self._is_closed = True
-        if exception is None:
+        # A refused record had no effect, but that must not be reported for the whole block.
+        if exception is None or (isinstance(exception, Error) and isinstance(exception.__cause__, OutcomeUnknown)):
             await self.flush()
         elif isinstance(exception, Exception):
             with contextlib.suppress(Error):
