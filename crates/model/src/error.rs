@@ -287,8 +287,8 @@ impl fmt::Display for Unavailable {
                  log for upload errors if this persists"
             }
             Self::TierUnreachable => {
-                "the records are in the tier, which is unreachable; retry shortly, and check the server log if \
-                 this persists"
+                "the stream keeps records in the tier, which is unreachable; retry shortly, and check the server log \
+                 if this persists"
             }
             Self::TokensStale => {
                 "this node cannot reach its peers to check for revoked access tokens; retry, or use another node"
