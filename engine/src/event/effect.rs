@@ -387,6 +387,7 @@ impl GroupEnvelope {
         match self {
             Self::Replica(_, ref message, _) if is_urgent(message) => (Some(self), None),
             Self::Heartbeats(_) => (Some(self), None),
+            Self::Batch(ref messages) if messages.iter().all(|(_, message)| is_urgent(message)) => (Some(self), None),
             Self::Batch(messages) if messages.iter().any(|(_, message)| is_urgent(message)) => {
                 let (urgent, others): (Vec<_>, Vec<_>) = messages.into_iter().partition(|(_, it)| is_urgent(it));
                 (Some(Self::from_messages(urgent)), (!others.is_empty()).then(|| Self::from_messages(others)))

@@ -395,11 +395,11 @@ impl Indexer {
 
     /// Returns the oldest unflushed segment, if it is completely applied and the log durably continues after it.
     fn next_segment_to_flush(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<SegmentNo> {
-        let next = *self.tables.unflushed.first_key_value()?.0;
+        let next = *self.tables.unflushed.keys().next().filter(|next| log.segments().current() != Some(**next))?;
         // A later extent must be durable. Otherwise the log could resume in this segment after a crash, and the table
         // would miss the new entries.
         let is_closed = planted!(log.geometry().end(next) < groups.applied_to(config, log), TableTooSoon => true);
-        (log.segments().current() != Some(next) && is_closed).then_some(next)
+        is_closed.then_some(next)
     }
 
     /// Returns true if the next segment to flush has snapshot records that no checkpoint covers.

@@ -16,7 +16,7 @@ mod admission;
 mod entry;
 mod outbox;
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
@@ -61,7 +61,7 @@ pub(crate) fn start(context: CallContext, inputs: LocalBoxStream<'static, CallIn
         inputs: Some(inputs),
         message: None,
         refresh: Rc::default(),
-        open_ids: HashSet::new(),
+        open_ids: BTreeSet::new(),
         admission: Admission::default(),
         running: FuturesUnordered::new(),
         outbox: outbox.clone(),
@@ -79,7 +79,7 @@ struct Call {
     /// Shared by the entries of `message`.
     refresh: Rc<MetadataRefresh>,
     /// The IDs of the entries without a result.
-    open_ids: HashSet<u64>,
+    open_ids: BTreeSet<u64>,
     admission: Admission,
     running: FuturesUnordered<LocalBoxFuture<'static, Completion>>,
     outbox: Outbox,
