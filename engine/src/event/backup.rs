@@ -93,7 +93,7 @@ impl BackupMessage {
     pub fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let group = GroupId(r.u32()?);
-        let PeerMessage::Snapshot(message) = PeerMessage::decode(&bytes.slice_ref(r.bytes()?))? else {
+        let PeerMessage::Snapshot(message) = PeerMessage::decode(r.bytes()?)? else {
             return Err(Malformed);
         };
         let frames = (!r.is_empty()).then(|| bytes.slice_ref(r.rest()));

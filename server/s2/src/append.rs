@@ -231,11 +231,11 @@ async fn append_with_cipher(
 ) -> Result<Appended, ApiError> {
     let client = options.shard_client(worker);
     let headers = options.headers;
-    let AppendConditions { match_seq_num, fencing_token } = conditions;
     // A request that has a key, or would create an encrypted stream, looks up the cipher first, so that its records
     // never leave the worker in plaintext.
     if !encryption::has_key(headers) && create.as_ref().is_none_or(|spec| spec.cipher.is_none()) {
         // Without a key there is only one attempt, so the batch need not be cloned.
+        let AppendConditions { match_seq_num, fencing_token } = conditions;
         let append = Append { match_seq_num, fencing_token, create, ..Append::new(target.clone(), batch) };
         match client.request(append).await? {
             AppendOutcome::Appended(appended) => return Ok(appended),
@@ -245,7 +245,6 @@ async fn append_with_cipher(
             }
         }
     }
-    let conditions = AppendConditions { match_seq_num, fencing_token };
     // Boxed, because every append would otherwise have to copy this large future.
     Box::pin(find_cipher_and_append(worker, options, target, batch, conditions, create)).await
 }

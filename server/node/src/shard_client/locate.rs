@@ -136,8 +136,7 @@ impl ShardClient {
     #[must_use]
     pub fn group_leader_hint(&self, group: GroupId) -> String {
         let Some(peers) = self.peers() else { return String::new() };
-        let leader = peers.leaders.leader_of(group).filter(|leader| *leader != peers.me);
-        leader.and_then(|leader| self.client_address(leader)).unwrap_or_default()
+        peers.leaders.remote_leader(group).and_then(|leader| self.client_address(leader)).unwrap_or_default()
     }
 
     /// Returns the advertised addresses of a located stream's leader and of its other voters. Nodes that are down or

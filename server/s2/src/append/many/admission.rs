@@ -87,10 +87,7 @@ impl Admission {
 
 fn queue_of(worker: &Worker, group: GroupId) -> Queue {
     let router = &worker.services.router;
-    match router.leaders().leader_of(group) {
-        Some(leader) if leader != router.leaders().local_id() => Queue::Node(leader),
-        Some(_) | None => Queue::Shard(router.shard(group)),
-    }
+    router.leaders().remote_leader(group).map_or_else(|| Queue::Shard(router.shard(group)), Queue::Node)
 }
 
 fn free_slots(worker: &Worker, queue: Queue) -> usize {
