@@ -331,6 +331,18 @@ async def test_record_that_a_failed_producer_refuses_has_no_effect_and_no_retry(
     assert stored_bodies(stream) == ["queued"]
 
 
+async def test_block_reports_an_unknown_outcome_instead_of_the_error_of_an_unsent_record(stream):
+    with ScriptedHttpProxy(stream.target, Append=[lost_response]) as proxy:
+        async with connect(stream, proxy.target, retry_time=0) as handle:
+            with pytest.raises(millrace.OutcomeUnknown) as unknown:
+                async with handle.producer() as producer:
+                    # A batch has at most 1,000 records.
+                    tickets = [producer.send_nowait("record") for _ in range(1001)]
+                    await tickets[-1]
+            await unknown.value.retry()
+    assert stream.tail()["seq_num"] == 1001
+
+
 async def test_producer_waits_while_its_buffer_is_full(stream):
     async with (
         HoldingProxy(stream.target, held=[0]) as proxy,

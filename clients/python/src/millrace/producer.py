@@ -146,12 +146,15 @@ class Producer:
     async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
         """Waits for the queued records, unless the task is cancelled. They are then sent while the client is open."""
         self._is_closed = True
-        # A refused record had no effect, but that must not be reported for the whole block.
-        if exception is None or (isinstance(exception, Error) and isinstance(exception.__cause__, OutcomeUnknown)):
+        if exception is None:
             await self.flush()
         elif isinstance(exception, Exception):
             with contextlib.suppress(Error):
                 await self.flush()
+            # The error of one later record must not report "no effect" for the whole block.
+            reports_no_effect = isinstance(exception, Error) and exception.outcome == "no_effect"
+            if reports_no_effect and isinstance(self._error, OutcomeUnknown):
+                self._check_error()
 
     def _check_loop(self) -> None:
         if asyncio.get_running_loop() is not self._writer.transport.loop:
