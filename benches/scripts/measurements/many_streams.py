@@ -59,7 +59,7 @@ def rows(settings, versions):
 
 
 def measure(settings, versions, nodes_count, title):
-    """Returns the results of each version. A second workload on the same servers would pay for indexing the first."""
+    """Returns the results of each version, on new servers. The results on used ones depend on the earlier workloads."""
     with contextlib.ExitStack() as stack:
         running = {}
         for version in versions:
