@@ -54,6 +54,6 @@ pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
     AdoptedChange, AdoptedClaim, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams,
-    History, HistoryCheck, LeaderId, Listing, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk,
+    History, HistoryCheck, LeaderId, Listing, SegmentIndex, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk,
     VerifiedFrames,
 };

@@ -3,6 +3,7 @@
 
 pub mod buffer;
 pub mod extent;
+pub mod frame_directory;
 pub mod index_job;
 pub mod recovery;
 pub mod segments;

@@ -22,6 +22,11 @@ pub enum Feature {
     SkipTimes,
     /// A leader returns the ID and the tail of a stream in one reply, which saves a quorum round.
     LocateInOneRound,
+    /// A checkpoint stores how far the open segment is in the tier, so that a restart does not upload it again.
+    UploadPositions,
+    /// The erasure deadline covers the local disks, for which a checkpoint stores the segments with deleted data. Its
+    /// default rises from 3 to 28 days.
+    LocalErasure,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -69,13 +74,13 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 2] = [Self::SkipTimes, Self::LocateInOneRound];
+    pub const ALL: [Self; 4] = [Self::SkipTimes, Self::LocateInOneRound, Self::UploadPositions, Self::LocalErasure];
 
     /// Returns the first level that has the feature.
     #[must_use]
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Self::SkipTimes | Self::LocateInOneRound => FeatureLevel(4),
+            Self::SkipTimes | Self::LocateInOneRound | Self::UploadPositions | Self::LocalErasure => FeatureLevel(4),
         }
     }
 
@@ -85,6 +90,11 @@ impl Feature {
         match self {
             Self::SkipTimes => "a more robust format for the sequence numbers that a restore or a recovery skips",
             Self::LocateInOneRound => "a faster first append of a client to a stream",
+            Self::UploadPositions => "fewer repeated uploads to the tier after a restart",
+            Self::LocalErasure => {
+                "the erasure of deleted data from the local disks. The deadline for the tier RISES FROM 3 TO 28 DAYS, \
+                 unless erasure-deadline-days is set"
+            }
         }
     }
 }

@@ -100,6 +100,7 @@ macro_rules! mutations {
                         | Self::NodeRemovedEarly
                         | Self::OutageIgnored
                         | Self::NoDeadBand
+                        | Self::FollowerSkipsRecords
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::DuplicateAfterFailover
@@ -116,6 +117,11 @@ macro_rules! mutations {
                         | Self::EvictionWaitsForGroup
                         | Self::RemovalDeletesChunks
                         | Self::ChunkOmitsFrame
+                        | Self::FlushSkipsRecords
+                        | Self::FollowerSkipsRecords
+                        | Self::PendingRecordsNotInCheckpoint
+                        | Self::ErasureEvictsPending
+                        | Self::MergePostponesPurge
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::MergeDropsLast
@@ -336,6 +342,14 @@ mutations! {
     JoinedRowExpiresEarly, "joined-row-expires-early", "engine/src/log/index_job/coalesce.rs", "A coalesced index row has the arrival time of its oldest records";
     OwnCreateNotRecognized, "own-create-not-recognized", "tiering/src/conditional_put.rs", "A retried conditional PUT mistakes its own object for another writer's";
     RecycledBeforeStored, "recycled-before-stored", "engine/src/shard/groups/uploads.rs", "The log releases records that have not been uploaded to the tier";
+    FlushSkipsRecords, "flush-skips-records", "engine/src/shard/groups/pending_records.rs", "A flush also counts the records that arrived during its upload as uploaded";
+    FollowerSkipsRecords, "follower-skips-records", "engine/src/shard/groups/pending_records.rs", "A follower counts the records after the tiered index as uploaded, and omits them when it leads";
+    PendingRecordsNotInCheckpoint, "pending-records-not-in-checkpoint", "engine/src/shard/checkpoint.rs", "A checkpoint claims that the tier has all records of the open segment";
+    LeftoversForgotten, "leftovers-forgotten", "engine/src/shard/log/deleted_bytes.rs", "Deleted bytes in a recycled file are not erased";
+    ReplayedDeletionPostponed, "replayed-deletion-postponed", "engine/src/shard/recovery/replay.rs", "A restart postpones the erasure of the deletions after the checkpoint";
+    CleanerCopiesTrimmedFrames, "cleaner-copies-trimmed-frames", "engine/src/shard/index/cleaner.rs", "The cleaner relocates the trimmed batches of a partly trimmed row";
+    ErasureEvictsPending, "erasure-evicts-pending", "engine/src/shard/tier/eviction.rs", "Erasure evicts a segment before its upload";
+    MergePostponesPurge, "merge-postpones-purge", "engine/src/read/chunk_writer.rs", "A merged chunk takes the latest purge time of its inputs, which postpones the erasure of the others";
     ChunkOmitsFrame, "chunk-omits-frame", "engine/src/read/chunk_writer.rs", "A chunk omits the first frame of a row";
     FailedSegmentUsed, "failed-segment-used", "crates/sim/src/single_node/tampering.rs", "A segment that could not be created is written to";
     FailedSegmentForgotten, "failed-segment-forgotten", "engine/src/log/segments.rs", "A recycled segment that could not be prepared is dropped from tracking although its file exists";

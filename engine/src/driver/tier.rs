@@ -3,6 +3,7 @@
 use std::fmt::{Debug, Formatter, Result as Formatted};
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -119,9 +120,16 @@ impl TierRequest {
     ) -> Result<(UploadedChunk, Vec<u8>), TierError> {
         let path = self.log.segment(build_chunk.segment);
         let segment = File::open(&path).map_err(|error| self.read_error(&error))?;
+        if build_chunk.is_in_open_segment() {
+            // Cached pages beyond the end of the log would slow down the direct writes that replace them.
+            let _ = fadvise(&segment, 0, None, Advice::Random);
+        }
         let direct = self.is_direct.then(|| open_log_file(&path, true, OpenMode::Read).ok()).flatten();
         let buffers = BufferPool::new(DIRECT_BYTES_MAX, 1);
-        let part = |SegmentRange { offset, len, is_read_once }| {
+        let part = |SegmentRange { offset, len, is_read_once, readahead_bytes }| {
+            if readahead_bytes > 0 {
+                let _ = fadvise(&segment, offset, NonZeroU64::new(len as u64 + readahead_bytes), Advice::WillNeed);
+            }
             // Use direct I/O if possible, because the page cache costs more than all other processing of the data.
             if let Some(direct) = direct.as_ref().filter(|_| is_read_once && len <= DIRECT_BYTES_MAX) {
                 let mut buffer = buffers.take();

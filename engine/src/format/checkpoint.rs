@@ -26,6 +26,8 @@
 //!           through u64: all segments up to this one are in the tier;
 //!           count u32, (segment u64, rows u64)*: segments evicted from the log;
 //!           u32, written as 0. It and any further bytes are ignored
+//! 22 pending uploads
+//!           (group u32, lsn u64)*: where the records that the tier may lack start. Other groups have none. Level 4
 //! 20 keyed  group u32, changes that put rows (see `keyed_rows`); present only if the group has keyed rows
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
@@ -67,6 +69,8 @@ pub enum PieceKind {
     KeyedRows = 20,
     /// The replicas that have been removed.
     Tombstones = 21,
+    /// The positions of the records that the tier may lack.
+    PendingUploads = 22,
     /// The feature level of a catalog. No checkpoint has this piece.
     FeatureLevel = 30,
 }
@@ -417,6 +421,36 @@ impl TieredSegments {
         }
         // Version 0.5.0 repeats the last entries of the group pieces here.
         Ok(segments)
+    }
+}
+
+/// For each group with records that the tier may lack, the position of the first one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PendingUploads(pub BTreeMap<GroupId, Lsn>);
+
+impl PendingUploads {
+    /// Encodes the payload of the piece.
+    #[must_use]
+    pub fn encode(&self) -> Writer {
+        let mut w = Writer::new();
+        for (group, lsn) in &self.0 {
+            w.u32(group.0).u64(lsn.0);
+        }
+        w
+    }
+
+    /// Decodes the payload of the piece.
+    ///
+    /// # Errors
+    ///
+    /// If the payload ends within a field.
+    pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
+        let mut p = Reader::new(payload);
+        let mut pending = Self::default();
+        while !p.is_empty() {
+            pending.0.insert(GroupId(p.u32()?), Lsn(p.u64()?));
+        }
+        Ok(pending)
     }
 }
 

@@ -53,6 +53,12 @@ impl Geometry {
     pub const fn end(&self, segment: SegmentNo) -> Lsn {
         Lsn((segment.0 + 1) * self.segment_bytes)
     }
+
+    /// Returns the positions of all extents of `segment`, which must be addressable.
+    #[must_use]
+    pub const fn range(&self, segment: SegmentNo) -> std::ops::Range<Lsn> {
+        self.start(segment)..self.end(segment)
+    }
 }
 
 /// The end of a log, with the data needed to chain the next extent to it.

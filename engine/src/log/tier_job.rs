@@ -16,7 +16,8 @@ use tiering::{
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::lineage::{Abandonment, Rewind, TierWriter};
-use crate::format::lsn::{Geometry, SegmentNo};
+use crate::format::lsn::{Geometry, Lsn, SegmentNo};
+use crate::log::frame_directory::FrameDirectory;
 
 /// A job for the tier.
 #[derive(Debug, Clone)]
@@ -147,15 +148,17 @@ impl VerifiedFrames {
     }
 }
 
-/// A block-aligned range of a segment that is read to build a chunk.
+/// A range of a segment that is read to build a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentRange {
     /// Offset in the segment file, in bytes.
     pub offset: u64,
     /// Length in bytes.
     pub len: usize,
-    /// True if no other chunk needs this range, so that it need not be cached.
+    /// True if no other chunk needs this range, so that it need not be cached. It then consists of whole blocks.
     pub is_read_once: bool,
+    /// The number of bytes after the range from which the job will read next.
+    pub readahead_bytes: u64,
 }
 
 /// A compaction of a group's chunks: several are merged into one, or one is rewritten without its dead records.
@@ -346,13 +349,15 @@ pub struct ChunkStreams {
     pub has_more: bool,
 }
 
-/// A job that uploads a group's records in one cold segment to the tier.
+/// A job that uploads a group's records in one segment to the tier.
 #[derive(Debug, Clone)]
 pub struct UploadJob {
     /// The group.
     pub group: GroupId,
     /// The segment.
     pub segment: SegmentNo,
+    /// Upload only the rows that overlap this part of the log.
+    pub range: Range<Lsn>,
     /// The geometry of the log.
     pub geometry: Geometry,
     /// If set, upload only the rows after this key, because earlier chunks hold the others.
@@ -363,10 +368,21 @@ pub struct UploadJob {
     pub applied_index: u64,
     /// Number of consecutive chunk IDs, starting at `id`, that the job may use.
     pub ids_count: u32,
-    /// The tables that index the segment. They may also cover other segments.
-    pub tables: Vec<Arc<Table>>,
+    /// The index of the segment.
+    pub index: SegmentIndex,
+    /// The positions of frames, which the jobs of all groups for this segment share.
+    pub directory: Arc<FrameDirectory>,
     /// Another replica's copy of a row that is corrupt here, with the row's key.
     pub repair: Option<(Key, RepairFrames)>,
+}
+
+/// The index rows from which an [`UploadJob`] selects.
+#[derive(Debug, Clone)]
+pub enum SegmentIndex {
+    /// The tables of a closed segment. They may also cover other segments.
+    Tables(Vec<Arc<Table>>),
+    /// Pages with the group's rows in a segment that has no table yet, in any order. A row may occur twice.
+    Rows(Arc<[Vec<Row>]>),
 }
 
 /// Frames from another replica, each with its index row. Empty if no replica has them.

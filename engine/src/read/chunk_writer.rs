@@ -1,10 +1,8 @@
-//! Construction of tier chunks. The main job gathers a group's frames from one segment, guided by the rows of the
-//! segment's table.
+//! Construction of tier chunks. The main job gathers a group's frames from one segment, guided by the segment's
+//! index rows.
 
 mod plan;
 mod sort;
-
-use std::ops::Range;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
@@ -14,10 +12,10 @@ use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, TierError
 use crate::format::batch::records_count;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::log::tier_job::{ChunkMergeJob, SegmentRange, UploadJob, UploadedChunk};
+use crate::log::tier_job::{ChunkMergeJob, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::chunk_writer::plan::ChunkPlanner;
-use crate::read::chunk_writer::sort::{SortedFrames, span_of};
+use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
 use crate::read::raw_frames::{read_row_frames, salvage_row};
 
 impl ChunkMergeJob {
@@ -67,7 +65,9 @@ impl UploadJob {
                 chunk.reserve(packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes());
             }
             let sorted = if rows.is_large_stream() {
-                SortedFrames::default()
+                // Its other rows are read one by one, which saves a copy.
+                let sparse: Vec<_> = batch.iter().copied().filter(is_sparse).collect();
+                SortedFrames::gather(self, &sparse, &mut log)?
             } else {
                 SortedFrames::gather(self, &batch, &mut log)?
             };
@@ -156,7 +156,7 @@ impl UploadJob {
         let (frames, outcome) = match sorted.frames_of(row) {
             Some(frames) => (frames, RowOutcome::Complete),
             None => {
-                let piece = self.read_range(span_of(row), is_exclusive_range(row), log)?;
+                let piece = self.read_row(row, log)?;
                 match piece
                     .clone()
                     .and_then(|(base, piece)| read_row_frames(row, base, piece, self.geometry, &mut u32::MAX.clone()))
@@ -180,21 +180,25 @@ impl UploadJob {
         Lsn(self.segment.0 * self.geometry.segment_bytes)
     }
 
-    /// Reads the blocks of the segment that contain `part`, and returns them with their LSN.
-    fn read_range(
+    /// Reads the blocks of the segment that contain a row, and returns them with their LSN.
+    fn read_row(
         &self,
-        part: Range<u64>,
-        is_read_once: bool,
+        row: &Row,
         log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
     ) -> Result<Option<(Lsn, Bytes)>, TierError> {
-        let start = part.start - part.start % BLOCK_BYTES as u64;
-        let end = part.end.next_multiple_of(BLOCK_BYTES as u64);
-        let piece = log(SegmentRange {
-            offset: start,
-            len: usize::try_from(end - start).expect("a row is a few MiB"),
-            is_read_once,
-        })?;
-        Ok(piece.map(|piece| (self.base().plus(start), piece)))
+        let span = span_of(row);
+        let offset = span.start - span.start % BLOCK_BYTES as u64;
+        let len = usize::try_from(span.end.next_multiple_of(BLOCK_BYTES as u64) - offset).expect("a row is a few MiB");
+        // The kernel does not read ahead in the open segment, so the page cache is of no use there.
+        let is_read_once = is_exclusive_range(row) || self.is_in_open_segment();
+        let piece = log(SegmentRange { offset, len, is_read_once, readahead_bytes: 0 })?;
+        Ok(piece.map(|piece| (self.base().plus(offset), piece)))
+    }
+
+    /// Returns true if the log may still be written in the job's segment.
+    #[must_use]
+    pub const fn is_in_open_segment(&self) -> bool {
+        matches!(self.index, SegmentIndex::Rows(_))
     }
 }
 

@@ -84,28 +84,10 @@ impl FrameIter {
     /// examined.
     pub fn step(&mut self, budget: &mut u32) -> FrameStep {
         loop {
-            let Some(rest) = self.bytes.get(self.at..).filter(|_| self.at < self.end) else {
-                return FrameStep::End(self.position());
+            let (frame_lsn, frame) = match self.next_header(budget) {
+                Ok(found) => found,
+                Err(stop) => return stop,
             };
-            let Some(left) = budget.checked_sub(1) else { return FrameStep::Paused(self.position()) };
-            *budget = left;
-            let frame = match FrameHeader::decode(rest) {
-                Ok(frame) => frame,
-                Err(FrameDecodeError::Corrupt) if rest.len() < FRAME_HEADER_BYTES => {
-                    return FrameStep::Truncated(self.position(), FRAME_HEADER_BYTES);
-                }
-                Err(FrameDecodeError::Corrupt) => return FrameStep::Corrupt(self.position()),
-                Err(FrameDecodeError::End) => match self.next_extent() {
-                    true => continue,
-                    false => return FrameStep::End(self.position()),
-                },
-            };
-            let frame_lsn = self.position();
-            if rest.len() < frame.frame_bytes() {
-                return FrameStep::Truncated(frame_lsn, frame.frame_bytes());
-            }
-            let payload = self.at + FRAME_HEADER_BYTES..self.at + frame.frame_bytes();
-            self.at = payload.end;
             if !matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
                 || !self.streams.contains(&frame.stream)
                 || frame.group != self.group
@@ -113,11 +95,44 @@ impl FrameIter {
             {
                 continue;
             }
-            let payload = self.bytes.slice(payload);
+            let payload = self.bytes.slice(self.at - frame.payload_bytes as usize..self.at);
             if planted!(self.verifies && crc32c::crc32c(&payload) != frame.payload_crc, ReadCrcSkipped => false) {
                 return FrameStep::Corrupt(frame_lsn);
             }
             return FrameStep::Frame(frame, payload);
+        }
+    }
+
+    /// Passes the next frame of any group and kind, and returns its position and header.
+    ///
+    /// # Errors
+    ///
+    /// The reason why there is no further frame.
+    #[inline]
+    pub fn next_header(&mut self, budget: &mut u32) -> Result<(Lsn, FrameHeader), FrameStep> {
+        loop {
+            let Some(rest) = self.bytes.get(self.at..).filter(|_| self.at < self.end) else {
+                return Err(FrameStep::End(self.position()));
+            };
+            let Some(left) = budget.checked_sub(1) else { return Err(FrameStep::Paused(self.position())) };
+            *budget = left;
+            let frame = match FrameHeader::decode(rest) {
+                Ok(frame) => frame,
+                Err(FrameDecodeError::Corrupt) if rest.len() < FRAME_HEADER_BYTES => {
+                    return Err(FrameStep::Truncated(self.position(), FRAME_HEADER_BYTES));
+                }
+                Err(FrameDecodeError::Corrupt) => return Err(FrameStep::Corrupt(self.position())),
+                Err(FrameDecodeError::End) => match self.next_extent() {
+                    true => continue,
+                    false => return Err(FrameStep::End(self.position())),
+                },
+            };
+            let frame_lsn = self.position();
+            if rest.len() < frame.frame_bytes() {
+                return Err(FrameStep::Truncated(frame_lsn, frame.frame_bytes()));
+            }
+            self.at += frame.frame_bytes();
+            return Ok((frame_lsn, frame));
         }
     }
 

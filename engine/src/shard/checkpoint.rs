@@ -15,12 +15,13 @@ pub(crate) mod rows;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{BasinName, GroupId, TokenId};
+use model::{BasinName, Feature, GroupId, TokenId};
 use replication::HardState;
 
 use crate::event::{CheckpointPart, Effect, Effects, Now};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, PieceWriter, TieredSegments, encode_tombstones,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PendingUploads, PieceKind, PieceWriter, TieredSegments,
+    encode_tombstones,
 };
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::log::writer::LogEnd;
@@ -327,6 +328,11 @@ impl Checkpointer {
             let through = uploaded_through.0;
             let evicted = log.segments().evicted().clone();
             file.push(PieceKind::TieredSegments, TieredSegments { through, evicted }.encode());
+        }
+        if cx.config.has_tier && cx.feature_level.enables(Feature::UploadPositions) {
+            let positions = groups.iter().filter_map(|group| Some((group.id, group.uploads.pending.oldest()?.start)));
+            let positions = planted!(positions.collect(), PendingRecordsNotInCheckpoint => [].into());
+            file.push(PieceKind::PendingUploads, PendingUploads(positions).encode());
         }
         if let Some(metadata) = groups.slot(GroupId::METADATA) {
             self.basins_index = groups[metadata].metadata_as_of();

@@ -68,7 +68,7 @@ pub struct ShardConfig {
     pub writers_bytes_max: usize,
     /// The amount of log written between two checkpoints. Large checkpoints are further apart.
     pub checkpoint_log_bytes: u64,
-    /// True if a tier is configured. Indexed segments are then uploaded, after which the log may evict them.
+    /// True if a tier is configured. Records are then uploaded, after which the log may evict their segments.
     pub has_tier: bool,
     /// The age in microseconds at which records are uploaded to the tier, however few there are.
     pub tier_flush_us: u64,

@@ -18,6 +18,7 @@ pub(crate) mod lineage_work;
 pub(crate) mod lookup;
 mod passes;
 mod pending_consumers;
+pub(crate) mod pending_records;
 mod reapply;
 mod replicas;
 pub(crate) mod retained_entries;
@@ -51,6 +52,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::claims::CreateTokens;
 use crate::shard::groups::group::{Group, LogEntry, not_leader_reply};
 use crate::shard::groups::keyed_rows::RowSchedule;
+use crate::shard::groups::pending_records::Run;
 use crate::shard::groups::table::{GroupTable, Summary};
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::uploads::UploadProgress;
@@ -74,6 +76,8 @@ pub(crate) struct Groups {
     pending_removals: VecDeque<(GroupSlot, BasinId)>,
     /// False without a tier, in which case the groups record no upload progress.
     tracks_uploads: bool,
+    /// The time at which the shard started. It dates the entries that recovery has left unapplied.
+    started_us: u64,
     create_tokens: CreateTokens,
     /// Operations that no client requested and that wait for space in the open extent.
     background_tasks: VecDeque<BackgroundTask>,
@@ -311,6 +315,7 @@ impl Groups {
             tombstones: _,
             pending_removals,
             tracks_uploads: _,
+            started_us: _,
             create_tokens: _,
             background_tasks,
             row_schedule,
@@ -481,7 +486,7 @@ impl Groups {
         indexing: IndexingParams,
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let Group { applied, leader_state, overwritten_to, sizes, .. } = &mut self.groups[slot];
+        let Group { applied, leader_state, overwritten_to, sizes, uploads, .. } = &mut self.groups[slot];
         sizes.add_batch(op);
         let streams = &mut applied.streams;
         if let Some(event) =
@@ -510,7 +515,8 @@ impl Groups {
             let before = last.map(|last| indexing.geometry.segment(last));
             let crosses_overwritten =
                 planted!(last.is_some_and(|last| last < *overwritten_to), DeadFrameServed => false);
-            let window_bytes = if crosses_overwritten { 0 } else { indexing.window_bytes };
+            let is_frozen = last.is_some_and(|last| last < uploads.pending.frozen_to());
+            let window_bytes = if crosses_overwritten || is_frozen { 0 } else { indexing.window_bytes };
             if stream.index.push(op, lsn, window_bytes, indexing.geometry) {
                 let is_first = before != Some(segment);
                 change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first });
@@ -646,7 +652,9 @@ impl Groups {
 
     /// Publishes the recovered basins and access tokens. On a single node, also elects it the leader of every group.
     pub(crate) fn start_groups(&mut self, config: &ShardConfig, now: Now, effects: &mut Effects) {
+        self.started_us = now.mono_us;
         for group in self.groups.values_mut() {
+            group.uploads.pending.restart_clock(now.mono_us);
             for basin in group.applied.metadata.iter() {
                 effects.push(Effect::PublishBasin(BasinChange::Put(basin.info.clone())));
             }
@@ -670,11 +678,14 @@ impl Groups {
     /// Records that an entry was applied. `is_exact` is false if the group's state may be newer than the entry.
     pub(crate) fn record_applied(&mut self, geometry: Geometry, slot: GroupSlot, entry: &LogEntry, is_exact: bool) {
         let segment = geometry.segment(entry.lsn);
+        let last_entry = is_exact.then_some(entry.index);
         if self.tracks_uploads {
-            self.groups[slot].uploads.set_last_entry(segment, is_exact.then_some(entry.index));
+            self.groups[slot].uploads.set_last_entry(segment, last_entry);
         }
         if entry.ops.iter().any(|op| matches!(op, StagedOp::Batch(..))) {
-            self.record_records(segment, slot);
+            let start = entry.lsn.plus(entry.spans.hull().start.into());
+            let since_us = entry.submitted_us.max(self.started_us);
+            self.record_records(slot, Run { start, segment, last_entry, since_us });
         }
     }
 

@@ -13,6 +13,7 @@ mod disk_pressure;
 mod disk_reads;
 mod encryption;
 mod feature_level;
+mod flush;
 mod follower_reads;
 mod format;
 mod forwarded;

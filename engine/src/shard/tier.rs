@@ -1,9 +1,11 @@
-//! Tiered storage: uploads indexed segments to object storage, group by group, so that the log can evict them.
+//! Tiered storage: uploads the log to object storage, group by group, so that the log can evict them.
 //!
 //! ```text
 //! segment closed and indexed -> upload job for each group led here -> chunks stored -> ChangeChunks entry
 //!   -> the groups with records in it have uploaded it -> evicted when space is low -> checkpoint -> recycled
 //! ```
+//!
+//! A [`flush`] uploads a prefix of the open segment in the same way, and the segment's upload then has only the rest.
 //!
 //! Only the leader uploads, but each replica evicts independently. It knows up to which entry the tier has each group's
 //! records, and the last entry of each group in each of its own segments.
@@ -15,6 +17,7 @@ mod backpressure;
 pub(crate) mod catalog;
 mod claim_notes;
 mod eviction;
+mod flush;
 pub(crate) mod gc;
 mod idle_groups;
 mod merge;
@@ -35,7 +38,8 @@ use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 use crate::event::{Effect, Effects, Now, ReplyTo};
 use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
-use crate::log::tier_job::{RepairFrames, TierJob, UploadJob, UploadedChunk};
+use crate::log::frame_directory::FrameDirectory;
+use crate::log::tier_job::{RepairFrames, SegmentIndex, TierJob, UploadJob, UploadedChunk};
 use crate::read::chunk_writer::row_for_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::deadline::earliest;
@@ -46,10 +50,12 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
+use crate::shard::step_budget::StepKind;
 use crate::shard::tier::backpressure::{TierBackpressure, is_overdue};
 use crate::shard::tier::catalog::{CatalogChanges, CatalogUploads, LastCatalog};
 use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
+use crate::shard::tier::flush::{CollectedRows, LogSlice};
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::scrub::Scrub;
@@ -63,6 +69,10 @@ struct GroupTier {
     last_catalog: Option<LastCatalog>,
     catalog_changes: CatalogChanges,
     unsaved: Unsaved,
+    /// True if the leader flushes the group once it has uploaded the closed segments.
+    is_flush_due: bool,
+    /// The leader's failed upload. It resumes at the same row, or some records would be uploaded twice.
+    failed_upload: Option<UploadInfo>,
     /// Set if the last merge of chunks failed.
     merge_backoff: Option<MergeBackoff>,
     /// For each chunk, a stream known to have live records in it.
@@ -83,8 +93,10 @@ pub(crate) struct Tier {
     uploads: BTreeMap<GroupId, UploadState>,
     /// The earliest time for the next upload after a failure.
     retry_at_us: Option<u64>,
-    /// The number of segments closed early since the backlog exceeded [`BACKLOG_SEGMENTS`].
-    backlog_flushes: u32,
+    /// The earliest time at which a flush may be due.
+    flush_at_us: Option<u64>,
+    /// The directory of the segment that is being uploaded.
+    directory: Option<(SegmentNo, Arc<FrameDirectory>)>,
     /// The time at which blocked uploads are retried.
     retry_blocked_us: Option<u64>,
     /// The time at which idle groups next record that the tier has all of their records.
@@ -97,10 +109,6 @@ pub(crate) struct Tier {
     scrub: Scrub,
     pub(crate) claim_notes: ClaimNotes,
     backpressure: TierBackpressure,
-    /// The current segment, and the time since which it has had records.
-    filling: (Option<SegmentNo>, Option<u64>),
-    /// The same time for each closed segment that is not completely in the tier.
-    pending_since: BTreeMap<SegmentNo, u64>,
     /// The earliest time for the next [`Self::poll_unsaved`].
     unsaved_check_us: u64,
 }
@@ -108,6 +116,8 @@ pub(crate) struct Tier {
 /// The state of a group's upload.
 #[derive(Debug)]
 enum UploadState {
+    /// The job's rows are being collected from memory. The last field is [`UploadJob::repair`].
+    Collecting(UploadInfo, CollectedRows, Option<(Key, RepairFrames)>),
     Uploading(UploadInfo),
     /// These chunks are uploaded, and the entry for the first one is waiting for space in the open extent.
     Uploaded(UploadInfo, VecDeque<UploadedChunk>),
@@ -122,7 +132,8 @@ enum UploadState {
 
 impl UploadState {
     const fn info(&self) -> &UploadInfo {
-        let (Self::Uploading(info)
+        let (Self::Collecting(info, ..)
+        | Self::Uploading(info)
         | Self::Uploaded(info, _)
         | Self::Committing(info, ..)
         | Self::Repairing(info, _)
@@ -139,10 +150,10 @@ impl UploadState {
 #[derive(Debug, Clone, Copy)]
 struct UploadInfo {
     slot: GroupSlot,
-    segment: SegmentNo,
+    slice: LogSlice,
     /// The first of the job's [`CHUNK_IDS_PER_JOB`] chunk IDs.
     id: ChunkId,
-    /// The last row of the segment that an earlier job uploaded.
+    /// The last row of the slice that an earlier job uploaded.
     after: Option<Key>,
 }
 
@@ -162,7 +173,8 @@ impl Tier {
             eviction: Eviction::new(uploaded_through),
             uploads: BTreeMap::new(),
             retry_at_us: None,
-            backlog_flushes: 0,
+            flush_at_us: None,
+            directory: None,
             retry_blocked_us: None,
             idle_check_us: None,
             needs_check: true,
@@ -172,8 +184,6 @@ impl Tier {
             scrub: Scrub::default(),
             claim_notes: ClaimNotes::default(),
             backpressure: TierBackpressure::default(),
-            filling: (None, None),
-            pending_since: BTreeMap::new(),
             unsaved_check_us: 0,
         }
     }
@@ -197,14 +207,13 @@ impl Tier {
             uploaded_through: _,
             eviction: _,
             retry_at_us: _,
-            backlog_flushes: _,
+            flush_at_us: _,
+            directory: _,
             retry_blocked_us: _,
             idle_check_us: _,
             needs_check: _,
             scrub: _,
             backpressure: _,
-            filling: _,
-            pending_since: _,
             unsaved_check_us: _,
         } = self;
         per_group.remove(group.slot);
@@ -216,11 +225,6 @@ impl Tier {
     /// Returns the last segment up to which the log is completely in the tier.
     pub(crate) const fn uploaded_through(&self) -> SegmentNo {
         self.uploaded_through
-    }
-
-    /// Returns the time since which the oldest incompletely uploaded segment has had records.
-    pub(crate) fn pending_since_us(&self) -> Option<u64> {
-        self.pending_since.values().next().copied().or(self.filling.1)
     }
 
     /// Requests a check for upload and merge work.
@@ -248,7 +252,10 @@ impl Tier {
         let is_busy = |upload: &&UploadState| match upload {
             UploadState::Blocked(..) => false,
             UploadState::Committing(info, ..) => !step.groups[info.slot].is_commit_stalled(step.now.mono_us),
-            UploadState::Uploading(_) | UploadState::Uploaded(..) | UploadState::Repairing(..) => true,
+            UploadState::Collecting(..)
+            | UploadState::Uploading(_)
+            | UploadState::Uploaded(..)
+            | UploadState::Repairing(..) => true,
         };
         self.uploads.values().filter(is_busy).count()
     }
@@ -257,6 +264,7 @@ impl Tier {
     fn next_us(&self, groups: &Groups, is_draining: bool) -> Option<u64> {
         earliest(&[
             self.retry_at_us,
+            self.flush_at_us,
             self.retry_blocked_us,
             self.idle_check_us,
             self.garbage.next_us(),
@@ -284,7 +292,7 @@ impl Tier {
         }
     }
 
-    /// Starts uploads of the oldest indexed segments, up to the limit on concurrent uploads.
+    /// Starts uploads of the oldest records, up to the limit on concurrent uploads.
     pub(crate) fn start_uploads(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
         if self.retry_at_us.is_some_and(|at_us| step.now.mono_us < at_us)
             || self.busy_count(step) >= UPLOADS_MAX
@@ -297,10 +305,52 @@ impl Tier {
         while self.busy_count(step) < UPLOADS_MAX
             && let Some((slot, segment)) = self.next_upload(step.log, step.groups, indexer)
         {
-            let partial = step.groups[slot].leader_state().partial_upload.take();
-            let after = partial.filter(|(partial, _)| *partial == segment).map(|(_, after)| after);
-            self.start_upload(step, indexer, slot, segment, after, None);
+            let state = &mut self.per_group[slot];
+            let group = &mut step.groups[slot];
+            let (slice, after) = match state.failed_upload.take() {
+                Some(failed) => (failed.slice, failed.after),
+                None if segment <= indexer.tables().indexed_through() => {
+                    (LogSlice::rest_of(step.log, group, segment), None)
+                }
+                None => {
+                    state.is_flush_due = false;
+                    (LogSlice::begin_flush(step.log, group, segment), None)
+                }
+            };
+            self.start_upload(step, indexer, slot, slice, after, None);
         }
+        if self.uploads.is_empty() {
+            self.directory = None;
+        }
+    }
+
+    /// Collects the next rows for an upload from a segment without a table, and submits its job after the last ones.
+    pub(crate) fn collect_rows(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
+        let has_budget = step.cx.work.last().0 == StepKind::Timer && step.cx.work.units() < COLLECTING_WORK_MAX;
+        let Some(group) = self.collecting_group().filter(|_| has_budget) else { return };
+        let Some(UploadState::Collecting(info, mut rows, repair)) = self.uploads.remove(&group) else {
+            unreachable!("the upload was just found")
+        };
+        let UploadInfo { slot, slice, id, .. } = info;
+        if !step.groups.leads_in(step.cx, slot, id.term) {
+            self.needs_check = true;
+        } else if slice.segment <= indexer.tables().indexed_through() {
+            // The entries are leaving memory.
+            self.submit_upload(
+                step,
+                info,
+                SegmentIndex::Tables(indexer.tables().tables_covering(slice.segment)),
+                repair,
+            );
+        } else if rows.advance(step, indexer, slot, slice) {
+            self.submit_upload(step, info, SegmentIndex::Rows(rows.pages.into()), repair);
+        } else {
+            self.uploads.insert(group, UploadState::Collecting(info, rows, repair));
+        }
+    }
+
+    fn collecting_group(&self) -> Option<GroupId> {
+        self.uploads.iter().find(|(_, upload)| matches!(upload, UploadState::Collecting(..))).map(|(id, _)| *id)
     }
 
     /// Returns the groups with uploaded chunks that are not completely recorded yet.
@@ -315,39 +365,13 @@ impl Tier {
         self.retry_at_us = None;
         self.garbage = GarbageCollector::default();
         self.catalogs = CatalogUploads::default();
-        self.filling = (None, None);
+        self.flush_at_us = None;
+        self.uploads.retain(|_, upload| !matches!(upload, UploadState::Collecting(..)));
         self.retry_blocked_us = None;
         self.idle_check_us = None;
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.merger.stop();
         self.scrub = Scrub::default();
-    }
-
-    /// Tracks the age of the current segment's records. Returns true if the segment should be closed for upload.
-    pub(crate) fn poll_flush(&mut self, step: &Step<'_>, indexer: &Indexer, has_backlog: bool) -> bool {
-        let current = step.log.segments().current();
-        if !has_backlog {
-            self.backlog_flushes = 0;
-        }
-        if self.filling.0 != current {
-            let (closed, since_us) = std::mem::replace(&mut self.filling, (current, None));
-            // The age of segments that were pending at startup is unknown.
-            let closed = Some(closed.unwrap_or_else(|| indexer.tables().indexed_through()))
-                .filter(|closed| self.eviction.may_be_pending(*closed));
-            self.pending_since.extend(closed.map(|closed| (closed, since_us.unwrap_or(step.now.mono_us))));
-        }
-        let leads = || step.groups.iter().any(|group| group.leader_state.is_some());
-        if !current.is_some_and(|current| indexer.tables().has_unflushed_entries(current)) || !leads() {
-            self.filling.1 = None;
-            return false;
-        }
-        self.filling.1.get_or_insert(step.now.mono_us);
-        self.next_flush_us(step, indexer).is_some_and(|at_us| step.now.mono_us >= at_us)
-    }
-
-    /// Records that a segment was closed early. With a backlog, the next flush is delayed further.
-    pub(crate) fn on_flushed(&mut self, has_backlog: bool) {
-        self.backlog_flushes += u32::from(has_backlog);
     }
 
     /// Describes each group's upload progress for the simulator's diagnostics.
@@ -357,50 +381,23 @@ impl Tier {
             let id = group.id.0;
             let up_to = group.applied.tiered.up_to;
             let row = group.uploads.row();
-            format!("group {id} tiered to {up_to}, applied {}, {row:?}, as leader {stored:?}", group.applied_index)
+            let pending = group.uploads.pending.oldest();
+            let applied = group.applied_index;
+            format!("group {id} tiered to {up_to}, applied {applied}, {row:?}, from {pending:?}, as leader {stored:?}")
         });
         let lines: Vec<_> = lines.collect();
         format!("{:?}: {}; {:?}", self.eviction, lines.join(", "), self.uploads)
     }
 
-    /// Returns the time at which the current segment is due to be closed early.
-    fn next_flush_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
-        let config = &step.cx.config;
-        let log = &*step.log;
-        let is_ready = log.segments().has_ready() && log.writer().may_seal();
-        let since_us = self.filling.1.filter(|_| is_ready)?;
-        if !self.has_tier_backlog(step) {
-            return Some(since_us + config.tier_flush_us);
-        }
-        // Each flush uses up a segment, however empty, and none is freed while any group's leader cannot upload.
-        let indexed_through = indexer.tables().indexed_through();
-        if uploading_groups(step).any(|group| leader_uploaded_through(group) < indexed_through) {
-            return None;
-        }
-        // The backlog belongs to other leaders, whose own backlog may be waiting for this segment. Back off instead of
-        // stopping, so that two nodes never wait for each other forever. The first flush is not delayed: after a
-        // snapshot, a replica can free no segment until the tier has the entries that followed it.
-        let factor = BACKLOG_BACKOFF.checked_pow(self.backlog_flushes)?;
-        since_us.checked_add(config.tier_flush_us.checked_mul(factor)?)
-    }
-
-    /// Returns true if the newest segments wait for the tier, or a group that this node leads is behind. Old segments
-    /// that stay for a stalled group are no backlog, because closing more segments does not add to them.
-    pub(crate) fn has_tier_backlog(&self, step: &Step<'_>) -> bool {
-        is_behind(step.log, self.uploaded_through)
-            && (is_behind(step.log, self.eviction.last_uploaded())
-                || uploading_groups(step).any(|group| is_behind(step.log, group.uploads.uploaded_through())))
-    }
-
     /// Returns the time at which `Dispatcher::poll_tier` next has work.
-    pub(crate) fn next_tier_poll_us(&self, step: &Step<'_>, indexer: &Indexer) -> Option<u64> {
+    pub(crate) fn next_tier_poll_us(&self, step: &Step<'_>) -> Option<u64> {
         if !step.cx.config.has_tier {
             return None;
         }
         if step.cx.halt.is_some() {
             return Some(step.now.mono_us + HALTED_POLL_US);
         }
-        earliest(&[self.next_us(step.groups, step.cx.is_draining), self.next_flush_us(step, indexer)])
+        earliest(&[self.next_us(step.groups, step.cx.is_draining), self.collecting_group().map(|_| step.now.mono_us)])
     }
 
     /// Advances the upload progress of each group, and finds the segments that can be evicted.
@@ -419,35 +416,59 @@ impl Tier {
         self.eviction.check(log, groups, indexed_through);
         let slowest = groups.iter().map(|group| group.uploads.uploaded_through()).min();
         self.uploaded_through = slowest.unwrap_or(indexed_through);
-        self.pending_since.retain(|segment, _| self.eviction.may_be_pending(*segment));
     }
 
-    /// Starts uploading a group's rows of a segment that follow `after`. `repaired` replaces a corrupt row with frames
-    /// from another replica.
+    /// Starts uploading a group's rows of a slice that follow `after`. `repair` replaces a corrupt row with frames from
+    /// another replica.
     fn start_upload(
         &mut self,
         step: &mut Step<'_>,
         indexer: &Indexer,
         slot: GroupSlot,
-        segment: SegmentNo,
+        slice: LogSlice,
         after: Option<Key>,
-        repaired: Option<(Key, RepairFrames)>,
+        repair: Option<(Key, RepairFrames)>,
     ) {
         let group = &mut step.groups[slot];
         let id = group.allocate_chunk_ids(CHUNK_IDS_PER_JOB).expect("only the leader uploads");
-        let tables = indexer.tables().tables_covering(segment);
+        let info = UploadInfo { slot, slice, id, after };
+        if slice.segment <= indexer.tables().indexed_through() {
+            self.submit_upload(
+                step,
+                info,
+                SegmentIndex::Tables(indexer.tables().tables_covering(slice.segment)),
+                repair,
+            );
+        } else {
+            self.uploads.insert(group.id, UploadState::Collecting(info, CollectedRows::default(), repair));
+        }
+    }
+
+    fn submit_upload(
+        &mut self,
+        step: &mut Step<'_>,
+        info: UploadInfo,
+        index: SegmentIndex,
+        repair: Option<(Key, RepairFrames)>,
+    ) {
+        let UploadInfo { slot, slice, id, after } = info;
+        let group = &step.groups[slot];
+        self.directory.take_if(|(segment, _)| *segment != slice.segment);
+        let (_, directory) = self.directory.get_or_insert_with(|| (slice.segment, Arc::default()));
         let job = UploadJob {
             group: group.id,
-            segment,
+            segment: slice.segment,
+            range: slice.range(),
             geometry: step.log.geometry(),
             after,
             id,
             applied_index: group.applied_index,
             ids_count: CHUNK_IDS_PER_JOB,
-            tables,
-            repair: repaired,
+            index,
+            directory: Arc::clone(directory),
+            repair,
         };
-        self.uploads.insert(group.id, UploadState::Uploading(UploadInfo { slot, segment, id, after }));
+        self.uploads.insert(group.id, UploadState::Uploading(info));
         step.effects.push(Effect::Tier(TierJob::Upload(job)));
     }
 
@@ -456,35 +477,45 @@ impl Tier {
     fn next_upload(&mut self, log: &Log, groups: &mut Groups, indexer: &Indexer) -> Option<(GroupSlot, SegmentNo)> {
         let mut next = None;
         for group in groups.iter_mut() {
-            if !group.may_upload() {
+            if !group.may_upload() || group.leader_state.is_none() || self.uploads.contains_key(&group.id) {
                 continue;
             }
             // An applied entry of this term shows that the term is durable, so no other leader can use the same chunk
             // IDs.
-            let is_term_durable = group.applied_term == group.replica.term();
-            let Some(leader_state) = &mut group.leader_state else { continue };
-            if self.uploads.contains_key(&group.id) {
-                continue;
-            }
-            if !is_term_durable {
+            if group.applied_term != group.replica.term() {
                 self.needs_check = true;
                 continue;
             }
-            leader_state.uploaded_through = leader_state.uploaded_through.max(group.uploads.uploaded_through());
-            while leader_state.uploaded_through < indexer.tables().indexed_through() {
-                let segment = SegmentNo(leader_state.uploaded_through.0 + 1);
-                let needs_upload = segment >= log.geometry().segment(group.created_at)
-                    && !group.uploads.is_covered(segment, group.applied.tiered.up_to);
-                // A segment that is recycled or evicted has no live records of the group that the tier lacks.
-                if needs_upload && log.segments().contains(segment) && !log.segments().evicted().contains_key(&segment)
-                {
-                    next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((group.slot, segment)));
-                    break;
-                }
-                leader_state.uploaded_through = segment;
+            let segment = self
+                .segment_to_resume(log, group)
+                .or_else(|| next_closed_segment(log, group, indexer))
+                .or_else(|| self.segment_to_flush(log, group, indexer));
+            if let Some(segment) = segment {
+                next = next.filter(|(_, oldest)| *oldest <= segment).or(Some((group.slot, segment)));
             }
         }
         next
+    }
+
+    /// Returns the segment of a group's failed upload, unless all of its records have died in the meantime.
+    fn segment_to_resume(&mut self, log: &Log, group: &mut Group) -> Option<SegmentNo> {
+        let failed = &mut self.per_group[group.slot].failed_upload;
+        if failed.take_if(|failed| !is_local(log, failed.slice.segment)).is_some() {
+            group.uploads.pending.abandon_flush();
+            self.request_flush(group);
+            return None;
+        }
+        failed.map(|failed| failed.slice.segment)
+    }
+
+    /// Returns the open segment if a group, which has uploaded all indexed segments, can start a flush that is due.
+    fn segment_to_flush(&mut self, log: &Log, group: &Group, indexer: &Indexer) -> Option<SegmentNo> {
+        let state = &mut self.per_group[group.slot];
+        state.is_flush_due &= group.has_records_to_upload();
+        let current = log.segments().current().filter(|_| state.is_flush_due)?;
+        let is_ready = group.is_exact() && indexer.tables().is_flushed_before(current);
+        self.needs_check |= !is_ready;
+        is_ready.then_some(current)
     }
 
     /// Handles the result of an upload job.
@@ -520,10 +551,7 @@ impl Tier {
                 return Some(slot);
             }
             Err(_) => {
-                // Resume at the same row, or some records would be uploaded twice.
-                if let (Some(leader_state), Some(after)) = (&mut step.groups[slot].leader_state, info.after) {
-                    leader_state.partial_upload = Some((info.segment, after));
-                }
+                self.per_group[slot].failed_upload = step.groups.leads_in(step.cx, slot, info.id.term).then_some(info);
                 self.needs_check = true;
                 self.retry_at_us = Some(step.now.mono_us + RETRY_US);
             }
@@ -542,11 +570,17 @@ impl Tier {
         let (info, mut all, entry_index) = match self.uploads.remove(&group_id) {
             Some(UploadState::Uploaded(info, all)) => (info, all, None),
             Some(UploadState::Committing(info, all, index)) => (info, all, Some(index)),
-            None | Some(UploadState::Uploading(_) | UploadState::Repairing(..) | UploadState::Blocked(..)) => {
+            None
+            | Some(
+                UploadState::Collecting(..)
+                | UploadState::Uploading(_)
+                | UploadState::Repairing(..)
+                | UploadState::Blocked(..),
+            ) => {
                 unreachable!("the group has no uploaded chunks to record")
             }
         };
-        let UploadInfo { segment, id, .. } = info;
+        let UploadInfo { slice, id, .. } = info;
         let stored = all[0];
         if !step.groups.leads_in(step.cx, slot, id.term) {
             // The current leader uploads the data again. These objects are orphans.
@@ -556,7 +590,7 @@ impl Tier {
         }
         let group = &step.groups[slot];
         let is_complete = stored.next.is_none() && stored.corrupt_row.is_none();
-        let up_to = group.uploads.last_entry(segment).filter(|_| is_complete);
+        let up_to = slice.flushed_entry.or_else(|| group.uploads.last_entry(slice.segment)).filter(|_| is_complete);
         let up_to = up_to.map_or(group.applied.tiered.up_to, |end| end.max(group.applied.tiered.up_to));
         let has_changes = stored.chunk.is_some() || up_to > group.applied.tiered.up_to;
         match entry_index {
@@ -582,10 +616,16 @@ impl Tier {
                     return Some(UploadStep::Repair(row));
                 }
                 if let Some(key) = stored.next {
-                    self.start_upload(step, indexer, slot, segment, Some(key), None);
+                    self.start_upload(step, indexer, slot, slice, Some(key), None);
                     return None;
                 }
-                step.groups[slot].leader_state().uploaded_through = segment;
+                let group = &mut step.groups[slot];
+                if slice.flushed_entry.is_some() {
+                    group.uploads.pending.finish_flush();
+                } else {
+                    group.leader_state().uploaded_through = slice.segment;
+                    group.uploads.pending.drop_through_segment(slice.segment);
+                }
                 self.needs_check = true;
             }
         }
@@ -616,7 +656,7 @@ impl Tier {
         let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&group_id) else {
             unreachable!("the upload is not waiting for a row")
         };
-        let UploadInfo { slot, segment, id, .. } = info;
+        let UploadInfo { slot, slice, id, .. } = info;
         if !step.groups.leads_in(step.cx, slot, id.term) {
             self.needs_check = true;
             return;
@@ -631,7 +671,7 @@ impl Tier {
             let frame = [&header.encode()[..], payload].concat();
             (row_for_frame(header, payload), frame.into())
         });
-        self.start_upload(step, indexer, slot, segment, after, Some((row.key, Arc::new(frames.collect()))));
+        self.start_upload(step, indexer, slot, slice, after, Some((row.key, Arc::new(frames.collect()))));
     }
 
     /// Retries blocked uploads. When space is low, an upload continues without the row that is lost on all replicas.
@@ -643,7 +683,8 @@ impl Tier {
         let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
         // A rewind waits for all uploads of its group.
         let is_short = |info: &UploadInfo| {
-            is_overdue(&step.cx.config, step.log, info.segment) || step.groups[info.slot].applied.lineage.is_unsettled()
+            is_overdue(&step.cx.config, step.log, info.slice.segment)
+                || step.groups[info.slot].applied.lineage.is_unsettled()
         };
         let should_retry = |upload: &UploadState| {
             let UploadState::Blocked(info, _, lost) = upload else { return false };
@@ -655,12 +696,12 @@ impl Tier {
         let retries = self.uploads.extract_if(.., |_, upload| should_retry(upload));
         let retries: Vec<_> = retries.map(|(_, upload)| (is_short(upload.info()), upload)).collect();
         for (is_short, upload) in retries {
-            let UploadState::Blocked(UploadInfo { slot, segment, id, .. }, after, lost) = upload else {
+            let UploadState::Blocked(UploadInfo { slot, slice, id, .. }, after, lost) = upload else {
                 unreachable!("only blocked uploads were selected")
             };
             if step.groups.leads_in(step.cx, slot, id.term) {
                 let skipped_row = lost.filter(|_| is_short).map(|lost| (lost, RepairFrames::default()));
-                self.start_upload(step, indexer, slot, segment, after, skipped_row);
+                self.start_upload(step, indexer, slot, slice, after, skipped_row);
             } else {
                 self.needs_check = true;
             }
@@ -673,7 +714,7 @@ impl Tier {
         if config.has_tier { segments * log.geometry().segment_bytes } else { 0 }
     }
 
-    /// Returns the pending bytes beyond the few segments that come and go with each flush. The controller would take
+    /// Returns the pending bytes beyond the few segments that are always being uploaded. The controller would take
     /// those for a change of the load, and keep moving replicas.
     pub(crate) fn lasting_backlog_bytes(&self, config: &ShardConfig, log: &Log, indexer: &Indexer) -> u64 {
         let transient_bytes = BACKLOG_SEGMENTS * log.geometry().segment_bytes;
@@ -682,10 +723,6 @@ impl Tier {
 
     /// Panics if an invariant that holds between steps is violated.
     pub(crate) fn check_invariants(&self, groups: &Groups) {
-        assert!(
-            self.pending_since.keys().all(|segment| self.eviction.may_be_pending(*segment)),
-            "an uploaded segment must not be pending"
-        );
         assert!(
             self.per_group.keys().eq(groups.iter().map(|group| group.slot)),
             "exactly the shard's groups must have state"
@@ -707,27 +744,37 @@ impl Tier {
     }
 }
 
-/// Returns true if a group that this node leads may have applied records that the tier lacks.
-///
-/// In a log that has gained a tier, every earlier segment may have some. Those without any records are never indexed,
-/// however, so no upload passes them.
-pub(crate) fn awaits_upload(group: &Group, indexer: &Indexer) -> bool {
-    let tables = indexer.tables();
-    let is_stored = tables.is_flushed() && group.has_uploaded_through(tables.indexed_through());
-    group.has_records_to_upload() && !is_stored
+/// Returns the time since which the tier may have lacked records. A follower cannot upload, and counts only once they
+/// keep a closed segment on its disk.
+pub(crate) fn pending_since_us(log: &Log, groups: &Groups) -> Option<u64> {
+    let since_us = |group: &Group| {
+        let oldest = group.uploads.pending.oldest()?;
+        (group.leader_state.is_some() || Some(oldest.segment) < log.segments().current()).then_some(oldest.since_us)
+    };
+    groups.iter().filter_map(since_us).min()
 }
 
-/// Returns the groups that this node leads, except for those that cannot commit the entries that record their chunks.
-fn uploading_groups<'a>(step: &'a Step<'_>) -> impl Iterator<Item = &'a Group> {
-    let groups = &*step.groups;
-    let now_us = step.now.mono_us;
-    groups.iter().filter(move |group| group.leader_state.is_some() && !group.is_commit_stalled(now_us))
+/// Returns the oldest indexed segment that the leader of a group has yet to upload.
+fn next_closed_segment(log: &Log, group: &mut Group, indexer: &Indexer) -> Option<SegmentNo> {
+    let Group { leader_state, uploads, applied, created_at, .. } = group;
+    let uploaded_through = &mut leader_state.as_mut()?.uploaded_through;
+    *uploaded_through = uploads.uploaded_through().max(*uploaded_through);
+    while *uploaded_through < indexer.tables().indexed_through() {
+        let segment = SegmentNo(uploaded_through.0 + 1);
+        let needs_upload =
+            segment >= log.geometry().segment(*created_at) && !uploads.is_covered(segment, applied.tiered.up_to);
+        if needs_upload && is_local(log, segment) {
+            return Some(segment);
+        }
+        *uploaded_through = segment;
+        uploads.pending.drop_through_segment(segment);
+    }
+    None
 }
 
-/// Returns the last segment up to which a group has nothing left to upload.
-fn leader_uploaded_through(group: &Group) -> SegmentNo {
-    let by_leader = group.leader_state.as_ref().map(|leader_state| leader_state.uploaded_through);
-    by_leader.unwrap_or(SegmentNo(0)).max(group.uploads.uploaded_through())
+/// Returns false for a segment that is recycled or evicted. It has no live records that the tier lacks.
+fn is_local(log: &Log, segment: SegmentNo) -> bool {
+    log.segments().contains(segment) && !log.segments().evicted().contains_key(&segment)
 }
 
 /// Returns true if the segments after `uploaded_through` are a backlog.
@@ -746,7 +793,7 @@ const CHUNK_IDS_PER_JOB: u32 = 16;
 const BLOCKED_RETRY_US: u64 = 10_000_000;
 /// More segments than this waiting for the tier, including the current one, are a backlog.
 const BACKLOG_SEGMENTS: u64 = 3;
-/// The factor by which the flush interval grows with each flush during a backlog.
-const BACKLOG_BACKOFF: u64 = 16;
+/// A step collects rows for a flush only while its work is below this.
+const COLLECTING_WORK_MAX: u64 = 8_192;
 /// The delay after a failed upload.
 const RETRY_US: u64 = 1_000_000;

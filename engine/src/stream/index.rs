@@ -7,6 +7,8 @@
 //! Once a segment's table has been built, its entries are evicted from memory. For these *cold* records, a stream keeps
 //! only their range of segments and their size.
 
+use std::ops::Range;
+
 use model::planted_bugs::planted;
 use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
@@ -41,6 +43,12 @@ impl IndexEntry {
     #[must_use]
     pub const fn end(&self) -> Lsn {
         self.lsn.plus(self.span_bytes as u64)
+    }
+
+    /// Returns true if some of the entry's span lies within `range`.
+    #[must_use]
+    pub fn overlaps(&self, range: &Range<Lsn>) -> bool {
+        self.lsn < range.end && self.end() > range.start
     }
 
     /// Converts a table row back into an index entry.
@@ -223,21 +231,20 @@ impl StreamIndex {
         evicted
     }
 
-    /// Returns the entries in `segment` as table rows.
+    /// Returns the entries that overlap `range` as table rows.
     pub fn rows(
         &self,
         group: GroupId,
         stream: StreamId,
-        segment: SegmentNo,
+        range: Range<Lsn>,
         tail: Position,
         geometry: Geometry,
     ) -> impl Iterator<Item = Row> {
-        let entries = self.entries();
+        let entries = &self.entries()[self.entries().partition_point(|entry| entry.end() <= range.start)..];
         let ends = entries.iter().skip(1).map(|e| Position { seq_num: e.first_seq_num, timestamp: e.first_timestamp });
-        let is_in_segment = move |entry: &IndexEntry| geometry.segment(entry.lsn) == segment;
         let pairs = entries.iter().zip(ends.chain([tail]));
         pairs
-            .filter(move |(entry, _)| is_in_segment(entry))
+            .take_while(move |(entry, _)| entry.lsn < range.end)
             .map(move |(entry, next)| entry.to_row(group, stream, next, geometry))
     }
 

@@ -1,20 +1,22 @@
 //! Selection of the index rows for one chunk. A chunk holds either one stream that is large in the segment, or several
 //! small streams.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use model::StreamId;
 use table::{Block, BlockId, CursorStep, FileId, Key, MergingCursor, Row, Table};
 use tiering::{ChunkOptions, TierError};
 
-use crate::log::tier_job::UploadJob;
+use crate::log::tier_job::{SegmentIndex, UploadJob};
+use crate::stream::index::IndexEntry;
 
 /// Yields the rows of one chunk of an [`UploadJob`], in key order.
 pub(super) struct ChunkPlanner<'a, B> {
     job: &'a UploadJob,
     packing: ChunkOptions,
-    /// The merged iterator over the tables, or `None` after the last row.
-    union: Option<MergingCursor>,
+    source: RowSource<'a>,
     block: B,
     fetched: Option<(BlockId, Block)>,
     /// Rows that were read ahead.
@@ -27,15 +29,38 @@ pub(super) struct ChunkPlanner<'a, B> {
     has_more: bool,
 }
 
+/// The remaining rows of a job, in key order.
+enum RowSource<'a> {
+    /// The tables and the merged iterator over them.
+    Tables(&'a [Arc<Table>], MergingCursor),
+    Memory(std::vec::IntoIter<&'a Row>),
+    Exhausted,
+}
+
+impl<'a> RowSource<'a> {
+    fn new(job: &'a UploadJob) -> Self {
+        match &job.index {
+            SegmentIndex::Tables(tables) => {
+                let begin = job.after.unwrap_or(Key { group: job.group, ..Key::MIN });
+                Self::Tables(tables, MergingCursor::starting_at(tables.iter().cloned(), &begin))
+            }
+            SegmentIndex::Rows(pages) => {
+                let mut rows: Vec<_> = pages.iter().flatten().filter(|row| is_selected(job, row)).collect();
+                rows.sort_unstable_by_key(|row| (row.key, Reverse(row.location)));
+                rows.dedup_by_key(|row| row.key);
+                Self::Memory(rows.into_iter())
+            }
+        }
+    }
+}
+
 impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, TierError>> ChunkPlanner<'a, B> {
     /// Returns a planner that reads table blocks through `block`.
     pub(super) fn new(job: &'a UploadJob, packing: ChunkOptions, block: B) -> Self {
-        let begin = job.after.unwrap_or(Key { group: job.group, ..Key::MIN });
-        let union = Some(MergingCursor::starting_at(job.tables.iter().cloned(), &begin));
         Self {
             job,
             packing,
-            union,
+            source: RowSource::new(job),
             block,
             fetched: None,
             lookahead: VecDeque::new(),
@@ -110,28 +135,36 @@ impl<'a, B: FnMut(&Table, BlockId) -> Result<Block, TierError>> ChunkPlanner<'a,
     }
 
     fn read_row(&mut self) -> Result<Option<Row>, TierError> {
-        let Self { job, union, block, fetched, .. } = self;
-        let is_relevant = |row: &Row| {
-            let is_after_start = job.after.is_none_or(|after| row.key > after);
-            row.key.group > job.group
-                || (row.key.group == job.group && row.location.file == FileId(job.segment.0) && is_after_start)
-        };
-        while let Some(rows) = union {
+        let Self { job, source, block, fetched, .. } = self;
+        let is_relevant = |row: &Row| row.key.group > job.group || is_selected(job, row);
+        loop {
+            let (tables, rows) = match source {
+                RowSource::Tables(tables, rows) => (*tables, rows),
+                RowSource::Memory(rows) => return Ok(rows.next().copied()),
+                RowSource::Exhausted => return Ok(None),
+            };
             let cached_block = |at: BlockId| {
                 fetched.as_ref().filter(|(fetched_at, _)| *fetched_at == at).map(|(_, block)| block.clone())
             };
             match rows.step(cached_block, is_relevant, &mut ROWS_PER_STEP.clone()) {
                 CursorStep::NeedBlock(at) => {
-                    let table = job.tables.iter().find(|table| table.info().id == at.table);
+                    let table = tables.iter().find(|table| table.info().id == at.table);
                     *fetched = Some((at, block(table.expect("the iterator reads only its own tables"), at)?));
                 }
                 CursorStep::Paused => {}
                 CursorStep::Found(row) if row.key.group == job.group => return Ok(Some(row)),
-                CursorStep::Found(_) | CursorStep::Done => *union = None,
+                CursorStep::Found(_) | CursorStep::Done => *source = RowSource::Exhausted,
             }
         }
-        Ok(None)
     }
+}
+
+/// Returns true if a job has yet to upload a row.
+fn is_selected(job: &UploadJob, row: &Row) -> bool {
+    row.key.group == job.group
+        && row.location.file == FileId(job.segment.0)
+        && job.after.is_none_or(|after| row.key > after)
+        && IndexEntry::from_row(row, job.geometry).overlaps(&job.range)
 }
 
 /// Maximum rows that the table iterator examines per step.

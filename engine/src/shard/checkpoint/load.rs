@@ -8,8 +8,8 @@ use tiering::Chunk;
 
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, Tombstones, UploadRow,
-    decode_tombstones, next_piece, open,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PendingUploads, PieceKind, TieredSegments, Tombstones,
+    UploadRow, decode_tombstones, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
@@ -41,14 +41,22 @@ pub(crate) struct LoadedCheckpoint {
     pub(crate) tokens: Vec<TokenChange>,
     pub(crate) tiered: Vec<(GroupId, TieredState)>,
     pub(crate) tiered_segments: TieredSegments,
+    /// Absent before feature level 4, without a tier, and after a restore.
+    pub(crate) pending_uploads: Option<PendingUploads>,
     pub(crate) keyed_rows: BTreeMap<GroupId, KeyedRows>,
 }
 
 impl LoadedCheckpoint {
-    /// Returns the upload progress of each group.
-    pub(crate) fn upload_rows(&self, geometry: Geometry) -> Vec<(GroupId, UploadRow)> {
+    /// Returns the upload progress of each group, and the position of its first record that the tier may lack.
+    pub(crate) fn upload_rows(&self, geometry: Geometry) -> Vec<(GroupId, UploadRow, Option<Lsn>)> {
         let row_of = |group: &GroupRow| group.uploads.clone().unwrap_or_else(|| self.infer_upload_row(group, geometry));
-        self.groups.iter().map(|group| (group.id, row_of(group))).collect()
+        self.groups.iter().map(|group| (group.id, row_of(group), self.pending_from(group.id))).collect()
+    }
+
+    fn pending_from(&self, group: GroupId) -> Option<Lsn> {
+        let Some(PendingUploads(positions)) = &self.pending_uploads else { return Some(Lsn(0)) };
+        // A corrupt log may be truncated anywhere after the start of replay, and then has other records there.
+        positions.get(&group).map(|lsn| self.replay.end.min(*lsn))
     }
 
     /// Returns the progress of a group in a checkpoint of a restore, or of a shard without a tier.
@@ -82,6 +90,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         tokens: Vec::new(),
         tiered: Vec::new(),
         tiered_segments: TieredSegments::default(),
+        pending_uploads: None,
         keyed_rows: BTreeMap::new(),
     };
     let mut has_ended = false;
@@ -115,6 +124,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
                 loaded.keyed_rows.entry(group).or_default().apply(&rows);
             }
             21 => loaded.tombstones = decode_tombstones(payload).map_err(corrupt)?,
+            22 => loaded.pending_uploads = Some(PendingUploads::decode(payload).map_err(corrupt)?),
             _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
         }
     }

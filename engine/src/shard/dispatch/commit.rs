@@ -18,6 +18,7 @@ use crate::shard::groups::{ApplyEffects, IndexingParams};
 use crate::shard::log::stage::{BatchReply, PersistId, StagedOp};
 use crate::shard::step_budget::APPLY_COST;
 use crate::shard::tier::catalog::needs_prompt_catalog;
+use crate::stream::index::IndexEntry;
 use crate::stream::op::{BatchOp, ControlOp};
 
 /// The streams that received records and have waiting readers.
@@ -125,6 +126,7 @@ impl Dispatcher {
             self.apply_entry(step, slot, entry, woken);
         }
         let group = &mut step.groups[slot];
+        self.tier.schedule_flush(&step.cx.config, group);
         group.replica.on_applied(group.applied_index);
         step.cx.work.add(group.release_replies(step.effects));
         if has_peers {
@@ -187,8 +189,9 @@ impl Dispatcher {
                 }
                 StagedOp::Control(op, reply) => {
                     let change = step.groups.apply_control(slot, index, &op);
-                    let is_uploaded = change.released.is_empty()
-                        && step.groups[slot].uploads.uploaded_through() >= self.indexer.tables().indexed_through();
+                    let indexed_end = step.log.geometry().end(self.indexer.tables().indexed_through());
+                    let released_end = change.released.last().map_or(indexed_end, IndexEntry::end);
+                    let is_uploaded = step.groups[slot].uploads.pending.is_uploaded_to(released_end);
                     if needs_prompt_catalog(&op, reply.is_some(), is_uploaded) {
                         self.tier.request_catalog(slot, step.now);
                     }

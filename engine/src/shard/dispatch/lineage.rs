@@ -28,7 +28,7 @@ use crate::stream::op::ControlOp;
 
 impl Dispatcher {
     /// Starts the work of a replica that has just begun to lead.
-    pub(super) fn on_leadership_gained(&mut self, step: &Step<'_>, slot: GroupSlot) {
+    pub(super) fn on_leadership_gained(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
         self.tier.on_leadership_gained(step, slot);
         let group = &step.groups[slot];
         let may_be_old_copy = self.lineage.unled.remove(&slot) && group.needs_tier_check(&step.cx.config);

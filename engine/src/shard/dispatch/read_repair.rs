@@ -12,6 +12,7 @@ use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::read_repair::{FetchedRow, RepairOutcome, RowRewriter, WantedRecords};
 use crate::shard::read::{PendingRead, continue_read_with, is_peer_read};
+use crate::stream::index::IndexEntry;
 
 impl Dispatcher {
     /// Continues a read whose records are unreadable locally, from the tier or another replica. `segment` is the
@@ -24,8 +25,7 @@ impl Dispatcher {
         problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
-        let uploaded_through = step.groups.uploaded_through(read.target().group);
-        if step.cx.config.has_tier && segment.is_some_and(|segment| segment <= uploaded_through) {
+        if step.cx.config.has_tier && segment.is_some_and(|segment| is_uploaded(step, &read, segment)) {
             return self.read_tier(step, read);
         }
         let stream_ref = step.groups.find_stream(step.cx, read.target()).ok().flatten();
@@ -84,4 +84,12 @@ impl Dispatcher {
             }
         }
     }
+}
+
+/// Returns true if the tier has the next record of a read, which is in `segment`.
+fn is_uploaded(step: &Step<'_>, read: &PendingRead, segment: SegmentNo) -> bool {
+    let Some(group) = step.groups.slot(read.target().group).map(|slot| &step.groups[slot]) else { return false };
+    let index = group.applied.streams.get(read.stored_in()).map(|stream| &stream.index);
+    let entry = index.and_then(|index| index.entries().get(index.entry_of(read.next_seq_num())?));
+    group.uploads.pending.is_uploaded_to(entry.map_or_else(|| step.log.geometry().end(segment), IndexEntry::end))
 }

@@ -34,7 +34,6 @@ use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::shard::recovery::restore::BASIN_IDS_SKIPPED;
 use crate::shard::step_budget::StepKind;
-use crate::shard::tier::awaits_upload;
 use crate::stream::op::ControlOp;
 use crate::stream::pending::PendingStatus;
 use crate::stream::state::{Lifecycle, Stream};
@@ -112,8 +111,8 @@ impl Dispatcher {
 
     /// Performs the next step of an adoption.
     fn adopt(&mut self, step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind) -> Option<u64> {
-        if awaits_upload(&step.groups[slot], &self.indexer) {
-            self.close_segment_for_rewinds(step, slot);
+        if step.groups[slot].has_records_to_upload() {
+            self.tier.request_flush(&step.groups[slot]);
             return Some(step.now.mono_us + WAIT_US);
         }
         match std::mem::take(&mut step.groups[slot].leader_state().lineage.adoption) {
@@ -127,20 +126,6 @@ impl Dispatcher {
                 step.groups[slot].leader_state().lineage.adoption = AdoptionStep::Staging(changes);
                 next_us
             }
-        }
-    }
-
-    /// Closes the current segment if it has records of a group. That waits for the skips of the shard's other groups,
-    /// because each early close uses up a segment.
-    fn close_segment_for_rewinds(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
-        let now_us = step.now.mono_us;
-        let led = step.groups.iter().filter(|group| group.leader_state.is_some() && !group.is_commit_stalled(now_us));
-        let is_skipping =
-            led.filter_map(|group| group.applied.lineage.rewind).any(|it| matches!(it.stage, RewindStage::Skipping(_)));
-        let is_pending = step.log.segments().current().is_some_and(|it| step.groups[slot].uploads.is_pending(it));
-        let is_ready = step.log.segments().has_ready() && step.log.writer().may_seal();
-        if is_pending && is_ready && !is_skipping && !self.tier.has_tier_backlog(step) {
-            self.close_segment(step);
         }
     }
 

@@ -5,6 +5,7 @@ use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::LongestSteps;
+use crate::shard::tier::pending_since_us;
 use crate::shard::{Dispatcher, Shard};
 use crate::stream::table::StreamTable;
 
@@ -80,7 +81,7 @@ impl Shard {
             log_full: u64::from(indexer.is_full(&self.cx.config, &self.log)),
             tier_pending_upload_bytes,
             tier_only_bytes: indexer.tables().tier_only_bytes(&self.log),
-            tier_pending_since_us: tier.pending_since_us(),
+            tier_pending_since_us: pending_since_us(&self.log, &self.groups),
             tier_unsaved_since_ms: tier.unsaved_since_ms(&self.cx.config, &self.groups),
             has_tier: self.cx.config.has_tier,
             steps_total: self.cx.work.steps_total(),

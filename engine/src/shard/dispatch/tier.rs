@@ -1,4 +1,4 @@
-//! Drives the tier: closes segments for upload, and finds space in the log for the entries that record its chunks.
+//! Drives the tier: starts its work in the right order, and finds space in the log for the entries that record its chunks.
 
 use model::ResolvedStreamConfig;
 use model::planted_bugs::planted;
@@ -32,9 +32,9 @@ impl Dispatcher {
         if step.cx.halt.is_some() {
             return;
         }
-        self.close_segment_if_due(step);
+        self.tier.poll_flush(step);
         self.tier.poll_catalogs(step, &self.checkpointer);
-        if self.tier.poll_unsaved(step, &self.indexer) {
+        if self.tier.poll_unsaved(step) {
             self.lineage.wake();
         }
         let orphans = self.tier.collect_garbage(step, &self.indexer);
@@ -48,6 +48,7 @@ impl Dispatcher {
         let idle_groups = self.tier.poll_idle_groups(step, &self.indexer);
         self.mark_fully_tiered(step, idle_groups);
         self.tier.start_uploads(step, &self.indexer);
+        self.tier.collect_rows(step, &self.indexer);
     }
 
     /// Makes a pending claim ready, as soon as it is in the tier.
@@ -64,16 +65,7 @@ impl Dispatcher {
         }
     }
 
-    /// Closes the current segment early once its records are old enough. Only closed segments are uploaded, so this
-    /// bounds the data lost if every node is lost.
-    fn close_segment_if_due(&mut self, step: &mut Step<'_>) {
-        let has_backlog = self.tier.has_tier_backlog(step);
-        if self.tier.poll_flush(step, &self.indexer, has_backlog) && self.close_segment(step) {
-            self.tier.on_flushed(has_backlog);
-        }
-    }
-
-    /// Closes the current segment early, so that it is uploaded. Returns false if no other segment is ready.
+    /// Closes the current segment early, so that it can be freed. Returns false if no other segment is ready.
     pub(super) fn close_segment(&mut self, step: &mut Step<'_>) -> bool {
         let current = step.log.segments().current();
         if !step.log.roll_segment() {
@@ -111,7 +103,7 @@ impl Dispatcher {
                 }
             }
             TierDone::GcCandidatesListed(result) => {
-                let orphans = self.tier.on_bucket_listed(step, &self.indexer, result);
+                let orphans = self.tier.on_bucket_listed(step, result);
                 self.confirm_orphans(step, orphans);
             }
             TierDone::CatalogWritten(result) => {
@@ -170,15 +162,18 @@ impl Dispatcher {
         }
     }
 
-    /// Gives each group an entry stating that the tier is complete up to that same entry. No record may join the entry,
-    /// so it is sealed immediately or withdrawn.
+    /// Gives each group, whose applied records are all in the tier, an entry that says so.
+    ///
+    /// If nothing is pending, the entry also covers itself, or the group would need another one. No record may join it
+    /// then, so it is sealed immediately or withdrawn.
     fn mark_fully_tiered(&mut self, step: &mut Step<'_>, mut slots: Vec<GroupSlot>) {
         slots.retain(|slot| {
             let has_capacity = step.log.writer().has_slot() && step.log.has_extent_capacity(CONTROL_BYTES_MAX);
-            let applied_index = step.groups[*slot].applied_index;
-            let up_to = step.groups[*slot].next_index();
-            let is_staged = has_capacity && up_to == applied_index + 1 && !step.log.stage().has_part(*slot);
+            let is_staged = has_capacity && !step.log.stage().has_part(*slot);
             if is_staged {
+                let applied_index = step.groups[*slot].applied_index;
+                let next_index = step.groups[*slot].next_index();
+                let up_to = if next_index == applied_index + 1 { next_index } else { applied_index };
                 step.stage_control(*slot, ControlOp::ChangeChunks { put: None, up_to, removed: Vec::new() }, None);
             }
             is_staged

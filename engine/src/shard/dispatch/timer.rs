@@ -232,7 +232,7 @@ impl Dispatcher {
             self.checkpointer.final_deadline_us(),
             self.checkpointer.retry_at_us(step.now),
             self.indexer.tables().retry_at_us(),
-            self.tier.next_tier_poll_us(step, &self.indexer),
+            self.tier.next_tier_poll_us(step),
             self.indexer.next_liveness_scan_us(step.log),
             self.indexer.next_move_us(step),
             step.log.segments().retry_at_us(),

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use model::planted_bugs::planted;
 use model::{BasinId, BasinName, GroupId, NodeId, StreamId, StreamName, Unavailable};
 use replication::{Descriptor, EntryHeader, HardState, RecoveredRaftState, Replica};
-use table::Key;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{Effects, Reply, ReplyTo, SessionId};
@@ -131,8 +130,6 @@ pub(crate) struct LeaderState {
     pub(crate) coordinators: CoordinatorHost,
     /// The group's data in segments up to this one has been uploaded, by this leader or an earlier one.
     pub(crate) uploaded_through: SegmentNo,
-    /// A partly uploaded segment and its last uploaded row. The upload of the following rows failed.
-    pub(crate) partial_upload: Option<(SegmentNo, Key)>,
     /// The number of chunk IDs that this leader has assigned.
     pub(crate) chunks_count: u32,
     /// The applied index when this node became the leader.
@@ -167,7 +164,6 @@ impl LeaderState {
             early_acks: EarlyAcks::default(),
             coordinators: CoordinatorHost::default(),
             uploaded_through: SegmentNo(0),
-            partial_upload: None,
             chunks_count: 0,
             passes: Passes::default(),
             lineage: LineageWork::default(),
@@ -698,6 +694,7 @@ impl Group {
         let tiered = &mut self.applied.tiered;
         tiered.chunks.replace(removed, put);
         tiered.up_to = tiered.up_to.max(up_to);
+        self.uploads.pending.drop_through_entry(tiered.up_to);
     }
 }
 

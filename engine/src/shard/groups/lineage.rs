@@ -44,7 +44,7 @@ impl Group {
 
     /// Returns true if this replica leads, and its log may have records that are in no listed chunk.
     pub(crate) fn has_records_to_upload(&self) -> bool {
-        self.leader_state.as_ref().is_some_and(|it| self.uploads.last_pending() > Some(it.uploaded_through))
+        self.leader_state.is_some() && self.uploads.pending.oldest().is_some()
     }
 
     /// Returns true if this replica leads, and has uploaded its records in all segments up to this one.

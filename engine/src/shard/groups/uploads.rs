@@ -10,9 +10,10 @@ use model::GroupId;
 use model::planted_bugs::planted;
 
 use crate::format::checkpoint::UploadRow;
-use crate::log::SegmentNo;
+use crate::log::{Lsn, SegmentNo};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
+use crate::shard::groups::pending_records::{PendingRecords, Run};
 
 /// The upload progress of one group.
 ///
@@ -27,6 +28,8 @@ pub(crate) struct UploadProgress {
     /// The first known entry after some segments of unknown content, with its segment. It is an upper bound for them.
     /// That segment's last entry is one too, but stays ahead of the tier for as long as appends continue.
     first_known: Option<(SegmentNo, u64)>,
+    /// The same progress within the segments, including the open one.
+    pub(crate) pending: PendingRecords,
 }
 
 impl UploadProgress {
@@ -42,7 +45,18 @@ impl UploadProgress {
             },
             bound: None,
             first_known: None,
+            pending: PendingRecords::default(),
         }
+    }
+
+    /// Returns the progress that a checkpoint has stored. `pending_from` is the position of the first record that the
+    /// tier may lack.
+    fn recovered(row: UploadRow, pending_from: Option<Lsn>) -> Self {
+        let mut progress = Self { row, bound: None, first_known: None, pending: PendingRecords::default() };
+        if let Some((start, segment)) = pending_from.zip(progress.last_pending()) {
+            progress.pending.push(Run { start, segment, last_entry: None, since_us: 0 });
+        }
+        progress
     }
 
     /// Returns the state that a checkpoint stores.
@@ -62,7 +76,7 @@ impl UploadProgress {
     }
 
     /// Returns the last segment that may have records of the group which the tier lacks.
-    pub(crate) fn last_pending(&self) -> Option<SegmentNo> {
+    fn last_pending(&self) -> Option<SegmentNo> {
         let last_untracked = SegmentNo(self.row.tracked_from.0.saturating_sub(1));
         let last = self.row.with_records.last().map_or(last_untracked, |last| last_untracked.max(*last));
         (last > self.row.uploaded_through).then_some(last)
@@ -96,6 +110,8 @@ impl UploadProgress {
             last_entries.pop_first();
         }
         self.bound.take_if(|(before, _)| before.0 <= uploaded_through.0 + 1);
+        self.pending.drop_through_segment(*uploaded_through);
+        self.pending.drop_through_entry(up_to);
     }
 
     /// Forgets which entries the segments up to `current` have. That is necessary for a log that was written without a
@@ -104,6 +120,8 @@ impl UploadProgress {
         self.row.last_entries.clear();
         self.first_known = None;
         self.row.tracked_from = SegmentNo(current.0 + 1);
+        self.pending = PendingRecords::default();
+        self.pending.push(Run { start: Lsn(0), segment: current, last_entry: None, since_us: 0 });
     }
 
     /// Records the last entry of this segment and of all later ones.
@@ -120,6 +138,7 @@ impl UploadProgress {
             self.first_known = index.map(|index| (segment, index));
         }
         self.row.last_entries.insert(segment, index.unwrap_or(UploadRow::UNKNOWN));
+        index.into_iter().for_each(|index| self.pending.attribute_to(index));
     }
 
     fn upper_bound(&self, segment: SegmentNo) -> Option<u64> {
@@ -132,11 +151,11 @@ impl UploadProgress {
 
 impl Groups {
     /// Enables the tracking of upload progress, starting from that of a checkpoint.
-    pub(crate) fn track_uploads(&mut self, rows: Vec<(GroupId, UploadRow)>) {
+    pub(crate) fn track_uploads(&mut self, rows: Vec<(GroupId, UploadRow, Option<Lsn>)>) {
         self.tracks_uploads = true;
-        for (id, row) in rows {
+        for (id, row, pending_from) in rows {
             if let Some(slot) = self.slot(id) {
-                self.groups[slot].uploads = UploadProgress { row, bound: None, first_known: None };
+                self.groups[slot].uploads = UploadProgress::recovered(row, pending_from);
             }
         }
     }
@@ -146,19 +165,20 @@ impl Groups {
         self.slot(id).map_or(SegmentNo(0), |slot| self.groups[slot].uploads.uploaded_through())
     }
 
-    /// Records that a snapshot has written records to a segment, which cannot be attributed to an entry.
-    pub(crate) fn record_installed(&mut self, segment: SegmentNo, slot: GroupSlot) {
+    /// Records that a snapshot has written a frame, which cannot be attributed to an entry.
+    pub(crate) fn record_installed(&mut self, slot: GroupSlot, frame: Run) {
         if self.tracks_uploads {
-            self.groups[slot].uploads.set_last_entry(segment, None);
+            self.groups[slot].uploads.set_last_entry(frame.segment, None);
         }
-        self.record_records(segment, slot);
+        self.record_records(slot, frame);
     }
 
-    /// Records that a segment has records of a group.
-    pub(crate) fn record_records(&mut self, segment: SegmentNo, slot: GroupSlot) {
-        let row = &mut self.groups[slot].uploads.row;
-        if self.tracks_uploads && segment > row.uploaded_through {
-            row.with_records.insert(segment);
+    /// Records that the log has further records of a group.
+    pub(crate) fn record_records(&mut self, slot: GroupSlot, records: Run) {
+        let UploadProgress { row, pending, .. } = &mut self.groups[slot].uploads;
+        if self.tracks_uploads && records.segment > row.uploaded_through {
+            row.with_records.insert(records.segment);
+            pending.push(records);
         }
     }
 

@@ -74,7 +74,7 @@ impl LayoutSearch {
             entry.metered_bytes > 0 && entry.frames_bytes as usize == entry.frames_count as usize * FRAME_HEADER_BYTES;
         let is_evicted = is_placeholder || !log.segments().contains(segment);
         let group = &groups[self.slot];
-        (is_evicted, is_evicted || group.uploads.is_covered(segment, group.applied.tiered.up_to))
+        (is_evicted, is_evicted || group.uploads.pending.is_uploaded_to(entry.end()))
     }
 
     fn finish(self, effects: &mut Effects) {

@@ -162,14 +162,10 @@ impl Tables {
         self.unflushed.entry(segment).or_default().push(stream_key);
     }
 
-    /// Returns true if any stream has an in-memory index entry in this segment.
-    pub(crate) fn has_unflushed_entries(&self, segment: SegmentNo) -> bool {
-        self.unflushed.get(&segment).is_some_and(|streams| streams.len() > 0)
-    }
-
-    /// Returns true if all index entries are in tables.
-    pub(crate) fn is_flushed(&self) -> bool {
-        self.unflushed.is_empty()
+    /// Returns the streams with in-memory index entries in a segment, from this position in their list on. The list
+    /// only grows until the segment has its table. A stream may be listed twice.
+    pub(crate) fn unflushed_streams(&self, segment: SegmentNo, from: usize) -> impl Iterator<Item = &StreamKey> {
+        self.unflushed.get(&segment).into_iter().flat_map(move |streams| streams.iter_from(from))
     }
 
     /// Returns true if the index entries of all earlier segments are in tables. A segment without entries gets no table,
@@ -454,7 +450,8 @@ impl Indexer {
             next += 1;
 
             if let Some(stream) = step.groups.applied_stream(*group, *id) {
-                rows.extend(stream.index.rows(*group, *id, segment, stream.tail, step.log.geometry()));
+                let geometry = step.log.geometry();
+                rows.extend(stream.index.rows(*group, *id, geometry.range(segment), stream.tail, geometry));
             }
         }
         let moved_at = next.saturating_sub(listed_count);

@@ -45,6 +45,7 @@ use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::PAGE_SLOTS;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::{Group, GroupLog, UNPLACED};
+use crate::shard::groups::pending_records::Run;
 use crate::shard::groups::step::Step;
 use crate::shard::groups::tiered::TieredState;
 use crate::shard::groups::{ApplyEffects, Groups, IndexingParams};
@@ -707,8 +708,10 @@ impl Replicator {
         let index = step.groups[slot].applied_index;
         let change = step.groups.apply_batch(slot, index, &op, frame_lsn, indexing);
         step.cx.work.add(APPLY_COST);
-        indexer.record_snapshot_write(step.log.geometry().segment(extent));
-        step.groups.record_installed(step.log.geometry().segment(extent), slot);
+        let segment = step.log.geometry().segment(extent);
+        indexer.record_snapshot_write(segment);
+        step.groups
+            .record_installed(slot, Run { start: frame_lsn, segment, last_entry: None, since_us: step.now.mono_us });
         Some((group, change))
     }
 

@@ -30,6 +30,8 @@ impl FormatReport {
             let mut p = Reader::new(payload);
             if kind == PieceKind::FeatureLevel as u8 {
                 report.level = report.level.max(FeatureLevel(p.u32()?)).max(LEVEL_PIECE_SINCE);
+            } else if kind == PieceKind::PendingUploads as u8 {
+                report.level = report.level.max(Feature::UploadPositions.level());
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
                 get_rows(&mut p, &mut rows)?;
@@ -42,7 +44,7 @@ impl FormatReport {
     fn add_row(&mut self, stream: &Stream) {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
-            Feature::LocateInOneRound => false,
+            Feature::LocateInOneRound | Feature::UploadPositions | Feature::LocalErasure => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
         self.rows_with_skips += u64::from(!stream.skipped.is_empty());

@@ -21,6 +21,7 @@ use crate::shard::checkpoint::load::LoadedCheckpoint;
 use crate::shard::config::{RecoveryError, ShardConfig};
 use crate::shard::group_slot::{GroupSlot, PerGroup};
 use crate::shard::groups::group::{Group, GroupLog, LogEntry};
+use crate::shard::groups::pending_records::Run;
 use crate::shard::groups::{Groups, IndexingParams};
 use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
@@ -277,7 +278,10 @@ impl Replayer {
                 replayed.commit = replayed.commit.max(commit);
             }
             // A moved frame takes effect only through its segment's table, or through a row of the checkpoint.
-            FrameKind::Moved => self.state.record_records(self.indexing.geometry.segment(lsn), slot),
+            FrameKind::Moved => {
+                let segment = self.indexing.geometry.segment(lsn);
+                self.state.record_records(slot, Run { start: lsn, segment, last_entry: None, since_us: 0 });
+            }
             FrameKind::Unknown(_) => return None,
             FrameKind::Entry | FrameKind::Relocated => {
                 let entry = self.take_entry(slot, payload, Lsn(lsn.0 - offset as u64), lsn)?;
@@ -614,6 +618,7 @@ mod tests {
             tokens: vec![],
             tiered: vec![],
             tiered_segments: TieredSegments::default(),
+            pending_uploads: None,
             keyed_rows: BTreeMap::new(),
         };
         Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))

@@ -63,7 +63,7 @@ const _: fn(PieceKind, FrameKind) = |piece, frame| {
     match piece {
         Header | Group | Rows | Cold | Basins | End | Tokens | Tiered | TieredSegments | KeyedRows | Tombstones => {}
         // Written only after a finalization.
-        PieceKind::FeatureLevel => {}
+        PieceKind::FeatureLevel | PieceKind::PendingUploads => {}
     }
     let (Batch | Control | Entry | HardState | Moved | Relocated | Unknown(_)) = frame;
 };

@@ -265,12 +265,7 @@ impl Tier {
     }
 
     /// Handles the listing of a group's objects in the bucket.
-    pub(crate) fn on_bucket_listed(
-        &mut self,
-        step: &Step<'_>,
-        indexer: &Indexer,
-        result: Result<Listing, TierError>,
-    ) -> Option<Orphans> {
+    pub(crate) fn on_bucket_listed(&mut self, step: &Step<'_>, result: Result<Listing, TierError>) -> Option<Orphans> {
         let Some(GcCheck { slot, term, phase: GcPhase::ListObjects }) =
             self.take_gc_check(step.cx, step.groups, step.now)
         else {
@@ -282,12 +277,10 @@ impl Tier {
         planted!(orphans.retain(|id| !is_held(id)), UnadoptedChunksDeleted => ());
         // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0024). They are kept until the
         // listed chunks have all records of earlier leaders.
-        let Group { leader_state, applied, uploads, .. } = &step.groups[slot];
+        let group @ Group { leader_state, applied, .. } = &step.groups[slot];
         let has_all =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.start_index <= applied.tiered.up_to);
-        let is_hot =
-            step.log.segments().current().is_some_and(|current| indexer.tables().has_unflushed_entries(current));
-        if !has_all && (is_hot || uploads.uploaded_through() < indexer.tables().indexed_through()) {
+        if !has_all && group.has_records_to_upload() {
             return None;
         }
         self.check_listing(step.groups, slot, term, orphans, Vec::new())

@@ -20,22 +20,13 @@ impl Tier {
     ///
     /// Returns the groups that need an entry for that now.
     pub(crate) fn poll_idle_groups(&mut self, step: &Step<'_>, indexer: &Indexer) -> Vec<GroupSlot> {
-        // If the current segment has records, it will be closed and uploaded, which advances the index anyway.
-        let is_log_idle = self.filling.1.is_none()
-            && step.log.segments().current().is_some_and(|current| indexer.tables().is_flushed_before(current));
-        let is_idle = |slot: &GroupSlot| {
-            is_log_idle && needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through(), &self.uploads)
-        };
-        let mut idle_groups = step.groups.slots().filter(is_idle).peekable();
-        if !step.cx.config.membership.has_peers || idle_groups.peek().is_none() {
-            self.idle_check_us = None;
+        if !step.cx.config.membership.has_peers || self.idle_check_us.is_some_and(|at_us| step.now.mono_us < at_us) {
             return Vec::new();
         }
-        if step.now.mono_us < *self.idle_check_us.get_or_insert(step.now.mono_us + step.cx.config.tier_flush_us) {
-            return Vec::new();
-        }
-        self.idle_check_us = None;
-        idle_groups.collect()
+        self.idle_check_us = Some(step.now.mono_us + step.cx.config.tier_flush_us);
+        let is_idle =
+            |slot: &GroupSlot| needs_idle_entry(&step.groups[*slot], indexer.tables().indexed_through(), &self.uploads);
+        step.groups.slots().filter(is_idle).collect()
     }
 }
 
@@ -43,6 +34,6 @@ impl Tier {
 /// yet.
 fn needs_idle_entry(group: &Group, indexed_through: SegmentNo, uploads: &BTreeMap<GroupId, UploadState>) -> bool {
     let is_ready = group.applied_term == group.replica.term() && group.is_exact();
-    let is_stored = group.has_uploaded_through(indexed_through);
+    let is_stored = group.has_uploaded_through(indexed_through) && !group.has_records_to_upload();
     is_ready && is_stored && !uploads.contains_key(&group.id) && group.applied_index > group.applied.tiered.up_to
 }

@@ -6,15 +6,13 @@
 
 use crate::event::{LineageStatus, Now};
 use crate::format::lineage::LineageOp;
-use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::{Group, LogEntry};
 use crate::shard::groups::step::Step;
-use crate::shard::index::Indexer;
 use crate::shard::log::stage::StagedOp;
-use crate::shard::tier::{Tier, awaits_upload, leader_uploaded_through};
+use crate::shard::tier::Tier;
 
 /// The changes that a leader has yet to save, other than its own records. The times are in Unix milliseconds.
 #[derive(Debug, Clone, Copy, Default)]
@@ -33,30 +31,25 @@ impl Unsaved {
 
 impl Tier {
     /// Starts to track a group that this node has begun to lead.
-    pub(crate) fn on_leadership_gained(&mut self, step: &Step<'_>, slot: GroupSlot) {
+    pub(crate) fn on_leadership_gained(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        step.groups[slot].uploads.pending.abandon_flush();
+        self.per_group[slot].failed_upload = None;
+        self.per_group[slot].is_flush_due = false;
         let group = &step.groups[slot];
+        self.schedule_flush(&step.cx.config, group);
         let assumed_ms = step.now.wall_ms.saturating_sub(usual_age_max_us(&step.cx.config) / 1000);
         let since_ms = group.applied.lineage.unsaved_since_ms.unwrap_or(assumed_ms);
         let inherited_since_ms = group.needs_tier_check(&step.cx.config).then_some(since_ms);
         self.per_group[slot].unsaved = Unsaved { changes_since_ms: None, inherited_since_ms };
     }
 
-    /// Dates the changes of an entry that was acknowledged early by its submission to the disk. A slow disk can delay
+    /// Dates the commands of an entry that was acknowledged early by its submission to the disk. A slow disk can delay
     /// the time at which it is applied by seconds.
     pub(crate) fn backdate_early_ack(&mut self, step: &Step<'_>, slot: GroupSlot, entry: &LogEntry) {
         let leader_state = step.groups[slot].leader_state.as_ref();
         let is_early = leader_state.is_some_and(|it| entry.index > it.start_index && it.early_acks.covers(entry.index));
         if !step.cx.config.has_tier || !is_early {
             return;
-        }
-        let segment = step.log.geometry().segment(entry.lsn);
-        let since_us = if self.filling.0 == Some(segment) {
-            Some(self.filling.1.get_or_insert(entry.submitted_us))
-        } else {
-            self.pending_since.get_mut(&segment)
-        };
-        if let Some(since_us) = since_us {
-            *since_us = entry.submitted_us.min(*since_us);
         }
         if entry.ops.iter().any(|op| matches!(op, StagedOp::Batch(batch, ..) if !batch.commands.is_empty())) {
             let delay_ms = step.now.mono_us.saturating_sub(entry.submitted_us).div_ceil(1000);
@@ -91,7 +84,7 @@ impl Tier {
 
     /// Notices which leaders have saved what they inherited, and keeps the times in the groups' logs current. Returns
     /// true if a leader has queued an operation for that.
-    pub(crate) fn poll_unsaved(&mut self, step: &mut Step<'_>, indexer: &Indexer) -> bool {
+    pub(crate) fn poll_unsaved(&mut self, step: &mut Step<'_>) -> bool {
         let now = step.now;
         if now.mono_us < self.unsaved_check_us {
             return false;
@@ -101,7 +94,7 @@ impl Tier {
         let mut has_queued = false;
         for group in step.groups.iter_mut().filter(|group| group.needs_tier_check(&step.cx.config)) {
             let Some(leader_state) = &group.leader_state else { continue };
-            let has_records = group.applied.tiered.up_to >= leader_state.start_index || !awaits_upload(group, indexer);
+            let has_records = group.applied.tiered.up_to >= leader_state.start_index || !group.has_records_to_upload();
             if has_records && self.has_catalog_of(group) {
                 self.per_group[group.slot].unsaved.inherited_since_ms = None;
             }
@@ -126,10 +119,7 @@ impl Tier {
     fn unsaved_age_ms(&self, group: &Group, now: Now) -> u64 {
         let since_ms = self.per_group[group.slot].unsaved.since_ms();
         let changes_ms = since_ms.map_or(0, |since_ms| now.wall_ms.saturating_sub(since_ms));
-        let closed = self.pending_since.range(SegmentNo(leader_uploaded_through(group).0 + 1)..);
-        let mut closed = closed.filter(|(segment, _)| group.uploads.is_pending(**segment));
-        let since_us = closed.next().map(|(_, since_us)| *since_us).or(self.filling.1);
-        let since_us = since_us.filter(|_| group.has_records_to_upload());
+        let since_us = group.uploads.pending.oldest().map(|oldest| oldest.since_us);
         changes_ms.max(since_us.map_or(0, |since_us| now.mono_us.saturating_sub(since_us).div_ceil(1000)))
     }
 }
