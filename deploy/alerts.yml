@@ -463,6 +463,18 @@ groups:
             A restore from the bucket would lose the changes of this period. Keep this threshold above twice
             tier-flush-secs.
 
+      - alert: MillraceErasureDelayed
+        expr: millrace_shard_erasure_delay_seconds{job="millrace"} > 43200
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Shard {{ $labels.shard }} of {{ $labels.instance }} is {{ $value | humanizeDuration }} late in erasing
+            deleted data
+          description: >-
+            The erasure deadline is at risk. Erasure waits for a halt, the bucket, an unconfirmed restore, corrupt
+            records, a full log or a Raft group without a quorum. Check `millrace cluster status` and the server's log.
+
       - alert: MillraceTierBacklog
         expr: >-
           millrace_drive_tier_pending_upload_bytes{job="millrace"} / millrace_drive_log_bytes_max{job="millrace"} > 0.5

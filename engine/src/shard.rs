@@ -25,6 +25,7 @@ mod config;
 mod context;
 mod deadline;
 mod dispatch;
+mod erasure;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod group_slot;
@@ -58,6 +59,8 @@ use crate::shard::checkpoint::Checkpointer;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
+pub use crate::shard::erasure::ErasureDeadline;
+use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
@@ -116,6 +119,7 @@ struct Dispatcher {
     poisoned: BTreeSet<SessionId>,
     changes: ReplicaChanges,
     lineage: LineageSchedule,
+    erasure: ErasureState,
     /// True if the leaders must compare their configurations with their targets.
     are_targets_due: bool,
     /// The batches of idempotent writers that were applied since the last check of their memory.

@@ -431,6 +431,8 @@ fn node_config(settings: &Settings) -> NodeConfig {
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
     config.tier_flush_us = settings.tier_flush_secs * 1_000_000;
+    let erasure_days = Some(settings.erasure_deadline_days).filter(|days| *days > 0);
+    config.erasure_deadline = erasure_days.map(engine::shard::ErasureDeadline::from_days);
     config.default_class = match settings.storage_class {
         StorageClass::Native => MeteredClass::Native,
         StorageClass::Standard => MeteredClass::Standard,

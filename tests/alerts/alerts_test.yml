@@ -172,6 +172,8 @@ tests:
         values: "0x20 1x180"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="a",shard="0"}'
         values: "120x200"
+      - series: 'millrace_shard_erasure_delay_seconds{job="millrace",instance="a",shard="0"}'
+        values: "0+60x200"
       - series: 'millrace_drive_tier_pending_upload_bytes{job="millrace",instance="a",drive="/data"}'
         values: "20x200"
       - series: 'millrace_drive_log_bytes_max{job="millrace",instance="a",drive="/data"}'
@@ -220,6 +222,8 @@ tests:
         values: "0+1x200"
       - series: 'millrace_shard_tier_lag_seconds{job="millrace",instance="lagging",shard="0"}'
         values: "0+60x200"
+      - series: 'millrace_shard_erasure_delay_seconds{job="millrace",instance="unerased",shard="0"}'
+        values: "43200+60x200"
       - series: 'millrace_drive_tier_pending_upload_bytes{job="millrace",instance="backlog",drive="/data"}'
         values: "60x200"
       - series: 'millrace_drive_log_bytes_max{job="millrace",instance="backlog",drive="/data"}'
@@ -256,6 +260,7 @@ tests:
           - {labels: '{alertname="MillraceTierFailing", instance="put"}', value: 1}
           - {labels: '{alertname="MillraceTierDeletesFailing", instance="delete"}', value: 1}
           - {labels: '{alertname="MillraceTierLagging", instance="lagging"}', value: 1}
+          - {labels: '{alertname="MillraceErasureDelayed", instance="unerased"}', value: 1}
           - {labels: '{alertname="MillraceTierBacklog", instance="backlog"}', value: 1}
           - {labels: '{alertname="MillraceTierLostRecords", instance="lost"}', value: 1}
           - {labels: '{alertname="MillraceHalted", instance="halted"}', value: 1}

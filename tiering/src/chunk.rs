@@ -6,7 +6,8 @@
 //! ```text
 //! chunk   header 64 bytes | frames, identical to those in the log, in pages
 //!         | table, in the local index format: 4 KiB blocks, fences, footer | page directory
-//! header  0 magic "MRCHUNK1" | 8 term u64 | 16 number u32 | 20 group u32 | 24 zeros | 60 crc u32 (over bytes 0..60)
+//! header  0 magic "MRCHUNK1" | 8 term u64 | 16 number u32 | 20 group u32 | 24 applied_index u64
+//!         | 32 purge mark (see `purge_mark`) | 44 zeros | 60 crc u32 (over bytes 0..60)
 //! ```
 //!
 //! Table rows hold offsets into the uncompressed frames, and [`PageDirectory`] maps those offsets to positions in the object.

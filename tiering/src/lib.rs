@@ -42,6 +42,7 @@ mod merge;
 mod pages;
 #[cfg(feature = "bucket")]
 pub mod progress;
+mod purge_mark;
 #[cfg(feature = "bucket")]
 pub mod read_cache;
 #[cfg(feature = "bucket")]
@@ -65,3 +66,4 @@ pub use lookup::{
 pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;
 pub use pages::{Compression, PAGE_BYTES, PageDirectory, compress_object, decompress_object};
+pub use purge_mark::PurgeMark;

@@ -113,6 +113,7 @@ impl BenchShard {
                     Effect::Pause => self.step(Event::Resumed),
                     Effect::ReadLog { .. }
                     | Effect::RemoveSegment(_)
+                    | Effect::EraseSegment(_)
                     | Effect::ReadTable { .. }
                     | Effect::Tier(_)
                     | Effect::SendPeer { .. }

@@ -189,7 +189,7 @@ fn basin() -> BasinName {
 const STREAMS: u64 = 40;
 /// The number of segments that are written each day. Each stream has one record in each.
 const DAY_SEGMENTS: u64 = 3;
-/// The time in which a segment is closed and uploaded.
+/// The time in which a round of appends is uploaded.
 const SEGMENT_US: u64 = 10_000_000;
 const DAY_S: u64 = 86_400;
 const MONTH_DAYS: u64 = 31;

@@ -56,6 +56,8 @@ pub(crate) enum DiskJob {
         segment: SegmentNo,
         /// Old segment whose file is reused, if any.
         recycled: Option<SegmentNo>,
+        /// Byte offset from which that file is zero-filled.
+        zeros_from: usize,
         /// First block of the segment.
         header: Bytes,
     },
@@ -237,7 +239,9 @@ impl Disk {
                 read =
                     bytes.and_then(|b| b.get(*offset..*offset + *len)).map(Bytes::copy_from_slice).unwrap_or_default();
             }
-            DiskJob::Prepare { segment, recycled, header } => self.put_segment(*segment, *recycled, header),
+            DiskJob::Prepare { segment, recycled, zeros_from, header } => {
+                self.put_segment(*segment, recycled.map(|old| (old, *zeros_from)), header)
+            }
             DiskJob::Remove(segment) => self.remove_segment(*segment),
             DiskJob::Checkpoint(part) => self.put_checkpoint(part, &CheckpointCopy::ALL),
             DiskJob::ReadTable { table, offset, len, .. } => {
@@ -250,9 +254,13 @@ impl Disk {
         Some((work, read))
     }
 
-    fn put_segment(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: &[u8]) {
-        let file = match recycled.and_then(|old| self.names.remove(&old)) {
-            Some(file) => file,
+    /// Creates a segment. `recycled` is the segment whose file it reuses, with the offset of the part to zero-fill.
+    fn put_segment(&mut self, segment: SegmentNo, recycled: Option<(SegmentNo, usize)>, header: &[u8]) {
+        let file = match recycled.and_then(|(old, zeros_from)| Some((self.names.remove(&old)?, zeros_from))) {
+            Some((file, zeros_from)) => {
+                self.files.get_mut(&file).expect("named files exist")[zeros_from..].fill(0);
+                file
+            }
             None => {
                 self.last_file += 1;
                 self.files.insert(FileId(self.last_file), vec![0; self.segment_bytes]);
@@ -484,7 +492,7 @@ impl Disk {
                         *(if arrives { &mut kept } else { &mut lost }) += 1;
                     }
                 }
-                DiskJob::Prepare { segment, recycled, header } => match rng.below(3) {
+                DiskJob::Prepare { segment, recycled, zeros_from, header } => match rng.below(3) {
                     // Nothing happened; or the old name is gone and the new one does not exist yet; or the job
                     // completed.
                     0 => {}
@@ -493,7 +501,7 @@ impl Disk {
                             self.files.remove(&file);
                         }
                     }
-                    _ => self.put_segment(*segment, *recycled, header),
+                    _ => self.put_segment(*segment, recycled.map(|old| (old, *zeros_from)), header),
                 },
                 DiskJob::Remove(segment) if rng.percent(50) => self.remove_segment(*segment),
                 DiskJob::Checkpoint(part @ CheckpointPart::Commit) => {
@@ -632,7 +640,7 @@ mod tests {
     fn disk_with_a_write() -> (Disk, DiskJobId) {
         let mut disk = Disk::new(16 << 10);
         let header = Bytes::from(vec![1; 4096]);
-        let made = disk.submit(DiskJob::Prepare { segment: SegmentNo(1), recycled: None, header });
+        let made = disk.submit(DiskJob::Prepare { segment: SegmentNo(1), recycled: None, zeros_from: 0, header });
         disk.finish(made).expect("the job was submitted");
         let bytes = Bytes::from(vec![2; 4096]);
         let id = disk.submit(DiskJob::Write { lsn: Lsn(0), segment: SegmentNo(1), offset: 4096, bytes });
@@ -676,7 +684,12 @@ mod tests {
         disk.finish(id).expect("the job was submitted");
         let read = disk.submit(DiskJob::Read { id: LogReadId(1), segment: SegmentNo(1), offset: 4096, len: 4096 });
         let header = Bytes::from(vec![3; 4096]);
-        let made = disk.submit(DiskJob::Prepare { segment: SegmentNo(2), recycled: Some(SegmentNo(1)), header });
+        let made = disk.submit(DiskJob::Prepare {
+            segment: SegmentNo(2),
+            recycled: Some(SegmentNo(1)),
+            zeros_from: 8192,
+            header,
+        });
         disk.finish(made).expect("the job was submitted");
         assert_eq!(disk.segments(), [SegmentNo(2)]);
         assert_eq!(disk.bytes(SegmentNo(2))[4095..4097], [3, 2]);

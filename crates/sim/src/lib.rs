@@ -8,6 +8,8 @@ mod cli;
 mod cluster;
 mod coverage;
 mod disk;
+#[cfg(any(test, feature = "mutations"))]
+mod erasure;
 mod faulty_put;
 #[cfg(test)]
 mod full_log;

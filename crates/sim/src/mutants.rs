@@ -20,9 +20,9 @@ use crate::cluster::classes;
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
-use crate::restore;
-use crate::run::{RunResult, catch_panics, run};
+use crate::run::{RunResult, catch, catch_panics, run};
 use crate::violation::{Rule, Violation};
+use crate::{erasure, restore};
 
 /// Options of `millrace-sim` that require the `mutations` feature.
 #[derive(Debug, Clone, Args)]
@@ -117,6 +117,7 @@ enum MutantScenario {
     SingleNode { has_tier: bool },
     Cluster(Scenario),
     Classes,
+    Erasure,
     Restore { has_kafka: bool, has_consumers: bool },
 }
 
@@ -160,6 +161,8 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
             Self::Cluster(operated(Procedure::Backups))
+        } else if ERASURE_BUGS.contains(&mutation) {
+            Self::Erasure
         } else if mutation.needs_drives() {
             Self::Cluster(operated(Procedure::Drives))
         } else if mutation.needs_class_shards() {
@@ -214,6 +217,10 @@ impl MutantRunner {
             MutantScenario::Restore { has_kafka, has_consumers } => {
                 let outcome = restore::run(seed, 1, has_kafka, has_consumers);
                 (outcome.simulated_us, outcome.violation.map(|violation| violation.with_rule(Rule::Restore)))
+            }
+            MutantScenario::Erasure => {
+                let violation = catch(|| erasure::run(seed)).err();
+                (erasure::RUN_US, violation.map(|violation| violation.with_rule(Rule::Erasure)))
             }
             MutantScenario::Classes => {
                 let result = classes::run(seed, 1, None);
@@ -366,3 +373,10 @@ const MESSAGE_CHARS_MAX: usize = 140;
 #[cfg(test)]
 #[path = "mutants_tests.rs"]
 mod tests;
+/// The bugs that leave deleted bytes beyond the erasure deadline.
+const ERASURE_BUGS: [Mutation; 4] = [
+    Mutation::LeftoversForgotten,
+    Mutation::ReplayedDeletionPostponed,
+    Mutation::CleanerCopiesTrimmedFrames,
+    Mutation::MergePostponesPurge,
+];

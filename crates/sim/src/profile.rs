@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use engine::shard::ShardConfig;
+use engine::shard::{ErasureDeadline, ShardConfig};
 use model::config::{Cipher, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
 use model::placement::Placement;
 use model::{GroupId, Routes, ShardId};
@@ -167,6 +167,8 @@ impl Profile {
             checkpoint_log_bytes: self.checkpoint_log_bytes,
             has_tier: self.has_tier,
             tier_flush_us: 7_000_000,
+            // Most runs erase every few seconds. The value is not drawn, so that the others keep their seeds.
+            erasure_deadline: [3, 8, 12].contains(&self.clients_count).then_some(ErasureDeadline::from_secs(30)),
             ..ShardConfig::for_tests(self.routes.clone())
         }
     }

@@ -89,6 +89,7 @@ impl RecoveredShard {
                     | Effect::WriteExtent { .. }
                     | Effect::PrepareSegment { .. }
                     | Effect::RemoveSegment(_)
+                    | Effect::EraseSegment(_)
                     | Effect::Checkpoint(_)
                     | Effect::SetTimer { .. }
                     | Effect::SendPeer { .. }

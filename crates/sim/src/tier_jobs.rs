@@ -28,8 +28,10 @@ impl DiskJob {
             }
             Effect::Table(job) => Self::Table(job),
             Effect::Tier(job) => Self::Tier(job),
-            Effect::PrepareSegment { segment, recycled, header } => Self::Prepare { segment, recycled, header },
-            Effect::RemoveSegment(segment) => Self::Remove(segment),
+            Effect::PrepareSegment { segment, recycled, zeros_from, header } => {
+                Self::Prepare { segment, recycled, zeros_from: to_usize(zeros_from), header }
+            }
+            Effect::RemoveSegment(segment) | Effect::EraseSegment(segment) => Self::Remove(segment),
             Effect::Checkpoint(part) => Self::Checkpoint(part),
             Effect::Reply { .. }
             | Effect::PublishBasin(_)
@@ -118,6 +120,10 @@ impl Disk {
             TierJob::ListStreams(group, chunk, after) => {
                 TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, group, &chunk, after)))
             }
+            TierJob::ReadHeader(group, chunk) => TierDone::HeaderRead(fail_if(
+                fails,
+                tier.chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64),
+            )),
             TierJob::ListGcCandidates(group) => TierDone::GcCandidatesListed(fail_if(fails, Ok(tier.list(group)))),
             TierJob::Delete(group, chunks) => {
                 tier.delete(group, &chunks);

@@ -129,6 +129,7 @@ rules! {
     Classes, "a name refers to one stream at a time, across classes and owners";
     Kafka, "Kafka records, offsets and assignments are neither lost nor duplicated";
     Subscriptions, "subscribers receive every record in order, and replicas agree on their positions";
+    Erasure, "deleted bytes are gone at the erasure deadline";
     FeatureLevels, "no new format appears before every member requires its level";
     LogOwnership, "a log is opened only by the shards that wrote it";
 }

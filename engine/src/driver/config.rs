@@ -17,7 +17,8 @@ use super::worker_port::WorkerPort;
 use crate::allowances::Resources;
 use crate::log::writer::IN_FLIGHT_MAX;
 use crate::shard::{
-    EXTENT_BYTES_MIN, NodeMembership, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN, ShardConfig,
+    EXTENT_BYTES_MIN, ErasureDeadline, NodeMembership, OUTCOME_CACHE_BYTES, PERSIST_QUEUE_BYTES_MAX, SEGMENT_BYTES_MIN,
+    ShardConfig,
 };
 
 /// The driver that the operator selects.
@@ -132,6 +133,8 @@ pub struct NodeConfig {
     pub journals: Option<JournalHandle>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
+    /// See [`ShardConfig::erasure_deadline`].
+    pub erasure_deadline: Option<ErasureDeadline>,
     /// See [`ShardConfig::default_class`].
     pub default_class: MeteredClass,
     /// See [`ShardConfig::default_retention`].
@@ -173,6 +176,7 @@ impl NodeConfig {
             tier: None,
             journals: None,
             tier_flush_us: 60_000_000,
+            erasure_deadline: None,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,
@@ -273,6 +277,7 @@ impl NodeConfig {
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
+            erasure_deadline: self.erasure_deadline,
             default_class: self.default_class,
             default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,

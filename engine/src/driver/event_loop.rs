@@ -636,15 +636,19 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
                 ));
             }
             Effect::Pause => self.completions.push(Completion::Event(Event::Resumed)),
-            Effect::PrepareSegment { segment, recycled, header } => {
+            Effect::PrepareSegment { segment, recycled, zeros_from, header } => {
                 if let Some(recycled) = recycled {
                     self.files.evict(ReadSource::Segment(recycled));
                 }
-                self.housekeeper.submit(HousekeeperJob::Prepare { segment, recycled, header });
+                self.housekeeper.submit(HousekeeperJob::Prepare { segment, recycled, zeros_from, header });
             }
             Effect::RemoveSegment(segment) => {
                 self.files.evict(ReadSource::Segment(segment));
                 self.housekeeper.submit(HousekeeperJob::Remove(segment));
+            }
+            Effect::EraseSegment(segment) => {
+                self.files.evict(ReadSource::Segment(segment));
+                self.housekeeper.submit(HousekeeperJob::Erase(segment));
             }
             Effect::Checkpoint(part) => self.housekeeper.submit(HousekeeperJob::Checkpoint(part)),
             Effect::SetTimer { at_us } => self.timer_at_us = Some(at_us),

@@ -11,6 +11,8 @@
 //! the cost of file system journaling is small compared with losing half of the device's bandwidth.
 //!
 //! Checkpoint parts and deletions are handled between the pieces, so they never wait for a whole segment.
+//!
+//! The file of an erased segment is zero-filled in the same pieces, but only while there is no other job.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,7 +24,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use rustix::fs::FallocateFlags;
 
 use super::abort::ExitOnPanic;
@@ -38,7 +40,7 @@ use super::io::stall::WatchedOperation;
 use super::mailbox::Inbox;
 use crate::event::{CheckpointPart, Event, PrepareFailure, TableJob};
 use crate::log::buffer::AlignedBuf;
-use crate::log::{Lsn, SegmentNo};
+use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::CheckpointCopy;
 
 /// A job for the housekeeper thread.
@@ -50,11 +52,15 @@ pub(super) enum HousekeeperJob {
         segment: SegmentNo,
         /// A free segment whose file is reused.
         recycled: Option<SegmentNo>,
+        /// The offset from which that file must be zero-filled, in bytes.
+        zeros_from: u64,
         /// The first bytes of the file.
         header: Bytes,
     },
     /// See [`crate::event::Effect::RemoveSegment`].
     Remove(SegmentNo),
+    /// See [`crate::event::Effect::EraseSegment`].
+    Erase(SegmentNo),
     /// See [`crate::event::Effect::Checkpoint`].
     Checkpoint(CheckpointPart),
 }
@@ -84,6 +90,7 @@ impl Housekeeper {
             written_end: Arc::clone(&written_end),
             job_queue,
             checkpoint: None,
+            erasure: None,
             operation: None,
         };
         let thread = thread::Builder::new().name("housekeeper".to_owned()).spawn(move || {
@@ -146,26 +153,46 @@ struct HousekeeperState {
     job_queue: Receiver<HousekeeperJob>,
     /// The checkpoint that is being written.
     checkpoint: Option<CheckpointFiles>,
+    erasure: Option<Erasure>,
     /// The current job, or the current piece of a segment, which as a whole may take any time.
     operation: Option<WatchedOperation>,
 }
 
+/// A free segment whose file is being zero-filled before its deletion.
+struct Erasure {
+    segment: SegmentNo,
+    file: File,
+    /// The start of the next piece.
+    offset: u64,
+    /// The time for the next piece.
+    at: Instant,
+}
+
 fn run_jobs(mut state: HousekeeperState) {
-    while let Ok(job) = state.job_queue.recv() {
+    loop {
+        let job = match &state.erasure {
+            Some(erasure) => state.job_queue.recv_deadline(erasure.at),
+            None => state.job_queue.recv().map_err(RecvTimeoutError::from),
+        };
         state.operation = Some(state.inbox.io_watch.begin());
         match job {
-            HousekeeperJob::Prepare { segment, recycled, header } => state.handle_prepare(segment, recycled, &header),
-            HousekeeperJob::Remove(segment) => state.handle_remove(segment),
-            HousekeeperJob::Checkpoint(part) => state.handle_checkpoint_part(part),
+            Ok(HousekeeperJob::Prepare { segment, recycled, zeros_from, header }) => {
+                state.handle_prepare(segment, recycled, zeros_from, &header);
+            }
+            Ok(HousekeeperJob::Remove(segment)) => state.handle_remove(segment),
+            Ok(HousekeeperJob::Erase(segment)) => state.begin_erasure(segment),
+            Ok(HousekeeperJob::Checkpoint(part)) => state.handle_checkpoint_part(part),
+            Err(RecvTimeoutError::Timeout) => state.continue_erasure(),
+            Err(RecvTimeoutError::Disconnected) => return,
         }
         drop(state.operation.take());
     }
 }
 
 impl HousekeeperState {
-    fn handle_prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: &[u8]) {
+    fn handle_prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, zeros_from: u64, header: &[u8]) {
         let path = self.log.segment(segment);
-        let completion = match self.prepare(segment, recycled, header) {
+        let completion = match self.prepare(segment, recycled, zeros_from, header) {
             Ok(file) => Completion::SegmentReady(segment, SegmentFile { file, path }),
             Err(error) => {
                 let failure = if is_resource_exhausted(&error) {
@@ -202,6 +229,40 @@ impl HousekeeperState {
         self.inbox.complete(Completion::Event(Event::SegmentRemoved(result)));
     }
 
+    fn begin_erasure(&mut self, segment: SegmentNo) {
+        match open_log_file(&self.log.segment(segment), self.direct, OpenMode::ReadWrite) {
+            // The header stays valid, because a crash can leave the file.
+            Ok(file) => self.erasure = Some(Erasure { segment, file, offset: BLOCK_BYTES as u64, at: Instant::now() }),
+            Err(_) => self.handle_remove(segment),
+        }
+    }
+
+    /// Zero-fills the next piece of an erased segment, and deletes the file after the last one. If the file cannot be
+    /// written, its deletion is still the best that can be done.
+    fn continue_erasure(&mut self) {
+        let Some(Erasure { segment, file, offset, .. }) = self.erasure.take() else { return };
+        let start = Instant::now();
+        match self.write_zero_piece(&file, offset) {
+            Ok(offset) if offset < self.segment_bytes => {
+                let at = Instant::now() + (start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+                self.erasure = Some(Erasure { segment, file, offset, at });
+            }
+            Ok(_) | Err(_) => {
+                // The kernel discards the cached writes of a deleted file.
+                let _ = file.sync_data();
+                drop(file);
+                self.handle_remove(segment);
+            }
+        }
+    }
+
+    /// Writes one throttled piece of zeros, and returns its end.
+    fn write_zero_piece(&self, file: &File, offset: u64) -> io::Result<u64> {
+        let bytes = usize::try_from(self.segment_bytes - offset).unwrap_or(usize::MAX).min(ZEROS_PACED_BYTES);
+        file.write_all_at(AlignedBuf::zeroed(bytes).as_slice(), offset)?;
+        Ok(offset + bytes as u64)
+    }
+
     fn handle_checkpoint_part(&mut self, part: CheckpointPart) {
         let event = match self.write_checkpoint(part) {
             Ok(()) => Event::CheckpointWritten,
@@ -227,12 +288,19 @@ impl HousekeeperState {
             match job {
                 HousekeeperJob::Checkpoint(part) => self.handle_checkpoint_part(part),
                 HousekeeperJob::Remove(segment) => self.handle_remove(segment),
+                HousekeeperJob::Erase(segment) => self.begin_erasure(segment),
                 HousekeeperJob::Prepare { .. } => unreachable!("a shard requests one segment at a time"),
             }
         }
     }
 
-    fn prepare(&mut self, segment: SegmentNo, recycled: Option<SegmentNo>, header: &[u8]) -> io::Result<File> {
+    fn prepare(
+        &mut self,
+        segment: SegmentNo,
+        recycled: Option<SegmentNo>,
+        zeros_from: u64,
+        header: &[u8],
+    ) -> io::Result<File> {
         assert!(header.len() as u64 <= self.segment_bytes, "the header is part of the segment");
         #[cfg(feature = "faults")]
         faults::check(FaultPoint::Create, self.log.path())?;
@@ -242,8 +310,9 @@ impl HousekeeperState {
         };
         #[cfg(feature = "faults")]
         faults::check(FaultPoint::Prepare, self.log.path())?;
-        if recycled.is_none() {
-            self.write_zeros(&file, segment)?;
+        match recycled {
+            Some(_) => self.overwrite_with_zeros(&file, segment, zeros_from)?,
+            None => self.write_zeros(&file, segment)?,
         }
         let mut aligned = AlignedBuf::zeroed(header.len());
         aligned.as_mut_slice().copy_from_slice(header);
@@ -277,6 +346,20 @@ impl HousekeeperState {
         // name.
         self.dir_file.sync_all()?;
         Ok(file)
+    }
+
+    /// Zero-fills a recycled file from `offset` on. If the log writer needs the segment soon, there are no pauses.
+    fn overwrite_with_zeros(&mut self, file: &File, segment: SegmentNo, mut offset: u64) -> io::Result<()> {
+        while offset < self.segment_bytes {
+            if self.inbox.stop.load(Ordering::Acquire) {
+                return Err(io::Error::other("the node is shutting down"));
+            }
+            let start = Instant::now();
+            offset = self.write_zero_piece(file, offset)?;
+            self.yield_device(segment, (start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            self.pause(Duration::ZERO);
+        }
+        Ok(())
     }
 
     /// Zero-fills the file as far as time allows, so that later writes do not change file system metadata.
@@ -449,7 +532,7 @@ const ZEROS_PACED_BYTES: usize = 128 << 10;
 /// Length of the pause after a write, as a multiple of the write's duration. Appends find the device idle 15 times out
 /// of 16.
 const PAUSE_FACTOR: u32 = 15;
-/// Without this bound, one disk stall of two seconds would delay the next segment and the tier flush by half a minute.
+/// Without this bound, one disk stall of two seconds would delay the next segment by half a minute.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Interval at which the log writer's position is sampled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -510,13 +593,19 @@ mod tests {
             written_end: Arc::default(),
             job_queue: bounded(1).1,
             checkpoint: None,
+            erasure: None,
             operation: None,
         }
     }
 
     fn prepare(segment: u64, recycled: Option<u64>, fill: u8) -> HousekeeperJob {
         let header = Bytes::from(vec![fill; 4096]);
-        HousekeeperJob::Prepare { segment: SegmentNo(segment), recycled: recycled.map(SegmentNo), header }
+        HousekeeperJob::Prepare {
+            segment: SegmentNo(segment),
+            recycled: recycled.map(SegmentNo),
+            zeros_from: u64::MAX,
+            header,
+        }
     }
 
     #[test]
@@ -537,6 +626,30 @@ mod tests {
         assert!(matches!(event, Event::SegmentReady { segment: SegmentNo(9) }), "{event:?}");
         assert!(!fixture.log.segment(SegmentNo(1)).exists());
         assert_eq!(fs::read(fixture.log.segment(SegmentNo(9))).unwrap()[..4096], [8; 4096]);
+    }
+
+    #[test]
+    fn a_recycled_segment_is_zero_filled_from_the_given_offset() {
+        let fixture = fixture(1 << 20);
+        fs::write(fixture.log.segment(SegmentNo(1)), vec![7; 1 << 20]).unwrap();
+        let header = Bytes::from(vec![8; 4096]);
+        let recycled = Some(SegmentNo(1));
+        fixture.outcome(HousekeeperJob::Prepare { segment: SegmentNo(9), recycled, zeros_from: 8192, header });
+        let expected = [vec![8; 4096], vec![7; 4096], vec![0; (1 << 20) - 8192]].concat();
+        assert!(fs::read(fixture.log.segment(SegmentNo(9))).unwrap() == expected);
+    }
+
+    #[test]
+    fn an_erased_segment_is_zero_filled_before_it_is_deleted() {
+        let fixture = fixture(1 << 20);
+        let path = fixture.log.segment(SegmentNo(1));
+        fs::write(&path, vec![7; 1 << 20]).unwrap();
+        let link = path.with_extension("link");
+        fs::hard_link(&path, &link).unwrap();
+        let event = fixture.outcome(HousekeeperJob::Erase(SegmentNo(1)));
+        assert!(matches!(event, Event::SegmentRemoved(Ok(()))), "{event:?}");
+        assert!(!path.exists());
+        assert!(fs::read(link).unwrap() == [vec![7; 4096], vec![0; (1 << 20) - 4096]].concat());
     }
 
     #[test]

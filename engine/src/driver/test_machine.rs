@@ -163,7 +163,7 @@ impl StateMachine for TestMachine {
     fn start(&mut self, _now: Now, effects: &mut Effects) {
         if !self.segment_ready {
             let header = Bytes::from(vec![0; 4096]);
-            effects.push(Effect::PrepareSegment { segment: SegmentNo(1), recycled: None, header });
+            effects.push(Effect::PrepareSegment { segment: SegmentNo(1), recycled: None, zeros_from: 0, header });
         }
         effects.push(Effect::Checkpoint(self.checkpoint_parts.pop().unwrap()));
     }

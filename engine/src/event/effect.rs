@@ -206,12 +206,16 @@ pub enum Effect {
         segment: SegmentNo,
         /// A free segment whose file is reused.
         recycled: Option<SegmentNo>,
+        /// The offset from which a reused file must be zero-filled, in bytes. It may be the size of the file.
+        zeros_from: u64,
         /// The first 4 KiB of the file.
         header: Bytes,
     },
     /// Delete the file of a free segment durably, and then deliver [`Event::SegmentRemoved`]. A missing file is not an
     /// error. Only one removal is in progress at a time.
     RemoveSegment(SegmentNo),
+    /// Like [`Effect::RemoveSegment`], but zero-fill the file first, which may take a while.
+    EraseSegment(SegmentNo),
     /// Write the next part of a checkpoint, and then deliver [`Event::CheckpointWritten`].
     Checkpoint(CheckpointPart),
     /// Deliver [`Event::Timer`] no later than this time. Replaces the previous timer.

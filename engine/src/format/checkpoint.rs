@@ -28,6 +28,9 @@
 //!           u32, written as 0. It and any further bytes are ignored
 //! 22 pending uploads
 //!           (group u32, lsn u64)*: where the records that the tier may lack start. Other groups have none. Level 4
+//! 23 deletions
+//!           due_through_s u32, prepared_through u64, then for written and for recycled segments each:
+//!           count u32, (segment u64, first deletion in Unix seconds u64)*. Level 4
 //! 20 keyed  group u32, changes that put rows (see `keyed_rows`); present only if the group has keyed rows
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
@@ -71,6 +74,8 @@ pub enum PieceKind {
     Tombstones = 21,
     /// The positions of the records that the tier may lack.
     PendingUploads = 22,
+    /// The segments that may hold deleted data.
+    DeletionTimes = 23,
     /// The feature level of a catalog. No checkpoint has this piece.
     FeatureLevel = 30,
 }
@@ -451,6 +456,57 @@ impl PendingUploads {
             pending.0.insert(GroupId(p.u32()?), Lsn(p.u64()?));
         }
         Ok(pending)
+    }
+}
+
+/// The segments whose files may hold deleted data, each with the time of the first deletion in Unix seconds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeletionTimes {
+    /// The times for what has been written to the segments.
+    pub written: BTreeMap<SegmentNo, u32>,
+    /// The times for what recycled files still have of earlier segments.
+    pub leftovers: BTreeMap<SegmentNo, u32>,
+    /// The files with a deletion up to this time are zero-filled before they are recycled.
+    pub due_through_s: u32,
+    /// The last segment that had been prepared.
+    pub prepared_through: SegmentNo,
+}
+
+impl DeletionTimes {
+    /// The time for leftovers that no deletion concerns yet.
+    pub const NEVER: u32 = u32::MAX;
+    /// The times of a log that has neither deletions nor recycled files.
+    pub const NONE: Self = Self {
+        written: BTreeMap::new(),
+        leftovers: BTreeMap::new(),
+        due_through_s: 0,
+        prepared_through: SegmentNo(u64::MAX),
+    };
+
+    /// Encodes the payload of the piece.
+    #[must_use]
+    pub fn encode(&self) -> Writer {
+        let mut w = Writer::new();
+        w.u32(self.due_through_s).u64(self.prepared_through.0);
+        for times in [&self.written, &self.leftovers] {
+            put_pairs(&mut w, times.iter().map(|(segment, at_s)| (segment.0, u64::from(*at_s))));
+        }
+        w
+    }
+
+    /// Decodes the payload of the piece, and ignores any further bytes.
+    ///
+    /// # Errors
+    ///
+    /// If the payload is truncated or invalid.
+    pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
+        let mut p = Reader::new(payload);
+        let due_through_s = p.u32()?;
+        let prepared_through = SegmentNo(p.u64()?);
+        let time = |(segment, at_s)| Ok((SegmentNo(segment), u32::try_from(at_s).map_err(|_| Malformed)?));
+        let written = get_pairs(&mut p)?.into_iter().map(time).collect::<Result<_, _>>()?;
+        let leftovers = get_pairs(&mut p)?.into_iter().map(time).collect::<Result<_, _>>()?;
+        Ok(Self { written, leftovers, due_through_s, prepared_through })
     }
 }
 

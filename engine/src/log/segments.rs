@@ -353,6 +353,41 @@ impl SegmentManager {
         self.live.contains_key(&segment)
     }
 
+    /// Returns whether a segment has been written or prepared, and still has its file.
+    #[must_use]
+    pub fn has_file(&self, segment: SegmentNo) -> bool {
+        self.contains(segment) || self.ready.contains(&segment)
+    }
+
+    /// Returns whether table rows may point into the file of a segment.
+    #[must_use]
+    pub fn has_rows(&self, segment: SegmentNo) -> bool {
+        self.rows.get(&segment).is_some_and(|rows_count| *rows_count > 0)
+    }
+
+    /// Returns whether only a checkpoint keeps a segment from being free.
+    #[must_use]
+    pub fn awaits_checkpoint(&self, segment: SegmentNo) -> bool {
+        self.emptied.contains(&segment) || self.awaiting_checkpoint.contains(&segment)
+    }
+
+    /// Returns whether the file of a segment may be recycled or deleted.
+    #[must_use]
+    pub fn is_free(&self, segment: SegmentNo) -> bool {
+        self.free.contains(&segment)
+    }
+
+    /// Returns the written segments that exist, oldest first.
+    pub fn written(&self) -> impl DoubleEndedIterator<Item = SegmentNo> + '_ {
+        self.live.keys().copied()
+    }
+
+    /// Returns the segment whose preparation is in progress or will be retried.
+    #[must_use]
+    pub fn being_prepared(&self) -> Option<SegmentNo> {
+        self.preparing.or(self.retry).map(|request| request.segment)
+    }
+
     /// Returns the segments that will be written next: the current segment and the prepared ones.
     pub fn to_write(&self) -> impl Iterator<Item = SegmentNo> + '_ {
         self.current.into_iter().chain(self.ready.iter().copied())
@@ -475,10 +510,27 @@ impl SegmentManager {
         Some(segment)
     }
 
+    /// Starts to delete a free segment. Returns false if another deletion is in progress.
+    ///
+    /// # Panics
+    ///
+    /// If the segment is not free.
+    pub fn begin_removal(&mut self, segment: SegmentNo) -> bool {
+        if self.removal.is_some() {
+            return false;
+        }
+        assert!(self.is_free(segment), "only a free segment is deleted");
+        self.release_file(segment);
+        self.removal = Some(Removal { segment, retry_at_us: None });
+        true
+    }
+
     /// Records the end of an attempt to delete a segment. After a failure the file may exist, so it still counts.
-    pub fn on_removal_ended(&mut self, is_removed: bool, now_us: u64) {
+    /// Returns the segment.
+    pub fn on_removal_ended(&mut self, is_removed: bool, now_us: u64) -> SegmentNo {
         let removal = self.removal.take().expect("a removal was requested");
         self.removal = (!is_removed).then_some(Removal { retry_at_us: Some(now_us + RETRY_US), ..removal });
+        removal.segment
     }
 
     /// Returns the space usage, given that the log ends at `end`.
@@ -561,16 +613,19 @@ impl SegmentManager {
 
     /// Takes the oldest free segment, whose file is about to be recycled or deleted.
     fn take_free(&mut self) -> Option<SegmentNo> {
-        if let Some(old) = self.free.first() {
-            assert!(self.live[old] == 0 && !self.rows.contains_key(old), "nothing points into a recycled segment");
-            assert!(![self.current, self.pinned].contains(&Some(*old)), "a recycled segment is not in use");
-            assert!(*old < self.replay_from, "recovery does not replay a recycled segment");
-        }
         let old = planted!(self.free.first().copied(), RecycledIndexed =>
             self.live.keys().copied().find(|s| *s < self.replay_from && Some(*s) != self.current))?;
-        self.free.remove(&old);
-        self.live.remove(&old);
+        self.release_file(old);
         Some(old)
+    }
+
+    fn release_file(&mut self, old: SegmentNo) {
+        if self.free.remove(&old) {
+            assert!(self.live[&old] == 0 && !self.rows.contains_key(&old), "nothing points into a recycled segment");
+            assert!(![self.current, self.pinned].contains(&Some(old)), "a recycled segment is not in use");
+            assert!(old < self.replay_from, "recovery does not replay a recycled segment");
+        }
+        self.live.remove(&old);
     }
 
     fn next_segment_no(&self) -> SegmentNo {

@@ -10,7 +10,8 @@ use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Holder, StreamId, StreamN
 use table::{Key, Row, Table};
 use tiering::inventory::CatalogObject;
 use tiering::{
-    Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, StreamRange, TierError, TierQuery,
+    Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, PurgeMark, StreamRange, TierError,
+    TierQuery,
 };
 
 use crate::format::extent::verify_frames_from;
@@ -31,6 +32,8 @@ pub enum TierJob {
     UpdateChunks(GroupId, ChunkListUpdate),
     /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
     ListStreams(GroupId, Chunk, Option<StreamId>),
+    /// Read the header of a chunk.
+    ReadHeader(GroupId, ChunkId),
     /// List the objects of a group that are so old that their uploader has either committed them to the group or never
     /// will.
     ListGcCandidates(GroupId),
@@ -62,6 +65,7 @@ impl TierJob {
             Self::Upload(job) => TierDone::Uploaded(job.group, Err(error)),
             Self::Read(id, _) => TierDone::Read(*id, Err(error)),
             Self::ListStreams(..) => TierDone::StreamsListed(Err(error)),
+            Self::ReadHeader(..) => TierDone::HeaderRead(Err(error)),
             Self::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error)),
             Self::Catalog(_) => TierDone::CatalogWritten(Err(error)),
             Self::Merge(_) => TierDone::Merged(Err(error)),
@@ -100,6 +104,8 @@ pub enum TierDone {
     Read(u64, Result<VerifiedFrames, TierError>),
     /// The result of [`TierJob::ListStreams`].
     StreamsListed(Result<ChunkStreams, TierError>),
+    /// The result of [`TierJob::ReadHeader`].
+    HeaderRead(Result<Bytes, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
     GcCandidatesListed(Result<Listing, TierError>),
     /// The result of [`TierJob::Catalog`]. See [`CatalogPart::check_order`] for [`TierError::Lost`].
@@ -172,9 +178,17 @@ pub struct ChunkMergeJob {
     pub applied_index: u64,
     /// The input chunks.
     pub chunks: Vec<Chunk>,
-    /// If set, keep only these streams, each from the given sequence number. The list is sorted by stream. All other
-    /// records are dead.
-    pub live_streams: Option<Arc<[(StreamId, u64)]>>,
+    /// If set, the job drops the dead records. Otherwise it keeps all.
+    pub purge: Option<Purge>,
+}
+
+/// The live records of a chunk, which its rewrite keeps.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Purge {
+    /// The streams with live records, each with the first live sequence number. The list is sorted by stream.
+    pub live_starts: Arc<[(StreamId, u64)]>,
+    /// The mark for the new chunk.
+    pub mark: PurgeMark,
 }
 
 /// A leader's description of its group's own objects. The job looks for any other (ADR 0098).

@@ -7,12 +7,12 @@ mod sort;
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use table::{Block, BlockId, FileId, FileOffset, Key, Row, Table};
-use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, TierError, merge};
+use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, PurgeMark, TierError, merge};
 
 use crate::format::batch::records_count;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::log::tier_job::{ChunkMergeJob, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
+use crate::log::tier_job::{ChunkMergeJob, Purge, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
@@ -29,15 +29,21 @@ impl ChunkMergeJob {
         compression: Compression,
         objects: impl IntoIterator<Item = Bytes>,
     ) -> Result<(Chunk, Vec<u8>), TierError> {
-        let parts = self.chunks.iter().copied().zip(objects);
+        let parts: Vec<_> = self.chunks.iter().copied().zip(objects).collect();
+        // A merge keeps the deleted records of its inputs, so it must not postpone their purge.
+        let times_s = parts.iter().map(|(chunk, object)| PurgeMark::of(chunk, object).at_s);
+        let at_s = planted!(times_s.min(), MergePostponesPurge => times_s.max()).unwrap_or(0);
+        let mark = self.purge.as_ref().map_or(PurgeMark { at_s, live_records: 0 }, |purge| purge.mark);
         let wanted = |row: Row, frames: &[u8]| {
-            let Some(live_streams) = &self.live_streams else { return Some(row) };
+            let Some(Purge { live_starts, .. }) = &self.purge else { return Some(row) };
             let (_, first_live_seq_num) =
-                live_streams[live_streams.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
+                live_starts[live_starts.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
             (first_live_seq_num < row.end_seq_num).then(|| without_frames_below(row, frames, first_live_seq_num))
         };
         let merged = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, compression);
-        merge(self.group, merged, parts, wanted, |frames| verify_frames_from(frames, 0).is_ok())
+        let (chunk, mut object) = merge(self.group, merged, parts, wanted, |it| verify_frames_from(it, 0).is_ok())?;
+        mark.write_to(&mut object);
+        Ok((chunk, object))
     }
 }
 

@@ -334,6 +334,9 @@ impl Checkpointer {
             let positions = planted!(positions.collect(), PendingRecordsNotInCheckpoint => [].into());
             file.push(PieceKind::PendingUploads, PendingUploads(positions).encode());
         }
+        if let Some(times) = log.deletion_times() {
+            file.push(PieceKind::DeletionTimes, times.encode());
+        }
         if let Some(metadata) = groups.slot(GroupId::METADATA) {
             self.basins_index = groups[metadata].metadata_as_of();
         }

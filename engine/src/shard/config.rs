@@ -12,6 +12,7 @@ use crate::format::catalog::Deployment;
 use crate::format::segment::SegmentHeader;
 use crate::log::SegmentNo;
 use crate::log::writer::seal_bytes_max;
+use crate::shard::erasure::ErasureDeadline;
 use crate::shard::membership::NodeMembership;
 
 /// The configuration and resource limits of a shard. All sizes are in bytes.
@@ -72,6 +73,8 @@ pub struct ShardConfig {
     pub has_tier: bool,
     /// The age in microseconds at which records are uploaded to the tier, however few there are.
     pub tier_flush_us: u64,
+    /// The time within which deleted data is erased, or `None` for the default of the feature level.
+    pub erasure_deadline: Option<ErasureDeadline>,
     /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
     /// The retention that the leader of the metadata group copies into each new basin.
@@ -117,6 +120,7 @@ impl ShardConfig {
             checkpoint_log_bytes: 1 << 20,
             has_tier: false,
             tier_flush_us: 5_000_000,
+            erasure_deadline: None,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,

@@ -12,6 +12,7 @@ mod compaction;
 mod consumers;
 mod control;
 mod describe;
+mod erasure;
 mod events;
 mod follower_read;
 mod hosting;

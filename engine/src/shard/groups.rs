@@ -78,6 +78,8 @@ pub(crate) struct Groups {
     tracks_uploads: bool,
     /// The time at which the shard started. It dates the entries that recovery has left unapplied.
     started_us: u64,
+    /// The number of changes since recovery that may have deleted records, streams, basins or replicas.
+    deletions_total: u64,
     create_tokens: CreateTokens,
     /// Operations that no client requested and that wait for space in the open extent.
     background_tasks: VecDeque<BackgroundTask>,
@@ -130,6 +132,8 @@ pub(crate) struct NewIndexEntry {
     pub(crate) lsn: Lsn,
     /// True if this is the stream's first index entry in the segment.
     pub(crate) is_first: bool,
+    /// The arrival time of its records in Unix seconds, or `None` if it is a placeholder.
+    pub(crate) arrived_s: Option<u32>,
 }
 
 /// The parameters for grouping frames into index entries.
@@ -316,6 +320,7 @@ impl Groups {
             pending_removals,
             tracks_uploads: _,
             started_us: _,
+            deletions_total,
             create_tokens: _,
             background_tasks,
             row_schedule,
@@ -324,6 +329,8 @@ impl Groups {
         pending_removals.retain(|(other, _)| *other != slot);
         background_tasks.retain(|task| task.data_group() != Some(slot));
         row_schedule.remove_group(slot);
+        // This node will not learn of the group's later deletions.
+        *deletions_total += 1;
         groups.remove(slot).expect("a group is removed only once")
     }
 
@@ -519,7 +526,8 @@ impl Groups {
             let window_bytes = if crosses_overwritten || is_frozen { 0 } else { indexing.window_bytes };
             if stream.index.push(op, lsn, window_bytes, indexing.geometry) {
                 let is_first = before != Some(segment);
-                change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first });
+                let arrived_s = stream.index.entries().last().and_then(IndexEntry::local_arrival_s);
+                change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first, arrived_s });
             }
         }
         if let Some(to) = trimmed {
@@ -653,6 +661,7 @@ impl Groups {
     /// Publishes the recovered basins and access tokens. On a single node, also elects it the leader of every group.
     pub(crate) fn start_groups(&mut self, config: &ShardConfig, now: Now, effects: &mut Effects) {
         self.started_us = now.mono_us;
+        self.deletions_total = 0;
         for group in self.groups.values_mut() {
             group.uploads.pending.restart_clock(now.mono_us);
             for basin in group.applied.metadata.iter() {
@@ -687,6 +696,17 @@ impl Groups {
             let since_us = entry.submitted_us.max(self.started_us);
             self.record_records(slot, Run { start, segment, last_entry, since_us });
         }
+        self.deletions_total += u64::from(entry.ops.iter().any(StagedOp::deletes_data));
+    }
+
+    /// Records that data may have been deleted, other than by an entry.
+    pub(crate) const fn count_deletion(&mut self) {
+        self.deletions_total += 1;
+    }
+
+    /// Returns a number that grows whenever records, streams, basins or replicas may have been deleted.
+    pub(crate) const fn deletions_total(&self) -> u64 {
+        self.deletions_total
     }
 
     /// Replies with a group's local applied index.

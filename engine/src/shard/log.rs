@@ -4,6 +4,7 @@
 //! other component.
 
 pub(crate) mod decode;
+pub(crate) mod deleted_bytes;
 pub(crate) mod space;
 pub(crate) mod stage;
 
@@ -20,6 +21,7 @@ use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::read::cache::TailCache;
 use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::context::Context;
+use crate::shard::log::deleted_bytes::DeletedBytes;
 use crate::shard::log::stage::{InFlightExtent, StagingArea};
 
 /// The log that all groups of a shard share.
@@ -28,6 +30,8 @@ pub(crate) struct Log {
     geometry: Geometry,
     writer: LogWriter,
     space: SegmentManager,
+    /// `None` while the erasure deadline does not cover this log.
+    deleted_bytes: Option<DeletedBytes>,
     /// The free space that appends must leave for key compaction, in bytes.
     compaction_reserve_bytes: u64,
     stage: StagingArea,
@@ -45,11 +49,18 @@ pub(crate) struct Log {
 
 impl Log {
     /// Creates a log whose recovered part ends at `end`.
-    pub(crate) fn new(config: &ShardConfig, writer: LogWriter, space: SegmentManager, end: Lsn) -> Self {
+    pub(crate) fn new(
+        config: &ShardConfig,
+        writer: LogWriter,
+        space: SegmentManager,
+        deleted_bytes: Option<DeletedBytes>,
+        end: Lsn,
+    ) -> Self {
         Self {
             geometry: Geometry { segment_bytes: config.segment_bytes },
             writer,
             space,
+            deleted_bytes,
             compaction_reserve_bytes: 0,
             stage: StagingArea::new(),
             sealed: VecDeque::new(),
@@ -94,6 +105,11 @@ impl Log {
         self.space.free_bytes(self.writer.end())
     }
 
+    /// Returns true if another segment is ready, and its first extent can be written now.
+    pub(crate) fn can_close_segment(&self) -> bool {
+        self.space.has_ready() && self.writer.may_seal()
+    }
+
     /// Makes the next extent start a new segment. Returns false if that is not possible yet.
     pub(crate) fn roll_segment(&mut self) -> bool {
         self.writer.roll_segment(&mut self.space)
@@ -121,9 +137,11 @@ impl Log {
         self.space.set_stuck(is_stuck);
         let Some(prepare) = self.space.prepare(now.mono_us) else { return };
         let header = SegmentHeader { segment: prepare.segment, ..segment_header(config) };
+        let deleted_bytes = self.deleted_bytes.as_mut();
         effects.push(Effect::PrepareSegment {
             segment: prepare.segment,
             recycled: prepare.recycled,
+            zeros_from: deleted_bytes.map_or(config.segment_bytes, |it| it.begin_preparation(prepare, config)),
             header: header.encode(),
         });
     }
@@ -162,6 +180,7 @@ impl Log {
     /// Records that a segment has been prepared.
     pub(crate) fn on_segment_prepared(&mut self, segment: SegmentNo) {
         self.space.on_prepared(segment);
+        self.deleted_bytes.iter_mut().for_each(|deleted_bytes| deleted_bytes.on_prepared(segment));
     }
 
     /// Records that an index entry points at `lsn`.

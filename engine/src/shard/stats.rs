@@ -137,6 +137,10 @@ pub struct ShardStats {
     pub tier_pending_since_us: Option<u64>,
     /// The time since which other changes, or those of earlier leaders, may be missing from it, in Unix milliseconds.
     pub tier_unsaved_since_ms: Option<u64>,
+    /// The arrival time of the oldest record on the local disk, in Unix seconds.
+    pub oldest_local_record_s: Option<u32>,
+    /// The time by which the erasure of deleted data is behind its schedule, on the local disk or in the tier.
+    pub erasure_delay_seconds: u64,
     /// True if a tier is configured.
     pub has_tier: bool,
     /// True for a storage-class shard that this node owns but has failed to open. Set by the driver.

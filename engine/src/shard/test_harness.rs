@@ -424,17 +424,18 @@ impl Rig {
                     let failure = PrepareFailure::NoSpace;
                     self.step(Event::SegmentFailed { segment, failure, reason: "no space".into() });
                 }
-                Effect::PrepareSegment { segment, recycled, header } => {
-                    let old = recycled.map(|old| self.disk.segments.remove(&old).expect("it exists"));
+                Effect::PrepareSegment { segment, recycled, zeros_from, header } => {
+                    let mut old = recycled.map(|old| self.disk.segments.remove(&old).expect("it exists"));
+                    old.iter_mut().for_each(|file| file[zeros_from as usize..].fill(0));
                     let mut file = old.unwrap_or_else(|| vec![0; config().segment_bytes as usize]);
                     file[..4096].copy_from_slice(&header);
                     self.disk.segments.insert(segment, file);
                     self.step(Event::SegmentReady { segment });
                 }
-                Effect::RemoveSegment(_) if self.no_removals => {
+                Effect::RemoveSegment(_) | Effect::EraseSegment(_) if self.no_removals => {
                     self.step(Event::SegmentRemoved(Err("read-only file system".into())));
                 }
-                Effect::RemoveSegment(segment) => {
+                Effect::RemoveSegment(segment) | Effect::EraseSegment(segment) => {
                     self.disk.segments.remove(&segment).expect("it exists");
                     self.step(Event::SegmentRemoved(Ok(())));
                 }
@@ -467,6 +468,10 @@ impl Rig {
                 let page = self.disk.tier.list_streams(group, &chunk, after, 2).expect("the chunk exists");
                 let page = ChunkStreams { streams: page.0, has_more: page.1 };
                 self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
+            }
+            TierJob::ReadHeader(group, chunk) => {
+                let header = self.disk.tier.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);
+                self.step(Event::Tier(TierDone::HeaderRead(header)));
             }
             TierJob::Catalog(part) => {
                 let catalog = self.disk.catalogs.entry(part.group).or_default();

@@ -12,6 +12,7 @@ mod deletion;
 mod disk_pressure;
 mod disk_reads;
 mod encryption;
+mod erasure;
 mod feature_level;
 mod flush;
 mod follower_reads;

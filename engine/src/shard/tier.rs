@@ -1,4 +1,4 @@
-//! Tiered storage: uploads the log to object storage, group by group, so that the log can evict them.
+//! Tiered storage: uploads records to object storage, group by group, so that the log can evict their segments.
 //!
 //! ```text
 //! segment closed and indexed -> upload job for each group led here -> chunks stored -> ChangeChunks entry
@@ -77,6 +77,11 @@ struct GroupTier {
     merge_backoff: Option<MergeBackoff>,
     /// For each chunk, a stream known to have live records in it.
     live_refs: BTreeMap<ChunkId, LiveRef>,
+    /// True if the last listing has failed, or has found orphans. Either they are deleted before the next one, or their
+    /// deletion fails or waits for the confirmation of a restore.
+    may_have_orphans: bool,
+    /// The time of the first round of garbage collection that saw `may_have_orphans`.
+    orphans_since_us: Option<u64>,
 }
 
 /// The local state of tier uploads and maintenance.
@@ -95,6 +100,8 @@ pub(crate) struct Tier {
     retry_at_us: Option<u64>,
     /// The earliest time at which a flush may be due.
     flush_at_us: Option<u64>,
+    /// See [`Self::is_close_due`].
+    segment_to_close: Option<SegmentNo>,
     /// The directory of the segment that is being uploaded.
     directory: Option<(SegmentNo, Arc<FrameDirectory>)>,
     /// The time at which blocked uploads are retried.
@@ -174,6 +181,7 @@ impl Tier {
             uploads: BTreeMap::new(),
             retry_at_us: None,
             flush_at_us: None,
+            segment_to_close: None,
             directory: None,
             retry_blocked_us: None,
             idle_check_us: None,
@@ -208,6 +216,7 @@ impl Tier {
             eviction: _,
             retry_at_us: _,
             flush_at_us: _,
+            segment_to_close: _,
             directory: _,
             retry_blocked_us: _,
             idle_check_us: _,
@@ -515,6 +524,10 @@ impl Tier {
         let current = log.segments().current().filter(|_| state.is_flush_due)?;
         let is_ready = group.is_exact() && indexer.tables().is_flushed_before(current);
         self.needs_check |= !is_ready;
+        if is_ready && group.id.is_class_group() {
+            self.segment_to_close = Some(current);
+            return None;
+        }
         is_ready.then_some(current)
     }
 
@@ -625,6 +638,9 @@ impl Tier {
                 } else {
                     group.leader_state().uploaded_through = slice.segment;
                     group.uploads.pending.drop_through_segment(slice.segment);
+                    // The records that were due may have been in this segment.
+                    self.per_group[slot].is_flush_due = false;
+                    self.schedule_flush(&step.cx.config, group);
                 }
                 self.needs_check = true;
             }

@@ -14,6 +14,7 @@ use model::{GroupId, Position, StreamId};
 use smallvec::SmallVec;
 use table::{FileId, FileOffset, Key, Row};
 
+use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::stream::op::BatchOp;
 
@@ -43,6 +44,18 @@ impl IndexEntry {
     #[must_use]
     pub const fn end(&self) -> Lsn {
         self.lsn.plus(self.span_bytes as u64)
+    }
+
+    /// Returns true if the frames are only headers, which a snapshot writes for records that are in the tier.
+    #[must_use]
+    pub const fn is_placeholder(&self) -> bool {
+        self.metered_bytes > 0 && self.frames_bytes as usize == self.frames_count as usize * FRAME_HEADER_BYTES
+    }
+
+    /// Returns the arrival time of the newest frame, unless the entry is a placeholder.
+    #[must_use]
+    pub fn local_arrival_s(&self) -> Option<u32> {
+        (!self.is_placeholder()).then_some(self.last_arrived_s)
     }
 
     /// Returns true if some of the entry's span lies within `range`.

@@ -193,6 +193,32 @@ impl ControlOp {
         }
     }
 
+    /// Returns true if the operation may delete records, a stream, a basin or a keyed row, such as that of a topic.
+    #[must_use]
+    pub fn deletes_data(&self) -> bool {
+        match self {
+            Self::DeleteStream { .. }
+            | Self::PurgeStream { .. }
+            | Self::TrimStream { .. }
+            | Self::SwitchBase { .. }
+            | Self::DropBasin { .. }
+            | Self::DropRows { .. }
+            | Self::PurgeBasin { .. } => true,
+            Self::ChangeRows(changes) => changes.iter().any(|(_, value)| value.is_none()),
+            Self::CreateStream { .. }
+            | Self::ConfigureStream { .. }
+            | Self::CreateBase(_)
+            | Self::PutLease { .. }
+            | Self::PutBasin { .. }
+            | Self::ChangeToken(_)
+            | Self::ChangeChunks { .. }
+            | Self::ChangeLineage(_)
+            | Self::ChangeConsumer(..)
+            | Self::Origin { .. }
+            | Self::Reconfigure(_) => false,
+        }
+    }
+
     /// Encodes the operation as the payload of a control frame.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

@@ -260,6 +260,10 @@ settings! {
     /// basin at its creation, so a change affects no existing basin. Kafka topics use their `retention.ms` instead.
     /// Must be the same on all nodes; `cluster status` warns otherwise
     default_retention: Retention = Retention::DEFAULT, "default-retention", "MILLRACE_DEFAULT_RETENTION";
+    /// Time within which the bytes of trimmed, expired and deleted data are erased from the tier and the local disks,
+    /// in days, from 3 to 3650. A shorter time rewrites more data. 0 means 28. Until an upgrade from 0.7.0 is
+    /// finalized, 0 means 3, and the local disks are not erased. Use the same value on all nodes
+    erasure_deadline_days: u32 = 0, "erasure-deadline-days", "MILLRACE_ERASURE_DEADLINE_DAYS";
     /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
     /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and
     /// can be raised but not lowered

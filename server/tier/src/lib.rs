@@ -252,6 +252,7 @@ impl Tier {
                 TierJob::ListStreams(group, chunk, after) => {
                     threads.spawn(context.list_chunk_streams(group, chunk, after, request))
                 }
+                TierJob::ReadHeader(group, chunk) => threads.spawn(context.read_header(group, chunk, request)),
                 TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),
                 TierJob::Merge(merge) => threads.spawn(context.merge(merge, request)),
@@ -385,6 +386,12 @@ impl TierContext {
         let listing = self.read_cache.list_streams(group, &chunk, after, LISTED_STREAMS_MAX).await;
         let listing = listing.map(|(streams, has_more)| ChunkStreams { streams, has_more });
         request.complete(TierDone::StreamsListed(listing));
+    }
+
+    async fn read_header(self: Arc<Self>, group: GroupId, chunk: ChunkId, request: TierRequest) {
+        let header =
+            self.read_cache.bucket().get_range(&chunk_name(group, chunk), 0..tiering::HEADER_BYTES as u64).await;
+        request.complete(TierDone::HeaderRead(header));
     }
 
     async fn list(self: Arc<Self>, group: GroupId, request: TierRequest) {

@@ -6,7 +6,7 @@ use engine::allowances::Ledger;
 use engine::event::{Effects, Now};
 use engine::forwarding::TICK_US;
 use engine::log::{Geometry, Lsn, SegmentNo};
-use engine::shard::{NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
+use engine::shard::{ErasureDeadline, NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
 use model::{GroupId, NodeId, NodeLevel, ShardId};
 use replication::control::{ClusterMap, DriveState, InitialMember, METADATA_ELECTION_WAIT_MS, NodeFacts, next_epoch};
@@ -94,6 +94,10 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
         if scenario.has_rewinds() {
             // Chunks must be merged and deleted within the time for which a survivor falls behind, or a copy ages.
             base.tier_flush_us = 1_000_000;
+        }
+        if scenario.has_tier || retained_entries_max == 50 {
+            // Erasure closes and evicts segments every few seconds, which the load alone would rarely do.
+            base.erasure_deadline = Some(ErasureDeadline::from_secs(24));
         }
         let mut directory = Directory::empty(id, drives);
         directory.cached_map = initial_members.contains(&id).then(|| map.clone());

@@ -18,7 +18,7 @@ use crate::violation::{ScenarioViolation, violation};
 /// A shard with its disk, its bucket and its clock.
 pub(crate) struct RestoreNode {
     pub(crate) now_us: u64,
-    pub(super) bucket: Bucket,
+    pub(crate) bucket: Bucket,
     config: ShardConfig,
     shard: Shard,
     disk: Disk,
@@ -110,7 +110,7 @@ impl RestoreNode {
     }
 
     /// Confirms the restore as `millrace tier confirm-restore` does.
-    pub(super) fn confirm_restore(&mut self) {
+    pub(crate) fn confirm_restore(&mut self) {
         for group in super::GROUPS {
             let term = self.bucket.catalog_term(group);
             self.bucket.confirmed_terms.insert(group, term);
@@ -119,7 +119,7 @@ impl RestoreNode {
     }
 
     /// Runs until this process has written a catalog for every group.
-    pub(super) fn wait_for_catalogs(&mut self) -> Result<(), ScenarioViolation> {
+    pub(crate) fn wait_for_catalogs(&mut self) -> Result<(), ScenarioViolation> {
         for _ in 0..600 {
             if super::GROUPS.iter().all(|group| self.terms.get(group) == Some(&self.bucket.catalog_term(*group))) {
                 return Ok(());
@@ -151,12 +151,12 @@ impl RestoreNode {
         Err(violation!("no catalog of group {} lists the skipped sequence numbers after a minute", group.0))
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "mutations"))]
     pub(crate) const fn shard(&self) -> &Shard {
         &self.shard
     }
 
-    #[cfg(test)]
+    #[cfg(any(test, feature = "mutations"))]
     pub(crate) const fn disk(&self) -> &Disk {
         &self.disk
     }
@@ -168,7 +168,7 @@ impl RestoreNode {
 
     /// Waits until no I/O is in flight, and then moves both clocks forward at once. Periodic work runs only once for
     /// the whole time.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "mutations"))]
     pub(crate) fn skip(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
         while self.queue.values().any(|step| !matches!(step, RestoreStep::Timer)) {
             self.run_for(1000)?;
@@ -177,6 +177,13 @@ impl RestoreNode {
         self.now_us += duration_us;
         self.timer_us = None;
         self.step(Event::Timer)
+    }
+
+    /// Raises the shard's feature level, also for later restarts.
+    #[cfg(any(test, feature = "mutations"))]
+    pub(crate) fn finalize(&mut self) -> Result<(), ScenarioViolation> {
+        self.config.feature_level = model::FeatureLevel::LATEST;
+        self.step(Event::FeatureLevel(self.config.feature_level))
     }
 
     /// Sends a request, and returns the token of its reply.

@@ -266,7 +266,7 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, Event::Resumed);
                 Ok(())
             }
-            Effect::PrepareSegment { segment, recycled, header } => {
+            Effect::PrepareSegment { segment, recycled, zeros_from, header } => {
                 self.check_prepare(node, shard, segment, recycled)?;
                 self.trace_event(node, shard, "prepare segment", [segment.0, recycled.map_or(0, |s| s.0), 0]);
                 if let Some(recycled) = recycled {
@@ -276,10 +276,11 @@ impl SingleNodeSim {
                     self.check_new_segment(node, shard)?;
                 }
                 self.nodes[node].shards[usize::from(shard.0)].preparing = Some(recycled.is_some());
-                self.start_io(node, shard, DiskJob::Prepare { segment, recycled, header });
+                let zeros_from = usize::try_from(zeros_from).expect("simulated files are small");
+                self.start_io(node, shard, DiskJob::Prepare { segment, recycled, zeros_from, header });
                 Ok(())
             }
-            Effect::RemoveSegment(segment) => {
+            Effect::RemoveSegment(segment) | Effect::EraseSegment(segment) => {
                 self.check_unneeded(node, shard, segment)?;
                 self.coverage.point(CoveragePoint::SegmentRemoved);
                 self.trace_event(node, shard, "remove segment", [segment.0, 0, 0]);
@@ -543,6 +544,11 @@ impl SingleNodeSim {
             DiskJob::Tier(TierJob::ListStreams(group, chunk, after)) => {
                 let listing = list_chunk_streams(&self.nodes[node].shards[at].disk.tier.chunks, group, &chunk, after);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::StreamsListed(listing)));
+            }
+            DiskJob::Tier(TierJob::ReadHeader(group, chunk)) => {
+                let chunks = &self.nodes[node].shards[at].disk.tier.chunks;
+                let header = chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);
+                self.enqueue_event(node, shard, Event::Tier(TierDone::HeaderRead(header)));
             }
             // The listing reflects the bucket at completion time.
             DiskJob::Tier(TierJob::ListGcCandidates(group)) => {

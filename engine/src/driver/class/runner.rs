@@ -274,8 +274,11 @@ impl ClassRunner {
                 ));
             }
             Effect::Pause => self.queue_event(Event::Resumed),
-            Effect::PrepareSegment { segment, recycled, header } => self.prepare(segment, recycled, header)?,
-            Effect::RemoveSegment(segment) => {
+            // A recycled file is replaced by a new one.
+            Effect::PrepareSegment { segment, recycled, zeros_from: _, header } => {
+                self.prepare(segment, recycled, header)?
+            }
+            Effect::RemoveSegment(segment) | Effect::EraseSegment(segment) => {
                 let change = self.remove(segment)?;
                 self.commit(vec![change], RunnerCompletion::Event(Event::SegmentRemoved(Ok(()))));
             }

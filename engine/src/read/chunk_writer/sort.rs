@@ -180,5 +180,5 @@ const fn hull(cluster: &[Range<u64>]) -> Range<u64> {
 const CLUSTER_BYTES: u64 = 256 << 10;
 /// Ranges that are at most this many bytes apart are combined into one read.
 const READ_GAP_BYTES: u64 = 256;
-/// Ranges that are at most this many bytes apart are fetched into the page cache together, where other groups find them.
+/// Ranges that are at most this many bytes apart are fetched into the page cache together.
 const READAHEAD_GAP_BYTES: u64 = 64 << 10;

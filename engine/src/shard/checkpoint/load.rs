@@ -8,8 +8,8 @@ use tiering::Chunk;
 
 use crate::event::{BasinInfo, TokenChange};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PendingUploads, PieceKind, TieredSegments, Tombstones,
-    UploadRow, decode_tombstones, next_piece, open,
+    CheckpointEnd, CheckpointHeader, ColdSegments, DeletionTimes, GroupRow, PendingUploads, PieceKind, TieredSegments,
+    Tombstones, UploadRow, decode_tombstones, next_piece, open,
 };
 use crate::format::chunk::get_chunks;
 use crate::format::codec::{Malformed, Reader};
@@ -43,6 +43,8 @@ pub(crate) struct LoadedCheckpoint {
     pub(crate) tiered_segments: TieredSegments,
     /// Absent before feature level 4, without a tier, and after a restore.
     pub(crate) pending_uploads: Option<PendingUploads>,
+    /// Absent before feature level 4, for a storage class, and after a restore.
+    pub(crate) deletion_times: Option<DeletionTimes>,
     pub(crate) keyed_rows: BTreeMap<GroupId, KeyedRows>,
 }
 
@@ -91,6 +93,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         tiered: Vec::new(),
         tiered_segments: TieredSegments::default(),
         pending_uploads: None,
+        deletion_times: None,
         keyed_rows: BTreeMap::new(),
     };
     let mut has_ended = false;
@@ -125,6 +128,7 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
             }
             21 => loaded.tombstones = decode_tombstones(payload).map_err(corrupt)?,
             22 => loaded.pending_uploads = Some(PendingUploads::decode(payload).map_err(corrupt)?),
+            23 => loaded.deletion_times = Some(DeletionTimes::decode(payload).map_err(corrupt)?),
             _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
         }
     }

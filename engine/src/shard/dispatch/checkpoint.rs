@@ -11,6 +11,7 @@ impl Dispatcher {
         let snapshots = self.replicator.snapshots();
         let is_wanted = snapshots.wants_checkpoint() || self.changes.wants_checkpoint(step.groups);
         let is_unwanted = snapshots.is_starting();
+        let is_wanted = is_wanted || (self.erasure.needs_checkpoint && !is_unwanted);
         if self.checkpointer.is_checkpoint_due(step, &self.indexer, is_wanted, is_unwanted, || {
             self.replicator.can_replay_less(&step.cx.config, step.log, step.groups, &self.checkpointer)
         }) {
@@ -38,6 +39,7 @@ impl Dispatcher {
         if self.changes.is_forcing_metadata(step.groups) {
             return;
         }
+        self.erasure.needs_checkpoint = false;
         self.make_replica_changes(step);
         self.replicator.transition_install(InstallPhase::Complete, InstallPhase::Checkpointing);
         self.replicator.begin_saving_snapshots();
@@ -59,6 +61,8 @@ impl Dispatcher {
         if self.checkpointer.needs_replay_start() {
             let replay = self.replicator.choose_replay_start(&step.cx.config, step.log, step.groups);
             self.checkpointer.set_replay_start(replay);
+            // Replay will not repeat the deletions so far.
+            self.track_deletions(step);
         }
         self.checkpointer.write_next_part(step, &self.indexer, self.tier.uploaded_through());
     }

@@ -94,7 +94,7 @@ impl Dispatcher {
             Event::SegmentFailed { segment, failure, reason: _ } => {
                 step.log.on_segment_failed(segment, failure, step.now.mono_us)
             }
-            Event::SegmentRemoved(result) => step.log.on_removal_ended(result.is_ok(), step.now),
+            Event::SegmentRemoved(result) => Self::on_segment_removed(step, result.is_ok()),
             Event::Allowance(allowance) => self.on_allowance(step, allowance),
             Event::CheckpointWritten => self.checkpoint_written(step),
             Event::CheckpointFailed { is_transient, reason: _ } => self.checkpoint_failed(step, is_transient),
@@ -136,6 +136,7 @@ impl Dispatcher {
             self.indexer.end_trim_grace(step.cx, step.log);
         }
         self.replicator.poll_log_retention(step);
+        self.track_deletions(step);
         self.consider_checkpoint(step);
         self.begin_final_checkpoint(step);
         self.prepare_segment(step);

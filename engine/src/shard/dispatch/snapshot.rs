@@ -113,6 +113,8 @@ impl Dispatcher {
                 step.groups.publish_chunks(&step.cx.config, slot, step.effects);
                 self.on_role_change(step, slot);
             }
+            // The rows of any page may reflect trims and deletions.
+            step.groups.count_deletion();
             for op in ops {
                 self.apply_snapshot_op(step, slot, &op);
             }

@@ -1,4 +1,4 @@
-//! Drives the tier: starts its work in the right order, and finds space in the log for the entries that record its chunks.
+//! Drives the tier: starts its work, and finds space in the log for the entries that record its chunks.
 
 use model::ResolvedStreamConfig;
 use model::planted_bugs::planted;
@@ -49,6 +49,9 @@ impl Dispatcher {
         self.mark_fully_tiered(step, idle_groups);
         self.tier.start_uploads(step, &self.indexer);
         self.tier.collect_rows(step, &self.indexer);
+        if self.tier.is_close_due(step.log) && step.log.can_close_segment() {
+            self.close_segment(step);
+        }
     }
 
     /// Makes a pending claim ready, as soon as it is in the tier.
@@ -66,7 +69,7 @@ impl Dispatcher {
     }
 
     /// Closes the current segment early, so that it can be freed. Returns false if no other segment is ready.
-    pub(super) fn close_segment(&mut self, step: &mut Step<'_>) -> bool {
+    pub(crate) fn close_segment(&mut self, step: &mut Step<'_>) -> bool {
         let current = step.log.segments().current();
         if !step.log.roll_segment() {
             return false;
@@ -102,6 +105,7 @@ impl Dispatcher {
                     self.tier.stage_chunk_removal(step, slot, chunk);
                 }
             }
+            TierDone::HeaderRead(result) => self.tier.on_chunk_header(step, result),
             TierDone::GcCandidatesListed(result) => {
                 let orphans = self.tier.on_bucket_listed(step, result);
                 self.confirm_orphans(step, orphans);
@@ -190,15 +194,11 @@ impl Dispatcher {
         }
         let is_done = match self.tier.scrubbed_segment() {
             Some(last) => self.release_segments(step, last),
-            None if self.tier.is_scrubbed(step.cx) => true,
+            None if self.tier.is_scrubbed(step) => true,
             None => {
-                let current = step
-                    .log
-                    .segments()
-                    .current()
-                    .filter(|_| step.log.segments().has_ready() && step.log.writer().may_seal());
+                let current = step.log.segments().current().filter(|_| step.log.can_close_segment());
                 if current.is_some() && self.close_segment(step) {
-                    self.tier.begin_scrub(step.cx, current);
+                    self.tier.begin_scrub(step, current);
                 }
                 false
             }

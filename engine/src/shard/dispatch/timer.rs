@@ -53,6 +53,7 @@ impl Dispatcher {
         self.advance_consumers(step);
         self.expire_temporary_consumers(step);
         self.subscriptions.sweep(step);
+        self.poll_erasure(step);
         self.write_cleaner_extent(step);
         self.retry_deferred(step);
         self.write_idle_extent(step);
@@ -226,6 +227,7 @@ impl Dispatcher {
             self.has_ready_work(step).then_some(step.now.mono_us),
             step.groups.row_schedule.next_us(step.now.mono_us),
             self.lineage.at_us.map(|at_us| at_us.max(step.now.mono_us)),
+            self.erasure.poll_at_us,
             self.timer.consumers_at_us,
             self.timer.temporary_at_us,
             self.subscriptions.next_sweep_us(step.now.mono_us),

@@ -16,7 +16,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use model::GroupId;
+use model::planted_bugs::planted;
+use model::{Feature, GroupId, Position};
 use table::{FileOffset, Key, Row};
 
 use crate::event::{Effect, Now, ReadFailure};
@@ -144,6 +145,12 @@ pub(crate) struct Cleaner {
     corrupt: BTreeSet<SegmentNo>,
     /// Segments with corruption that have no table yet.
     corrupt_unindexed: BTreeSet<SegmentNo>,
+    /// Segments whose erasure is due. They are cleaned however much of them is live, as far as free space allows.
+    due: BTreeSet<SegmentNo>,
+    /// Those of them that the next choice of victims may include.
+    affordable: BTreeSet<SegmentNo>,
+    /// The rate at which they are cleaned in time.
+    due_bytes_per_s: u64,
     /// A row and its frames, as fetched from another replica.
     fetched: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
     packing: Packing,
@@ -235,12 +242,14 @@ impl Cleaner {
         self.pinned = live.iter().filter(|(_, live)| live.is_pinned).map(|(segment, _)| *segment).collect();
         self.stuck.retain(|segment| live.contains_key(segment));
         self.corrupt.retain(|segment| live.get(segment).is_some_and(|live| live.rows_count > 0));
-        let is_corrupt = |segment: &SegmentNo| self.needs_repair(*segment);
+        let is_forced = |segment: &SegmentNo| self.needs_repair(*segment) || self.affordable.contains(segment);
         let is_sparse = |live: &SegmentLiveness| live.bytes < segment_bytes / FRACTION_SCALE * live_fraction_max;
         let is_planned = |segment: &SegmentNo| self.packing.contains(*segment) && free_space != FreeSpaceLevel::Plenty;
         let mut sparse = occupied;
-        sparse.retain(|(s, l)| (is_sparse(l) || is_corrupt(s) || is_planned(s)) && self.may_move(**s));
-        sparse.sort_unstable_by_key(|(segment, live)| (!is_corrupt(segment), live.bytes, **segment));
+        sparse.retain(|(s, l)| (is_sparse(l) || is_forced(s) || is_planned(s)) && self.may_move(**s));
+        sparse.sort_unstable_by_key(|(segment, live)| {
+            (!self.needs_repair(**segment), !is_forced(segment), live.bytes, **segment)
+        });
         let candidates: BTreeSet<_> = sparse.iter().map(|(segment, _)| **segment).collect();
         self.packing.retain(|segment| candidates.contains(&segment));
         let is_packing = self.packing.is_running();
@@ -261,10 +270,25 @@ impl Cleaner {
             gained += segment_bytes - live.bytes;
             victims.insert(*segment);
         }
-        let repairs = victims.iter().any(|segment| self.corrupt.contains(segment));
-        if repairs || is_packing || free_space.is_worth_cleaning(gained, segment_bytes) {
+        let is_forced = !victims.is_disjoint(&self.corrupt) || !victims.is_disjoint(&self.affordable);
+        if is_forced || is_packing || free_space.is_worth_cleaning(gained, segment_bytes) {
             self.next_batch.victims = victims;
         }
+    }
+
+    /// Chooses the oldest due segments whose relocation leaves most of the space for appends. Their own space is freed
+    /// only later, and the destination may have to be closed early.
+    fn choose_affordable(&mut self, live: &BTreeMap<SegmentNo, SegmentLiveness>, log: &Log) {
+        let spare_bytes = log.appendable_bytes().saturating_sub(log.geometry().segment_bytes);
+        let bytes_max = (spare_bytes / 4).max(spare_bytes.min(2 * log.geometry().segment_bytes));
+        let mut bytes = 0;
+        let is_affordable = |segment: &SegmentNo| {
+            let live_bytes = live.get(segment).map_or(0, |live| live.bytes);
+            // The extents of the cleaner have headers and padding.
+            bytes += live_bytes + live_bytes / 8;
+            bytes <= bytes_max
+        };
+        self.affordable = self.due.iter().copied().filter(|it| self.may_move(*it)).take_while(is_affordable).collect();
     }
 
     /// Plans to pack the log, if it needs that and the cleaner has no other work. Returns true if there is a new plan.
@@ -375,7 +399,8 @@ impl Indexer {
             return None;
         }
         self.cleaner.retry_at_us = None;
-        self.cleaner.refill_credit(step.now, bytes_to_move_per_s(&step.cx.config, step.log));
+        self.cleaner
+            .refill_credit(step.now, bytes_to_move_per_s(&step.cx.config, step.log).max(self.cleaner.due_bytes_per_s));
         if is_indexing_blocked_on_commit(&step.cx.config, step.log, step.groups) {
             // Relocating now would consume space without freeing any.
             self.cleaner.retry_at_us = Some(step.now.mono_us + PAUSE_US);
@@ -420,7 +445,7 @@ impl Indexer {
                     self.cleaner.queue.pop();
                     step.cx.stats.repaired_rows_total += 1;
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(step.cx, step.log, row, &frames);
+                    self.move_row(step, row, frames);
                 }
                 continue;
             }
@@ -437,7 +462,7 @@ impl Indexer {
                 Some(frames) => {
                     self.cleaner.queue.pop();
                     bytes_budget = bytes_budget.saturating_sub(bytes);
-                    self.move_row(step.cx, step.log, row, &frames);
+                    self.move_row(step, row, frames);
                 }
                 // The segment has been reused, or is corrupt.
                 None => return Some(self.await_fetched_row(row)),
@@ -481,6 +506,7 @@ impl Indexer {
         };
         let rows_max = (config.index_bytes_max / MOVED_MEMORY_DIVISOR / size_of::<Row>()).max(MOVED_ROWS_MIN);
         let reserve_bytes = log.compaction_reserve_bytes();
+        self.cleaner.choose_affordable(live, log);
         self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, reserve_bytes);
         if self.cleaner.plan_packing(live, log) {
             self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, reserve_bytes);
@@ -506,10 +532,11 @@ impl Indexer {
             return Some(self.next_idle_write_us(log));
         }
         let emptied = moved.sources.difference(&self.cleaner.stuck).count();
-        let repairs = !moved.sources.is_disjoint(&self.cleaner.corrupt);
+        let is_forced =
+            !moved.sources.is_disjoint(&self.cleaner.corrupt) || !moved.sources.is_disjoint(&self.cleaner.due);
         let can_spare =
             self.has_space(config, log, free_bytes.saturating_sub(log.geometry().segment_bytes), WritePurpose::Data);
-        ((emptied >= SOURCES_MIN || repairs) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
+        ((emptied >= SOURCES_MIN || is_forced) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
     }
 
     /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect.
@@ -540,11 +567,14 @@ impl Indexer {
 
     /// Returns true if the records of a row are still live.
     fn is_row_live(&self, log: &Log, groups: &Groups, row: &Row) -> bool {
-        let stream_key = (row.key.group, row.key.stream);
-        let stream = groups.applied_stream(stream_key.0, stream_key.1);
-        let retained_from = stream.map(|stream| self.trim_grace.first_readable_seq_num(stream_key, stream.trim_point));
         log.segments().contains(SegmentNo(row.location.file.0))
-            && retained_from.is_some_and(|retained_from| row.end_seq_num > retained_from)
+            && self.retained_from(groups, row).is_some_and(|retained_from| row.end_seq_num > retained_from)
+    }
+
+    /// Returns the first readable sequence number of a row's stream, unless that is deleted.
+    fn retained_from(&self, groups: &Groups, row: &Row) -> Option<u64> {
+        let stream = groups.applied_stream(row.key.group, row.key.stream)?;
+        Some(self.trim_grace.first_readable_seq_num((row.key.group, row.key.stream), stream.trim_point))
     }
 
     /// Skips the next row, which cannot be relocated, and excludes its segment from cleaning.
@@ -554,10 +584,14 @@ impl Indexer {
         cx.stats.cleaner_failed_rows_total += 1;
     }
 
-    fn move_row(&mut self, cx: &mut Context, log: &mut Log, row: Row, frames: &[(FrameHeader, Bytes)]) {
+    fn move_row(&mut self, step: &mut Step<'_>, row: Row, mut frames: Vec<(FrameHeader, Bytes)>) {
+        let Step { cx, log, groups, .. } = step;
+        if planted!(cx.feature_level.enables(Feature::LocalErasure), CleanerCopiesTrimmedFrames => false) {
+            replace_trimmed_frames(&mut frames, self.retained_from(groups, &row).unwrap_or(0));
+        }
         let mut start = None;
         let mut end = 0;
-        for (header, payload) in frames {
+        for (header, payload) in &frames {
             let put = log.put_frame(FrameHeader { kind: FrameKind::Moved, ..*header }, payload);
             start.get_or_insert(put.offset);
             end = put.offset + u32::try_from(put.header.frame_bytes()).expect("an extent is at most a few MiB");
@@ -647,14 +681,36 @@ impl Indexer {
 
     /// Returns the time at which the log will have been idle long enough for a cleaner-only extent.
     fn next_idle_write_us(&self, log: &Log) -> u64 {
-        let pause_us = if log.is_space_low() { LOW_SPACE_PAUSE_US } else { PAUSE_US };
+        let due_pause_us = BYTES_PER_EXTENT as u64 * 1_000_000 / self.cleaner.due_bytes_per_s.max(1);
+        let pause_us = if log.is_space_low() { 0 } else { due_pause_us }.clamp(LOW_SPACE_PAUSE_US, PAUSE_US);
         (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + LOW_SPACE_PAUSE_US)
+    }
+
+    /// Makes the cleaner empty the segments whose erasure is due, well within `margin_s` seconds.
+    pub(crate) fn relocate_for_erasure(&mut self, log: &Log, due: BTreeSet<SegmentNo>, margin_s: u32) {
+        let due_bytes = due.len() as u64 * log.geometry().segment_bytes;
+        let time_s = u64::from(margin_s / ERASURE_SPEEDUP).max(1);
+        let bytes_per_s = (due_bytes / time_s).clamp(self.cleaner.due_bytes_per_s, LOW_SPACE_BYTES_PER_S);
+        self.cleaner.due_bytes_per_s = if due.is_empty() { 0 } else { bytes_per_s };
+        self.cleaner.due = due;
     }
 
     /// Makes the cleaner rewrite the live records of a corrupt segment.
     pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo) {
         self.cleaner.mark_corrupt(segment, self.tables.indexed_through());
     }
+}
+
+/// Replaces the leading frames of a row that end before `retained_from` with a gap, so that their records are erased.
+/// The row must keep its key, or it would not supersede the original.
+fn replace_trimmed_frames(frames: &mut Vec<(FrameHeader, Bytes)>, retained_from: u64) {
+    let trimmed_count = frames.partition_point(|(header, _)| header.end_seq_num() <= retained_from);
+    let Some(((first, _), (last, _))) = frames.first().zip(frames[..trimmed_count].last()) else { return };
+    let start = Position { seq_num: first.first_seq_num, timestamp: first.first_timestamp };
+    let end = Position { seq_num: last.end_seq_num(), timestamp: last.last_timestamp };
+    let gap = FrameHeader { arrived_s: last.arrived_s, ..FrameHeader::new(FrameKind::Moved, first.group) };
+    let gap = gap.gap(first.stream, start, end);
+    frames.splice(..trimmed_count, [(gap, Bytes::new())]);
 }
 
 /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
@@ -706,6 +762,8 @@ const FRAMES_SCANNED_MAX: u32 = 2048;
 /// MiB/s. `LOW_SPACE_BYTES_PER_S` applies when space is low.
 const BYTES_PER_S: u64 = 2 << 20;
 const LOW_SPACE_BYTES_PER_S: u64 = 64 << 20;
+/// The due segments are cleaned at a rate that finishes them in the erasure margin divided by this.
+const ERASURE_SPEEDUP: u32 = 16;
 /// The rate limiter's maximum balance. `CREDIT_BYTES_MIN` is the balance needed to start a row.
 const CREDIT_BYTES_MAX: i64 = 256 << 10;
 const CREDIT_BYTES_MIN: i64 = 8 << 10;

@@ -77,11 +77,11 @@ impl Indexer {
 
     /// Accounts for the index entries that an applied operation added or removed.
     pub(crate) fn account_entries(&mut self, cx: &mut Context, log: &mut Log, group: GroupId, change: &ApplyEffects) {
-        if let Some(NewIndexEntry { stream, lsn, is_first }) = change.retained {
+        if let Some(NewIndexEntry { stream, lsn, is_first, arrived_s }) = change.retained {
             log.retain_segment(lsn);
             self.index_bytes += ENTRY_BYTES;
             if is_first {
-                self.tables.record_entry(log.geometry().segment(lsn), (group, stream));
+                self.tables.record_entry(log.geometry().segment(lsn), (group, stream), arrived_s);
             }
         }
         cx.work.add(change.released.len() as u64 + change.closed.len() as u64 * REMOVE_COST);

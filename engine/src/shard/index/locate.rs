@@ -13,7 +13,6 @@ use model::{Failure, StreamId, Unavailable};
 use table::{Block, BlockId, CursorStep, Lookup, Seek, SeekGoal};
 
 use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StreamLayout};
-use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
@@ -69,10 +68,7 @@ impl LayoutSearch {
     /// Returns whether the records of an index entry are absent from the disk, and whether they are in the tier.
     fn locate(&self, log: &Log, groups: &Groups, entry: &IndexEntry) -> (bool, bool) {
         let segment = log.geometry().segment(entry.lsn);
-        // A snapshot writes a frame header without a payload for records that are in the tier.
-        let is_placeholder =
-            entry.metered_bytes > 0 && entry.frames_bytes as usize == entry.frames_count as usize * FRAME_HEADER_BYTES;
-        let is_evicted = is_placeholder || !log.segments().contains(segment);
+        let is_evicted = entry.is_placeholder() || !log.segments().contains(segment);
         let group = &groups[self.slot];
         (is_evicted, is_evicted || group.uploads.pending.is_uploaded_to(entry.end()))
     }

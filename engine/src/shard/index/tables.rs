@@ -66,6 +66,10 @@ pub(crate) struct Tables {
     anchor: Option<SegmentNo>,
     /// The size in bytes of the records with coalesced rows, in the last completed scan.
     coalesced_bytes: u64,
+    /// The arrival time of the oldest live, local record that the last completed scan has found.
+    oldest_scanned_s: Option<u32>,
+    /// The arrival time of the oldest record in each segment that no scan has covered.
+    oldest_unscanned_s: BTreeMap<SegmentNo, u32>,
     /// The start and end time of the last liveness scan.
     last_scan_us: (u64, u64),
     /// True if the next scan starts as soon as the pause after the last one has ended.
@@ -134,6 +138,8 @@ impl Tables {
             rewrites: None,
             anchor: None,
             coalesced_bytes: 0,
+            oldest_scanned_s: None,
+            oldest_unscanned_s: BTreeMap::new(),
             last_scan_us: (0, 0),
             is_scan_urgent: false,
             unscanned_segments_count: 0,
@@ -157,9 +163,19 @@ impl Tables {
         self.indexed_through
     }
 
-    /// Records that a stream has an index entry in this segment.
-    pub(crate) fn record_entry(&mut self, segment: SegmentNo, stream_key: StreamKey) {
+    /// Records that a stream has an index entry in this segment. A placeholder has no `arrived_s`.
+    pub(crate) fn record_entry(&mut self, segment: SegmentNo, stream_key: StreamKey, arrived_s: Option<u32>) {
         self.unflushed.entry(segment).or_default().push(stream_key);
+        if let Some(arrived_s) = arrived_s {
+            let oldest_s = self.oldest_unscanned_s.entry(segment).or_insert(arrived_s);
+            *oldest_s = arrived_s.min(*oldest_s);
+        }
+    }
+
+    /// Returns the arrival time of the oldest record on the local disk, in Unix seconds. Evictions and trims count from
+    /// the next liveness scan on.
+    pub(crate) fn oldest_local_record_s(&self) -> Option<u32> {
+        self.oldest_unscanned_s.values().copied().chain(self.oldest_scanned_s).min()
     }
 
     /// Returns the streams with in-memory index entries in a segment, from this position in their list on. The list
@@ -413,6 +429,7 @@ impl Indexer {
             if !step.log.segments().contains(segment) {
                 // All of its records are dead, and the segment has been recycled.
                 self.tables.unflushed.remove(&segment);
+                self.tables.oldest_unscanned_s.remove(&segment);
                 return;
             }
             step.log.pin_segment(segment);
@@ -492,6 +509,7 @@ impl Indexer {
                 None => {
                     self.tables.is_resource_exhausted = false;
                     self.tables.dead_during_build_bytes = 0;
+                    self.tables.oldest_unscanned_s.remove(&segment);
                     step.log.unpin_segment();
                     self.evict_flushed_entries(step, segment, 0);
                 }

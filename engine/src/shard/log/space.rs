@@ -108,7 +108,10 @@ impl Log {
 
     /// Records the end of an attempt to delete a segment.
     pub(crate) fn on_removal_ended(&mut self, is_removed: bool, now: Now) {
-        self.space.on_removal_ended(is_removed, now.mono_us);
+        let segment = self.space.on_removal_ended(is_removed, now.mono_us);
+        if let Some(deleted_bytes) = self.deleted_bytes.as_mut().filter(|_| is_removed) {
+            deleted_bytes.forget(segment);
+        }
     }
 
     /// Returns the bytes that can be written before appends are rejected.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use model::kafka::KafkaBatch;
 use model::limits::BATCH_RECORDS_MAX;
+use model::record::Command;
 use model::writer::{WRITER_TAG_BYTES, WriterTag};
 use model::{Batch, stored};
 use replication::Descriptor;
@@ -56,6 +57,14 @@ impl StagedOp {
     /// Returns true if the operation replaces the members of its group.
     pub(crate) const fn is_configuration(&self) -> bool {
         matches!(self, Self::Control(ControlOp::Reconfigure(_), _))
+    }
+
+    /// Returns true if the operation may delete records, a stream or a basin.
+    pub(crate) fn deletes_data(&self) -> bool {
+        match self {
+            Self::Batch(op, ..) => op.commands.iter().any(|(_, command)| matches!(command, Command::Trim(_))),
+            Self::Control(op, _) => op.deletes_data(),
+        }
     }
 
     /// Returns the number of operations as which this one counts, in an extent and when it is applied.
@@ -308,7 +317,12 @@ impl Log {
 
     /// Assigns the open extent its place in the log. Returns `None` if no segment has space for it.
     pub(crate) fn allocate_lsn(&mut self) -> Option<Lsn> {
-        self.writer.allocate_lsn(&mut self.space)
+        let before = self.space.current();
+        let lsn = self.writer.allocate_lsn(&mut self.space)?;
+        if let Some(filled) = before.filter(|before| *before != self.geometry.segment(lsn)) {
+            self.deleted_bytes.iter_mut().for_each(|deleted_bytes| deleted_bytes.on_filled(filled));
+        }
+        Some(lsn)
     }
 
     /// Takes the staged operations of all groups, and the followers' persist requests that the open extent completes.

@@ -32,6 +32,8 @@ impl FormatReport {
                 report.level = report.level.max(FeatureLevel(p.u32()?)).max(LEVEL_PIECE_SINCE);
             } else if kind == PieceKind::PendingUploads as u8 {
                 report.level = report.level.max(Feature::UploadPositions.level());
+            } else if kind == PieceKind::DeletionTimes as u8 {
+                report.level = report.level.max(Feature::LocalErasure.level());
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
                 get_rows(&mut p, &mut rows)?;

@@ -8,7 +8,7 @@ use model::config::MeteredClass;
 use model::planted_bugs::planted;
 use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
-use crate::format::checkpoint::TieredSegments;
+use crate::format::checkpoint::{DeletionTimes, TieredSegments};
 use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan};
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
@@ -17,8 +17,11 @@ use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
+use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
+use crate::shard::log::deleted_bytes::DeletedBytes;
 use crate::shard::{Dispatcher, Shard, Timer};
+use model::Feature;
 
 use crate::shard::index::Indexer;
 use crate::shard::index::cleaner::Cleaner;
@@ -122,7 +125,13 @@ impl Shard {
         let mut cold_ranges = loaded.iter().flat_map(|l| &l.streams).filter_map(|(_, _, stream)| stream.index.cold());
         let needs_later_tables = cold_ranges.any(|cold| cold.last > listed_to);
         let uploads = loaded.as_ref().map_or_else(Vec::new, |l| l.upload_rows(geometry));
-        let was_untiered = loaded.as_ref().is_some_and(|l| l.tiered_segments == TieredSegments::default());
+        // Without a checkpoint, replay finds every deletion, and no file has been recycled.
+        let is_erasing = config.feature_level.enables(Feature::LocalErasure) && config.class_group().is_none();
+        let deletion_times =
+            loaded.as_mut().map_or_else(|| is_erasing.then_some(DeletionTimes::NONE), |l| l.deletion_times.take());
+        let was_untiered = loaded
+            .as_ref()
+            .is_some_and(|l| l.tiered_segments == TieredSegments::default() && l.pending_uploads.is_none());
         let TieredSegments { through, evicted, .. } =
             loaded.as_mut().map_or_else(TieredSegments::default, |l| std::mem::take(&mut l.tiered_segments));
         if !config.has_tier && !evicted.is_empty() {
@@ -218,6 +227,7 @@ impl Shard {
                 end_segment.0, indexed_through.0
             )));
         }
+        let replayed_deletions = std::mem::take(&mut replayer.deletions);
         let mut state = replayer.finish();
         if let Some(slot) = state.slot(GroupId::METADATA) {
             state[slot].applied.metadata.skip_ids(u64::from(end.log.epoch / ERA_EPOCHS) * ERA_BASINS);
@@ -233,6 +243,14 @@ impl Shard {
         let index_bytes = retain_entries(&config, &state, &mut space, &mut tables)?;
         retain_rows(&config, &tables, &mut space, listed_to, &listed)?;
         space.restore_evicted(evicted);
+        let deleted_bytes = deletion_times.map(|saved| {
+            let mut deleted_bytes = DeletedBytes::recover(saved, &space);
+            for (segment, at_s) in replayed_deletions {
+                // The log may have moved on before the entry was applied.
+                deleted_bytes.record_replayed(&space, SegmentNo(segment.0 + 1), at_s);
+            }
+            deleted_bytes
+        });
         let recovered = RecoverySummary {
             replayed_bytes: end.bytes,
             extents_count: end.extents_count,
@@ -253,7 +271,7 @@ impl Shard {
 
         let writer = LogWriter::new(geometry, end.log, config.extent_bytes_max, all_groups, config.in_flight_max);
         let shard = Self {
-            log: Log::new(&config, writer, space, end.log.end),
+            log: Log::new(&config, writer, space, deleted_bytes, end.log.end),
             dispatcher: Dispatcher {
                 tier: Tier::new(&state, SegmentNo(through)),
                 indexer: Indexer::new(tables, cleaner, index_bytes),
@@ -267,6 +285,7 @@ impl Shard {
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),
                 lineage: LineageSchedule::new(&state),
+                erasure: ErasureState::default(),
                 unchecked_writer_batches: 0,
                 are_targets_due: false,
                 timer: Timer::default(),
@@ -406,7 +425,7 @@ fn retain_entries(
             for entry in stream.index.entries() {
                 let segment = geometry.segment(entry.lsn);
                 if before.replace(segment) != Some(segment) {
-                    tables.record_entry(segment, (group.id, stream.id));
+                    tables.record_entry(segment, (group.id, stream.id), entry.local_arrival_s());
                 }
                 if !space.contains(segment) {
                     return Err(config.fatal_error(format_args!(

@@ -1,6 +1,6 @@
 //! Log replay: reapplies the entries after the checkpoint, through the same code that applied them originally.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Write as _;
 
 use model::planted_bugs::planted;
@@ -27,7 +27,7 @@ use crate::shard::log::decode::decode_op;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::shard::membership::NodeMembership;
 use crate::stream::op::ControlOp;
-use crate::stream::state::Stream;
+use crate::stream::state::{Stream, seconds};
 
 /// The replay state of one group. The rest of its state is in its [`Group`].
 struct GroupReplay {
@@ -54,6 +54,8 @@ pub(crate) struct Replayer {
     pub(crate) inconsistency: Option<String>,
     /// See [`Replayer::discard_after_checkpoint`].
     is_corrupt: bool,
+    /// For each segment with a deletion, the time at which the first was written, in Unix seconds.
+    pub(crate) deletions: BTreeMap<SegmentNo, u32>,
 }
 
 impl Replayer {
@@ -73,6 +75,7 @@ impl Replayer {
             indexing: IndexingParams { geometry, window_bytes: REPLAY_WINDOW_BYTES, indexed_through },
             inconsistency: None,
             is_corrupt: false,
+            deletions: BTreeMap::new(),
         };
         match loaded {
             Some(mut loaded) => {
@@ -204,6 +207,10 @@ impl Replayer {
             let lsn = extent.header.lsn.plus(*offset as u64);
             if self.replay_frame(slot, frame, payload, *offset, lsn).is_none() {
                 self.record_inconsistency(format!("the frame at lsn {} is intact, but {UNKNOWN_FRAME}", lsn.0));
+            }
+            if self.groups[slot].pending.last().is_some_and(|(op, ..)| op.deletes_data()) {
+                let written_s = planted!(seconds(extent.header.written_ms), ReplayedDeletionPostponed => u32::MAX - 1);
+                self.deletions.entry(self.indexing.geometry.segment(lsn)).or_insert(written_s);
             }
         }
         let end = extent.header.end();
@@ -619,6 +626,7 @@ mod tests {
             tiered: vec![],
             tiered_segments: TieredSegments::default(),
             pending_uploads: None,
+            deletion_times: None,
             keyed_rows: BTreeMap::new(),
         };
         Replayer::new(&config(), Geometry { segment_bytes: 8 << 20 }, SegmentNo(0), Some(loaded))

@@ -7,7 +7,7 @@ use super::replication::Pair;
 use super::tier::{restored, rig, rig_at, tiered};
 use crate::event::{Append, Event, LeadershipCommand, Op, Reply, Target};
 use crate::log::SegmentNo;
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, find_body, target};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, find_body, spec, target};
 use crate::shard::{Dispatcher, ShardConfig};
 
 const FLUSH_MS: u64 = 6_000;
@@ -130,6 +130,23 @@ fn a_corrupt_record_in_the_open_segment_is_read_from_the_tier() {
     let (segment, at) = find_body(&rig.disk, b"about to be corrupt");
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
     assert_eq!(rig.read_all("s", 0)[0].1, b"about to be corrupt");
+}
+
+#[test]
+fn a_storage_class_closes_its_segment_for_each_upload_but_not_during_an_outage() {
+    let config = ShardConfig { routes: Routes::for_class(GroupId::STANDARD), segments_max: 16, ..tiered() };
+    let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("the log is empty").0;
+    let append_and_wait = |rig: &mut Rig| {
+        let target = Target { group: GroupId::STANDARD, ..target("s") };
+        rig.request(Op::CreateStream { target: target.clone(), spec: spec(), request_key: None });
+        let reply = rig.request(Op::Append(Append::new(target, batch(&[b"x"]))));
+        assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
+        rig.advance_time(FLUSH_MS);
+        rig.shard.log.segments().current().map_or(0, |current| current.0)
+    };
+    assert_eq!([(); 2].map(|()| append_and_wait(&mut rig)), [2, 3]);
+    rig.is_tier_down = true;
+    assert_eq!([(); 3].map(|()| append_and_wait(&mut rig)), [4, 4, 4]);
 }
 
 /// With 60 streams, each index row spans the frames of all others. With 2,400, each row is a single frame.

@@ -12,6 +12,7 @@ use tiering::Compression;
 
 use super::claim_notes::create_ready_claim;
 use super::tier::rig_at;
+use crate::event::Now;
 use crate::format::catalog;
 use crate::format::checkpoint::{
     self, CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PieceKind, TieredSegments, next_piece,
@@ -63,7 +64,7 @@ const _: fn(PieceKind, FrameKind) = |piece, frame| {
     match piece {
         Header | Group | Rows | Cold | Basins | End | Tokens | Tiered | TieredSegments | KeyedRows | Tombstones => {}
         // Written only after a finalization.
-        PieceKind::FeatureLevel | PieceKind::PendingUploads => {}
+        PieceKind::FeatureLevel | PieceKind::PendingUploads | PieceKind::DeletionTimes => {}
     }
     let (Batch | Control | Entry | HardState | Moved | Relocated | Unknown(_)) = frame;
 };
@@ -78,7 +79,13 @@ fn write_objects() -> BTreeMap<&'static str, Vec<u8>> {
     rig.packing.compression = Compression::None;
     rig.append("s", &[b"first", b"second"]);
     create_ready_claim(&mut rig, target("claimed"));
-    rig.advance_time(30_000);
+    // Version 0.7.0 closed the segment when its flush was due.
+    rig.advance_time(4_999);
+    rig.now = Now { mono_us: rig.now.mono_us + 1000, wall_ms: rig.now.wall_ms + 1 };
+    let mut effects = rig.with_step(|dispatcher, step| assert!(dispatcher.close_segment(step)));
+    rig.execute(&mut effects);
+    rig.settle();
+    rig.advance_time(25_000);
     rig.settle();
     let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     rig.execute(&mut effects);

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use model::planted_bugs::planted;
+
 use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
@@ -49,7 +51,7 @@ impl Eviction {
     }
 
     /// Returns true unless a segment is known to be completely in the tier.
-    pub(super) fn may_be_pending(&self, segment: SegmentNo) -> bool {
+    fn may_be_pending(&self, segment: SegmentNo) -> bool {
         segment > self.checked_through || self.pending.contains(&segment)
     }
 
@@ -93,6 +95,13 @@ impl Eviction {
 }
 
 impl Tier {
+    /// Evicts a segment that rows point into, if the tier has its records.
+    pub(crate) fn evict_if_uploaded(&self, log: &mut Log, segment: SegmentNo) {
+        if planted!(!self.eviction.may_be_pending(segment), ErasureEvictsPending => true) {
+            log.evict_segment(segment);
+        }
+    }
+
     /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
     pub(crate) fn evict_uploaded_segments(
         &mut self,

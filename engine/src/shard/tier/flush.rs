@@ -111,6 +111,12 @@ impl Tier {
         }
     }
 
+    /// Returns true if a storage class closes this segment in place of a flush. Its next owner reads one object for
+    /// each commit in the segments, so they must keep turning over.
+    pub(crate) fn is_close_due(&self, log: &Log) -> bool {
+        self.segment_to_close.is_some() && self.segment_to_close == log.segments().current()
+    }
+
     /// Returns the time of the next flush of a group, if this node leads it and has not requested that flush yet. A
     /// group that cannot upload thus causes no flushes of the others.
     fn flush_due_us(&self, config: &ShardConfig, group: &Group) -> Option<u64> {

@@ -18,20 +18,22 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use model::lineage::{awaits_confirmation, restores_between};
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, StreamRange, TierError};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, PurgeMark, StreamRange, TierError};
 
 use crate::event::{ChunkStreams, Effect, Listing, Now, TierJob};
 use crate::shard::context::Context;
+use crate::shard::erasure::ErasureDeadline;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
+use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
-use crate::shard::tier::{GroupTier, Tier};
 use crate::stream::op::ControlOp;
 
 /// The progress of garbage collection.
@@ -40,11 +42,24 @@ pub(super) struct GarbageCollector {
     /// The next chunk to check, as group and position in the chunk list. `None` before the first of a round.
     next: Option<(GroupId, usize)>,
     check: Option<GcCheck>,
-    /// Unlisted objects that await deletion, each batch with its group and the last entry that involved it.
-    dropped: Vec<(GroupSlot, u64, Vec<ChunkId>)>,
+    dropped: Vec<DroppedObjects>,
     /// The time of the next step, or 0 before the first poll.
     at_us: u64,
     rounds: u32,
+    /// The earliest time since which work has been due that the current round has found unfinished.
+    round_due_since_us: Option<u64>,
+    /// The time since which erasure has been behind as of the last round, or else the end of that round.
+    behind_since_us: Option<u64>,
+}
+
+/// Unlisted objects that await deletion.
+#[derive(Debug)]
+struct DroppedObjects {
+    slot: GroupSlot,
+    /// The last entry that involved them.
+    index: u64,
+    ids: Vec<ChunkId>,
+    since_us: u64,
 }
 
 /// A stream with live records in a chunk.
@@ -71,6 +86,8 @@ enum GcPhase {
     FindLiveStream(Chunk),
     /// Measuring the live part of this chunk, with the usage found so far.
     MeasureUsage(Chunk, ChunkUsage),
+    /// Reading the purge mark of this partly deleted chunk.
+    ReadMark(Chunk, ChunkUsage),
     /// Listing the group's objects.
     ListObjects,
     /// Checking a listing for orphans. Holds the unchecked objects and the orphans found so far.
@@ -79,23 +96,24 @@ enum GcPhase {
     ConfirmOrphans(Vec<ChunkId>, u64),
 }
 
-impl GroupTier {
-    /// Records that chunk `old` was rewritten as `new`, without its deleted records.
-    pub(super) fn note_rewrite(&mut self, now: Now, old: ChunkId, new: ChunkId) {
-        if let Some(live_ref) = self.live_refs.get(&old).copied() {
-            self.live_refs.insert(new, LiveRef { purge: live_ref.purge.after_rewrite(now), ..live_ref });
-        }
-    }
-}
-
 impl GarbageCollector {
     /// Schedules objects for deletion once the group's catalog reflects entry `index`.
-    fn drop_objects(&mut self, slot: GroupSlot, index: u64, objects: Vec<ChunkId>) {
-        self.dropped.push((slot, index, objects));
+    fn drop_objects(&mut self, now: Now, slot: GroupSlot, index: u64, ids: Vec<ChunkId>) {
+        self.dropped.push(DroppedObjects { slot, index, ids, since_us: now.mono_us });
+    }
+
+    /// Records that the current round leaves work unfinished that has been due since `since_us`.
+    fn note_unfinished(&mut self, since_us: u64) {
+        self.round_due_since_us = Some(self.round_due_since_us.map_or(since_us, |other_us| other_us.min(since_us)));
+    }
+
+    /// Like [`Self::note_unfinished`], for work that may have failed in earlier rounds too.
+    fn note_failure(&mut self) {
+        self.behind_since_us.into_iter().for_each(|since_us| self.note_unfinished(since_us));
     }
 
     pub(super) fn remove_group(&mut self, slot: GroupSlot) {
-        self.dropped.retain(|(other, ..)| *other != slot);
+        self.dropped.retain(|dropped| dropped.slot != slot);
     }
 
     pub(super) fn next_us(&self) -> Option<u64> {
@@ -141,6 +159,11 @@ impl Tier {
                 let garbage = &mut self.garbage;
                 garbage.next = None;
                 garbage.rounds += 1;
+                // A leader that has been deposed leaves its objects to its successor.
+                let led = garbage.dropped.iter().filter(|dropped| step.groups[dropped.slot].leader_state.is_some());
+                let dropped_us = led.map(|dropped| dropped.since_us).min();
+                garbage.note_unfinished(dropped_us.unwrap_or(step.now.mono_us));
+                garbage.behind_since_us = garbage.round_due_since_us.take();
                 garbage.at_us = step.now.mono_us + ROUND_US;
                 return None;
             };
@@ -149,6 +172,7 @@ impl Tier {
             let chunk = group.applied.tiered.chunks.get(position).filter(|_| group.may_maintain_tier()).copied();
             let Some(chunk) = chunk else {
                 self.garbage.next = Some((group.next_id(), 0));
+                self.note_obstacles(step.now, group);
                 if group.may_maintain_tier() && self.garbage.rounds.is_multiple_of(LIST_ROUNDS) {
                     step.effects.push(Effect::Tier(TierJob::ListGcCandidates(group.id)));
                     self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ListObjects });
@@ -158,6 +182,7 @@ impl Tier {
             };
             self.garbage.next = Some((group.id, position + 1));
             let live_ref = self.per_group[slot].live_refs.get(&chunk.id).copied();
+            live_ref.into_iter().for_each(|live_ref| self.garbage.note_unfinished(live_ref.purge.due_since_us()));
             let phase = match live_ref
                 .filter(|live_ref| needed_from(step.groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
             {
@@ -176,6 +201,28 @@ impl Tier {
         }
         self.garbage.at_us = step.now.mono_us + PAUSE_US;
         None
+    }
+
+    /// Records in the current round what keeps a group's objects from being checked or deleted.
+    fn note_obstacles(&mut self, now: Now, group: &Group) {
+        let is_led = group.leader_state.is_some();
+        if group.replica.leader().is_none() || (is_led && !group.may_maintain_tier()) {
+            self.garbage.note_failure();
+        }
+        let state = &mut self.per_group[group.slot];
+        let since_us = state.orphans_since_us.unwrap_or(now.mono_us);
+        state.orphans_since_us = (is_led && state.may_have_orphans).then_some(since_us);
+        self.garbage.note_unfinished(state.orphans_since_us.unwrap_or(now.mono_us));
+    }
+
+    /// Returns the time by which the erasure of deleted records from the tier is behind its schedule, in seconds. It
+    /// grows while checks, rewrites or deletions fail, while a restore is unconfirmed, and while the shard is halted.
+    pub(crate) fn erasure_delay_s(&mut self, step: &Step<'_>) -> u64 {
+        if !step.cx.config.has_tier {
+            return 0;
+        }
+        let since_us = *self.garbage.behind_since_us.get_or_insert(step.now.mono_us);
+        step.now.mono_us.saturating_sub(since_us + USUAL_DELAY_US) / 1_000_000
     }
 
     /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
@@ -198,9 +245,14 @@ impl Tier {
         let (chunk, needed) = match phase {
             GcPhase::FindLiveStream(chunk) => (chunk, None),
             GcPhase::MeasureUsage(chunk, usage) => (chunk, Some(usage)),
-            GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => return None,
+            GcPhase::ReadMark(..) | GcPhase::ListObjects | GcPhase::FindOrphans(..) | GcPhase::ConfirmOrphans(..) => {
+                return None;
+            }
         };
-        let Ok(ChunkStreams { streams, has_more }) = result else { return None };
+        let Ok(ChunkStreams { streams, has_more }) = result else {
+            self.garbage.note_failure();
+            return None;
+        };
         if !step.groups[slot].applied.tiered.chunks.contains(chunk.id) {
             return None;
         }
@@ -214,7 +266,8 @@ impl Tier {
             .iter()
             .rfind(|slice| needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num).is_some());
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
-            let first = LiveRef { stream: *stream, end: *end, purge: PurgeSchedule::new(step.now) };
+            let purge = PurgeSchedule::new(step.now, ErasureDeadline::of(step.cx));
+            let first = LiveRef { stream: *stream, end: *end, purge };
             let live_ref = self.per_group[slot].live_refs.entry(chunk.id).or_insert(first);
             live_ref.stream = *stream;
             live_ref.end = *end;
@@ -258,9 +311,33 @@ impl Tier {
             self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::MeasureUsage(chunk, usage) });
             return;
         }
-        let live_ref = self.per_group[slot].live_refs.get_mut(&chunk.id);
-        if live_ref.is_some_and(|live_ref| live_ref.purge.decide_rewrite(step.now, &chunk, &usage)) {
-            self.merger.queue_rewrite(slot, chunk, usage.into_live_starts());
+        let lacks_mark = self.per_group[slot].live_refs.get(&chunk.id).is_some_and(|it| it.purge.mark.is_none());
+        if usage.is_partly_deleted() && lacks_mark {
+            step.effects.push(Effect::Tier(TierJob::ReadHeader(step.groups[slot].id, chunk.id)));
+            self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::ReadMark(chunk, usage) });
+        } else {
+            self.rewrite_if_due(step, slot, chunk, usage);
+        }
+    }
+
+    /// Handles the header of the chunk being checked.
+    pub(crate) fn on_chunk_header(&mut self, step: &Step<'_>, result: Result<Bytes, TierError>) {
+        let Some(GcCheck { slot, phase: GcPhase::ReadMark(chunk, usage), .. }) =
+            self.take_gc_check(step.cx, step.groups, step.now)
+        else {
+            return;
+        };
+        // After a failure, the check stays due.
+        if let Some((live_ref, header)) = self.per_group[slot].live_refs.get_mut(&chunk.id).zip(result.ok()) {
+            live_ref.purge.mark = Some(PurgeMark::of(&chunk, &header));
+            self.rewrite_if_due(step, slot, chunk, usage);
+        }
+    }
+
+    fn rewrite_if_due(&mut self, step: &Step<'_>, slot: GroupSlot, chunk: Chunk, usage: ChunkUsage) {
+        let Some(live_ref) = self.per_group[slot].live_refs.get_mut(&chunk.id) else { return };
+        if live_ref.purge.decide_rewrite(step.now, ErasureDeadline::of(step.cx), &chunk, &usage) {
+            self.merger.queue_rewrite(slot, chunk, usage.into_purge(step.now));
         }
     }
 
@@ -271,9 +348,12 @@ impl Tier {
         else {
             return None;
         };
+        self.per_group[slot].may_have_orphans = true;
         let Ok(Listing { chunks: mut orphans, confirmed_term }) = result else { return None };
         // A restore may have missed objects. They are the only way to repeat it, so an operator must release them.
         let is_held = |id: &ChunkId| awaits_confirmation(id.term, term, confirmed_term);
+        let listed = &step.groups[slot].applied.tiered.chunks;
+        self.per_group[slot].may_have_orphans = orphans.iter().any(|id| is_held(id) && !listed.contains(*id));
         planted!(orphans.retain(|id| !is_held(id)), UnadoptedChunksDeleted => ());
         // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0024). They are kept until the
         // listed chunks have all records of earlier leaders.
@@ -305,6 +385,7 @@ impl Tier {
             self.garbage.check = Some(GcCheck { slot, term, phase: GcPhase::FindOrphans(unchecked, orphans) });
             return None;
         }
+        self.per_group[slot].may_have_orphans |= !orphans.is_empty();
         // Another node may have become the leader and uploaded some of these objects, so they need confirmation.
         (!orphans.is_empty()).then_some(Orphans { slot, term, ids: orphans })
     }
@@ -326,7 +407,7 @@ impl Tier {
             )
         };
         let in_flight = self.in_flight_chunks(groups[slot].id).chain(self.merger.in_flight_chunk(slot));
-        let dropped = self.garbage.dropped.iter().flat_map(|(_, _, chunks)| chunks).copied();
+        let dropped = self.garbage.dropped.iter().flat_map(|dropped| &dropped.ids).copied();
         let known = in_flight.chain(dropped);
         let known: BTreeSet<_> = known.collect();
         // After an operator has restored a copy of the data directory, the bucket has IDs that are yet to be used
@@ -355,7 +436,7 @@ impl Tier {
         if !orphans.is_empty() {
             self.request_catalog(slot, step.now);
         }
-        self.garbage.drop_objects(slot, index, orphans);
+        self.garbage.drop_objects(step.now, slot, index, orphans);
     }
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
@@ -363,8 +444,8 @@ impl Tier {
         if step.cx.halt.is_some() {
             return;
         }
-        let is_cataloged = |(slot, index, _): &mut (GroupSlot, u64, _)| self.per_group[*slot].catalog_index() >= *index;
-        for (slot, _, chunks) in self.garbage.dropped.extract_if(.., is_cataloged) {
+        let is_cataloged = |dropped: &mut DroppedObjects| self.per_group[dropped.slot].catalog_index() >= dropped.index;
+        for DroppedObjects { slot, ids: chunks, .. } in self.garbage.dropped.extract_if(.., is_cataloged) {
             // Otherwise the current leader finds them as orphans.
             if step.groups[slot].may_maintain_tier() && !chunks.is_empty() {
                 let listed = &step.groups[slot].applied.tiered.chunks;
@@ -392,7 +473,7 @@ impl Tier {
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
-            self.garbage.drop_objects(slot, index, written_since.collect());
+            self.garbage.drop_objects(step.now, slot, index, written_since.collect());
         }
     }
 }
@@ -408,6 +489,8 @@ fn needed_from(groups: &Groups, indexer: &Indexer, slot: GroupSlot, stream: Stre
 const FIRST_US: u64 = 10_000_000;
 /// The pause between two rounds over all chunks.
 const ROUND_US: u64 = 60_000_000;
+/// The delay of erasure that is not reported, because a round and its rewrites take that long.
+const USUAL_DELAY_US: u64 = 3_600_000_000;
 /// The bucket is listed once in this many rounds, because listing is costly and rarely finds anything.
 const LIST_ROUNDS: u32 = 60;
 /// The number of chunks checked in one step. `PAUSE_US` is the pause between steps.

@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 
-use model::StreamId;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{ChunkMergeJob, Effect, TierJob};
+use crate::log::tier_job::Purge;
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
@@ -41,12 +41,12 @@ pub(super) struct MergeBackoff {
     length_us: u64,
 }
 
-/// A group, a chunk, and the first live sequence number of each stream to keep.
+/// A chunk of a group, and the records to keep.
 #[derive(Debug)]
 struct ChunkRewrite {
     slot: GroupSlot,
     chunk: Chunk,
-    kept: Vec<(StreamId, u64)>,
+    kept: Purge,
 }
 
 /// A merge in progress for a group that this node leads.
@@ -65,15 +65,14 @@ impl ChunkMerger {
     }
 
     /// Queues a chunk to be rewritten with only the `kept` records.
-    pub(super) fn queue_rewrite(&mut self, slot: GroupSlot, chunk: Chunk, kept: Vec<(StreamId, u64)>) {
+    pub(super) fn queue_rewrite(&mut self, slot: GroupSlot, chunk: Chunk, kept: Purge) {
         self.pending_rewrite = Some(ChunkRewrite { slot, chunk, kept });
         self.is_due = true;
     }
 
     /// Returns true while a chunk is waiting to be rewritten or is being rewritten.
     pub(super) fn is_rewriting(&self) -> bool {
-        self.pending_rewrite.is_some()
-            || self.current.as_ref().is_some_and(|current| current.merge.live_streams.is_some())
+        self.pending_rewrite.is_some() || self.current.as_ref().is_some_and(|current| current.merge.purge.is_some())
     }
 
     /// Starts no further merges.
@@ -124,7 +123,7 @@ impl Tier {
             let of_group = pending_rewrite.take_if(|rewrite| rewrite.slot == slot && chunks.contains(rewrite.chunk.id));
             let youngest: Vec<_> = chunks.iter_from(chunks.len().saturating_sub(CANDIDATES_MAX)).copied().collect();
             let (chunks, kept) = match (of_group, mergeable(&youngest)) {
-                (Some(rewrite), _) => (vec![rewrite.chunk], Some(rewrite.kept.into())),
+                (Some(rewrite), _) => (vec![rewrite.chunk], Some(rewrite.kept)),
                 (None, Some(eight)) => (youngest[eight].to_vec(), None),
                 (None, None) => continue,
             };
@@ -142,8 +141,7 @@ impl Tier {
                 continue;
             }
             let id = group.allocate_chunk_id().expect("this node leads the group");
-            let merge =
-                ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, live_streams: kept };
+            let merge = ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, purge: kept };
             step.effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
             merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
             merger.pending_rewrite = pending_rewrite;
@@ -166,9 +164,6 @@ impl Tier {
         };
         state.merge_backoff = None;
         step.cx.stats.tier_merged_total += merge.chunks.len() as u64;
-        if merge.live_streams.is_some() {
-            state.note_rewrite(step.now, merge.chunks[0].id, chunk.id);
-        }
         let replaced = merge.chunks.iter().map(|chunk| chunk.id).collect();
         let index = step.groups[slot].next_index();
         step.stage_control(slot, ControlOp::ChangeChunks { put: Some(chunk), up_to: 0, removed: replaced }, None);

@@ -1,15 +1,16 @@
 //! The schedule on which chunks in the tier are rewritten to remove trimmed, expired and deleted records.
 //!
 //! A chunk is checked after ten minutes, then at doubling intervals of up to a day. It is rewritten at once if less
-//! than half of it is live. A chunk with fewer deleted records is rewritten when it is a day old, and at most once a
-//! day after that. A deleted batch therefore leaves its chunk within about a day, and the cost stays bounded.
-//!
-//! The schedule is kept in memory. After a restart, every chunk is checked again after ten minutes.
+//! than half of it is live. With fewer deleted records, it is rewritten when its [`PurgeMark`] is as old as the period
+//! of the [`ErasureDeadline`]. The mark is in the object, so a restart or a new leader repeats only the checks.
 
 use model::StreamId;
-use tiering::{Chunk, StreamRange};
+use tiering::{Chunk, PurgeMark, StreamRange};
 
 use crate::event::Now;
+use crate::log::tier_job::Purge;
+use crate::shard::erasure::{DAY_S, ErasureDeadline};
+use crate::shard::groups::now_s;
 
 /// The live part of a chunk.
 #[derive(Debug, Default)]
@@ -27,10 +28,10 @@ pub(super) struct ChunkUsage {
 pub(super) struct PurgeSchedule {
     check_at_us: u64,
     interval_us: u64,
-    /// The number of live records at the last check.
-    live_records: u64,
-    /// If the chunk is the result of a rewrite: the time, and the number of live records then.
-    rewrite: Option<(u64, u64)>,
+    /// The chunk's mark, once it has been needed.
+    pub(super) mark: Option<PurgeMark>,
+    /// The time since which the chunk has been waiting for a check or a rewrite to succeed.
+    due_since_us: u64,
 }
 
 impl ChunkUsage {
@@ -44,48 +45,65 @@ impl ChunkUsage {
         self.has_deleted |= live < all;
     }
 
-    /// Returns the first live sequence number of each stream, ordered by stream.
-    pub(super) fn into_live_starts(self) -> Vec<(StreamId, u64)> {
-        self.live_starts
+    /// Returns true if a rewrite might remove records. A chunk without live records is dropped as a whole.
+    pub(super) const fn is_partly_deleted(&self) -> bool {
+        self.has_deleted && !self.live_starts.is_empty()
+    }
+
+    /// Returns the order to keep only the live records.
+    pub(super) fn into_purge(self, now: Now) -> Purge {
+        let mark = PurgeMark { at_s: now_s(now), live_records: self.live_records };
+        Purge { live_starts: self.live_starts.into(), mark }
     }
 }
 
 impl PurgeSchedule {
-    pub(super) const fn new(now: Now) -> Self {
-        Self { check_at_us: now.mono_us + FIRST_CHECK_US, interval_us: FIRST_CHECK_US, live_records: 0, rewrite: None }
-    }
-
-    /// Returns the schedule of the chunk that replaces this one.
-    pub(super) const fn after_rewrite(self, now: Now) -> Self {
-        Self { rewrite: Some((now.mono_us, self.live_records)), ..Self::new(now) }
+    pub(super) fn new(now: Now, deadline: ErasureDeadline) -> Self {
+        let interval_us = micros(FIRST_CHECK_S.min(deadline.period_s()));
+        let check_at_us = now.mono_us + interval_us;
+        Self { check_at_us, interval_us, mark: None, due_since_us: check_at_us }
     }
 
     pub(super) const fn is_due(&self, now: Now) -> bool {
         now.mono_us >= self.check_at_us
     }
 
+    /// Returns the time since which a check or a rewrite has been due. It may be in the future.
+    pub(super) const fn due_since_us(&self) -> u64 {
+        self.due_since_us
+    }
+
     /// Records the result of a check and schedules the next one. Returns true if the chunk must be rewritten now.
-    pub(super) fn decide_rewrite(&mut self, now: Now, chunk: &Chunk, usage: &ChunkUsage) -> bool {
-        self.live_records = usage.live_records;
-        self.interval_us = (2 * self.interval_us).min(DAY_US);
-        self.check_at_us = now.mono_us + self.interval_us;
+    pub(super) fn decide_rewrite(
+        &mut self,
+        now: Now,
+        deadline: ErasureDeadline,
+        chunk: &Chunk,
+        usage: &ChunkUsage,
+    ) -> bool {
+        self.interval_us = (2 * self.interval_us).min(micros(DAY_S.min(deadline.period_s())));
         // A partly trimmed batch survives a rewrite, and must not cause another one.
-        let is_unchanged = self.rewrite.is_some_and(|(_, live_records)| usage.live_records >= live_records);
-        // A chunk without live records is dropped as a whole.
-        if !usage.has_deleted || is_unchanged || usage.live_starts.is_empty() {
-            return false;
+        let is_changed = |mark: &PurgeMark| mark.live_records == 0 || usage.live_records < mark.live_records;
+        let is_mostly_dead = 2 * usage.live_bytes < chunk.frames_bytes.into();
+        let wait_s = self.mark.filter(|mark| usage.is_partly_deleted() && is_changed(mark)).map(|mark| {
+            let age_s = now_s(now).saturating_sub(mark.at_s);
+            if is_mostly_dead { 0 } else { deadline.period_s().saturating_sub(age_s) }
+        });
+        let is_due = wait_s == Some(0);
+        let pause_s = if is_due { Some(RETRY_S) } else { wait_s };
+        self.check_at_us =
+            now.mono_us + pause_s.map_or(self.interval_us, |pause_s| micros(pause_s).min(self.interval_us));
+        if !is_due {
+            self.due_since_us = self.check_at_us;
         }
-        let age_us = match self.rewrite {
-            Some((at_us, _)) => now.mono_us - at_us,
-            None => (now.wall_ms / 1000).saturating_sub(chunk.arrived_s.0.into()) * 1_000_000,
-        };
-        let is_due = age_us >= DAY_US || 2 * usage.live_bytes < chunk.frames_bytes.into();
-        self.check_at_us = self.check_at_us.min(now.mono_us + if is_due { RETRY_US } else { DAY_US - age_us });
         is_due
     }
 }
 
-const FIRST_CHECK_US: u64 = 600_000_000;
+fn micros(seconds: u32) -> u64 {
+    u64::from(seconds) * 1_000_000
+}
+
+const FIRST_CHECK_S: u32 = 600;
 /// The longest wait before a failed rewrite is repeated.
-const RETRY_US: u64 = 3_600_000_000;
-const DAY_US: u64 = 86_400_000_000;
+const RETRY_S: u32 = 3600;

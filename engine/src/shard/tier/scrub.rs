@@ -7,7 +7,7 @@
 use crate::event::Now;
 use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
-use crate::shard::context::Context;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::tier::Tier;
 
@@ -18,8 +18,8 @@ pub(super) struct Scrub {
     pub(super) at_us: Option<u64>,
     /// The last segment that the scrub in progress removes.
     last_segment: Option<SegmentNo>,
-    /// The shard's record counter when the last scrub started. A journal without new records is not scrubbed again.
-    records_total: Option<u64>,
+    /// The result of [`changes_total`] when the last scrub started. An unchanged journal is not scrubbed again.
+    changes_total: Option<u64>,
 }
 
 impl Tier {
@@ -32,15 +32,15 @@ impl Tier {
         self.scrub.last_segment
     }
 
-    /// Returns true if nothing was appended since the last scrub started.
-    pub(crate) fn is_scrubbed(&self, cx: &Context) -> bool {
-        self.scrub.records_total == Some(cx.stats.records_total)
+    /// Returns true if nothing was appended or deleted since the last scrub started.
+    pub(crate) fn is_scrubbed(&self, step: &Step<'_>) -> bool {
+        self.scrub.changes_total == Some(changes_total(step))
     }
 
-    pub(crate) fn begin_scrub(&mut self, cx: &Context, last: Option<SegmentNo>) {
+    pub(crate) fn begin_scrub(&mut self, step: &Step<'_>, last: Option<SegmentNo>) {
         let scrub = &mut self.scrub;
         scrub.last_segment = last;
-        scrub.records_total = Some(cx.stats.records_total);
+        scrub.changes_total = Some(changes_total(step));
     }
 
     /// Sets the time of the next scrub, or of the next step of the one in progress.
@@ -54,6 +54,11 @@ impl Tier {
     pub(crate) fn evict_through(&mut self, log: &mut Log, last: SegmentNo) {
         while self.eviction.evict_next(log, last) {}
     }
+}
+
+/// Returns a number that grows with each record and each deletion.
+const fn changes_total(step: &Step<'_>) -> u64 {
+    step.cx.stats.records_total + step.groups.deletions_total()
 }
 
 /// The time between two scrubs.

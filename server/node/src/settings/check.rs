@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 use commands::size::ByteSize;
+use engine::shard::ErasureDeadline;
 use model::claim::CLASS_SHARDS_MAX;
 use model::placement::GROUPS_COUNT_MAX;
 use peers::identity::JoinSecret;
@@ -73,6 +74,7 @@ impl Settings {
                 self.tier_orphan_age_secs
             );
         }
+        self.check_erasure_deadline()?;
         self.check_bounds()?;
         if self.worker_bytes_max < WORKER_BYTES_MIN {
             bail!("worker-bytes-max is {}, but must be at least {WORKER_BYTES_MIN}", self.worker_bytes_max);
@@ -151,6 +153,30 @@ impl Settings {
         Ok(())
     }
 
+    fn check_erasure_deadline(&self) -> anyhow::Result<()> {
+        let days = self.erasure_deadline_days;
+        let allowed = ErasureDeadline::DAYS_MIN..=ERASURE_DAYS_MAX;
+        if days == 0 {
+            return Ok(());
+        }
+        if !allowed.contains(&days) {
+            bail!("erasure-deadline-days is {days}, but must be from {} to {}", allowed.start(), allowed.end());
+        }
+        // A record is erased only after its upload, and an orphan only when it is old enough.
+        let secs_max = u64::from(days - 2) * 86_400;
+        for (name, secs) in
+            [("tier-flush-secs", self.tier_flush_secs), ("tier-orphan-age-secs", self.tier_orphan_age_secs)]
+        {
+            if secs > secs_max {
+                bail!(
+                    "{name} is {secs}, but must be at most {secs_max} to keep the erasure deadline of {days} days. \
+                     Lower it, or raise erasure-deadline-days"
+                );
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the engine's limits early. The engine itself would check them only after the port is bound.
     fn check_bounds(&self) -> anyhow::Result<()> {
         for (name, value) in [("workers", self.workers), ("shards", self.shards)] {
@@ -224,3 +250,5 @@ const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);
 const TIER_FLUSH_SECS_MAX: u64 = 30 * 86_400;
 /// Within this time, a leader must have committed the chunks that it uploaded, or have lost its leadership.
 const ORPHAN_AGE_SECS_MIN: u64 = 300;
+/// The longest erasure deadline: ten years.
+const ERASURE_DAYS_MAX: u32 = 3650;

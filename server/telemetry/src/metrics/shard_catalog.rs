@@ -141,6 +141,20 @@ const TRAFFIC: &[ShardMetric] = &[
 
 const LOG: &[ShardMetric] = &[
     metric(
+        "millrace_shard_oldest_local_record_seconds",
+        Gauge,
+        "Age of the oldest record on this node's disk, in seconds, or 0. With a tier, reads of older records need the \
+         bucket. Trimmed records can count until their segment is closed.",
+        |s| s.oldest_local_record_s.map_or(0, |arrived_s| (now_ms() / 1000).saturating_sub(arrived_s.into())),
+    ),
+    metric(
+        "millrace_shard_erasure_delay_seconds",
+        Gauge,
+        "Time by which the erasure of deleted data from the disk or the tier is behind its schedule, in seconds. \
+         Beyond one day, the erasure deadline is at risk.",
+        |s| s.erasure_delay_seconds,
+    ),
+    metric(
         "millrace_shard_extents_total",
         Counter,
         "Extents (batches of writes that share one sync) durably written to the log.",

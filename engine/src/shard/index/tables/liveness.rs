@@ -23,6 +23,7 @@ use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES, is_usable}
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::stream::StreamKey;
+use crate::stream::index::IndexEntry;
 
 /// A liveness scan in progress.
 #[derive(Debug)]
@@ -48,6 +49,8 @@ pub(super) struct LivenessScan {
     grace_bytes: u64,
     /// See [`super::Tables::coalesced_bytes`].
     coalesced_bytes: u64,
+    /// See [`super::Tables::oldest_scanned_s`].
+    oldest_s: Option<u32>,
     /// The number of segments that this scan is the first to cover.
     new_segments_count: u64,
     compacted_bytes: CompactedBytes,
@@ -128,6 +131,11 @@ impl Indexer {
         self.tables.request_urgent_scan();
     }
 
+    /// Requests a liveness scan that does not wait for more data to die.
+    pub(crate) fn request_urgent_scan(&mut self) {
+        self.tables.request_urgent_scan();
+    }
+
     /// Records that a replica was created in `segment`, which has no table yet.
     pub(crate) fn add_group(&mut self, group: GroupId, segment: SegmentNo) {
         self.tables.first_segments.insert(group, segment);
@@ -159,6 +167,7 @@ impl Indexer {
             dead_bytes,
             grace_bytes: 0,
             coalesced_bytes: 0,
+            oldest_s: None,
             new_segments_count: self.tables.unscanned_segments_count,
             compacted_bytes: CompactedBytes::default(),
             is_waiting: false,
@@ -245,6 +254,9 @@ impl Indexer {
                 scan.coalesced_bytes += u64::from(row.frames_bytes.max(row.metered_bytes));
             } else if log.segments().is_only_in_tier(segment) {
                 scan.rewrites.count_tiered(row.location.file);
+            } else if scan.oldest_s.is_none_or(|oldest_s| row.arrived_s < oldest_s) && log.segments().has_rows(segment)
+            {
+                scan.oldest_s = IndexEntry::from_row(row, log.geometry()).local_arrival_s().or(scan.oldest_s);
             }
         } else {
             scan.rewrites.count_dead(row.location.file);
@@ -268,6 +280,8 @@ impl Indexer {
         let changed: Vec<_> = log.segments().rows().chain(evicted).filter_map(recount).collect();
         changed.into_iter().for_each(|(segment, rows_count)| log.set_segment_rows(segment, rows_count));
         self.tables.coalesced_bytes = scan.coalesced_bytes;
+        self.tables.oldest_scanned_s = scan.oldest_s;
+        self.tables.oldest_unscanned_s.retain(|segment, _| *segment > scan.through);
         if self.tables.rewrites.as_ref().is_none_or(RewritePlan::is_replaceable) {
             self.tables.rewrites = scan.rewrites.finish(|table| !scan.skipped_tables.contains(&table));
         }

@@ -1,0 +1,101 @@
+//! The erasure deadline: the time within which the bytes of deleted data leave the tier and the local disk.
+//!
+//! Erasing a few bytes means rewriting or evicting everything around them. A chunk or a segment therefore waits for
+//! most of the deadline, so that one rewrite serves all deletions of that period. The rest is the margin in which the
+//! work is done. See ADR 0104.
+
+use model::Feature;
+
+use crate::shard::context::Context;
+
+/// The erasure deadline of a shard. All times are in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ErasureDeadline(u32);
+
+/// The state of erasure between steps. The log knows which segments it concerns.
+#[derive(Debug, Default)]
+pub(crate) struct ErasureState {
+    /// The time of the next poll.
+    pub(crate) poll_at_us: Option<u64>,
+    /// The number of deletions for which the segments have been marked.
+    pub(crate) deletions_total: u64,
+    /// True until a checkpoint begins that stores the first marks, or frees a due segment.
+    pub(crate) needs_checkpoint: bool,
+}
+
+impl ErasureDeadline {
+    /// The shortest deadline that a server can keep, and the default before `Feature::LocalErasure`. Finding a deletion
+    /// in the tier can take a day, and so can the deletion of an orphan.
+    pub const DAYS_MIN: u32 = 3;
+    /// The default from `Feature::LocalErasure` on.
+    pub const DAYS_DEFAULT: u32 = 28;
+
+    /// Returns a deadline of `days` days.
+    #[must_use]
+    pub const fn from_days(days: u32) -> Self {
+        Self(days.saturating_mul(DAY_S))
+    }
+
+    /// Returns a deadline for tests. Below [`Self::DAYS_MIN`], a shard erases that often, but may miss the deadline.
+    #[must_use]
+    pub const fn from_secs(seconds: u32) -> Self {
+        Self(seconds)
+    }
+
+    pub(crate) fn of(cx: &Context) -> Self {
+        let days = if cx.feature_level.enables(Feature::LocalErasure) { Self::DAYS_DEFAULT } else { Self::DAYS_MIN };
+        cx.config.erasure_deadline.unwrap_or(Self::from_days(days))
+    }
+
+    /// Returns the age at which a chunk or a segment with deleted data is due.
+    pub(crate) fn period_s(self) -> u32 {
+        self.0 - self.margin_s()
+    }
+
+    /// Returns the time that remains for the work: an eighth of a long deadline, and two days of a short one.
+    pub(crate) fn margin_s(self) -> u32 {
+        (self.0 / 8).max(2 * DAY_S.min(self.0 / 3))
+    }
+
+    /// Returns the time of the latest deletions that must be erased from the local disk at `now_s`.
+    ///
+    /// The time advances in steps. Each step closes a segment early, which many due segments should share.
+    pub(crate) fn due_through_s(self, now_s: u32) -> u32 {
+        let due_s = now_s.saturating_sub(self.period_s());
+        due_s.checked_next_multiple_of(self.step_s()).unwrap_or(due_s)
+    }
+
+    /// Returns the interval at which a shard looks for due segments and continues their erasure, in microseconds.
+    pub(crate) fn poll_us(self) -> u64 {
+        u64::from(self.step_s().min(POLL_S_MAX)) * 1_000_000
+    }
+
+    fn step_s(self) -> u32 {
+        (self.period_s() / STEPS_PER_PERIOD).max(1)
+    }
+}
+
+pub(crate) const DAY_S: u32 = 86_400;
+const STEPS_PER_PERIOD: u32 = 32;
+const POLL_S_MAX: u32 = 60;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn at_least_two_days_remain_for_the_work() {
+        let hours = [3, 7, 28, 96].map(|days| ErasureDeadline::from_days(days).period_s() / 3600);
+        assert_eq!(hours, [24, 5 * 24, 24 * 24 + 12, 84 * 24]);
+    }
+
+    #[test]
+    fn a_deletion_is_due_at_most_one_step_early_and_never_late() {
+        let deadline = ErasureDeadline::from_days(28);
+        for deleted_s in (1_700_000_000..).step_by(9973).take(20) {
+            let due_s = deleted_s + deadline.period_s();
+            assert!(deadline.due_through_s(due_s) >= deleted_s);
+            assert!(deadline.due_through_s(due_s - deadline.step_s()) < deleted_s);
+        }
+    }
+}
