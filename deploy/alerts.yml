@@ -94,7 +94,8 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of streams-max"
           description: >-
             Near the limit, new streams, topics and consumers fail with 403 quota_exhausted. Delete unused ones, add a
-            node, or restart with a larger streams-max. See docs/concepts/resource-limits.md.
+            node, or restart with a larger streams-max. Expired streams count too, unless they have delete_on_empty.
+            See docs/concepts/resource-limits.md.
 
       - alert: MillraceCapacityLimitReached
         expr: rate(millrace_shard_rejected_full_total{job="millrace"}[5m]) > 0

@@ -42,6 +42,7 @@ def required_arguments(path):
     usage = re.search(r"^Usage: (.*)", commands()[path], re.M)[1]
     # Of several alternatives, take the first.
     usage = re.sub(r"<(--[^|]+)\|.*?>>", r"\1", usage)
+    usage = re.sub(r"<([A-Z/]+)\|.*?>>", r"<\1>", usage)
     words = re.findall(r"--[a-z-]+|<[^>]+>", re.sub(r" \[(-- )?\S+\]\S*", "", usage))
     return [word if word.startswith("--") else VALUES.get(word.strip("<>"), "some-name") for word in words]
 

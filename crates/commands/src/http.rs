@@ -17,8 +17,8 @@ use tokio::time::timeout;
 
 use crate::endpoint::Endpoint;
 
-/// A connection that sends one request at a time.
-#[derive(Debug)]
+/// A connection that sends one request at a time. A clone shares it, until a request of that clone fails.
+#[derive(Debug, Clone)]
 pub struct HttpClient {
     endpoint: Endpoint,
     client: Client,

@@ -3,6 +3,7 @@
 //! With `--json` they print the HTTP API's documents.
 
 pub(crate) mod basin;
+mod by_prefix;
 mod config;
 pub(crate) mod consumer;
 mod description;

@@ -28,7 +28,7 @@ pub(super) struct StreamConfigArgs {
     /// Source of the timestamps of records
     #[arg(long, value_name = "MODE", value_parser = ["client-prefer", "client-require", "arrival"])]
     timestamping: Option<String>,
-    /// Delete a stream that has been empty for this long. `0s` means never
+    /// Delete a stream once it has no records left, and its last append is this old. `0s` means never
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
     delete_on_empty: Option<u64>,
     /// Further fields of the stream configuration in the JSON of the HTTP API, such as `{"compaction":{}}`. A null

@@ -12,7 +12,7 @@ use crate::output::{self, OutputArgs};
 #[derive(Debug, clap::Args)]
 pub(crate) struct ManagerArgs {
     #[command(flatten)]
-    output: OutputArgs,
+    pub(super) output: OutputArgs,
     #[command(flatten)]
     pub(crate) connection: ConnectionArgs,
 }
@@ -22,7 +22,7 @@ pub(crate) struct ManagerArgs {
 pub(crate) struct ConfirmArgs {
     /// Do not prompt for confirmation. Required if standard input is not a terminal
     #[arg(short, long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 /// A connection to the server, and the output format.

@@ -3,6 +3,7 @@
 use model::BasinName;
 use serde_json::{Map, Value, json};
 
+use super::by_prefix::{self, Change, Selection};
 use super::config::{StreamConfigArgs, stream_text};
 use super::description;
 use super::listing::{Listing, PageArgs, state};
@@ -10,6 +11,7 @@ use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::{StreamAddress, parse_basin_and_prefix};
 use crate::http::Request;
 use crate::mistakes::check_storage_class;
+use crate::output::{CommandError, EXIT_USAGE};
 
 /// The arguments of `stream`.
 #[derive(Debug, clap::Args)]
@@ -47,22 +49,61 @@ enum StreamCommand {
         #[arg(value_name = "BASIN/STREAM")]
         stream: StreamAddress,
     },
-    /// Change the configuration of a stream and print it. Without options, only print it
+    /// Change the configuration of a stream and print it, or change all streams under a prefix
+    ///
+    /// Without options, the command only prints the configuration of the stream.
+    ///
+    /// With --prefix, it counts the streams and prompts for confirmation. It skips streams that are created after the
+    /// count. If the server rejects some streams, it continues with the others, and the exit status is 1.
     Configure {
-        /// The stream to configure
-        #[arg(value_name = "BASIN/STREAM")]
-        stream: StreamAddress,
+        #[command(flatten)]
+        target: TargetArgs,
+        /// With --prefix, do not prompt for confirmation. Required if standard input is not a terminal
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         config: StreamConfigArgs,
     },
-    /// Delete a stream with all its records
+    /// Delete a stream with all its records, or all streams under a prefix
+    ///
+    /// With --prefix, the command counts the streams before it prompts for confirmation. It skips streams that are
+    /// created after the count. If the server rejects some streams, such as the partitions of a topic, it continues
+    /// with the others, and the exit status is 1.
     Delete {
-        /// The stream to delete
-        #[arg(value_name = "BASIN/STREAM")]
-        stream: StreamAddress,
+        #[command(flatten)]
+        target: TargetArgs,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+}
+
+/// The arguments that select one stream, or all streams under a prefix.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("streams").args(["stream", "prefix"]).required(true))]
+struct TargetArgs {
+    /// The stream
+    #[arg(value_name = "BASIN/STREAM")]
+    stream: Option<StreamAddress>,
+    /// All streams whose names start with a prefix, such as `logs-basin/web/`. `logs-basin/*` selects the whole basin
+    #[arg(long, value_name = "BASIN/PREFIX", value_parser = Selection::parse)]
+    prefix: Option<Selection>,
+    /// With --prefix, select only the names that sort after this one, to continue an interrupted run
+    #[arg(long, value_name = "NAME", conflicts_with = "stream")]
+    start_after: Option<String>,
+}
+
+enum Target {
+    Stream(StreamAddress),
+    Prefix(Selection),
+}
+
+impl From<TargetArgs> for Target {
+    fn from(args: TargetArgs) -> Self {
+        match args.prefix {
+            Some(selection) => Self::Prefix(selection.after(args.start_after)),
+            None => Self::Stream(args.stream.expect("clap requires a stream or a prefix")),
+        }
+    }
 }
 
 pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
@@ -80,16 +121,22 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
             LISTING.print(&mut manager, request, page).await
         }
         StreamCommand::Describe { stream } => describe(&mut manager, &stream).await,
-        StreamCommand::Configure { stream, config } => {
+        StreamCommand::Configure { target, yes, config } => {
             let changes = config.into_json();
-            configure(&mut manager, &stream, changes.clone()).await?;
+            match target.into() {
+                Target::Stream(stream) => configure(&mut manager, &stream, changes.clone()).await?,
+                Target::Prefix(selection) => configure_all(&args.manager, &selection, changes.clone(), yes).await?,
+            }
             check_storage_class(&args.manager.connection, &changes.into()).await;
             Ok(())
         }
-        StreamCommand::Delete { stream, confirm } => {
-            let request = stream.request(Request::delete, "");
-            manager.delete(&format!("stream {stream}"), " with all its records", &request, confirm).await
-        }
+        StreamCommand::Delete { target, confirm } => match target.into() {
+            Target::Stream(stream) => {
+                let request = stream.request(Request::delete, "");
+                manager.delete(&format!("stream {stream}"), " with all its records", &request, confirm).await
+            }
+            Target::Prefix(selection) => by_prefix::run(&args.manager, &selection, &Change::Delete, confirm.yes).await,
+        },
     }
 }
 
@@ -107,6 +154,19 @@ async fn configure(manager: &mut Manager, stream: &StreamAddress, changes: Map<S
     };
     let config = manager.call(&format!("configure stream {stream}"), &request).await?;
     manager.output.print(&config, || stream_text(&config))
+}
+
+async fn configure_all(
+    args: &ManagerArgs,
+    selection: &Selection,
+    changes: Map<String, Value>,
+    yes: bool,
+) -> anyhow::Result<()> {
+    if changes.is_empty() {
+        let error = CommandError::new("--prefix needs a setting to change");
+        return Err(error.hint("pass an option such as --retention or --delete-on-empty").status(EXIT_USAGE).into());
+    }
+    by_prefix::run(args, selection, &Change::Configure(changes.into()), yes).await
 }
 
 const LISTING: Listing = Listing {
