@@ -30,6 +30,7 @@ RUNS = {
     "python-client": (["python-client", *SMALL], 6),
     "typescript-client": (["typescript-client", *SMALL], 2),
     "tier": (["tier", *SMALL], 2),
+    "tier-costs": (["tier-costs", *SMALL], 19),
     "storage-classes": (["storage-classes", *SMALL], 4),
     "scale-out": (["scale-out", "--scale", "0.01", "--out", "."], 5),
     "site-loss": (["site-loss", "--scale", "0.002"], 7),

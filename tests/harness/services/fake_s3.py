@@ -30,6 +30,8 @@ class Bucket:
     def __init__(self):
         self.objects = {}
         self.lock = threading.Lock()
+        # The clock for modification times.
+        self.now = time.time
 
     def endpoint(self, host="127.0.0.1"):
         return Endpoint(self, host)
@@ -55,6 +57,8 @@ class Endpoint:
         }
         # Called with each `Request` after its body is read. It may sleep, or respond itself and return True.
         self.intercept = lambda request: False
+        # Called with each `Request` and the body of its response, before that is sent.
+        self.on_response = lambda request, body: None
         # Called with a `Request` and the sorted keys of its listing. Returns the keys to list and `IsTruncated`.
         self.edit_listing = lambda request, keys: (keys, False)
         # Limits the speed of each upload.
@@ -91,6 +95,7 @@ class Request(http.server.BaseHTTPRequestHandler):
 
     def respond(self, status, body=b"", headers=None):
         body = body.encode() if isinstance(body, str) else body
+        self.server.endpoint.on_response(self, body)
         self.send_response(status)
         for name, value in {"Content-Length": len(body), "ETag": '"0"', **(headers or {})}.items():
             self.send_header(name, str(value))
@@ -140,7 +145,7 @@ class Request(http.server.BaseHTTPRequestHandler):
         with bucket.lock:
             is_conflict = is_conditional and self.key in bucket.objects
             if not is_conflict:
-                bucket.objects[self.key] = self.body, time.time()
+                bucket.objects[self.key] = self.body, bucket.now()
         return self.fail(412, "PreconditionFailed") if is_conflict else self.respond(200)
 
     def _get(self, endpoint):

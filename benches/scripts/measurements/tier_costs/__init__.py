@@ -1,0 +1,1 @@
+"""What the tier costs a server with many small streams."""
