@@ -3,11 +3,15 @@
 //! The cache avoids repeated bucket requests when many clients read the same records one after another. The file is a
 //! ring buffer with FIFO eviction. A range is admitted only when it is fetched for the second time, so a single scan of
 //! a stream evicts nothing. The contents do not survive a restart.
+//!
+//! The cache cannot tell which of its bytes have been deleted. To keep the erasure deadline, it deletes its file after
+//! twelve hours and starts again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -25,14 +29,22 @@ pub(crate) type CacheKey = (GroupId, ChunkId, u64);
 
 /// The disk cache. A process has one, backed by a single file.
 pub struct DiskCache {
-    /// Creates the file on first use.
+    bytes_max: u64,
+    /// Creates an empty file without a name.
     open: Box<dyn Fn() -> io::Result<File> + Send + Sync>,
-    file: OnceLock<Option<Arc<File>>>,
-    ring: Mutex<Ring>,
+    /// The file in use, from the first admission until it expires.
+    current: Mutex<Option<Arc<CacheFile>>>,
     /// Admission filter: the ranges that were recently fetched from the bucket.
     seen: Cache<CacheKey, ()>,
     /// Limits concurrent writes, to leave disk bandwidth for the log. A range that gets no permit is not cached.
     write_permits: Semaphore,
+}
+
+#[derive(Debug)]
+struct CacheFile {
+    /// Set by the first write, to `None` if the file cannot be created.
+    file: OnceLock<Option<File>>,
+    ring: Mutex<Ring>,
 }
 
 #[derive(Debug)]
@@ -83,20 +95,11 @@ impl DiskCache {
     /// Creates a cache of `bytes_max` bytes. `open` creates its file on first use.
     #[must_use]
     pub fn new(bytes_max: u64, open: impl Fn() -> io::Result<File> + Send + Sync + 'static) -> Self {
-        let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(PAGES_MIN);
-        let entries_max = ENTRIES_PER_PAGE * pages;
-        let ring = Ring {
-            bytes_max: bytes_max.max(1),
-            entries_max,
-            entries: BTreeMap::new(),
-            order: VecDeque::new(),
-            position: 0,
-        };
         Self {
+            bytes_max,
             open: Box::new(open),
-            file: OnceLock::new(),
-            ring: Mutex::new(ring),
-            seen: Cache::new(SEEN_PER_PAGE * pages),
+            current: Mutex::new(None),
+            seen: Cache::new(SEEN_PER_PAGE * pages_count(bytes_max)),
             write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
         }
     }
@@ -109,14 +112,11 @@ impl DiskCache {
 
     /// Returns the cached range, if present.
     pub(crate) async fn get(&self, key: CacheKey) -> Option<Bytes> {
-        let entry = self.ring().entries.get(&key).copied()?;
-        let file = Arc::clone(self.file.get()?.as_ref()?);
-        let read = spawn_blocking(move || {
-            let mut bytes = vec![0; entry.len];
-            file.read_exact_at(&mut bytes, entry.offset).map(|()| bytes)
-        });
+        let cached = self.current().clone()?;
+        let entry = cached.ring().entries.get(&key).copied()?;
+        let read = spawn_blocking(move || cached.read(entry));
         // The entry may have been overwritten during the read.
-        let bytes = read.await.ok()?.ok().filter(|bytes| crc32c::crc32c(bytes) == entry.crc)?;
+        let bytes = read.await.ok()?.filter(|bytes| crc32c::crc32c(bytes) == entry.crc)?;
         increment(&REQUESTS.cache_hits);
         Some(bytes.into())
     }
@@ -130,24 +130,61 @@ impl DiskCache {
         let bytes = bytes.clone();
         tokio::spawn(async move {
             let Ok(_permit) = cache.write_permits.try_acquire() else { return };
-            let writer = Arc::clone(&cache);
-            let _ = spawn_blocking(move || writer.put(key, &bytes)).await;
+            let cached = Arc::clone(cache.current().get_or_insert_with(|| cache.start_file()));
+            let opener = Arc::clone(&cache);
+            let _ = spawn_blocking(move || cached.put(key, &bytes, &opener.open)).await;
         });
     }
 
     /// Removes a range whose contents turned out to be corrupt.
     pub(crate) fn invalidate(&self, key: CacheKey) {
-        self.ring().entries.remove(&key);
+        if let Some(cached) = &*self.current() {
+            cached.ring().entries.remove(&key);
+        }
         self.seen.remove(&key);
     }
 
-    fn put(&self, key: CacheKey, bytes: &Bytes) {
+    /// Returns an empty file, and schedules its expiry.
+    fn start_file(self: &Arc<Self>) -> Arc<CacheFile> {
+        let cache = Arc::downgrade(self);
+        tokio::spawn(async move {
+            tokio::time::sleep(FILE_LIFETIME).await;
+            let expired = cache.upgrade().and_then(|cache| cache.current().take());
+            // Closing a large file frees its blocks, which takes time.
+            spawn_blocking(move || drop(expired));
+        });
+        Arc::new(CacheFile::new(self.bytes_max))
+    }
+
+    fn current(&self) -> MutexGuard<'_, Option<Arc<CacheFile>>> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl CacheFile {
+    fn new(bytes_max: u64) -> Self {
+        let ring = Ring {
+            bytes_max: bytes_max.max(1),
+            entries_max: ENTRIES_PER_PAGE * pages_count(bytes_max),
+            entries: BTreeMap::new(),
+            order: VecDeque::new(),
+            position: 0,
+        };
+        Self { file: OnceLock::new(), ring: Mutex::new(ring) }
+    }
+
+    fn read(&self, entry: CacheEntry) -> Option<Vec<u8>> {
+        let mut bytes = vec![0; entry.len];
+        self.file.get()?.as_ref()?.read_exact_at(&mut bytes, entry.offset).ok()?;
+        Some(bytes)
+    }
+
+    fn put(&self, key: CacheKey, bytes: &Bytes, open: impl Fn() -> io::Result<File>) {
         if self.ring().entries.contains_key(&key) {
             return;
         }
         let opened = self.file.get_or_init(|| {
-            let opened = (self.open)().map(Arc::new);
-            opened.inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
+            open().inspect_err(|error| tracing::warn!(%error, "cannot create tier disk cache; caching disabled")).ok()
         });
         let Some(file) = opened else { return };
         let Some((position, offset)) = self.ring().allocate(bytes.len()) else { return };
@@ -165,10 +202,17 @@ impl DiskCache {
 
 impl fmt::Debug for DiskCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DiskCache").field("ring", &self.ring).finish_non_exhaustive()
+        f.debug_struct("DiskCache").field("current", &self.current).finish_non_exhaustive()
     }
 }
 
+/// Returns the page count from which the entry limits of a cache of `bytes_max` bytes are derived.
+fn pages_count(bytes_max: u64) -> usize {
+    usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(PAGES_MIN)
+}
+
+/// The time after which a file is deleted. Well below the margin of the shortest erasure deadline, which is two days.
+const FILE_LIFETIME: Duration = Duration::from_hours(12);
 /// Maximum number of concurrent cache writes.
 const CONCURRENT_WRITES_MAX: usize = 8;
 /// Lower bound on the page count from which the entry limits are derived.
@@ -207,14 +251,29 @@ mod tests {
             }
         }
         assert_eq!(cache.get(key(36)).await, None);
-        assert!(cache.ring().entries.len() <= 3 && cache.ring().order.len() <= 4);
+        let cached = cache.current().clone().expect("the cache is in use");
+        assert!(cached.ring().entries.len() <= 3 && cached.ring().order.len() <= 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closes_its_file_after_twelve_hours_and_then_caches_again() {
+        let cache = Arc::new(DiskCache::new(1000, tempfile::tempfile));
+        cache.on_fetched(key(1), &Bytes::from_static(b"x"));
+        for _ in 0..2 {
+            cache.on_fetched(key(1), &Bytes::from_static(b"x"));
+            tokio::time::sleep(Duration::from_hours(11)).await;
+            assert!(cache.get(key(1)).await.is_some());
+            let file = cache.current().as_ref().map(Arc::downgrade).expect("the cache is in use");
+            tokio::time::sleep(Duration::from_hours(2)).await;
+            assert_eq!((cache.get(key(1)).await, file.strong_count()), (None, 0));
+        }
     }
 
     #[test]
     fn entry_count_is_bounded_for_small_entries() {
-        let cache = DiskCache::new(1 << 20, tempfile::tempfile);
-        (0..200).for_each(|number| cache.put(key(number), &Bytes::from_static(b"x")));
-        let ring = cache.ring();
+        let cached = CacheFile::new(1 << 20);
+        (0..200).for_each(|number| cached.put(key(number), &Bytes::from_static(b"x"), tempfile::tempfile));
+        let ring = cached.ring();
         assert!(ring.entries.len() == ENTRIES_PER_PAGE * PAGES_MIN && ring.entries.contains_key(&key(199)));
     }
 
