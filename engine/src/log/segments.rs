@@ -306,6 +306,12 @@ impl SegmentManager {
         &self.evicted
     }
 
+    /// Returns false for a segment that is recycled or evicted. It has no live records that the tier lacks.
+    #[must_use]
+    pub fn is_local(&self, segment: SegmentNo) -> bool {
+        self.contains(segment) && !self.evicted.contains_key(&segment)
+    }
+
     /// Returns whether a segment is evicted and its file has been reused or removed.
     #[must_use]
     pub fn is_only_in_tier(&self, segment: SegmentNo) -> bool {

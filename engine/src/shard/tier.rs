@@ -509,7 +509,7 @@ impl Tier {
     /// Returns the segment of a group's failed upload, unless all of its records have died in the meantime.
     fn segment_to_resume(&mut self, log: &Log, group: &mut Group) -> Option<SegmentNo> {
         let failed = &mut self.per_group[group.slot].failed_upload;
-        if failed.take_if(|failed| !is_local(log, failed.slice.segment)).is_some() {
+        if failed.take_if(|failed| !log.segments().is_local(failed.slice.segment)).is_some() {
             group.uploads.pending.abandon_flush();
             self.request_flush(group);
             return None;
@@ -779,18 +779,13 @@ fn next_closed_segment(log: &Log, group: &mut Group, indexer: &Indexer) -> Optio
         let segment = SegmentNo(uploaded_through.0 + 1);
         let needs_upload =
             segment >= log.geometry().segment(*created_at) && !uploads.is_covered(segment, applied.tiered.up_to);
-        if needs_upload && is_local(log, segment) {
+        if needs_upload && log.segments().is_local(segment) {
             return Some(segment);
         }
         *uploaded_through = segment;
         uploads.pending.drop_through_segment(segment);
     }
     None
-}
-
-/// Returns false for a segment that is recycled or evicted. It has no live records that the tier lacks.
-fn is_local(log: &Log, segment: SegmentNo) -> bool {
-    log.segments().contains(segment) && !log.segments().evicted().contains_key(&segment)
 }
 
 /// Returns true if the segments after `uploaded_through` are a backlog.

@@ -83,7 +83,7 @@ impl Shard {
             tier_only_bytes: indexer.tables().tier_only_bytes(&self.log),
             tier_pending_since_us: pending_since_us(&self.log, &self.groups),
             tier_unsaved_since_ms: tier.unsaved_since_ms(&self.cx.config, &self.groups),
-            oldest_local_record_s: indexer.tables().oldest_local_record_s(),
+            oldest_local_record_s: indexer.tables().oldest_local_record_s(&self.log),
             has_tier: self.cx.config.has_tier,
             steps_total: self.cx.work.steps_total(),
             longest_steps: LongestSteps { work: self.cx.work.longest(), ..LongestSteps::default() },

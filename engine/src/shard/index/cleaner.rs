@@ -44,6 +44,8 @@ pub(crate) struct SegmentLiveness {
     pub(crate) bytes: u64,
     /// True if some of the data must not be relocated yet.
     pub(crate) is_pinned: bool,
+    /// The arrival time of the oldest live record, in Unix seconds. `None` if the segment has only placeholders.
+    pub(crate) oldest_s: Option<u32>,
 }
 
 /// The level of free space in the log.

@@ -66,8 +66,8 @@ pub(crate) struct Tables {
     anchor: Option<SegmentNo>,
     /// The size in bytes of the records with coalesced rows, in the last completed scan.
     coalesced_bytes: u64,
-    /// The arrival time of the oldest live, local record that the last completed scan has found.
-    oldest_scanned_s: Option<u32>,
+    /// The local segments of the last completed scan, ordered by the arrival time of their oldest live record.
+    oldest_scanned_s: BTreeSet<(u32, SegmentNo)>,
     /// The arrival time of the oldest record in each segment that no scan has covered.
     oldest_unscanned_s: BTreeMap<SegmentNo, u32>,
     /// The start and end time of the last liveness scan.
@@ -138,7 +138,7 @@ impl Tables {
             rewrites: None,
             anchor: None,
             coalesced_bytes: 0,
-            oldest_scanned_s: None,
+            oldest_scanned_s: BTreeSet::new(),
             oldest_unscanned_s: BTreeMap::new(),
             last_scan_us: (0, 0),
             is_scan_urgent: false,
@@ -172,10 +172,12 @@ impl Tables {
         }
     }
 
-    /// Returns the arrival time of the oldest record on the local disk, in Unix seconds. Evictions and trims count from
-    /// the next liveness scan on.
-    pub(crate) fn oldest_local_record_s(&self) -> Option<u32> {
-        self.oldest_unscanned_s.values().copied().chain(self.oldest_scanned_s).min()
+    /// Returns the arrival time of the oldest record on the local disk, in Unix seconds. Trims count from the next
+    /// liveness scan on.
+    pub(crate) fn oldest_local_record_s(&self, log: &Log) -> Option<u32> {
+        let scanned = self.oldest_scanned_s.iter().find(|(_, segment)| log.segments().has_rows(*segment));
+        let unscanned = self.oldest_unscanned_s.iter().filter(|(segment, _)| log.segments().is_local(**segment));
+        unscanned.map(|(_, at_s)| *at_s).chain(scanned.map(|(at_s, _)| *at_s)).min()
     }
 
     /// Returns the streams with in-memory index entries in a segment, from this position in their list on. The list

@@ -21,12 +21,12 @@ fn class_shard(disk: MemoryDisk) -> Rig {
     Rig::recover_with(ShardConfig { routes: Routes::for_class(CLASS), ..config() }, disk).expect("the log is intact").0
 }
 
-fn of_class(name: &str) -> StreamSpec {
+pub(super) fn of_class(name: &str) -> StreamSpec {
     let config = StreamConfig { storage_class: Some(name.into()), ..StreamConfig::default() };
     StreamSpec { config: Arc::new(config.resolve(&StreamConfig::default())), cipher: None }
 }
 
-fn issue_token(class: &mut Rig) -> CreateToken {
+pub(super) fn issue_token(class: &mut Rig) -> CreateToken {
     let Reply::CreateToken(token) = class.request(Op::Class { group: CLASS, request: ClassRequest::CreateToken })
     else {
         panic!()
@@ -34,7 +34,7 @@ fn issue_token(class: &mut Rig) -> CreateToken {
     token
 }
 
-fn target_with_token(token: CreateToken) -> Target {
+pub(super) fn target_with_token(token: CreateToken) -> Target {
     Target { group: CLASS, create_token: token, ..target("s") }
 }
 

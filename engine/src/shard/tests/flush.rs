@@ -3,11 +3,12 @@
 use model::placement::Placement;
 use model::{FeatureLevel, GroupId, NodeId, Routes, Slot};
 
+use super::claims::{issue_token, of_class, target_with_token};
 use super::replication::Pair;
 use super::tier::{restored, rig, rig_at, tiered};
 use crate::event::{Append, Event, LeadershipCommand, Op, Reply, Target};
 use crate::log::SegmentNo;
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, find_body, spec, target};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, find_body, target};
 use crate::shard::{Dispatcher, ShardConfig};
 
 const FLUSH_MS: u64 = 6_000;
@@ -136,10 +137,10 @@ fn a_corrupt_record_in_the_open_segment_is_read_from_the_tier() {
 fn a_storage_class_closes_its_segment_for_each_upload_but_not_during_an_outage() {
     let config = ShardConfig { routes: Routes::for_class(GroupId::STANDARD), segments_max: 16, ..tiered() };
     let mut rig = Rig::recover_with(config, MemoryDisk::default()).expect("the log is empty").0;
+    let target = target_with_token(issue_token(&mut rig));
+    rig.request(Op::CreateStream { target: target.clone(), spec: of_class("standard"), request_key: None });
     let append_and_wait = |rig: &mut Rig| {
-        let target = Target { group: GroupId::STANDARD, ..target("s") };
-        rig.request(Op::CreateStream { target: target.clone(), spec: spec(), request_key: None });
-        let reply = rig.request(Op::Append(Append::new(target, batch(&[b"x"]))));
+        let reply = rig.request(Op::Append(Append::new(target.clone(), batch(&[b"x"]))));
         assert!(matches!(reply, Reply::Appended(_)), "{reply:?}");
         rig.advance_time(FLUSH_MS);
         rig.shard.log.segments().current().map_or(0, |current| current.0)

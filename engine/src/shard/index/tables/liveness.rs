@@ -49,8 +49,6 @@ pub(super) struct LivenessScan {
     grace_bytes: u64,
     /// See [`super::Tables::coalesced_bytes`].
     coalesced_bytes: u64,
-    /// See [`super::Tables::oldest_scanned_s`].
-    oldest_s: Option<u32>,
     /// The number of segments that this scan is the first to cover.
     new_segments_count: u64,
     compacted_bytes: CompactedBytes,
@@ -167,7 +165,6 @@ impl Indexer {
             dead_bytes,
             grace_bytes: 0,
             coalesced_bytes: 0,
-            oldest_s: None,
             new_segments_count: self.tables.unscanned_segments_count,
             compacted_bytes: CompactedBytes::default(),
             is_waiting: false,
@@ -242,6 +239,9 @@ impl Indexer {
             let live = scan.live.entry(segment).or_default();
             live.rows_count += 1;
             live.bytes += u64::from(row.frames_bytes);
+            if !row.is_coalesced() && live.oldest_s.is_none_or(|oldest_s| row.arrived_s < oldest_s) {
+                live.oldest_s = IndexEntry::from_row(row, log.geometry()).local_arrival_s().or(live.oldest_s);
+            }
             if row.key.first_seq_num < current.ceiling {
                 scan.collected.offer_row(row);
             } else {
@@ -254,9 +254,6 @@ impl Indexer {
                 scan.coalesced_bytes += u64::from(row.frames_bytes.max(row.metered_bytes));
             } else if log.segments().is_only_in_tier(segment) {
                 scan.rewrites.count_tiered(row.location.file);
-            } else if scan.oldest_s.is_none_or(|oldest_s| row.arrived_s < oldest_s) && log.segments().has_rows(segment)
-            {
-                scan.oldest_s = IndexEntry::from_row(row, log.geometry()).local_arrival_s().or(scan.oldest_s);
             }
         } else {
             scan.rewrites.count_dead(row.location.file);
@@ -280,7 +277,8 @@ impl Indexer {
         let changed: Vec<_> = log.segments().rows().chain(evicted).filter_map(recount).collect();
         changed.into_iter().for_each(|(segment, rows_count)| log.set_segment_rows(segment, rows_count));
         self.tables.coalesced_bytes = scan.coalesced_bytes;
-        self.tables.oldest_scanned_s = scan.oldest_s;
+        let local = scan.live.iter().filter(|(segment, _)| log.segments().has_rows(**segment));
+        self.tables.oldest_scanned_s = local.filter_map(|(segment, live)| Some((live.oldest_s?, *segment))).collect();
         self.tables.oldest_unscanned_s.retain(|segment, _| *segment > scan.through);
         if self.tables.rewrites.as_ref().is_none_or(RewritePlan::is_replaceable) {
             self.tables.rewrites = scan.rewrites.finish(|table| !scan.skipped_tables.contains(&table));
