@@ -5,12 +5,10 @@ of the monotonic clock that make the periodic work due.
 """
 
 import contextlib
-import pathlib
 import re
-import struct
-import time
 
-from measurements.common import new_folder, output, quantity
+from harness.faults.shifted_clock import Clock
+from measurements.common import new_folder, quantity
 from measurements.tier_costs.deployment import new_deployment, text
 
 DAY_SECONDS = 86_400
@@ -80,25 +78,3 @@ def oldest_deleted_day(deployment, today):
     """Returns the first day whose stream still has a record in a chunk, or at most `today`."""
     days = (int(day) for data in deployment.chunks().values() for day in re.findall(rb"deleted-on-day-(\d+)\.", data))
     return min([*days, today])
-
-
-class Clock:
-    """Shifts the clocks of the processes that have `environment`."""
-
-    SHIFTS = struct.Struct("qq")
-
-    def __init__(self, folder):
-        library = folder / "shifted_clock.so"
-        output("cc", "-O2", "-shared", "-fPIC", "-o", library, pathlib.Path(__file__).with_name("shifted_clock.c"))
-        self.file = folder / "shifts"
-        self.file.write_bytes(self.SHIFTS.pack(0, 0))
-        self.environment = {"LD_PRELOAD": str(library), "CLOCK_SHIFTS_FILE": str(self.file)}
-
-    def shift(self, wall_seconds, monotonic_seconds):
-        # The file is mapped, so it must not be truncated.
-        with self.file.open("r+b") as file:
-            file.write(self.SHIFTS.pack(wall_seconds, monotonic_seconds))
-
-    def now(self):
-        wall_seconds, _ = self.SHIFTS.unpack(self.file.read_bytes())
-        return time.time() + wall_seconds

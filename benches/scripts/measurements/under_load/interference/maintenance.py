@@ -106,7 +106,7 @@ class TierUploads(Activity):
         return self.deployment.bucket_bytes() // MIB
 
     def is_done(self):
-        """A follower's last segments stay pending until the leaders close theirs, which can take a minute."""
+        """A follower's last segments stay pending until the leaders have flushed the same records."""
         return self.pending_bytes() <= max(self.backlog_bytes / 4, self.deployment.nodes_count * 64 * MIB)
 
     def pending_bytes(self):
