@@ -11,16 +11,17 @@
 //! ```
 //!
 //! Table rows hold offsets into the uncompressed frames, and [`PageDirectory`] maps those offsets to positions in the object.
-//! The frames of a stream are contiguous, so a read needs a single range.
+//! The frames of a stream are contiguous, so a read needs a single range. The table is never merged, so its `level`
+//! field holds the number of entries in the [unit directory](crate::units) instead.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use model::GroupId;
 use table::{AddRowError, BLOCK_BYTES, FileId, FileOffset, Row, Table, TableBuilder, TableDecodeError, TableId};
 
-use crate::pages::{Compression, PageDirectory, PagesBuilder};
+use crate::pages::{BuiltPages, Compression, PageDirectory, PagesBuilder};
+use crate::units::directory_bytes;
 
 /// Identifies a chunk within its group. IDs are unique because each term has at most one leader, which numbers its own
 /// chunks.
@@ -113,6 +114,9 @@ impl ChunkBuilder {
     ///
     /// Fails if the frame is out of order or the table is full.
     pub fn push(&mut self, frame: &Row, parts: &[&[u8]]) -> Result<(), AddRowError> {
+        if self.open_row.is_some_and(|row| row.key.stream != frame.key.stream) {
+            self.pages.start_stream();
+        }
         let place = FileOffset { file: FileId(self.id.number.into()), offset: self.pages.frames_bytes() as u64 };
         match self.open_row.as_mut().and_then(|open_row| extend_row(open_row, frame)) {
             Some(extended) => self.open_row = Some(extended),
@@ -143,12 +147,14 @@ impl ChunkBuilder {
     ///
     /// Fails if the table cannot accept the last row.
     pub fn finish(mut self) -> Result<Option<(Chunk, Vec<u8>)>, AddRowError> {
-        self.open_row.take().map_or(Ok(()), |row| self.rows.push(&row))?;
-        let blocks = self.rows.take();
-        let Some(table) = self.rows.finish() else { return Ok(None) };
-        let Self { id, arrived_s, pages, .. } = self;
+        let Some(last_row) = self.open_row else { return Ok(None) };
+        self.rows.push(&last_row)?;
+        let Self { id, mut rows, arrived_s, pages, .. } = self;
         let frames_bytes = u32::try_from(pages.frames_bytes()).expect("a chunk is far below 4 GiB");
-        let (mut out, directory) = pages.finish();
+        let BuiltPages { object: mut out, directory, units_count } = pages.finish();
+        rows.set_level(units_count);
+        let blocks = rows.take();
+        let table = rows.finish().expect("the table has a row");
         let tail_bytes = table.info.image_bytes() - table.info.tail_offset() + directory.len() as u64;
         let tail_bytes = u32::try_from(tail_bytes).expect("a chunk has far fewer than 100 million rows");
         [blocks, table.bytes, directory].iter().for_each(|part| out.extend_from_slice(part));
@@ -250,20 +256,15 @@ impl OpenChunk {
         start..start + BLOCK_BYTES as u64
     }
 
-    /// Returns the byte range of a page in the object, or `None` if there is no such page.
-    #[must_use]
-    pub fn page(&self, number: u64) -> Option<Range<u64>> {
-        let range = self.pages.page_range(number)?;
-        Some(HEADER_BYTES as u64 + range.start..HEADER_BYTES as u64 + range.end)
+    /// Returns the byte range of the unit directory in the object, or `None` if each page is one unit.
+    pub(crate) fn unit_directory(&self) -> Option<Range<u64>> {
+        let units_count = self.table.info().level;
+        let end = HEADER_BYTES as u64 + self.pages.stored_bytes();
+        (units_count > 0).then(|| end.saturating_sub(directory_bytes(units_count))..end)
     }
 
-    /// Decodes the stored bytes of a page into frames.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the page is corrupt.
-    pub fn decode_page(&self, page: u64, stored: Bytes) -> Result<Bytes, TableDecodeError> {
-        self.pages.decode_page(page, stored)
+    pub(crate) const fn pages(&self) -> &PageDirectory {
+        &self.pages
     }
 }
 

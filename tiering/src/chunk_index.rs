@@ -58,6 +58,17 @@ impl ChunkIndex {
         pages.iter().flat_map(|page| page.chunks.iter()).skip_while(move |chunk| chunk.id != id)
     }
 
+    /// Returns the chunks that cover any of these arrival times.
+    pub(crate) fn covering(&self, arrivals_s: &[u32]) -> Vec<Chunk> {
+        let mut sorted = arrivals_s.to_vec();
+        sorted.sort_unstable();
+        let covers = |(first_s, last_s): (u32, u32)| {
+            sorted.get(sorted.partition_point(|at_s| *at_s < first_s)).is_some_and(|at_s| *at_s <= last_s)
+        };
+        let pages = self.pages.iter().filter(|page| covers(page.arrived_s));
+        pages.flat_map(|page| page.chunks.iter()).filter(|chunk| covers(chunk.arrived_s)).copied().collect()
+    }
+
     /// Returns all chunks with their distance in seconds from `arrived_s`: nearest first, then oldest first.
     pub(crate) fn nearest(&self, arrived_s: u32) -> Nearest<'_> {
         let entry = |(at, page): (usize, &Page)| Reverse((distance_s(page.arrived_s, arrived_s), at, None));

@@ -44,6 +44,33 @@ impl ChunkList {
         self.iter_from(position).next()
     }
 
+    /// Returns the start of the *sweep* that includes an arrival time, in seconds since the Unix epoch. A sweep is the
+    /// period of a few consecutive chunks, which a consumer reads together (ADR 0106).
+    ///
+    /// The list is only roughly in order of time. Any disorder makes reading less efficient, and has no other effect.
+    #[must_use]
+    pub fn sweep_start_s(&self, arrived_s: u32) -> u32 {
+        let has_started = |chunk: &Chunk| chunk.arrived_s.0 <= arrived_s;
+        let page_at = self.pages.partition_point(|(_, page)| has_started(&page[0])).saturating_sub(1);
+        let Some((_, page)) = self.pages.get(page_at) else { return 0 };
+        let started = &page[..page.partition_point(has_started)];
+        let Some(recent) = started.chunks(SWEEP_CHUNKS_MAX).next_back() else { return 0 };
+        let mut start_s = 0;
+        let mut end_s = 0;
+        let mut uploads_count = 0;
+        for Chunk { arrived_s: (first_s, last_s), .. } in recent {
+            // The chunks of one upload overlap in time, and a sweep must have all of them.
+            if *first_s >= end_s {
+                if uploads_count % SWEEP_UPLOADS == 0 {
+                    start_s = *first_s;
+                }
+                uploads_count += 1;
+            }
+            end_s = end_s.max(*last_s);
+        }
+        start_s
+    }
+
     /// Iterates over all chunks in order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Chunk> {
         self.pages.iter().flat_map(|(_, page)| page.iter())
@@ -146,6 +173,11 @@ impl fmt::Debug for IndexedChunkList {
 
 /// A change copies one page of 40 KiB at most, and a list of a million chunks has a thousand pages.
 const PAGE_CHUNKS: usize = 1024;
+/// The number of consecutive uploads in a sweep. Arrival times have whole seconds, so a sweep also touches the chunk
+/// after it, and downloads up to a quarter more than its size.
+const SWEEP_UPLOADS: usize = 4;
+/// A sweep ends after this many chunks, however they overlap.
+const SWEEP_CHUNKS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -157,6 +189,21 @@ mod tests {
 
     fn numbers(list: &ChunkList) -> Vec<u32> {
         list.iter().map(|chunk| chunk.id.number).collect()
+    }
+
+    #[test]
+    fn a_sweep_has_four_uploads_with_all_their_chunks() {
+        let upload =
+            |number: u32| [(0, 60), (2, 30), (1, 59)].map(|(first, last)| (60 * number + first, 60 * number + last));
+        let chunk = |(number, arrived_s)| Chunk {
+            id: ChunkId { term: 1, number },
+            bytes: 0,
+            frames_bytes: 0,
+            tail_bytes: 0,
+            arrived_s,
+        };
+        let list: IndexedChunkList = (0..).zip((1..10).flat_map(upload)).map(chunk).collect();
+        assert_eq!([0, 100, 299, 310, 539, 9000].map(|at_s| list.sweep_start_s(at_s)), [0, 60, 60, 300, 300, 540]);
     }
 
     #[test]

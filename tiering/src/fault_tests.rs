@@ -112,7 +112,7 @@ async fn cache_with_one_chunk(disk: Option<DiskCache>) -> (Arc<FaultyStore>, Arc
 
 async fn read(cache: &Arc<ReadCache>, seq_num: u64) -> Result<(), TierError> {
     let verify = |frames: &Bytes| frames.iter().all(|byte| u64::from(*byte) == seq_num / ROW_RECORDS).then_some(());
-    cache.read(ShardId(0), TierQuery::single_record(GROUP, STREAM, seq_num), verify).await
+    cache.read(ShardId(0), &TierQuery::single_record(GROUP, STREAM, seq_num).into(), verify).await.map(drop)
 }
 
 #[tokio::test]
@@ -198,7 +198,11 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
     let (store, cache) = cache_with_small_chunks(streams).await;
     for (seq_num, arrived_s) in (0..).zip([1, 21, 41, 61]) {
         cache
-            .read(ShardId(0), TierQuery { arrived_s, ..TierQuery::single_record(GROUP, STREAM, seq_num) }, |_| Some(()))
+            .read(
+                ShardId(0),
+                &TierQuery { arrived_s, ..TierQuery::single_record(GROUP, STREAM, seq_num) }.into(),
+                |_| Some(()),
+            )
             .await
             .unwrap();
         // Lets read-ahead finish.
@@ -211,7 +215,9 @@ async fn reading_a_short_stream_fetches_no_chunk_of_another_stream() {
 async fn search_for_a_missing_record_is_bounded_and_fails_permanently() {
     let (store, cache) = cache_with_small_chunks(std::iter::repeat_n(StreamId(2), 600)).await;
     let read = cache
-        .read(ShardId(0), TierQuery { arrived_s: 300, ..TierQuery::single_record(GROUP, STREAM, 0) }, |_| Some(()))
+        .read(ShardId(0), &TierQuery { arrived_s: 300, ..TierQuery::single_record(GROUP, STREAM, 0) }.into(), |_| {
+            Some(())
+        })
         .await;
     assert!(matches!(read, Err(TierError::Lost(_))), "{read:?}");
     assert_eq!(store.reads_count(), 1 + 512);

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::pending;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -53,6 +53,8 @@ pub(crate) struct FaultyStore {
     /// Faults for the next requests, and the fault for all later requests.
     faults: Mutex<(VecDeque<Fault>, Option<Fault>)>,
     reads_count: AtomicUsize,
+    read_bytes: AtomicU64,
+    read_latency: Mutex<Option<Duration>>,
     /// The random generator's state, if random delays and faults are enabled.
     rng_state: Mutex<Option<u64>>,
 }
@@ -91,6 +93,14 @@ impl FaultyStore {
 
     pub(crate) fn reads_count(&self) -> usize {
         self.reads_count.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_read_latency(&self, latency: Duration) {
+        *self.read_latency.lock().unwrap() = Some(latency);
     }
 
     /// Selects the fault for a request. Returns an error, or hangs, if the fault prevents the request from executing.
@@ -140,7 +150,12 @@ impl ObjectStore for FaultyStore {
     async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
         self.reads_count.fetch_add(1, Ordering::Relaxed);
         let fault = self.select_fault(path).await?;
+        let latency = *self.read_latency.lock().unwrap();
+        if let Some(latency) = latency {
+            tokio::time::sleep(latency).await;
+        }
         let result = self.objects.get_opts(path, options).await?;
+        self.read_bytes.fetch_add(result.range.end - result.range.start, Ordering::Relaxed);
         if !matches!(fault, Fault::Truncated | Fault::Garbled) {
             return Ok(result);
         }

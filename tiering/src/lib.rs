@@ -1,7 +1,7 @@
 //! Tiered storage: records that have moved from the nodes' logs to chunks in object storage.
 //!
 //! A [`ChunkBuilder`] builds a chunk from the frames of one group, and the group stores a [`Chunk`] as its metadata.
-//! [`find_frames`] reads a stream's frames from whichever chunk contains them, through a [`ChunkSource`] (a real or
+//! A [`TierRead`] finds a stream's frames in whichever chunks contain them, through a [`ChunkSource`] (a real or
 //! simulated bucket). Frames are opaque to this crate; only the engine decodes them.
 
 #![forbid(unsafe_code)]
@@ -25,6 +25,8 @@ mod fault_tests;
 #[cfg(feature = "bucket")]
 mod faulty_store;
 #[cfg(feature = "bucket")]
+pub mod fetch_pool;
+#[cfg(feature = "bucket")]
 pub mod gate;
 #[cfg(test)]
 #[cfg(feature = "bucket")]
@@ -47,8 +49,13 @@ mod purge_mark;
 pub mod read_cache;
 #[cfg(feature = "bucket")]
 mod readahead;
+mod scatter;
+#[cfg(test)]
+#[cfg(feature = "bucket")]
+mod scatter_tests;
 #[cfg(feature = "bucket")]
 mod transport;
+mod units;
 #[cfg(feature = "bucket")]
 pub mod zones;
 
@@ -59,11 +66,11 @@ pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, create};
 pub use lookup::{
-    CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, FoundFrames, FrameLocation, StreamRange, TierError,
-    TierQuery, catalog_name, chunk_name, find_frames, list_streams, locate, note_name, parse_chunk_name, read_frames,
-    read_rows,
+    CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, StreamRange, TierError, TierQuery, catalog_name, chunk_name,
+    list_streams, note_name, parse_chunk_name, read_rows,
 };
 pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;
 pub use pages::{Compression, PAGE_BYTES, PageDirectory, compress_object, decompress_object};
 pub use purge_mark::PurgeMark;
+pub use scatter::{ReadPattern, TierRead};

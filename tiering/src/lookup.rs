@@ -8,12 +8,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::join;
 use model::{GroupId, StreamId};
 use table::{AddRowError, Block, BlockId, CursorStep, Key, Lookup, MergingCursor, Row, Seek, SeekGoal};
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::chunk_index::ChunkIndex;
-use crate::pages::PAGE_BYTES;
+use crate::units::{Unit, UnitDirectory};
 
 /// Read access to chunk objects.
 pub trait ChunkSource {
@@ -26,76 +27,41 @@ pub trait ChunkSource {
         chunk: &Chunk,
         range: Range<u64>,
     ) -> impl Future<Output = Result<Bytes, TierError>> + Send;
-    /// Reads and decodes one page of a chunk's frames.
-    fn read_page(
-        &self,
-        group: GroupId,
-        open: &OpenChunk,
-        number: u64,
-    ) -> impl Future<Output = Result<Bytes, TierError>> + Send
-    where
-        Self: Sync,
-    {
-        fetch_and_decode_page(group, open, number, move |range| self.read_range(group, open.chunk(), range))
-    }
 }
 
-/// Fetches a page with `stored`, which reads a range of the object, and decodes the page.
-pub(crate) async fn fetch_and_decode_page<F: Future<Output = Result<Bytes, TierError>> + Send>(
+/// Reads the frames of a location. `read_unit` fetches and decodes one unit.
+pub(crate) async fn read_frames<F: Future<Output = Result<Bytes, TierError>>>(
     group: GroupId,
-    open: &OpenChunk,
-    number: u64,
-    stored: impl FnOnce(Range<u64>) -> F + Send,
+    location: &FrameLocation,
+    read_unit: impl Fn(Unit) -> F,
 ) -> Result<Bytes, TierError> {
-    let range = open.page(number).ok_or_else(|| missing_frames_error(group, open))?;
-    let stored = stored(range).await?;
-    open.decode_page(number, stored)
-        .map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, open.chunk().id))))
-}
-
-fn missing_frames_error(group: GroupId, open: &OpenChunk) -> TierError {
-    TierError::Lost(format!(
-        "{}: the object is corrupt: its index points past the end of its records",
-        chunk_name(group, open.chunk().id)
-    ))
-}
-
-/// Reads a byte range of a chunk's uncompressed frames.
-///
-/// # Errors
-///
-/// Fails if a page cannot be read or the range is out of bounds.
-pub async fn read_frames<S: ChunkSource + Sync>(
-    source: &S,
-    group: GroupId,
-    open: &OpenChunk,
-    range: Range<u64>,
-) -> Result<Bytes, TierError> {
+    let FrameLocation { open, range, .. } = location;
     let mut buffer = BytesMut::new();
-    for number in page_range(&range) {
-        let page = source.read_page(group, open, number).await?;
-        let to_page_offset = |at: u64| {
-            usize::try_from(at.saturating_sub(number * PAGE_BYTES)).map_or(page.len(), |at| at.min(page.len()))
-        };
-        let part = to_page_offset(range.start)..to_page_offset(range.end);
-        if part.len() as u64 == range.end - range.start {
-            return Ok(page.slice(part));
+    for unit in location.units() {
+        let start = unit.frames.start;
+        let frames = read_unit(unit).await?;
+        let to_unit_offset =
+            |at: u64| usize::try_from(at.saturating_sub(start)).map_or(frames.len(), |at| at.min(frames.len()));
+        let part = to_unit_offset(range.start)..to_unit_offset(range.end);
+        // A small slice would keep its whole unit in memory.
+        if part.len() as u64 == location.bytes() && part.len() >= frames.len() / 4 {
+            return Ok(frames.slice(part));
         }
         // The range comes from an untrusted table, so cap the allocation at the size of the chunk.
-        let bytes = (range.end - range.start).min(open.chunk().frames_bytes.into());
+        let bytes = location.bytes().min(open.chunk().frames_bytes.into());
         buffer.reserve(usize::try_from(bytes).unwrap_or(0).saturating_sub(buffer.len()));
-        buffer.extend_from_slice(&page[part]);
+        buffer.extend_from_slice(&frames[part]);
     }
-    if buffer.len() as u64 == range.end - range.start {
+    if buffer.len() as u64 == location.bytes() {
         Ok(buffer.freeze())
     } else {
-        Err(missing_frames_error(group, open))
+        Err(lost(group, open.chunk(), "the object is corrupt: its index points past the end of its records"))
     }
 }
 
-/// Returns the numbers of the pages that cover a byte range of frames.
-pub(crate) const fn page_range(frames: &Range<u64>) -> Range<u64> {
-    frames.start / PAGE_BYTES..frames.end.div_ceil(PAGE_BYTES)
+/// Returns the error for a chunk that lacks the expected contents.
+pub(crate) fn lost(group: GroupId, chunk: &Chunk, reason: impl std::fmt::Display) -> TierError {
+    TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id)))
 }
 
 /// A request to read records from the tier.
@@ -126,15 +92,6 @@ impl TierQuery {
     }
 }
 
-/// The result of a tier read: frames of one stream, the first of which contains the requested record.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FoundFrames {
-    /// The encoded frames.
-    pub frames: Bytes,
-    /// The sequence number after the last record.
-    pub end_seq_num: u64,
-}
-
 /// The range of a stream's records that one chunk contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamRange {
@@ -148,15 +105,38 @@ pub struct StreamRange {
     pub bytes: u64,
 }
 
-/// The location of the frames that satisfy a [`TierQuery`].
+/// The location of a *run*: contiguous frames of one stream in one chunk.
 #[derive(Debug, Clone)]
-pub struct FrameLocation {
+pub(crate) struct FrameLocation {
     /// The chunk that contains the frames.
-    pub open: OpenChunk,
+    pub(crate) open: OpenChunk,
+    pub(crate) directory: UnitDirectory,
     /// Byte range within the chunk's uncompressed frames.
-    pub range: Range<u64>,
-    /// The sequence number after the last record.
-    pub end_seq_num: u64,
+    pub(crate) range: Range<u64>,
+    /// The sequence numbers that the frames cover.
+    pub(crate) numbers: Range<u64>,
+    pub(crate) frames_count: u64,
+    /// True if the stream continues in this chunk, beyond the limits of the query.
+    pub(crate) is_cut: bool,
+}
+
+impl FrameLocation {
+    /// Returns the location of all frames of a chunk, which is read page by page.
+    pub(crate) fn whole_chunk(open: OpenChunk) -> Self {
+        let directory = UnitDirectory::of_whole_pages(open.pages().clone());
+        let range = 0..open.chunk().frames_bytes.into();
+        Self { open, directory, range, numbers: 0..0, frames_count: 0, is_cut: false }
+    }
+
+    /// Returns the size of the frames in bytes.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    /// Returns the units that hold the frames.
+    pub(crate) fn units(&self) -> Vec<Unit> {
+        self.directory.covering(self.range.clone()).collect()
+    }
 }
 
 /// This process's view of the chunk list of each group.
@@ -228,21 +208,6 @@ impl From<AddRowError> for TierError {
     }
 }
 
-/// Reads records from the chunks of their group.
-///
-/// # Errors
-///
-/// Fails if a chunk cannot be read or no chunk contains the first record.
-pub async fn find_frames<S: ChunkSource + Sync>(
-    source: &S,
-    chunks: &ChunkIndex,
-    query: TierQuery,
-) -> Result<FoundFrames, TierError> {
-    let FrameLocation { open, range, end_seq_num } = locate(source, chunks, query).await?;
-    let frames = read_frames(source, query.group, &open, range).await?;
-    Ok(FoundFrames { frames, end_seq_num })
-}
-
 /// Locates records in the chunks of their group.
 ///
 /// Chunks are searched by distance from the arrival time. Ties go to the oldest chunk, which a sequential reader has
@@ -251,7 +216,7 @@ pub async fn find_frames<S: ChunkSource + Sync>(
 /// # Errors
 ///
 /// Fails if a chunk cannot be read or no chunk contains the first record.
-pub async fn locate<S: ChunkSource + Sync>(
+pub(crate) async fn locate<S: ChunkSource + Sync>(
     source: &S,
     chunks: &ChunkIndex,
     query: TierQuery,
@@ -362,9 +327,18 @@ async fn read_block<S: ChunkSource + Sync>(
     at: BlockId,
 ) -> Result<Block, TierError> {
     let bytes = source.read_range(group, chunk, open.block(at.block)).await?;
-    open.table
-        .block(at.block, &bytes)
-        .map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
+    open.table.block(at.block, &bytes).map_err(|reason| lost(group, chunk, reason))
+}
+
+async fn read_unit_directory<S: ChunkSource + Sync>(
+    source: &S,
+    group: GroupId,
+    open: &OpenChunk,
+) -> Result<UnitDirectory, TierError> {
+    let pages = open.pages().clone();
+    let Some(range) = open.unit_directory() else { return Ok(UnitDirectory::of_whole_pages(pages)) };
+    let encoded = source.read_range(group, open.chunk(), range).await?;
+    UnitDirectory::parse(pages, &encoded).map_err(|reason| lost(group, open.chunk(), reason))
 }
 
 /// Locates records in one chunk. Returns `None` if the chunk does not contain the first record.
@@ -373,8 +347,35 @@ pub(crate) async fn locate_in_chunk<S: ChunkSource + Sync>(
     chunk: &Chunk,
     query: TierQuery,
 ) -> Result<Option<FrameLocation>, TierError> {
+    find_run(source, chunk, query, |row| row.covers(query.from_seq_num)).await
+}
+
+/// Locates the first run of a chunk that has records of the query. Returns `None` if there is none, or if `may_start`
+/// rejects its first row.
+pub(crate) async fn find_run<S: ChunkSource + Sync>(
+    source: &S,
+    chunk: &Chunk,
+    query: TierQuery,
+    may_start: impl Fn(&Row) -> bool,
+) -> Result<Option<FrameLocation>, TierError> {
+    let open = source.open(query.group, chunk).await?;
+    let info = open.table.info();
+    if !(info.first_key.stream..=info.last_key.stream).contains(&query.stream) {
+        return Ok(None);
+    }
+    let rows = find_rows(source, &open, query, may_start);
+    let (run, directory) = join(rows, read_unit_directory(source, query.group, &open)).await;
+    let Some(RowRun { range, numbers, frames_count, is_cut, .. }) = run? else { return Ok(None) };
+    Ok(Some(FrameLocation { open, directory: directory?, range, numbers, frames_count, is_cut }))
+}
+
+async fn find_rows<S: ChunkSource + Sync>(
+    source: &S,
+    open: &OpenChunk,
+    query: TierQuery,
+    may_start: impl Fn(&Row) -> bool,
+) -> Result<Option<RowRun>, TierError> {
     let TierQuery { group, stream, from_seq_num, .. } = query;
-    let open = source.open(group, chunk).await?;
     let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
     let mut fetched = None;
     let mut run = None::<RowRun>;
@@ -382,30 +383,30 @@ pub(crate) async fn locate_in_chunk<S: ChunkSource + Sync>(
         let mut budget = u32::MAX;
         let get_block = |at| cached_block(&fetched, at);
         match lookup.step(get_block, |_| true, &mut budget) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
+            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, open.chunk(), open, at).await?)),
             CursorStep::Found(row) => {
                 let is_wanted = match &mut run {
-                    None => row.covers(from_seq_num),
+                    None => may_start(&row),
                     Some(run) => run.try_extend(&row, query),
                 };
                 if !is_wanted {
-                    break;
+                    return Ok(run);
                 }
-                run.get_or_insert(RowRun::from_row(&row, from_seq_num));
+                run.get_or_insert_with(|| RowRun::from_row(&row, from_seq_num));
             }
-            CursorStep::Paused | CursorStep::Done => break,
+            CursorStep::Paused | CursorStep::Done => return Ok(run),
         }
     }
-    Ok(run.map(|RowRun { range, end_seq_num, .. }| FrameLocation { open, range, end_seq_num }))
 }
 
 /// A run of contiguous rows.
 struct RowRun {
     range: Range<u64>,
-    end_seq_num: u64,
-    /// An upper bound on the records from the requested sequence number on.
+    numbers: Range<u64>,
+    /// Upper bounds on the records and the frames from the requested sequence number on.
     records_count: u64,
     frames_count: u64,
+    is_cut: bool,
 }
 
 impl RowRun {
@@ -414,26 +415,28 @@ impl RowRun {
         let numbers_count = row.end_seq_num - from_seq_num;
         Self {
             range: start..start + u64::from(row.span_bytes),
-            end_seq_num: row.end_seq_num,
+            numbers: row.key.first_seq_num..row.end_seq_num,
             records_count: numbers_count.min(row.records_count.into()),
             frames_count: numbers_count.min(row.frames_count.into()),
+            is_cut: false,
         }
     }
 
     fn try_extend(&mut self, row: &Row, query: TierQuery) -> bool {
+        if row.location.offset != self.range.end || row.key.first_seq_num != self.numbers.end {
+            return false;
+        }
         let end = row.location.offset + u64::from(row.span_bytes);
-        let can_extend = row.location.offset == self.range.end
-            && row.key.first_seq_num == self.end_seq_num
-            && end - self.range.start <= u64::from(query.bytes_max)
-            && self.records_count < u64::from(query.records_max)
-            && self.frames_count < u64::from(query.frames_max);
-        if can_extend {
+        self.is_cut = end - self.range.start > u64::from(query.bytes_max)
+            || self.records_count >= u64::from(query.records_max)
+            || self.frames_count >= u64::from(query.frames_max);
+        if !self.is_cut {
             self.range.end = end;
-            self.end_seq_num = row.end_seq_num;
+            self.numbers.end = row.end_seq_num;
             self.records_count += u64::from(row.records_count);
             self.frames_count += u64::from(row.frames_count);
         }
-        can_extend
+        !self.is_cut
     }
 }
 

@@ -2,7 +2,7 @@
 //! immediately.
 
 use std::collections::BTreeMap;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::ops::Range;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -13,9 +13,11 @@ use table::Row;
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::lookup::{
-    ChunkRegistry, ChunkSource, FoundFrames, StreamRange, TierError, TierQuery, chunk_name, find_frames, list_streams,
+    ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, chunk_name, list_streams, locate, lost,
     read_frames, read_rows,
 };
+use crate::scatter::{TierRead, gather, locate_runs};
+use crate::units::Unit;
 
 /// Chunk objects held in memory.
 #[derive(Debug, Clone, Default)]
@@ -28,13 +30,33 @@ impl MemoryChunkStore {
         assert!(previous.is_none(), "two chunks have the name {}", chunk_name(group, id));
     }
 
-    /// Reads records from the registered chunks.
+    /// Reads records from the registered chunks. Returns the output of `verify` for each run of frames.
     ///
     /// # Errors
     ///
-    /// Fails if no chunk contains the first record.
-    pub fn find(&self, registry: &ChunkRegistry, query: TierQuery) -> Result<FoundFrames, TierError> {
-        expect_ready(find_frames(self, &registry.chunks(query.group), query))
+    /// Fails if no chunk contains the first record, or `verify` returns `None` for the first run.
+    pub fn find<T>(
+        &self,
+        registry: &ChunkRegistry,
+        read: &TierRead,
+        verify: impl Fn(&Bytes) -> Option<T>,
+    ) -> Result<Vec<T>, TierError> {
+        let group = read.query.group;
+        let chunks = registry.chunks(group);
+        let runs = expect_ready(locate_runs(self, read, locate(self, &chunks, read.query), &read.candidates(&chunks)))?;
+        let read_run = |run: &FrameLocation| {
+            verify(&self.read_run(group, run)?).ok_or_else(|| lost(group, run.open.chunk(), "frames are corrupt"))
+        };
+        expect_ready(gather(runs.iter().map(read_run).map(ready).collect()))
+    }
+
+    fn read_run(&self, group: GroupId, run: &FrameLocation) -> Result<Bytes, TierError> {
+        let chunk = run.open.chunk();
+        let read_unit = |unit: Unit| {
+            unit.decode(self.get_range(group, chunk.id, unit.stored.clone())?)
+                .map_err(|reason| lost(group, chunk, reason))
+        };
+        expect_ready(read_frames(group, run, |unit| ready(read_unit(unit))))
     }
 
     /// Lists the streams of a chunk. See [`list_streams`].
@@ -67,10 +89,7 @@ impl MemoryChunkStore {
     ///
     /// Fails if the chunk is missing or corrupt.
     pub fn read_frames(&self, group: GroupId, chunk: &Chunk) -> Result<Bytes, TierError> {
-        expect_ready(async {
-            let open = self.open(group, chunk).await?;
-            read_frames(self, group, &open, 0..chunk.frames_bytes.into()).await
-        })
+        self.read_run(group, &FrameLocation::whole_chunk(expect_ready(self.open(group, chunk))?))
     }
 
     /// Returns the IDs of all stored chunks of a group, including unreferenced ones.
@@ -140,7 +159,7 @@ pub fn expect_ready<T>(future: impl Future<Output = T>) -> T {
 impl ChunkSource for MemoryChunkStore {
     async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
         let tail = self.get_range(group, chunk.id, chunk.trailer_range())?;
-        chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
+        chunk.open(&tail).map_err(|reason| lost(group, chunk, reason))
     }
 
     async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {

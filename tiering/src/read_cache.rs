@@ -1,8 +1,11 @@
 //! The read cache of the tier, with read-ahead for sequential readers.
 //!
-//! The cache holds the chunk list of each group, and recently used chunk tables and pages. Data is cached before it is
+//! The cache holds the chunk list of each group, and recently used chunk tables and units. Data is cached before it is
 //! verified. If verification fails, the data is evicted and fetched once more, because it may have been corrupted in
-//! transit. See ADR 0030.
+//! transit. See ADRs 0030 and 0105.
+
+mod metadata;
+mod sweep;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -11,24 +14,27 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use model::{GroupId, ShardId, StreamId};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use tokio::sync::Semaphore;
 
+use self::metadata::MetadataSource;
 use crate::bucket::Bucket;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::chunk_index::{ChunkIndex, distance_s};
 use crate::disk_cache::DiskCache;
 use crate::failures::Operation;
+use crate::fetch_pool::FetchPool;
 use crate::lookup::{
-    ChunkListUpdate, ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, TierQuery, chunk_name,
-    fetch_and_decode_page, list_streams, locate, locate_in_chunk, page_range, read_frames,
+    ChunkListUpdate, ChunkRegistry, FrameLocation, StreamRange, TierError, TierQuery, chunk_name, list_streams, locate,
+    locate_in_chunk, lost, read_frames,
 };
-use crate::pages::PAGE_BYTES;
 use crate::progress::{self, Progress};
 use crate::readahead::{PrefetchRequest, PrefetchRun, RUN_BYTES, ReaderHandle, ReaderTracker};
+use crate::scatter::{ReadPattern, TierRead, gather, locate_runs};
+use crate::units::Unit;
 
 /// The tier's read cache, shared by all shards of a process.
 #[derive(Debug)]
@@ -38,25 +44,26 @@ pub struct ReadCache {
     registries: RwLock<BTreeMap<ShardId, ChunkRegistry>>,
     /// The tables and page directories of recently used chunks.
     open_chunks: Cache<(GroupId, ChunkId), OpenChunk, OpenChunkWeighter>,
-    /// Pages and raw ranges of chunks. Concurrent misses for one key share a single request.
+    /// Units and raw ranges of chunks. Concurrent misses for one key share a single request.
     pages: Cache<PageKey, Bytes, PageWeighter>,
     /// Optional disk cache for ranges that were fetched more than once.
     disk: Option<Arc<DiskCache>>,
     readers: Mutex<ReaderTracker>,
-    /// Limits the pages being prefetched concurrently, over all readers.
+    /// Limits the concurrent requests of read-ahead, over all readers.
     prefetch_permits: Arc<Semaphore>,
+    fetch_pool: FetchPool,
     progress: Progress,
 }
 
 /// Identifies an entry of the page cache.
 type PageKey = (GroupId, ChunkId, PageKind);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum PageKind {
-    /// A decoded page of frames, by page number.
+    /// A decoded unit, by its offset in the frames.
     Frames(u64),
-    /// A raw range of [`RAW_RANGE_BYTES`], numbered from the end of the object.
-    Raw(u64),
+    /// A byte range of the object that holds metadata.
+    Raw(Range<u64>),
 }
 
 #[derive(Debug, Clone)]
@@ -81,7 +88,7 @@ impl ReadCache {
     /// Creates a cache for `bucket` that uses up to `bytes_max` bytes of memory and, optionally, a disk cache.
     #[must_use]
     pub fn new(bucket: Bucket, bytes_max: u64, disk: Option<DiskCache>) -> Self {
-        let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(usize::MAX).max(16);
+        let pages = usize::try_from(bytes_max / ENTRY_BYTES_TYPICAL).unwrap_or(usize::MAX).max(16);
         Self {
             bucket,
             registries: RwLock::default(),
@@ -90,6 +97,7 @@ impl ReadCache {
             disk: disk.map(Arc::new),
             readers: Mutex::new(ReaderTracker::new(Instant::now())),
             prefetch_permits: Arc::new(Semaphore::new(PREFETCH_PAGES_MAX)),
+            fetch_pool: FetchPool::default(),
             progress: Progress::default(),
         }
     }
@@ -123,47 +131,84 @@ impl ReadCache {
         after: Option<StreamId>,
         streams_max: usize,
     ) -> Result<(Vec<StreamRange>, bool), TierError> {
-        list_streams(self, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
+        let source = MetadataSource::for_scans(self);
+        list_streams(&source, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
     }
 
-    /// Reads frames of a stream for `shard`, and returns the output of `verify`, which returns `None` for corrupt
-    /// frames. A sequential read also starts read-ahead.
+    /// Reads frames of a stream for `shard`. Returns the output of `verify` for each run of them, in order. `verify`
+    /// returns `None` for corrupt frames. A sequential read also starts read-ahead.
     ///
     /// # Errors
     ///
-    /// Fails if the bucket is unavailable, or if the records are missing or corrupt.
+    /// Fails if the bucket is unavailable, or if the first records are missing or corrupt.
     pub async fn read<T>(
         self: &Arc<Self>,
         shard: ShardId,
-        query: TierQuery,
+        read: &TierRead,
         verify: impl Fn(&Bytes) -> Option<T>,
-    ) -> Result<T, TierError> {
-        match self.read_once(shard, query, &verify).await {
+    ) -> Result<Vec<T>, TierError> {
+        match self.read_once(shard, read, &verify).await {
             Err(TierError::Lost(_)) => {
-                self.evict_tables(query.group);
-                self.read_once(shard, query, &verify).await
+                self.evict_tables(read.query.group);
+                self.read_once(shard, read, &verify).await
             }
-            read @ (Ok(_) | Err(TierError::Unavailable(_))) => read,
+            result @ (Ok(_) | Err(TierError::Unavailable(_))) => result,
         }
     }
 
     async fn read_once<T>(
         self: &Arc<Self>,
         shard: ShardId,
-        query: TierQuery,
-        verify: impl Fn(&Bytes) -> Option<T>,
-    ) -> Result<T, TierError> {
-        let known_reader = self.readers().find_reader(query);
+        read: &TierRead,
+        verify: &impl Fn(&Bytes) -> Option<T>,
+    ) -> Result<Vec<T>, TierError> {
+        let group = read.query.group;
+        let known_reader = self.readers().find_reader(read.query);
         let last = known_reader.as_ref().and_then(|reader| reader.state().chunk);
-        let located = self.locate(shard, last, query).await?;
-        let FrameLocation { open, range, .. } = &located;
-        self.prefetch_pages(query.group, open, page_range(range).skip(1));
-        self.track_reader(shard, query, &located, known_reader);
-        let corrupt = || TierError::Lost(format!("{}: frames are corrupt", chunk_name(query.group, open.chunk().id)));
-        let read = read_frames(self.as_ref(), query.group, open, range.clone()).await;
-        let read = read.and_then(|frames| verify(&frames).ok_or_else(corrupt));
+        let mut runs = self.locate_runs(shard, last, read).await?;
+        let mut reservation = self.fetch_pool.reserve(read.holder);
+        let units_bytes = |run: &FrameLocation| run.units().iter().map(Unit::frames_bytes).sum();
+        let later_count = runs[1..].iter().take_while(|run| reservation.try_add(units_bytes(run))).count();
+        runs.truncate(1 + later_count);
+        for run in &runs {
+            self.prefetch_units(group, run.open.chunk(), run.units().into_iter().skip(1));
+        }
+        if read.pattern == ReadPattern::Sweep {
+            self.prefetch_neighbours(group, &runs[0]);
+        }
+        self.track_reader(shard, read.query, &runs, known_reader);
+        let downloads = runs.iter().map(|run| self.read_run(group, run, verify)).collect();
+        gather(downloads).await
+    }
+
+    /// Locates the runs of a read, in as many chunks as the pool allows. See [`Self::locate`] for `last`.
+    async fn locate_runs(
+        &self,
+        shard: ShardId,
+        last: Option<ChunkId>,
+        read: &TierRead,
+    ) -> Result<Vec<FrameLocation>, TierError> {
+        let mut candidates = read.candidates(&self.chunks(shard, read.query.group));
+        let mut reservation = self.fetch_pool.reserve(read.holder);
+        let count = candidates.iter().take_while(|chunk| reservation.try_add(chunk.tail_bytes.into())).count();
+        candidates.truncate(count);
+        locate_runs(&MetadataSource::for_lookups(self), read, self.locate(shard, last, read.query), &candidates).await
+    }
+
+    async fn read_run<T>(
+        &self,
+        group: GroupId,
+        run: &FrameLocation,
+        verify: &impl Fn(&Bytes) -> Option<T>,
+    ) -> Result<T, TierError> {
+        let chunk = run.open.chunk();
+        let read = read_frames(group, run, |unit| self.read_unit(group, chunk, unit)).await;
+        let read = read.and_then(|frames| verify(&frames).ok_or_else(|| lost(group, chunk, "frames are corrupt")));
         if let Err(TierError::Lost(_)) = read {
-            self.evict_pages(query.group, open, page_range(range));
+            for unit in run.units() {
+                self.pages.remove(&unit_key(group, chunk, &unit));
+                self.disk.iter().for_each(|disk| disk.invalidate((group, chunk.id, unit.stored.start)));
+            }
         }
         read
     }
@@ -173,18 +218,18 @@ impl ReadCache {
         self: &Arc<Self>,
         shard: ShardId,
         query: TierQuery,
-        located: &FrameLocation,
+        runs: &[FrameLocation],
         known_reader: Option<ReaderHandle>,
     ) {
         let is_sequential = known_reader.is_some();
         let reader = known_reader.unwrap_or_default();
-        let returned = prefetch_run(located);
+        let returned = prefetch_run(runs.last().expect("a read has a run"));
         let count =
             self.readers().record_read(Instant::now(), query, query.from_seq_num..returned.end_seq_num, &reader);
         let bytes_max = WINDOW_BYTES_MAX.min(self.pages.capacity() / 3 / count.max(1) as u64);
         let mut state = reader.state();
         state.chunk = Some(returned.chunk);
-        state.consumed_bytes += returned.bytes;
+        state.consumed_bytes += runs.iter().map(FrameLocation::bytes).sum::<u64>();
         if is_sequential && let Some(prefetch) = state.record_read(returned, bytes_max) {
             tokio::spawn(Arc::clone(self).read_ahead(shard, query, prefetch, reader.clone()));
         }
@@ -197,14 +242,6 @@ impl ReadCache {
     /// Evicts all raw ranges of a group. The error does not identify the corrupt chunk, and there are few such ranges.
     fn evict_tables(&self, group: GroupId) {
         self.pages.retain(|(entry_group, _, kind), _| *entry_group != group || matches!(kind, PageKind::Frames(_)));
-    }
-
-    fn evict_pages(&self, group: GroupId, open: &OpenChunk, numbers: Range<u64>) {
-        let id = open.chunk().id;
-        for (number, range) in numbers.map_while(|number| Some((number, open.page(number)?))) {
-            self.pages.remove(&(group, id, PageKind::Frames(number)));
-            self.disk.iter().for_each(|disk| disk.invalidate((group, id, range.start)));
-        }
     }
 
     /// Locates records for a reader whose previous read came from the chunk `last`.
@@ -222,7 +259,7 @@ impl ReadCache {
         {
             return Ok(located);
         }
-        locate(self, &chunks, query).await
+        locate(&MetadataSource::for_lookups(self), &chunks, query).await
     }
 
     /// Searches `count` consecutive chunks, starting at `first`.
@@ -235,7 +272,7 @@ impl ReadCache {
     ) -> Result<Option<FrameLocation>, TierError> {
         let candidates: Vec<Chunk> = self.chunks(shard, query.group).starting_at(first).take(count).copied().collect();
         for chunk in &candidates {
-            match locate_in_chunk(self, chunk, query).await {
+            match locate_in_chunk(&MetadataSource::for_lookups(self), chunk, query).await {
                 // A corrupt chunk is not necessarily the one that has the records.
                 Ok(None) | Err(TierError::Lost(_)) => {}
                 found @ (Ok(Some(_)) | Err(TierError::Unavailable(_))) => return found,
@@ -272,9 +309,9 @@ impl ReadCache {
         mut prefetch: PrefetchRequest,
         reader: ReaderHandle,
     ) {
-        // Read-ahead is speculative: the stream may have no more records in the tier. Opening a chunk downloads
-        // `RAW_RANGE_BYTES`, so a search may cost as much as this reader has consumed so far.
-        let affordable = usize::try_from(reader.state().consumed_bytes / RAW_RANGE_BYTES).unwrap_or(usize::MAX);
+        // Read-ahead is speculative: the stream may have no more records in the tier. A search may therefore cost only
+        // a fraction of what this reader has consumed so far.
+        let affordable = usize::try_from(reader.state().consumed_bytes / SEARCH_PRICE_BYTES).unwrap_or(usize::MAX);
         let chunks_max = 1 + affordable.min(PREFETCH_CHUNKS_MAX);
         while prefetch.bytes > 0 {
             let bytes_max = u32::try_from(prefetch.bytes.min(RUN_BYTES)).expect("a run is short");
@@ -283,7 +320,7 @@ impl ReadCache {
             let query = TierQuery { from_seq_num: prefetch.from_seq_num, bytes_max, records_max, frames_max, ..query };
             // Stop at the end of the stream's tiered records.
             let Ok(Some(located)) = self.locate_from(shard, prefetch.after, chunks_max, query).await else { break };
-            if !self.prefetch_pages(query.group, &located.open, page_range(&located.range)) {
+            if !self.prefetch_units(query.group, located.open.chunk(), located.units().into_iter()) {
                 break;
             }
             let run = prefetch_run(&located);
@@ -297,54 +334,55 @@ impl ReadCache {
         reader.state().finish();
     }
 
-    /// Starts fetching pages in the background.
+    /// Starts fetching units in the background.
     ///
-    /// Returns false if the concurrency limit is reached, in which case the remaining pages are read on demand. Without
+    /// Returns false if the concurrency limit is reached, in which case the remaining units are read on demand. Without
     /// the limit, a client that seeks often could start an unbounded number of downloads.
-    fn prefetch_pages(self: &Arc<Self>, group: GroupId, open: &OpenChunk, numbers: impl Iterator<Item = u64>) -> bool {
-        let id = open.chunk().id;
-        for number in numbers.filter(|number| !self.pages.contains_key(&(group, id, PageKind::Frames(*number)))) {
+    fn prefetch_units(self: &Arc<Self>, group: GroupId, chunk: &Chunk, units: impl Iterator<Item = Unit>) -> bool {
+        let chunk = *chunk;
+        for unit in units.filter(|unit| !self.pages.contains_key(&unit_key(group, &chunk, unit))) {
             let Ok(permit) = Arc::clone(&self.prefetch_permits).try_acquire_owned() else { return false };
             let cache = Arc::clone(self);
-            let open = open.clone();
             tokio::spawn(async move {
-                let _ = cache.read_page(group, &open, number).await;
+                let _ = cache.read_unit(group, &chunk, unit).await;
                 drop(permit);
             });
         }
         true
     }
 
-    /// Reads the stored, possibly compressed, bytes of a page.
-    async fn read_stored_page(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
-        if range.start < chunk.bytes.saturating_sub(RAW_RANGE_BYTES) {
-            let key = (group, chunk.id, range.start);
-            if let Some(disk) = &self.disk
-                && let Some(cached) = disk.get(key).await
-            {
-                return Ok(cached);
-            }
-            let fetched = self.bucket.get_range(&chunk_name(group, chunk.id), range).await?;
-            self.disk.iter().for_each(|disk| disk.on_fetched(key, &fetched));
-            return Ok(fetched);
-        }
-        // The page lies in the raw range that was fetched to open the chunk. Copy it, because the page stays cached
-        // longer than that range.
-        Ok(Bytes::copy_from_slice(&self.read_range(group, chunk, range).await?))
+    /// Returns the frames of a unit.
+    async fn read_unit(&self, group: GroupId, chunk: &Chunk, unit: Unit) -> Result<Bytes, TierError> {
+        let fetch = async {
+            let stored = self.read_stored(group, chunk, unit.stored.clone()).await?;
+            unit.decode(stored).map_err(|reason| lost(group, chunk, reason))
+        };
+        self.pages.get_or_insert_async(&unit_key(group, chunk, &unit), self.with_stall_timeout(fetch)).await
     }
 
-    /// Reads a raw range, numbered from the end of the object. The chunk's metadata is at the end, so one or two ranges
-    /// usually cover it.
-    async fn read_raw_range(&self, group: GroupId, chunk: &Chunk, number: u64) -> Result<Bytes, TierError> {
-        let offset_from_end = |parts: u64| chunk.bytes.saturating_sub(parts * RAW_RANGE_BYTES);
-        let name = chunk_name(group, chunk.id);
-        let fetch = self.bucket.get_range(&name, offset_from_end(number + 1)..offset_from_end(number));
-        self.pages.get_or_insert_async(&(group, chunk.id, PageKind::Raw(number)), self.with_stall_timeout(fetch)).await
+    /// Reads the stored, possibly compressed, bytes of a unit.
+    async fn read_stored(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
+        if let Some(cached) = MetadataSource::cached_with_trailer(self, group, chunk, &range) {
+            return Ok(cached);
+        }
+        let key = (group, chunk.id, range.start);
+        if let Some(disk) = &self.disk
+            && let Some(cached) = disk.get(key).await
+        {
+            return Ok(cached);
+        }
+        let fetched = self.bucket.get_range(&chunk_name(group, chunk.id), range).await?;
+        self.disk.iter().for_each(|disk| disk.on_fetched(key, &fetched));
+        Ok(fetched)
     }
 }
 
-const fn prefetch_run(FrameLocation { open, range, end_seq_num }: &FrameLocation) -> PrefetchRun {
-    PrefetchRun { chunk: open.chunk().id, end_seq_num: *end_seq_num, bytes: range.end - range.start }
+const fn unit_key(group: GroupId, chunk: &Chunk, unit: &Unit) -> PageKey {
+    (group, chunk.id, PageKind::Frames(unit.frames.start))
+}
+
+const fn prefetch_run(run: &FrameLocation) -> PrefetchRun {
+    PrefetchRun { chunk: run.open.chunk().id, end_seq_num: run.numbers.end, bytes: run.bytes() }
 }
 
 /// Creates a cache that reserves half of its capacity for new entries.
@@ -362,47 +400,13 @@ fn new_cache<K: Eq + Hash, V: Clone, W: Weighter<K, V> + Clone>(
     Cache::with_options(options, weight, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }
 
-impl ChunkSource for ReadCache {
-    async fn open(&self, group: GroupId, chunk: &Chunk) -> Result<OpenChunk, TierError> {
-        let open = async {
-            let tail = self.read_range(group, chunk, chunk.trailer_range()).await?;
-            chunk.open(&tail).map_err(|reason| TierError::Lost(format!("{}: {reason}", chunk_name(group, chunk.id))))
-        };
-        self.open_chunks.get_or_insert_async(&(group, chunk.id), open).await
-    }
-
-    async fn read_range(&self, group: GroupId, chunk: &Chunk, range: Range<u64>) -> Result<Bytes, TierError> {
-        let from_end = |at: u64| chunk.bytes.saturating_sub(at);
-        let first = from_end(range.start).div_ceil(RAW_RANGE_BYTES);
-        let last = from_end(range.end) / RAW_RANGE_BYTES;
-        let mut bytes = BytesMut::new();
-        for number in (last..first).rev() {
-            let part = self.read_raw_range(group, chunk, number).await?;
-            let start = chunk.bytes.saturating_sub((number + 1) * RAW_RANGE_BYTES);
-            let to_part_offset =
-                |at: u64| usize::try_from(at.saturating_sub(start)).map_or(part.len(), |at| at.min(part.len()));
-            let slice = to_part_offset(range.start)..to_part_offset(range.end);
-            if last + 1 == first {
-                return Ok(part.slice(slice));
-            }
-            bytes.extend_from_slice(&part[slice]);
-        }
-        Ok(bytes.freeze())
-    }
-
-    async fn read_page(&self, group: GroupId, open: &OpenChunk, number: u64) -> Result<Bytes, TierError> {
-        let id = open.chunk().id;
-        let chunk = open.chunk();
-        let fetch = fetch_and_decode_page(group, open, number, |range| self.read_stored_page(group, chunk, range));
-        self.pages.get_or_insert_async(&(group, id, PageKind::Frames(number)), self.with_stall_timeout(fetch)).await
-    }
-}
-
-/// Size of one read of chunk metadata.
-const RAW_RANGE_BYTES: u64 = 256 << 10;
+/// The size from which the number of entries in the page cache is estimated.
+const ENTRY_BYTES_TYPICAL: u64 = 256 << 10;
+/// Read-ahead searches one further chunk for this many bytes that its reader has consumed.
+const SEARCH_PRICE_BYTES: u64 = 256 << 10;
 /// Open chunks get 1/`TABLES_SHARE_DIVISOR` of the memory.
 const TABLES_SHARE_DIVISOR: u64 = 8;
-/// Maximum pages being prefetched concurrently, over all readers.
+/// Maximum concurrent requests of read-ahead, over all readers. Each is for about one page at most.
 const PREFETCH_PAGES_MAX: usize = 64;
 /// The most later chunks that read-ahead searches for the continuation of a stream.
 const PREFETCH_CHUNKS_MAX: usize = 32;

@@ -75,6 +75,11 @@ impl TableBuilder {
         }
     }
 
+    /// Replaces the level that [`TableBuilder::new`] received.
+    pub const fn set_level(&mut self, level: u32) {
+        self.level = level;
+    }
+
     /// Appends a row.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use engine::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use engine::shard::{CheckpointCopy, LogImage, RestoredLog};
 use model::{GroupId, StreamId};
 use table::{Block, BlockId, BuiltTable, Row, Table, TableDecodeError, TableId, TableInfo};
-use tiering::{Chunk, ChunkOptions, ChunkRegistry, MemoryChunkStore, TierError, TierQuery};
+use tiering::{Chunk, ChunkOptions, ChunkRegistry, MemoryChunkStore, TierError, TierRead};
 
 use crate::bucket::{Bucket, PACKING};
 use crate::rng::Rng;
@@ -402,7 +402,7 @@ impl Disk {
     }
 
     /// Reads frames from the tier.
-    pub(crate) fn read_tier(&self, wanted: TierQuery) -> Result<VerifiedFrames, TierError> {
+    pub(crate) fn read_tier(&self, wanted: &TierRead) -> Result<VerifiedFrames, TierError> {
         VerifiedFrames::find(&self.tier.chunks, &self.known_chunks, wanted)
     }
 

@@ -98,7 +98,7 @@ impl RecoveredShard {
                 }
             }
             if let Some((id, wanted)) = next_tiered {
-                let result = VerifiedFrames::find(&disk.tier.chunks, &self.known_chunks, wanted);
+                let result = VerifiedFrames::find(&disk.tier.chunks, &self.known_chunks, &wanted);
                 self.shard.step(self.now, Event::Tier(TierDone::Read(id, result)), &mut effects);
                 continue;
             }

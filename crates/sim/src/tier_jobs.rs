@@ -114,7 +114,7 @@ impl Disk {
                 let rejected = || Err(slow_down_error());
                 TierDone::Read(
                     id,
-                    if fails { rejected() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, wanted) },
+                    if fails { rejected() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, &wanted) },
                 )
             }
             TierJob::ListStreams(group, chunk, after) => {

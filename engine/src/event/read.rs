@@ -45,6 +45,11 @@ pub struct ReadLimits {
 }
 
 impl ReadLimits {
+    /// Returns true if the read is a turn of a subscription. No other read requests the trim point.
+    pub(crate) const fn is_turn(&self) -> bool {
+        self.reports_trim_point
+    }
+
     /// Subtracts a delivered batch from the limits.
     pub fn consume(&mut self, batch: &ReadBatch) {
         for (limit, used) in [(&mut self.count, batch.records_count), (&mut self.bytes, batch.metered_bytes)] {

@@ -11,7 +11,7 @@ use table::{Key, Row, Table};
 use tiering::inventory::CatalogObject;
 use tiering::{
     Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, PurgeMark, StreamRange, TierError,
-    TierQuery,
+    TierRead,
 };
 
 use crate::format::extent::verify_frames_from;
@@ -27,7 +27,7 @@ pub enum TierJob {
     /// most one such job at a time.
     Upload(UploadJob),
     /// Read frames of a stream. The number identifies the read.
-    Read(u64, TierQuery),
+    Read(u64, TierRead),
     /// Update the tier reader's list of a group's chunks, in which reads look for records.
     UpdateChunks(GroupId, ChunkListUpdate),
     /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
@@ -143,14 +143,20 @@ impl VerifiedFrames {
         Some(Self { frames, bytes: bytes.len() })
     }
 
+    /// Joins the runs of one read. There must be at least one.
+    #[must_use]
+    pub fn concat(runs: Vec<Self>) -> Self {
+        let bytes = runs.iter().map(|run| run.bytes).sum();
+        Self { frames: runs.into_iter().flat_map(|run| run.frames).collect(), bytes }
+    }
+
     /// Finds and verifies frames in in-memory chunks.
     ///
     /// # Errors
     ///
     /// If the chunks do not contain the frames, or the frames are corrupt.
-    pub fn find(memory: &MemoryChunkStore, known: &ChunkRegistry, wanted: TierQuery) -> Result<Self, TierError> {
-        Self::verify(&memory.find(known, wanted)?.frames)
-            .ok_or_else(|| TierError::Lost("the frames are corrupt".to_owned()))
+    pub fn find(memory: &MemoryChunkStore, known: &ChunkRegistry, wanted: &TierRead) -> Result<Self, TierError> {
+        memory.find(known, wanted, Self::verify).map(Self::concat)
     }
 }
 

@@ -23,6 +23,7 @@ use crate::shard::config::{ShardConfig, segment_header};
 use crate::shard::context::Context;
 use crate::shard::log::deleted_bytes::DeletedBytes;
 use crate::shard::log::stage::{InFlightExtent, StagingArea};
+use crate::stream::index::IndexEntry;
 
 /// The log that all groups of a shard share.
 #[derive(Debug)]
@@ -86,6 +87,11 @@ impl Log {
 
     pub(crate) const fn reads_count(&self) -> u64 {
         self.reads_count
+    }
+
+    /// Returns true if the records of an index entry are not on this disk, so that a read needs the tier.
+    pub(crate) fn is_evicted(&self, entry: &IndexEntry) -> bool {
+        entry.is_placeholder() || !self.segments().contains(self.geometry().segment(entry.lsn))
     }
 
     pub(crate) const fn geometry(&self) -> Geometry {

@@ -114,6 +114,8 @@ struct TableRows {
     end: u64,
     /// The timestamp of the last record of the last row.
     last_timestamp: u64,
+    /// True if the search continues when a table block has arrived.
+    awaits_block: bool,
 }
 
 /// A search of the tables for records that are no longer indexed in memory.
@@ -189,6 +191,12 @@ impl PendingRead {
         numbers_left.min(self.limits.count.unwrap_or(u64::MAX))
     }
 
+    /// Returns true if one read from the tier may cover several chunks. A search by timestamp often wants one record,
+    /// and a consumer reads a chunk for all its streams before the next one (ADR 0106).
+    const fn may_span_chunks(&self) -> bool {
+        self.seek.is_none() && !self.limits.is_turn()
+    }
+
     /// Returns the limits of the reply.
     pub(crate) const fn limits(&self) -> ReadLimits {
         self.limits
@@ -244,10 +252,19 @@ impl Reader {
                 let segment = step.log.geometry().segment(requests.start());
                 (read, Some(segment), requests.into_buffers().map(ReadInput::LogRanges))
             }
-            ReadConsumer::Block(read, at) => {
+            ReadConsumer::Block(mut read, at) => {
                 let corrupt = |reason| ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0));
                 let block = result.and_then(|bytes| indexer.verify_and_cache(at, &bytes).map_err(corrupt));
-                (read, None, block.map(|block| ReadInput::Block(at, block)))
+                let input = match (block, read.table_rows.as_deref_mut().filter(|found| !found.entries.is_empty())) {
+                    (Ok(block), _) => Ok(ReadInput::Block(at, block)),
+                    (Err(failure), None) => Err(failure),
+                    // Only the first row can fail a read.
+                    (Err(_), Some(found)) => {
+                        found.awaits_block = false;
+                        Ok(ReadInput::Nothing)
+                    }
+                };
+                (read, None, input)
             }
             ReadConsumer::Tier(_) => unreachable!("tier reads complete through a different event"),
         };
@@ -538,7 +555,7 @@ fn table_query_for(indexer: &Indexer, read: &mut PendingRead, stream: &Stream) -
     if planted!(retained.is_none(), TrimmedServed => false) {
         read.next_seq_num = read.next_seq_num.max(stream.trim_point);
     }
-    if read.table_rows.as_ref().is_some_and(|found| read.next_seq_num < found.end) {
+    if read.table_rows.as_ref().is_some_and(|found| read.next_seq_num < found.end && !found.awaits_block) {
         return None;
     }
     let is_retained_in_memory = retained.is_some_and(|retained| retained.entries_from(read.next_seq_num).is_some());
@@ -570,17 +587,26 @@ fn search_tables(
 ) -> SearchOutcome {
     // Restart the lookup if rows were relocated, because older tables may point to freed segments.
     let relocation_epoch = indexer.tables().relocation_epoch();
-    let is_same_search = |found: &TableRows| {
-        found.lookup.seek().from_seq_num == seek.from_seq_num
-            && (found.relocation_epoch, found.below) == (relocation_epoch, below)
-    };
-    let mut lookup = match read.table_rows.take().filter(|found| is_same_search(found)) {
-        Some(found) => found.lookup,
-        None => indexer.tables().lookup(seek, segments.0..=segments.1),
-    };
+    let earlier =
+        read.table_rows.take().filter(|found| (found.relocation_epoch, found.below) == (relocation_epoch, below));
     let mut entries = Vec::new();
     let mut end = seek.from_seq_num;
     let mut last_timestamp = 0;
+    let mut lookup = match earlier {
+        Some(found) if found.awaits_block && seek.from_seq_num < found.end && !found.entries.is_empty() => {
+            entries = found.entries;
+            end = found.end;
+            last_timestamp = found.last_timestamp;
+            found.lookup
+        }
+        Some(found) if found.lookup.seek().from_seq_num == seek.from_seq_num => found.lookup,
+        Some(_) | None => indexer.tables().lookup(seek, segments.0..=segments.1),
+    };
+    // A table block costs far less than another round trip to the bucket.
+    let wanted_end = below.min(read.next_seq_num.saturating_add(read.records_left()));
+    let is_worth_a_block =
+        |last: &IndexEntry, end: u64| end < wanted_end && read.may_span_chunks() && log.is_evicted(last);
+    let mut needed = None;
     let mut scan_budget = FRAMES_SCANNED_MAX;
     // Each row may need a range of its own.
     let rows_max = read.records_left().clamp(TABLE_ROWS_MIN, RANGES_MAX as u64);
@@ -603,21 +629,21 @@ fn search_tables(
                 end = row.end_seq_num;
                 last_timestamp = row.last_timestamp;
             }
-            CursorStep::NeedBlock(at) if entries.is_empty() => {
-                // Keep the lookup's progress until the block arrives.
-                let found = TableRows { lookup, relocation_epoch, below, entries, end, last_timestamp };
-                read.table_rows = Some(Box::new(found));
-                return SearchOutcome::Need(at);
+            CursorStep::NeedBlock(at) if entries.last().is_none_or(|last| is_worth_a_block(last, end)) => {
+                needed = Some(at);
+                break;
             }
             CursorStep::Paused if entries.is_empty() => scan_budget = FRAMES_SCANNED_MAX,
             CursorStep::NeedBlock(_) | CursorStep::Paused | CursorStep::Done => break,
         }
     }
-    if entries.is_empty() {
+    if entries.is_empty() && needed.is_none() {
         return SearchOutcome::Nothing;
     }
-    read.table_rows = Some(Box::new(TableRows { lookup, relocation_epoch, below, entries, end, last_timestamp }));
-    SearchOutcome::Located
+    let awaits_block = needed.is_some();
+    let found = TableRows { lookup, relocation_epoch, below, entries, end, last_timestamp, awaits_block };
+    read.table_rows = Some(Box::new(found));
+    needed.map_or(SearchOutcome::Located, SearchOutcome::Need)
 }
 
 /// Returns true if a search step may have missed the row that contains the start position. A replica that received

@@ -557,7 +557,7 @@ impl Rig {
                 }
             }
             TierJob::Read(id, wanted) => {
-                self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, wanted))));
+                self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, &wanted))));
             }
         }
     }

@@ -32,11 +32,12 @@ use telemetry::clock::now_ms;
 use telemetry::tier_health::{TierHealth, TierOperation};
 use tiering::bucket::{Bucket, BucketCheckError};
 use tiering::disk_cache::DiskCache;
+use tiering::fetch_pool::FETCH_POOL_BYTES;
 use tiering::journal::{FETCH_BYTES_MAX, JournalLocation};
 use tiering::progress::{self, Progress};
 use tiering::read_cache::ReadCache;
 use tiering::zones::{STRAGGLER_MIB_MAX, Zones};
-use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierQuery, chunk_name, note_name};
+use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierError, TierRead, chunk_name, note_name};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -355,10 +356,10 @@ impl TierContext {
         Ok(chunk)
     }
 
-    async fn read(self: Arc<Self>, id: u64, wanted: TierQuery, request: TierRequest) {
+    async fn read(self: Arc<Self>, id: u64, wanted: TierRead, request: TierRequest) {
         let reading = async {
-            let _permit = self.read_permits.acquire_many(1 + (wanted.bytes_max >> 20)).await;
-            self.read_cache.read(request.shard, wanted, VerifiedFrames::verify).await
+            let _permit = self.read_permits.acquire_many(1 + (wanted.query.bytes_max >> 20)).await;
+            self.read_cache.read(request.shard, &wanted, VerifiedFrames::verify).await.map(VerifiedFrames::concat)
         };
         // A read that waits for another reader's download starts its own download if that one is abandoned.
         let timed_out = || Err(TierError::Unavailable("the tier read timed out".to_owned()));
@@ -495,6 +496,7 @@ pub fn bytes_max(settings: &Settings, shards: u16) -> u64 {
         + disk_cache
         + late
         + ((READS_MIB_MAX as u64) << 20)
+        + FETCH_POOL_BYTES as u64
         + chunk_memory(settings).bytes_max(shards.into(), classes)
         + classes * FETCH_BYTES_MAX
 }
@@ -508,7 +510,7 @@ fn chunk_memory(settings: &Settings) -> ChunkMemory {
 const WORKERS_PER_THREAD: u16 = 4;
 const THREADS_MIN: usize = 2;
 /// Memory for tier reads in progress across all shards, in MiB: their frames and one page each. Further reads wait.
-const READS_MIB_MAX: usize = 128;
+const READS_MIB_MAX: usize = 96;
 /// All waiting reads fail when no download has made progress for this long. A single download has 10 s.
 const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
 /// Start-up continues without a bucket that has not responded for this long.

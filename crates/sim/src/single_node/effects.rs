@@ -437,7 +437,7 @@ impl SingleNodeSim {
                 stream.batches.iter().filter(|b| b.positions().any(is_in_segment) && !b.positions().any(is_elsewhere));
             let is_tiered = |batch: &&LoggedBatch| {
                 let wanted = TierQuery::single_record(group, id, batch.first);
-                sim_shard.config.has_tier && sim_shard.disk.read_tier(wanted).is_ok()
+                sim_shard.config.has_tier && sim_shard.disk.read_tier(&wanted.into()).is_ok()
             };
             if let Some(batch) = lost.find(|batch| !is_tiered(batch)) {
                 let copies: Vec<_> = batch.copies.iter().map(|lsn| geometry.segment(*lsn).0).collect();
@@ -538,7 +538,7 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, Event::Tier(TierDone::Uploaded(upload.group, stored)));
             }
             DiskJob::Tier(TierJob::Read(id, wanted)) => {
-                let result = self.nodes[node].shards[at].disk.read_tier(wanted);
+                let result = self.nodes[node].shards[at].disk.read_tier(&wanted);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::Read(id, result)));
             }
             DiskJob::Tier(TierJob::ListStreams(group, chunk, after)) => {

@@ -1,12 +1,14 @@
-//! Reads of evicted records from the tier. Each request fetches as much as one reply can hold.
+//! Reads of evicted records from the tier. Each request fetches as much as one reply can hold, from as many chunks as
+//! that takes (ADR 0105).
 
 use model::Unavailable;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
-use tiering::TierQuery;
+use tiering::{ReadPattern, TierQuery, TierRead};
 
 use crate::event::{Effect, LogReadId, Reply, TierJob, VerifiedFrames};
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
+use crate::shard::read::disk::RANGES_MAX;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
 
@@ -47,7 +49,7 @@ impl Reader {
             Some(_) => (u64::MAX, u64::MAX),
             None => (limits.bytes.unwrap_or(u64::MAX), read.records_left()),
         };
-        let wanted = TierQuery {
+        let query = TierQuery {
             group: target.group,
             stream: read.stored_in(),
             from_seq_num: read.next_seq_num(),
@@ -56,6 +58,7 @@ impl Reader {
             records_max: at_most(records_left, records_per_batch),
             frames_max: at_most(records_left, BATCH_RECORDS_MAX as u64),
         };
+        let wanted = TierRead { query, holder: read.holder(), pattern: pattern_of(step, &read, query.bytes_max) };
         self.reads.insert(id, ReadConsumer::Tier(read));
         step.cx.stats.tier_reads_total += 1;
         step.effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
@@ -99,6 +102,40 @@ impl Reader {
         }
         None
     }
+}
+
+/// Describes the evicted records that a read wants, up to about `bytes_max`.
+fn pattern_of(step: &Step<'_>, read: &PendingRead, bytes_max: u32) -> ReadPattern {
+    if read.limits.is_turn() {
+        return ReadPattern::Sweep;
+    }
+    let from_seq_num = read.next_seq_num;
+    let stream = step.groups.applied_stream(read.target.group, read.stored_in());
+    // A chunk may have abandoned records with skipped numbers, so a read must not enter one there.
+    let Some(stream) =
+        stream.filter(|it| read.may_span_chunks() && it.skipped.next_unskipped(from_seq_num) == from_seq_num)
+    else {
+        return ReadPattern::Stream { arrivals_s: Vec::new(), end_seq_num: from_seq_num };
+    };
+    let (entries, entries_end) = match &read.table_rows {
+        Some(found) => (&found.entries[..], found.end),
+        None => (stream.index.entries(), stream.tail.seq_num),
+    };
+    let next_skip = stream.skipped.next_skip(from_seq_num).unwrap_or(u64::MAX);
+    let mut end_seq_num = entries_end.min(next_skip).min(from_seq_num.saturating_add(read.records_left()));
+    let mut arrivals_s = Vec::new();
+    let mut bytes = 0;
+    let first = entries.partition_point(|entry| entry.first_seq_num <= from_seq_num).saturating_sub(1);
+    for entry in &entries[first..] {
+        let is_full = bytes >= u64::from(bytes_max) || arrivals_s.len() == RANGES_MAX;
+        if is_full || entry.first_seq_num >= end_seq_num || !step.log.is_evicted(entry) {
+            end_seq_num = end_seq_num.min(entry.first_seq_num);
+            break;
+        }
+        arrivals_s.push(entry.last_arrived_s);
+        bytes += u64::from(if entry.is_placeholder() { entry.metered_bytes } else { entry.frames_bytes });
+    }
+    ReadPattern::Stream { arrivals_s, end_seq_num }
 }
 
 /// Returns true if the read is at a retained skip of its stream, and the row has the time of that skip.
