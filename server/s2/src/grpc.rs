@@ -52,6 +52,7 @@ use tokio::time::Instant;
 use crate::append::single::full_stream_name;
 use crate::compression::{is_slow_to_compress, with_compressor};
 use crate::limits::{BodyContent, BodyLimit, BufferedBody, decompress_body, read_body};
+use crate::read::INCOMPLETE;
 use crate::request_body::RequestBody;
 use crate::response::{HttpResponse, header};
 use crate::response_body::{ResponseBody, ResponseContent, SMALL_BYTES_MAX, job_queue};
@@ -94,6 +95,8 @@ pub(crate) struct GrpcCall<'a> {
 enum CallOutput {
     /// A single message, and its memory charge if it already has one.
     Message(OutgoingMessage, Option<Charge>),
+    /// The response to a read that has ended before the tail and before its limits.
+    IncompleteRead(OutgoingMessage, Charge),
     /// A stream of messages.
     Session(Box<dyn MessageStream>),
 }
@@ -240,20 +243,30 @@ impl GrpcCall<'_> {
     }
 
     async fn respond(&self, respond: CallOutput) -> Result<HttpResponse, ApiError> {
+        let is_incomplete = matches!(respond, CallOutput::IncompleteRead(..));
         let kind = match respond {
-            CallOutput::Message(message, charge) => {
-                let compression = self.compression;
-                let bytes = message.message_bytes();
-                let mut charge = charge.map_or_else(|| charge_response(self.connection, bytes), Ok)?;
-                let frame = move || with_compressor(compression, |compressor| message.into_frame(compressor));
-                let is_slow = is_slow_to_compress(compression, bytes);
-                let message = Bytes::from(offload_if(is_slow, job_queue(&charge), frame).await);
-                charge.resize(message.len() + CHUNK_OVERHEAD_BYTES);
-                body::GrpcBodyState::Unary(message, Some(charge))
-            }
+            CallOutput::Message(message, charge) => self.unary_body(message, charge).await?,
+            CallOutput::IncompleteRead(message, charge) => self.unary_body(message, Some(charge)).await?,
             CallOutput::Session(session) => body::GrpcBodyState::Session(session),
         };
-        Ok(self.build_response(kind))
+        let mut response = self.build_response(kind);
+        response.headers_mut().extend(is_incomplete.then_some(INCOMPLETE));
+        Ok(response)
+    }
+
+    async fn unary_body(
+        &self,
+        message: OutgoingMessage,
+        charge: Option<Charge>,
+    ) -> Result<body::GrpcBodyState, ApiError> {
+        let compression = self.compression;
+        let bytes = message.message_bytes();
+        let mut charge = charge.map_or_else(|| charge_response(self.connection, bytes), Ok)?;
+        let frame = move || with_compressor(compression, |compressor| message.into_frame(compressor));
+        let is_slow = is_slow_to_compress(compression, bytes);
+        let message = Bytes::from(offload_if(is_slow, job_queue(&charge), frame).await);
+        charge.resize(message.len() + CHUNK_OVERHEAD_BYTES);
+        Ok(body::GrpcBodyState::Unary(message, Some(charge)))
     }
 
     fn build_response(&self, kind: body::GrpcBodyState) -> HttpResponse {

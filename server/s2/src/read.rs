@@ -17,7 +17,7 @@ use api::proto::public_stream_id;
 use api::query::{self, ReadQuery};
 use engine::call;
 use engine::event::{BasinInfo, Follow, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Target};
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{Failure, Position, Rejected, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
@@ -40,9 +40,14 @@ use self::unpack::unpack;
 use self::wire::ReadWire;
 use crate::append::stream_config_header;
 
+/// The response header of a unary read that has ended before the tail and before its limits.
+pub(crate) const INCOMPLETE: (HeaderName, HeaderValue) =
+    (HeaderName::from_static("millrace-incomplete"), HeaderValue::from_static("true"));
+
 /// A read whose start position has been resolved.
 pub(crate) struct OpenedRead {
     query: ReadQuery,
+    opened_at: Instant,
     /// Set if the stream is encrypted.
     record_cipher: Option<RecordCipher>,
     first: FirstReply,
@@ -97,6 +102,7 @@ pub(crate) async fn open_read(
     budget_client: &Rc<BudgetClient>,
     category: MemoryCategory,
 ) -> Result<OpenedRead, ApiError> {
+    let opened_at = Instant::now();
     encryption::check_header(headers)?;
     let config = stream_config_header(headers)?;
     check_not_deleting(basin)?;
@@ -137,7 +143,12 @@ pub(crate) async fn open_read(
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
     let target = location.redirect(Target { stream_id: Some(first.stream), ..target });
     let unpacked = unpack(first, start, limits, charge.holder()).await?;
-    Ok(OpenedRead { query, record_cipher, first: FirstReply { target, limits, unpacked, charge, is_routed } })
+    Ok(OpenedRead {
+        query,
+        opened_at,
+        record_cipher,
+        first: FirstReply { target, limits, unpacked, charge, is_routed },
+    })
 }
 
 /// Checks the encryption key before an error reveals the tail of an encrypted stream.
@@ -161,8 +172,10 @@ async fn check_key_before_revealing_tail(
 pub(crate) struct UnaryRead {
     /// The decrypted records, or `None` if there were none within the limits or the wait time.
     pub(crate) batch: Option<ReadBatch>,
-    /// The tail, if the read waited for the records.
+    /// The tail, if the read waited for the records or is incomplete.
     pub(crate) tail: Option<Position>,
+    /// True if a failure or [`FILL_DEADLINE`] has ended the read before the tail and before its limits.
+    pub(crate) is_incomplete: bool,
     /// The tail in the reply that had the records, or else in the first reply.
     pub(crate) latest_tail: Position,
     /// The memory charge for the records.
@@ -175,7 +188,7 @@ pub(crate) struct UnaryRead {
 /// The read errors of the S2 API.
 pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> Result<UnaryRead, ApiError> {
     let services = caller.services;
-    let OpenedRead { query, record_cipher, first } = opened;
+    let OpenedRead { query, opened_at, record_cipher, first } = opened;
     let FirstReply { target, limits, unpacked: (first, rest), mut charge, is_routed } = first;
     drop(rest);
     let client = caller.shard_client().routed(is_routed);
@@ -222,16 +235,18 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             None => return Err(Failure::from(Unavailable::Draining).into()),
         }
     };
+    let deadline = if has_waited { Instant::now() } else { opened_at } + FILL_DEADLINE;
     let filled = match reply {
-        Some(reply) => fill_batch(client, &target, limits, reply, &mut charge).await,
+        Some(reply) => fill_batch(client, &target, limits, reply, &mut charge, deadline).await,
         None => None,
     };
-    let (batch, tail) = filled.unzip();
+    let is_incomplete = filled.as_ref().is_some_and(|filled| filled.is_incomplete);
+    let (batch, tail) = filled.map(|filled| (filled.batch, filled.tail)).unzip();
     if let Some(batch) = &batch {
         services.meters.record_basin(target.basin_id, &target.basin, Meter::READ_BYTES, batch.metered_bytes);
     }
     let latest_tail = tail.unwrap_or(first_tail);
-    let tail = tail.filter(|_| has_waited);
+    let tail = tail.filter(|_| has_waited || is_incomplete);
     let batch = match (batch, record_cipher) {
         (Some(batch), Some(cipher)) => {
             let is_slow = cipher.is_slow_to_decrypt(std::slice::from_ref(&batch));
@@ -239,7 +254,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
         }
         (batch, _) => batch,
     };
-    Ok(UnaryRead { batch, tail, latest_tail, charge })
+    Ok(UnaryRead { batch, tail, is_incomplete, latest_tail, charge })
 }
 
 /// Unpacks the reply to a read from `seq_num`, and sets `charge` to its size. Frames beyond one batch are dropped.
@@ -254,41 +269,54 @@ async fn unpack_once(
     Ok(reply)
 }
 
-/// Extends the batch of a reply with the following records, up to the limits, and returns it with the tail.
+/// The result of [`fill_batch`].
+struct FilledBatch {
+    batch: ReadBatch,
+    tail: Position,
+    /// See [`UnaryRead::is_incomplete`].
+    is_incomplete: bool,
+}
+
+/// Extends the batch of a reply with the following records, up to the limits or the tail.
 ///
-/// The following records may be elsewhere on disk or in the tier. Records that are not available within
-/// `FILL_TIME_MAX`, or that follow a concurrent trim, are left for the next read.
+/// The records may be elsewhere on disk or in the tier. The batch stays incomplete if they cannot be read by
+/// `deadline`, if memory is short, or if a concurrent trim has removed some.
 async fn fill_batch(
     client: AuthorizedClient<'_>,
     target: &Target,
     mut limits: ReadLimits,
     mut reply: ReadReply,
     charge: &mut Charge,
-) -> Option<(ReadBatch, Position)> {
-    let until = Instant::now() + FILL_TIME_MAX;
+    deadline: Instant,
+) -> Option<FilledBatch> {
+    // A read that chased the tail of a busy stream would wait for records, although it has some.
+    let end_seq_num = reply.tail.seq_num;
+    let has_more = |reply: &ReadReply, limits: ReadLimits| {
+        !reply.done && reply.next_seq_num < end_seq_num && !limits.is_exhausted()
+    };
     let mut held_bytes = reply_bytes(&reply);
     let mut batch = reply.batches.pop()?;
     limits.consume(&batch);
     // Only whole frames distinguish a gap from a trim.
     limits.whole_frames = true;
-    while !reply.done && reply.next_seq_num < reply.tail.seq_num && !limits.is_exhausted() && Instant::now() < until {
+    while has_more(&reply, limits) && Instant::now() < deadline {
         let Some(more) = charge.budget_client().try_charge_optional(charge.category(), BATCH_BYTES_MAX) else { break };
         charge.merge(more);
         let seq_num = reply.next_seq_num;
         let read = Read::continuation(target.clone(), seq_num, limits);
         let next_reply = client.continue_read(read, reply.tail.seq_num);
-        let Ok(Ok(next)) = tokio::time::timeout_at(until, next_reply).await else { break };
-        let has_frames = next.batches.is_empty() && !next.frames.list.is_empty();
-        if has_frames && next.frames.from_seq_num != seq_num {
+        let Ok(Ok(next)) = tokio::time::timeout_at(deadline, next_reply).await else { break };
+        let is_trimmed = match next.batches.first() {
+            Some(next) => next.last.seq_num != batch.last.seq_num + next.records_count,
+            None => !next.frames.list.is_empty() && next.frames.from_seq_num != seq_num,
+        };
+        if is_trimmed {
             break;
         }
         let Ok((next, _)) = unpack(next, ReadStart::SeqNum(seq_num), limits, charge.holder()).await else { break };
         reply = next;
         charge.resize(held_bytes + reply_bytes(&reply));
         let Some(next) = reply.batches.pop() else { continue };
-        if !has_frames && next.last.seq_num != batch.last.seq_num + next.records_count {
-            break;
-        }
         held_bytes = charge.bytes();
         limits.consume(&next);
         batch.runs.extend(next.runs);
@@ -298,8 +326,9 @@ async fn fill_batch(
         batch.arrived_s = batch.arrived_s.max(next.arrived_s);
     }
     charge.resize(held_bytes);
-    Some((batch, reply.tail))
+    Some(FilledBatch { batch, tail: reply.tail, is_incomplete: has_more(&reply, limits) })
 }
 
-/// Time that a unary read spends fetching more records once it has some.
-const FILL_TIME_MAX: Duration = Duration::from_millis(300);
+/// A unary read that has records returns them this long after its start, or after the end of its wait. S2's SDKs
+/// abandon a request after 5 s, so a longer limit would give them no records at all.
+const FILL_DEADLINE: Duration = Duration::from_secs(4);

@@ -59,12 +59,17 @@ impl GrpcCall<'_> {
         services.meters.record_basin(read.basin.id, &read.basin.name, Meter::READ_UNARY, 1);
         let opened = self.start_read(&read, query.unary(), MemoryCategory::Reads).await?;
         let leader = services.shard_client.leader_hint(opened.target());
-        let UnaryRead { batch, tail: _, latest_tail, charge } =
+        let UnaryRead { batch, tail: _, is_incomplete, latest_tail, charge } =
             read_unary_batch(self.caller_with(&read.access), opened).await?;
         // Check the token again, because the read may have waited for up to a minute.
         read.access.check()?;
         let runs = batch.map(|batch| batch.runs).unwrap_or_default();
-        Ok(CallOutput::Message(read_response(&runs, &response_suffix(Some(latest_tail), leader)), Some(charge)))
+        let message = read_response(&runs, &response_suffix(Some(latest_tail), leader));
+        Ok(if is_incomplete {
+            CallOutput::IncompleteRead(message, charge)
+        } else {
+            CallOutput::Message(message, Some(charge))
+        })
     }
 
     pub(super) async fn read_session(&self, message: Bytes) -> Result<CallOutput, CallError> {

@@ -27,7 +27,7 @@ use super::append::S2_FORMAT;
 use crate::compression::INLINE_JSON_BYTES_MAX;
 use crate::keepalive::Keepalive;
 use crate::read::wire::ReadWire;
-use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
+use crate::read::{INCOMPLETE, OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
 use crate::response::{self, HttpResponse, header};
 use crate::response_body::ResponseContent;
 
@@ -125,7 +125,7 @@ async fn unary_response(
     wire: negotiate::BodyEncoding,
     format: api::Format,
 ) -> Result<HttpResponse, ApiError> {
-    let UnaryRead { batch, tail, latest_tail: _, mut charge } = read_unary_batch(caller, opened).await?;
+    let UnaryRead { batch, tail, is_incomplete, latest_tail: _, mut charge } = read_unary_batch(caller, opened).await?;
     let stored_bytes: usize = batch.iter().flat_map(|batch| &batch.runs).map(Bytes::len).sum();
     let is_slow = wire == negotiate::BodyEncoding::Json && stored_bytes > INLINE_JSON_BYTES_MAX;
     let encoded = offload_if(is_slow, JobQueue::Reads(charge.holder()), move || encode(batch, tail, wire, format));
@@ -133,6 +133,7 @@ async fn unary_response(
     // A body that shares the shard's buffers is charged for all the memory that it pins.
     charge.resize(if is_zero_copy { charge.bytes().max(body.len()) } else { body.len() });
     let mut response = response::full(StatusCode::OK, wire.content_type(), body);
+    response.headers_mut().extend(is_incomplete.then_some(INCOMPLETE));
     response.body_mut().set_charge(charge);
     Ok(response)
 }

@@ -134,6 +134,11 @@ pub(super) fn read() -> OperationSpec {
     let mut headers = streaming_headers();
     headers["millrace-stream-id"] =
         json!({ "description": "The stream's ID. Not part of the S2 API.", "schema": { "type": "string" } });
+    headers["millrace-incomplete"] = json!({
+        "description": "`true` if a failure or the limit of 4 seconds has ended a unary read before the tail and \
+         before its limits. Continue after the last record. Not part of the S2 API.",
+        "schema": { "type": "string" },
+    });
     let batch = json!({
         "description": "The records, or the session is open.",
         "content": {
