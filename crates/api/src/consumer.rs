@@ -338,7 +338,8 @@ struct LagJson {
     trimmed_records: u64,
     /// The number of members.
     member_count: u32,
-    /// True if some streams are unavailable. The other fields do not include them.
+    /// True if some streams are unavailable, or a new consumer's streams are still being counted. The other fields do
+    /// not include them.
     partial: bool,
 }
 

@@ -9,11 +9,12 @@
 //!
 //! [`Subscription`] is a pure state machine. The server and the simulator take requests and reads from it, and report
 //! the result of each. They decide how many reads run at once, and how large those are. See ADRs 0085,
-//! 0096 and 0100.
+//! 0096, 0100 and 0106.
 
 mod attachment;
 mod events;
 mod member;
+mod sweeps;
 mod temporary;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ pub use self::attachment::{Request, RequestId};
 use self::events::events_of;
 pub use self::events::{BatchEvent, Event};
 use self::member::MemberFlow;
+use self::sweeps::{ANTICIPATION_US, SweepScheduler};
 use crate::event::{
     AttachmentId, Expiry, Follow, Lane, MemberReport, MemberSession, ReadLimits, ReadReply, Reply, Retry, Target, Turn,
     TurnEnd, TurnPoll,
@@ -144,6 +146,7 @@ pub struct Subscription {
     /// For each lane, the groups that may have a turn to read, in the order in which they are served. None is listed
     /// twice.
     ready: [VecDeque<GroupId>; 2],
+    sweeps: SweepScheduler,
     /// `None` for an unnamed subscription.
     flow: Option<MemberFlow>,
     /// The time of the next check of a member's timeouts.
@@ -176,6 +179,7 @@ impl Subscription {
             groups: BTreeMap::new(),
             wakeups: BTreeSet::new(),
             ready: Default::default(),
+            sweeps: SweepScheduler::new(GROUP_TURNS_MIN),
             flow,
             tick_at_us: now_us + TICK_US,
             reachable_us: now_us,
@@ -195,6 +199,7 @@ impl Subscription {
     #[must_use]
     pub fn with_group_turns_max(mut self, turns_max: usize) -> Self {
         self.group_turns_max = turns_max.clamp(1, TurnPoll::OPEN_TURNS_MAX);
+        self.sweeps = SweepScheduler::new(GROUP_TURNS_MIN.min(self.group_turns_max));
         self
     }
 
@@ -306,9 +311,17 @@ impl Subscription {
             return None;
         }
         loop {
+            while lane == Lane::Slow
+                && let Some(group) = self.sweeps.activate_next(now_us, &self.groups)
+            {
+                self.mark_ready(group);
+            }
             let group = self.ready[lane as usize].pop_front()?;
             let attachment = self.groups.get_mut(&group).expect("groups are never removed");
             attachment.is_listed[lane as usize] = false;
+            if lane == Lane::Slow && !self.sweeps.admit(now_us, group, attachment) {
+                continue;
+            }
             let Some(turn) = attachment.take_turn(lane) else { continue };
             self.queued_count -= 1;
             let records_max = self.flow.as_mut().map(|flow| flow.admit(now_us, group, &turn));
@@ -328,6 +341,9 @@ impl Subscription {
     /// Ends a turn, and returns the events to deliver. The reply must have no whole frames; see
     /// [`RecordView`](crate::read::view::RecordView).
     pub fn on_read(&mut self, now_us: u64, read: &TurnRead, mut reply: ReadReply) -> Vec<SessionEvent> {
+        if read.lane == Lane::Slow {
+            self.sweeps.on_read(now_us, read.target.group, reply.batches.iter().map(|batch| batch.metered_bytes).sum());
+        }
         if self.groups[&read.target.group].is_recalled(read) {
             self.end_unread(now_us, read, TurnEnd::At(read.seq_num));
             return Vec::new();
@@ -437,6 +453,10 @@ impl Subscription {
         attachment.end_turn(at_us, read, end);
         self.uncommitted_count += attachment.uncommitted_count();
         self.wakeups.insert((at_us, group));
+        if read.lane == Lane::Slow && !attachment.is_reading(Lane::Slow) {
+            // Another group may then take the place of this one.
+            self.wakeups.insert((at_us + ANTICIPATION_US, group));
+        }
         self.mark_ready(group);
         self.end.is_none()
     }

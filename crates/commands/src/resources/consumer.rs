@@ -300,7 +300,7 @@ fn text(consumer: &Value, backlog: &[Value]) -> String {
         rows.push(("Lost records", behind(lag, "trimmed_records") + ", trimmed or expired before their delivery"));
     }
     if lag["partial"] == true {
-        rows.push(("Warning", "some streams are unavailable, and are not counted".to_owned()));
+        rows.push(("Warning", "some streams are unavailable, or have not been counted yet".to_owned()));
     }
     let members = elements(&consumer["members"]);
     paragraphs([Some(fields(&rows)), failures_text(backlog, members), members_text(members)])

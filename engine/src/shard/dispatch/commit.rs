@@ -68,7 +68,7 @@ impl Dispatcher {
             self.reader.wake_readers((group, id), stream.map_or(u64::MAX, |stream| stream.last_stable_offset()));
         }
         self.serve_woken(step);
-        self.subscriptions.serve_woken(step);
+        self.subscriptions.serve_woken(step, &mut self.indexer);
     }
 
     /// Returns true if work is ready that needs only another step, not an event.

@@ -102,6 +102,8 @@ impl Dispatcher {
             }
         } else if let Some((to, base)) = self.replicator.take_peer_read(id) {
             self.replicator.on_catch_up_read(to, base, result);
+        } else if let Some(search) = self.subscriptions.take_search(id) {
+            self.subscriptions.on_block_read(step, &mut self.indexer, search, result);
         } else if self.replicator.is_relocation_read(id) {
             self.replicator.on_relocation_read(step.now.mono_us, result);
         } else {

@@ -15,7 +15,7 @@ impl Shard {
     /// # Panics
     /// Panics if an invariant is violated.
     pub fn check_invariants(&self) {
-        let Dispatcher { indexer, checkpointer, reader, replicator, tier, .. } = &self.dispatcher;
+        let Dispatcher { indexer, checkpointer, reader, replicator, subscriptions, tier, .. } = &self.dispatcher;
         self.log.check_invariants();
         self.groups.check_invariants();
         indexer.check_invariants(&self.log);
@@ -23,7 +23,8 @@ impl Shard {
         reader.check_invariants();
         replicator.check_invariants(&self.log, &self.groups);
         tier.check_invariants(&self.groups);
-        let reads_count = reader.reads_count() + indexer.reads_count() + replicator.reads_count();
+        let reads_count =
+            reader.reads_count() + indexer.reads_count() + replicator.reads_count() + subscriptions.reads_count();
         assert_eq!(self.log.reads_count(), reads_count as u64, "every read in flight must belong to one component");
     }
 

@@ -5,7 +5,9 @@
 
 mod assignment;
 mod attachment;
+mod backlog;
 mod failures;
+mod locate;
 mod members;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,14 +20,16 @@ use model::pool::Usage;
 use model::{BasinId, Holder, Pool, StreamId, Unavailable};
 
 use self::attachment::WaitingPoll;
+use self::locate::WaitingSearch;
 use self::members::{Members, Notices};
 use crate::event::{
-    AttachmentId, ConsumerReply, Effects, Expiry, FailedEvent, InstallState, MemberKey, MemberReport, MemberSession,
-    Reply, ReplyTo, TurnPoll, TurnProgress,
+    AttachmentId, ConsumerReply, Effects, Expiry, FailedEvent, InstallState, LogReadId, MemberKey, MemberReport,
+    MemberSession, Reply, ReplyTo, TurnPoll, TurnProgress,
 };
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
+use crate::shard::index::Indexer;
 use crate::shard::step_budget::POSITION_COST;
 use crate::stream::op::ControlOp;
 use crate::stream::positions::ConsumerOp;
@@ -42,6 +46,8 @@ pub(crate) struct Subscriptions {
     polls: BTreeMap<ReplyTo, (GroupSlot, MemberKey)>,
     /// The members whose polls may get a reply, and some that are gone.
     woken: VecDeque<(GroupSlot, MemberKey)>,
+    /// The lookups that wait for a table block. An attachment has one at a time.
+    searches: BTreeMap<LogReadId, WaitingSearch>,
     /// The time of the next sweep.
     sweep_at_us: u64,
     /// The consumer at which an unfinished sweep continues, and the time of the sweep after it.
@@ -318,13 +324,14 @@ impl Subscriptions {
     }
 
     /// Serves woken polls within the step's budget.
-    pub(crate) fn serve_woken(&mut self, step: &mut Step<'_>) {
+    pub(crate) fn serve_woken(&mut self, step: &mut Step<'_>, indexer: &mut Indexer) {
         let work_max = step.cx.work.units() + WOKEN_WORK_MAX;
         while step.cx.work.units() < work_max
             && let Some((slot, member)) = self.woken.pop_front()
         {
             if let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) {
                 members.clear_woken(member.id);
+                self.locate_streams(step, indexer, slot, member);
                 self.serve(step, slot, member);
             }
         }

@@ -1,5 +1,6 @@
 //! Consumers and subscriptions in one group: positions, commits, turns and lag.
 
+mod backlog;
 mod durability;
 mod failures;
 mod losses;
@@ -274,7 +275,9 @@ fn a_consumer_from_the_earliest_records_gets_turns_only_after_the_scan() {
     append(&mut rig, "s0", 1);
     assert!(!rig.replies.contains_key(&waiting));
     assert_eq!(states(&mut rig), [InstallState::Scanning]);
+    assert!(described(&mut rig).is_partial);
     rig.advance_time(100);
+    assert!(!described(&mut rig).is_partial);
     assert_eq!(turns(rig.replies.remove(&waiting).unwrap()), ["s0@0"]);
     assert_eq!(lag(&mut rig), (600, 1201));
 }

@@ -199,6 +199,16 @@ impl SessionAttachment {
         !queued.is_empty() && *reading_count < READS_MAX && !is_full
     }
 
+    pub(super) const fn is_reading(&self, lane: Lane) -> bool {
+        self.lanes[lane as usize].reading_count > 0
+    }
+
+    /// Returns the number of turns that are held in the slow lane, apart from the queued probes.
+    pub(super) fn tiered_turns_count(&self) -> usize {
+        let LaneTurns { queued, reading_count } = &self.lanes[Lane::Slow as usize];
+        reading_count + queued.iter().filter(|turn| !turn.retry.is_probe).count()
+    }
+
     /// Removes the next turn. The caller must pass it to [`Self::start_read`] or [`Self::park`].
     pub(super) fn take_turn(&mut self, lane: Lane) -> Option<Turn> {
         self.has_turn(lane).then(|| self.lanes[lane as usize].queued.pop_front())?

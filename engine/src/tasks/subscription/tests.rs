@@ -1,6 +1,7 @@
 //! Tests of the subscription session, with hand-written replies from its groups.
 
 mod members;
+mod sweeps;
 
 use bytes::Bytes;
 use model::consumer::{ConsumerId, ConsumerKey, ConsumerStart, MemberId, StreamPosition};

@@ -156,7 +156,7 @@ catalog! {
     CONSUMER_TRIMMED_RECORDS_TOTAL: Counter "millrace_consumer_trimmed_records_total" ["basin", "consumer"]
         "Records that were trimmed or expired before a member of a named consumer had received them.";
     CONSUMER_LAG_PARTIAL: Gauge "millrace_consumer_lag_partial" ["basin", "consumer"]
-        "1 if some streams of a named consumer are unavailable, so that its other metrics omit them. Otherwise 0.";
+        "1 if a named consumer's other metrics omit streams that are unavailable or not yet counted. Otherwise 0.";
 
     ["Kafka consumer groups", "A node samples the consumer groups that it coordinates, every \
                                `--kafka-lag-interval-secs`."]

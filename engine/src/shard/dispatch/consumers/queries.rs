@@ -7,7 +7,7 @@ use model::consumer::{ConsumerKey, ConsumerLag, StreamLag, StreamPosition};
 
 use super::is_live;
 use crate::consumers::Installation;
-use crate::event::{ConsumerReply, InstalledConsumer, Reply, StreamRange, StreamSelection};
+use crate::event::{ConsumerReply, InstallState, InstalledConsumer, Reply, StreamRange, StreamSelection};
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
@@ -103,7 +103,7 @@ impl Dispatcher {
             trimmed_records: installation.trimmed_records,
             failing_streams: self.subscriptions.failing_count(group.slot, consumer),
             members_count: u32::try_from(self.subscriptions.members_count(group.slot, consumer)).unwrap_or(u32::MAX),
-            is_partial: false,
+            is_partial: installation.state == InstallState::Scanning,
         }
     }
 }

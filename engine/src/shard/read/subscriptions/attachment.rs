@@ -5,7 +5,7 @@
 //! also walks through the streams on which its consumer is behind, so attaching takes constant time. It repeats that
 //! walk whenever it may have gained streams.
 //!
-//! A stream whose turn would be in the slow [`Lane`] moves to a second queue, from which the session takes turns
+//! A stream whose turn would be in the slow [`Lane`] moves to the [`SlowQueue`], from which the session takes turns
 //! separately.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,6 +15,7 @@ use model::consumer::ConsumerId;
 use model::planted_bugs::planted;
 
 use super::assignment::{Assignment, Tenure};
+use super::backlog::{Place, SlowQueue};
 use super::failures::Failures;
 use crate::event::{
     AttachmentId, Lane, MemberReport, ReplyTo, Retry, SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
@@ -43,7 +44,7 @@ pub(super) struct Attachment {
     /// The streams in state `Queued`, and some that are no longer tracked.
     queue: VecDeque<StreamId>,
     /// The same for the streams that have left `queue` for the slow lane.
-    slow_queue: VecDeque<StreamId>,
+    slow_queue: SlowQueue,
     /// The table slot at which the walk through the backlog continues, if any of it is left.
     walk_from: Option<u32>,
     /// True if the last visit went to the queue.
@@ -72,6 +73,19 @@ struct Tracked {
     /// The generation of the position from which the delivery has started.
     generation: u32,
     state: TurnState,
+    route: Route,
+}
+
+/// The way to its next turn for a stream whose next record may be in the tier.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Route {
+    /// The record must be looked up first.
+    #[default]
+    Lookup,
+    /// The record is still on disk, so the turn is in the fast lane.
+    Local,
+    /// The last turn has delivered nothing. At the front of its sweep, the stream might take every turn.
+    Unordered,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -96,7 +110,7 @@ impl Attachment {
             consumer,
             streams: BTreeMap::new(),
             queue: VecDeque::new(),
-            slow_queue: VecDeque::new(),
+            slow_queue: SlowQueue::default(),
             walk_from: Some(0),
             is_walk_next: false,
             open: BTreeMap::new(),
@@ -178,7 +192,7 @@ impl Attachment {
         self.tenure = None;
         self.streams.retain(|_, tracked| tracked.state.has_open_turn());
         self.queue.clear();
-        self.slow_queue.clear();
+        self.slow_queue = SlowQueue::default();
     }
 
     /// Ends a turn, unless it has already ended. Returns its stream, which the caller must offer to its member.
@@ -199,6 +213,8 @@ impl Attachment {
         self.tenure.into_iter().for_each(|tenure| shared.assignment.close_turn(tenure, turn.stream, end_seq_num));
         let tracked = self.streams.get_mut(&turn.stream)?;
         tracked.next_seq_num = tracked.next_seq_num.max(end_seq_num);
+        let is_stalled = turn.lane == Lane::Slow && end_seq_num <= turn.seq_num;
+        tracked.route = if is_stalled { Route::Unordered } else { Route::Lookup };
         tracked.state = if progress.end == TurnEnd::Dropped { TurnState::Dropped } else { TurnState::Idle };
         if !self.tenure.is_some_and(|tenure| shared.assignment.is_holder(tenure, turn.stream)) {
             self.streams.remove(&turn.stream);
@@ -226,6 +242,31 @@ impl Attachment {
             }
         }
         self.open.values().filter_map(|turn| streams.get(turn.stream)).collect()
+    }
+
+    /// Returns true if [`Self::start_locating`] has a stream.
+    pub(super) fn may_locate(&self) -> bool {
+        self.slow_queue.may_locate()
+    }
+
+    /// Returns a stream and the record whose place the caller must pass to [`Self::on_located`].
+    pub(super) fn start_locating(&mut self) -> Option<(StreamId, u64)> {
+        let id = self.slow_queue.start_locating()?;
+        Some((id, self.streams.get(&id).map_or(0, |tracked| tracked.next_seq_num)))
+    }
+
+    /// Queues a stream according to the place of its next record.
+    pub(super) fn on_located(&mut self, id: StreamId, place: Place) {
+        let is_current = self.slow_queue.end_locating(id);
+        let Some(tracked) = self.streams.get_mut(&id).filter(|_| is_current) else { return };
+        match place {
+            Place::Local => {
+                tracked.route = Route::Local;
+                self.queue.push_back(id);
+            }
+            Place::Sweep(start_s) => self.slow_queue.push_swept(start_s, id),
+            Place::Unknown => self.slow_queue.push_unordered(id),
+        }
     }
 
     /// Returns true if there may be a notice or a turn for the waiting poll.
@@ -259,14 +300,14 @@ impl Attachment {
     fn may_grant(&self, lane: Lane) -> bool {
         let has_streams = match lane {
             Lane::Fast => self.walk_from.is_some() || !self.queue.is_empty(),
-            Lane::Slow => !self.slow_queue.is_empty(),
+            Lane::Slow => self.slow_queue.may_pop(),
         };
         has_streams && self.tenure.is_some() && self.open.len() < TurnPoll::OPEN_TURNS_MAX
     }
 
     fn next_stream<'a>(&mut self, streams: &'a StreamTable, lane: Lane) -> Option<&'a Stream> {
         if lane == Lane::Slow {
-            let id = self.slow_queue.pop_front()?;
+            let id = self.slow_queue.pop()?;
             return self.dequeue(streams, id);
         }
         // The backlog and the queue alternate, so that neither starves the other.
@@ -295,10 +336,15 @@ impl Attachment {
         let retry = self.prepare_turn(stream, shared)?;
         let tracked = self.streams.get_mut(&stream.id)?;
         let seq_num = tracked.next_seq_num;
-        let is_slow = retry.is_probe || (!self.consumer.is_temporary() && may_be_in_tier(group, stream, seq_num));
+        let may_be_tiered = !self.consumer.is_temporary() && may_be_in_tier(group, stream, seq_num);
+        let is_slow = retry.is_probe || (may_be_tiered && tracked.route != Route::Local);
         if is_slow && lane == Lane::Fast {
             tracked.state = TurnState::Queued;
-            self.slow_queue.push_back(stream.id);
+            if retry.is_probe || tracked.route == Route::Unordered {
+                self.slow_queue.push_unordered(stream.id);
+            } else {
+                self.slow_queue.push_unlocated(stream.id);
+            }
             return None;
         }
         tracked.state = TurnState::Open;

@@ -349,6 +349,10 @@ impl Members {
         }
     }
 
+    pub(super) fn attachment_mut(&mut self, id: MemberId) -> Option<&mut Attachment> {
+        self.by_id.get_mut(&id).map(|member| &mut member.attachment)
+    }
+
     pub(super) fn clear_woken(&mut self, id: MemberId) {
         if let Some(member) = self.by_id.get_mut(&id) {
             member.is_woken = false;
@@ -358,19 +362,20 @@ impl Members {
     /// Replies to the waiting poll of a member, if there is news for it. Returns the number of streams visited.
     pub(super) fn serve(&mut self, group: &Group, now_us: u64, id: MemberId, notices: &mut Notices) -> usize {
         let Some(member) = self.by_id.get_mut(&id) else { return 0 };
+        let mut visited_count = 0;
         if let Some(notice) = member.attachment.unseen_notice().cloned() {
             member.reply_to_poll(now_us, ConsumerReply::Notice(notice), notices);
-            return 0;
-        } else if !self.has_started {
-            return 0;
-        }
-        let (turns, visited_count) = member.attachment.take_turns(group, &mut self.shared);
-        if turns.is_empty() {
-            // The search continues in a later step if it has reached its limit.
-            notices.woken.extend(member.wake().then_some(id));
+        } else if self.has_started {
+            let (turns, count) = member.attachment.take_turns(group, &mut self.shared);
+            visited_count = count;
+            if !turns.is_empty() {
+                member.reply_to_poll(now_us, ConsumerReply::Turns(turns), notices);
+            }
         } else {
-            member.reply_to_poll(now_us, ConsumerReply::Turns(turns), notices);
+            return 0;
         }
+        // A search that has reached its limit continues in a later step.
+        notices.woken.extend(member.wake().then_some(id));
         visited_count
     }
 
@@ -517,7 +522,7 @@ impl Member {
 
     /// Returns true if the caller must queue the member to be served.
     fn wake(&mut self) -> bool {
-        self.attachment.may_reply() && !std::mem::replace(&mut self.is_woken, true)
+        (self.attachment.may_reply() || self.attachment.may_locate()) && !std::mem::replace(&mut self.is_woken, true)
     }
 
     fn end_poll(&mut self, reply: ConsumerReply, notices: &mut Notices) {
