@@ -37,7 +37,7 @@ impl Tier {
     }
 
     /// Adds a chunk that has these records of each stream. Record N arrives in second N, and consists of the byte N.
-    async fn add(&mut self, numbers: Range<u8>, damage: impl Fn(&Chunk, &mut Vec<u8>)) -> String {
+    async fn add(&mut self, numbers: Range<u8>, corrupt: impl Fn(&Chunk, &mut Vec<u8>)) -> String {
         self.chunks_count += 1;
         let id = ChunkId { term: 1, number: self.chunks_count };
         let mut builder = ChunkBuilder::new(GROUP, id, Compression::None);
@@ -45,7 +45,7 @@ impl Tier {
             numbers.clone().for_each(|number| builder.push(&row(stream, number), &[&[number; RECORD_BYTES]]).unwrap());
         }
         let (chunk, mut object) = builder.finish().unwrap().unwrap();
-        damage(&chunk, &mut object);
+        corrupt(&chunk, &mut object);
         create(self.cache.bucket(), &chunk_name(GROUP, id), object.into()).await.unwrap();
         self.cache.apply(ShardId(0), GROUP, ChunkListUpdate::Add(chunk));
         chunk_name(GROUP, id)
@@ -113,15 +113,15 @@ async fn runs_are_chained_in_order_up_to_the_first_hole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_ends_a_read_and_fails_the_next_one_with_the_name_of_the_object() {
-    type Damage = fn(&Chunk, &mut Vec<u8>);
+async fn corruption_ends_a_read_and_fails_the_next_one_with_the_name_of_the_object() {
+    type Corruption = fn(&Chunk, &mut Vec<u8>);
     fn flip(object: &mut [u8], at: u64) {
         object[usize::try_from(at).unwrap()] ^= 1;
     }
     fn table_start(chunk: &Chunk, object: &[u8]) -> u64 {
         chunk.open(object).unwrap().block(0).start
     }
-    let damages: [(_, Damage); 6] = [
+    let corruptions: [(_, Corruption); 6] = [
         ("trailer", |chunk, object| flip(object, chunk.bytes - 50)),
         ("block", |chunk, object| {
             let at = table_start(chunk, object) + 50;
@@ -135,10 +135,10 @@ async fn damage_ends_a_read_and_fails_the_next_one_with_the_name_of_the_object()
         ("record", |_, object| flip(object, 3500)),
         ("length", |_, object| object.truncate(object.len() - 1)),
     ];
-    for (part, damage) in damages {
+    for (part, corrupt) in corruptions {
         let mut tier = Tier::new();
         tier.add_intact([0..1, 2..3]).await;
-        let name = tier.add(1..2, damage).await;
+        let name = tier.add(1..2, corrupt).await;
         assert_eq!(tier.read_stream(0..3).await, Ok(vec![0]), "{part}");
         let failed = tier.read_stream(1..3).await;
         assert!(matches!(&failed, Err(TierError::Lost(problem)) if problem.contains(&name)), "{part}: {failed:?}");
