@@ -5,13 +5,15 @@ append, create streams, issue access tokens and commit Kafka offsets for a minut
 nodes start after one `millrace restore --take-over`. A second run has ten times the records.
 
 The run fails if a lost change is older than the metric or the restore has reported. The bucket is a directory, so the
-times include no latency of an object store.
+times include no latency of an object store. With --bucket-latency-ms, it is an S3 server that keeps the tier in memory.
 """
 
 import contextlib
 import datetime
 import http.client
 import json
+import multiprocessing
+import os
 import re
 import subprocess
 import sys
@@ -25,6 +27,7 @@ from harness.kafka.raw_transactions import stable_offset
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import RetryingBasin
 from harness.servers.millrace_process import binary, wait_until
+from harness.services.fake_s3 import Bucket
 from measurements.common import MIB, Parser, directory, prepare_server, print_table
 from measurements.under_load.deployment import REJECTED, ROOT_TOKEN, Deployment, authorization
 
@@ -160,9 +163,42 @@ class Commits(Changes):
         return isinstance(offset_or_error, int) and offset_or_error >= number
 
 
-def fill(deployment, settings, stored_mib):
+@contextlib.contextmanager
+def open_tier(deployment, latency_ms):
+    """Yields the URL of a new tier, and a function that returns its size in bytes."""
+    if latency_ms is None:
+        yield f"file:{deployment.bucket}", deployment.bucket_bytes
+        return
+    pipe, child_pipe = multiprocessing.Pipe()
+    # In this process, the server would compete with the clients for the interpreter.
+    server = multiprocessing.Process(target=serve_bucket, args=(child_pipe, latency_ms))
+    server.start()
+
+    def size_bytes():
+        pipe.send(None)
+        return pipe.recv()
+
+    try:
+        # The nodes and the restore inherit these variables.
+        os.environ.update(pipe.recv())
+        yield Bucket.URL, size_bytes
+    finally:
+        server.kill()
+        server.join()
+
+
+def serve_bucket(pipe, latency_ms):
+    """Sends the environment variables of a new S3 server, and then the size of its bucket on each request."""
+    with Bucket().endpoint() as s3:
+        s3.intercept = lambda _: time.sleep(latency_ms / 1000)
+        pipe.send(s3.environment)
+        while pipe.recv() is None:
+            pipe.send(sum(len(data) for data, _ in list(s3.bucket.objects.values())))
+
+
+def fill(deployment, settings, url, stored_mib):
     """Starts the old cluster, and waits until its streams and records are in the tier."""
-    tier = {"--tier": f"file:{deployment.bucket}", "--tier-flush-secs": str(FLUSH_SECONDS)}
+    tier = {"--tier": url, "--tier-flush-secs": str(FLUSH_SECONDS)}
     deployment.start({"--groups": str(settings.groups_count), **tier}, requires_tokens=True)
     basin_of(deployment.servers).create_basin({"create_stream_on_append": True}, BASIN)
     append_to_streams(deployment.nodes, settings.streams)
@@ -200,7 +236,7 @@ def kill_under_load(nodes, kinds, seconds):
     return scraped_at, lag_seconds, killed_at
 
 
-def recover(deployment, settings):
+def recover(deployment, settings, url):
     """Returns the new cluster, the output of the restore, and the seconds until the end of each step."""
     old = deployment.servers
     folder = deployment.new_folder(settings.dir)
@@ -215,7 +251,7 @@ def recover(deployment, settings):
     def has_three_replicas():
         return cluster.is_healthy() and set(map(len, cluster.data_groups().values())) == {settings.groups_count}
 
-    command = [binary(), "restore", "--take-over", "--json", "--from", f"file:{deployment.bucket}"]
+    command = [binary(), "restore", "--take-over", "--json", "--from", url]
     restored = json.loads(subprocess.run([*command, "--data", first.data], check=True, stdout=subprocess.PIPE).stdout)
     finish("the end of the restore")
     cluster.spawn_seeds(*cluster.nodes)
@@ -231,11 +267,12 @@ def recover(deployment, settings):
 def measure(settings, stored_mib):
     """Returns the results by their labels. Exits unless the metric and the restore have covered every lost change."""
     with Deployment(3, settings) as deployment:
-        fill(deployment, settings, stored_mib)
-        tier_mib = deployment.bucket_bytes() // MIB
+        url, tier_bytes = deployment.cleanup.enter_context(open_tier(deployment, settings.bucket_latency_ms))
+        fill(deployment, settings, url, stored_mib)
+        tier_mib = tier_bytes() // MIB
         kinds = [kind(deployment.servers, settings) for kind in (Appends, Creations, Tokens, Commits)]
         scraped_at, lag_seconds, killed_at = kill_under_load(deployment.nodes, kinds, settings.seconds)
-        cluster, restored, steps = recover(deployment, settings)
+        cluster, restored, steps = recover(deployment, settings, url)
         lost_at = {kind.name: kind.oldest_lost_at(cluster) for kind in kinds}
     complete_before = datetime.datetime.fromisoformat(restored["complete_before"]).timestamp()
     oldest_at = min(filter(None, lost_at.values()), default=killed_at)
@@ -254,6 +291,7 @@ def measure(settings, stored_mib):
 def main(arguments):
     parser = Parser("site-loss", __doc__, repeat=None)
     parser.add_argument("--bucket-dir", type=directory, help="parent of the tier (default: --dir)")
+    parser.add_argument("--bucket-latency-ms", type=float, help="use an S3 server that delays each request by this")
     parser.add_argument("serve_options", nargs="*", help="flags for every node, after --")
     settings = parser.parse(arguments)
     settings.bucket_dir = settings.bucket_dir or settings.dir
