@@ -12,10 +12,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use model::planted_bugs::planted;
 use model::pool::Usage;
 use model::{BasinId, Holder};
 use registry::store::{RowKind, holder_of};
 
+use crate::changed_keys::ChangedKeys;
 use crate::consumers::Installations;
 use crate::format::keyed_rows::RowChange;
 
@@ -32,6 +34,8 @@ pub(crate) struct KeyedRows {
     garbage: Vec<BTreeMap<Bytes, Bytes>>,
     /// The decoded rows of consumers, which every append consults.
     consumers: Installations,
+    /// The keys that were put or removed. Those of a dropped basin are added when their rows are freed.
+    pub(crate) changed: ChangedKeys<Bytes>,
 }
 
 /// The kind and basin with which a key starts.
@@ -109,6 +113,7 @@ impl KeyedRows {
     /// Puts and removes rows.
     pub(crate) fn apply(&mut self, changes: &[RowChange]) {
         for (key, value) in changes {
+            planted!(self.changed.insert(key), DeltaOmitsKeyedRows => ());
             self.consumers.apply(key, value.as_deref());
             let prefix = prefix_of(key);
             let bucket = self.buckets.entry(prefix).or_default();
@@ -169,6 +174,7 @@ impl KeyedRows {
                 self.garbage.pop();
             }
         }
+        keys.iter().for_each(|key| self.changed.insert(key));
         keys
     }
 

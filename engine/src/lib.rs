@@ -9,6 +9,7 @@
 
 pub mod allowances;
 pub mod call;
+mod changed_keys;
 pub mod compaction;
 pub mod consumers;
 pub mod driver;

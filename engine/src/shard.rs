@@ -55,6 +55,7 @@ use model::{BasinId, GroupId};
 use crate::event::{Effects, Now, Request, SessionId};
 pub use crate::log::recovery::{CheckpointCopy, LogImage};
 use crate::shard::checkpoint::Checkpointer;
+pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 #[cfg(test)]
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};

@@ -120,6 +120,12 @@ def test_standard_streams_survive_restores():
     assert re.search(r"^[1-9]\d* appends to Standard streams", simulate("--restore --seed 2 --minutes 1"), re.M)
 
 
+def test_restores_read_corrupt_deltas():
+    assert re.search(
+        r"^[1-9]\d* deltas, [1-9]\d* read with bad objects", simulate("--restore --seed 1 --minutes 1"), re.M
+    )
+
+
 def assert_skips_at_both_levels(output, artifacts):
     for artifact in artifacts:
         assert re.search(rf"^ +[1-9]\d* +[1-9]\d*  {artifact}$", output, re.M), artifact

@@ -222,6 +222,47 @@ def test_a_missing_or_corrupt_object_is_reported_as_a_loss(lab, streams):
     assert "is complete" not in lab.restore("verified").stdout
 
 
+def test_a_restore_from_deltas_needs_one_copy_of_their_base_catalog(lab):
+    def names(server):
+        return {
+            it["name"] for it in raw_http.Basin(server.target, basin.name).send("GET", "/streams").json()["streams"]
+        }
+
+    def newest_delta_with(text):
+        deltas = [key for key in lab.bucket.keys(".delta-") if text in lab.bucket.objects.get(key, (b"",))[0]]
+        return max(deltas, default=None)
+
+    with lab.server("lost", "--raft-groups", "1") as server:
+        basin = raw_http.Account(server.target).create_basin()
+        idle = [basin.create_stream(name=f"idle-{number}") for number in range(500)]
+        wait_until(lambda: lab.bucket.keys(".base"), "a base catalog")
+        assert idle[0].send("DELETE").status == 202
+        wait_until(lambda: "idle-0" not in names(server), "the stream is gone")
+        basin.create_stream(name="newest")
+        wait_until(lambda: any(basin.name.encode() in body for body in metadata_catalogs(lab)), "the basin's catalog")
+        wait_until(lambda: newest_delta_with(b"newest"), "a delta has the new stream")
+        expected = names(server)
+        server.kill()
+    intact, delta = dict(lab.bucket.objects), newest_delta_with(b"newest")
+    (copy,) = lab.bucket.keys(".base")
+    first = copy.removesuffix(".base")
+    assert len(intact[delta][0]) < len(intact[copy][0]) / 4
+    assert lab.run("tier", "verify", Bucket.URL).returncode == 0
+
+    def cut(key):
+        return {key: (intact[key][0][:-1], time.time())}
+
+    for changes, status in [(cut(delta), EXIT_CORRUPT), ({first: None} | cut(copy), EXIT_CORRUPT), (cut(first), 0)]:
+        lab.bucket.objects = {key: value for key, value in (intact | changes).items() if value}
+        verified = lab.run("tier", "verify", Bucket.URL)
+        restored = lab.run("restore", "--dry-run", "--from", Bucket.URL)
+        assert (verified.returncode, restored.returncode) == (EXIT_CORRUPT, status), (verified, restored)
+        assert all(key.removeprefix("tier/") in result.stderr for key in changes for result in (verified, restored))
+    assert lab.restore("restored").returncode == 0
+    with lab.server("restored") as server:
+        assert names(server) == expected
+
+
 def test_a_corrupt_record_does_not_delay_a_restore_but_prevents_its_confirmation(lab, streams):
     chunk = min(lab.listed_chunks())
     intact = lab.bucket.objects[chunk]

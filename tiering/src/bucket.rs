@@ -24,6 +24,7 @@ use object_store::{
 use tokio::task::JoinSet;
 use url::Url;
 
+use crate::catalogs::{CatalogObject, split_catalogs_and_notes};
 use crate::chunk::{ChunkId, OpenChunk};
 use crate::conditional_put::{CreateOutcome, Sink, create};
 use crate::direct_io::Directory;
@@ -31,9 +32,8 @@ pub use crate::direct_io::WritePacer;
 use crate::failures::{Monitor, Operation};
 use crate::gate::BucketGate;
 use crate::hedge::LatencyEstimate;
-use crate::inventory::{CatalogObject, split_catalogs_and_notes};
 use crate::listing::CompleteListings;
-use crate::lookup::{CATALOGS, TierError, catalog_name, chunk_name, parse_chunk_name};
+use crate::lookup::{CATALOGS, TierError, chunk_name, parse_chunk_name};
 use crate::pages::PAGE_BYTES;
 use crate::transport::Connector;
 
@@ -369,10 +369,9 @@ impl Bucket {
 
     /// Starts the upload of a group's catalog. The object becomes visible only when the upload completes.
     #[must_use]
-    pub fn write_catalog(&self, group: GroupId, index: u64, term: u64) -> BufWriter {
+    pub fn write_catalog(&self, name: &str) -> BufWriter {
         increment(&REQUESTS.writes);
-        let path = self.path(&catalog_name(group, index, term));
-        BufWriter::with_capacity(Arc::clone(&self.store), path, CATALOG_PART_BYTES)
+        BufWriter::with_capacity(Arc::clone(&self.store), self.path(name), CATALOG_PART_BYTES)
     }
 
     /// Lists the groups that have catalogs or notes.

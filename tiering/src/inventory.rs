@@ -5,7 +5,6 @@
 //!
 //! All I/O goes through an [`InventoryStore`], so the simulator runs these functions unchanged.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::time::Duration;
@@ -13,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
-use model::lineage::{awaits_confirmation, restores_between};
+use model::lineage::restores_between;
 use model::planted_bugs::planted;
 use table::Row;
 
+use crate::catalogs::CatalogObject;
 use crate::chunk::{Chunk, ChunkId};
 use crate::lookup::{CATALOGS, TierError, chunk_name};
 
@@ -43,19 +43,8 @@ pub trait InventoryStore {
     fn read_header(&self, group: GroupId, id: ChunkId) -> impl Future<Output = Result<Bytes, TierError>>;
     /// Reads all frames of a chunk.
     fn read_frames(&self, group: GroupId, chunk: Chunk) -> impl Future<Output = Result<Bytes, TierError>>;
-}
-
-/// A catalog or a note, as a listing describes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CatalogObject {
-    /// The name of the object.
-    pub name: String,
-    /// The applied index of the group when the write started.
-    pub index: u64,
-    /// The term of the leader that wrote it.
-    pub term: u64,
-    /// The time since it was written.
-    pub age: Duration,
+    /// Reports a corrupt object to the operator, also if a copy replaces it.
+    fn report_corrupt(&self, _name: &str) {}
 }
 
 /// The header fields of a catalog or a note.
@@ -72,12 +61,48 @@ pub struct CatalogSummary {
 /// Decodes a catalog or a note, or returns `None` if it is corrupt. The engine owns the format.
 pub type Summarize = fn(&[u8]) -> Option<CatalogSummary>;
 
+/// The functions that decode catalogs.
+#[derive(Debug, Clone, Copy)]
+pub struct CatalogFormat {
+    /// Decodes a full catalog or a note.
+    pub summarize: Summarize,
+    /// Returns the full catalog that a base catalog and a delta describe together.
+    pub apply_delta: fn(&[u8], &[u8]) -> Result<Bytes, CorruptInput>,
+}
+
+/// The argument of [`CatalogFormat::apply_delta`] that is corrupt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CorruptInput {
+    /// The base catalog is corrupt, or is not the one that the delta names.
+    Base,
+    /// The delta is corrupt.
+    Delta,
+}
+
+/// The result of [`read_catalog`].
+#[derive(Debug)]
+pub enum CatalogRead {
+    /// The full catalog.
+    Intact(Bytes, CatalogSummary),
+    /// The names of the objects that are missing or corrupt.
+    Unusable(Vec<String>),
+}
+
+/// The result of [`read_newest_catalog`].
+#[derive(Debug)]
+pub struct NewestCatalog {
+    /// The newest intact catalog, with its contents as a full catalog.
+    pub intact: Option<(CatalogObject, Bytes, CatalogSummary)>,
+    /// The names of the missing and corrupt objects that make newer catalogs unusable.
+    pub lost: Vec<String>,
+}
+
 /// The objects of one group.
 #[derive(Debug)]
 pub struct TieredGroup {
     /// The group.
     pub id: GroupId,
-    /// The newest intact catalog.
+    /// The newest intact catalog, as a full one.
     pub catalog: Option<Bytes>,
     /// The time since that catalog was written.
     pub catalog_age: Option<Duration>,
@@ -90,7 +115,7 @@ pub struct TieredGroup {
     pub chunks: Vec<(Chunk, Vec<Row>)>,
     /// Chunks that are listed in the catalog but missing, and corrupt chunks.
     pub missing: Vec<Chunk>,
-    /// Names of corrupt catalogs and notes that are newer than `catalog`.
+    /// Names of corrupt notes that are newer than `catalog`, and of the objects that make newer catalogs unusable.
     pub corrupt: Vec<String>,
     /// A term that no object of the group exceeds, including objects that are not used.
     pub term_max: u64,
@@ -104,7 +129,7 @@ impl TieredGroup {
     pub fn losses(&self) -> Vec<String> {
         let has_no_catalog = planted!(self.catalog.is_none(), MissingCatalogIgnored => false);
         let catalog = has_no_catalog.then(|| missing_catalog(self.id));
-        let corrupt = self.corrupt.iter().map(|name| format!("{name} is corrupt"));
+        let corrupt = self.corrupt.iter().map(|name| format!("{name} is missing or corrupt"));
         let chunks =
             self.missing.iter().map(|chunk| format!("{} is missing or corrupt", chunk_name(self.id, chunk.id)));
         catalog.into_iter().chain(corrupt).chain(chunks).collect()
@@ -128,20 +153,20 @@ pub fn missing_catalog(group: GroupId) -> String {
 /// # Errors
 ///
 /// Fails if the bucket is unavailable or contains no catalog.
-pub async fn load(store: &impl InventoryStore, summarize: Summarize) -> Result<Vec<TieredGroup>, TierError> {
+pub async fn load(store: &impl InventoryStore, format: CatalogFormat) -> Result<Vec<TieredGroup>, TierError> {
     let listed: BTreeSet<_> = store.list_groups().await?.into_iter().filter(|id| !id.is_class_group()).collect();
-    let loads = stream::iter(&listed | &BTreeSet::from([GroupId::METADATA])).map(|id| load_group(store, id, summarize));
+    let loads = stream::iter(&listed | &BTreeSet::from([GroupId::METADATA])).map(|id| load_group(store, id, format));
     let mut loaded: BTreeMap<_, _> =
         loads.buffered(CONCURRENT_GROUPS_MAX).map_ok(|group| (group.id, group)).try_collect().await?;
-    let counts = loaded.values().filter_map(|group| Some(group.summary(summarize)?.groups_count));
+    let counts = loaded.values().filter_map(|group| Some(group.summary(format.summarize)?.groups_count));
     let no_catalog = || TierError::Lost("there is no catalog in this tier: check the URL".to_owned());
     let groups_count = most_frequent(counts).ok_or_else(no_catalog)?;
     let mut groups = Vec::new();
     for id in (0..=groups_count).map(GroupId) {
         let group = match loaded.remove(&id) {
             Some(group) => group,
-            None => planted!(load_group(store, id, summarize).await?, GroupListingTrusted =>
-                TieredGroup { catalog: None, chunks: Vec::new(), ..load_group(store, id, summarize).await? }),
+            None => planted!(load_group(store, id, format).await?, GroupListingTrusted =>
+                TieredGroup { catalog: None, chunks: Vec::new(), ..load_group(store, id, format).await? }),
         };
         groups.push(group);
     }
@@ -168,30 +193,21 @@ fn most_frequent(counts: impl Iterator<Item = u32>) -> Option<u32> {
 pub async fn load_group(
     store: &impl InventoryStore,
     id: GroupId,
-    summarize: Summarize,
+    format: CatalogFormat,
 ) -> Result<TieredGroup, TierError> {
     let (catalogs, notes) = store.list_catalogs(id).await?;
     let objects = store.list_chunks(id).await?;
     let terms = catalogs.iter().chain(&notes).map(|object| object.term).chain(objects.iter().map(|(id, _)| id.term));
     let term_max = terms.max().unwrap_or(0);
 
-    let mut corrupt = Vec::new();
-    let mut newest = None;
-    let mut catalog = None;
-    let mut listed = Vec::new();
-    for object in catalogs {
-        let bytes = store.read(vec![object.name.clone()]).await?.pop().map(|(_, bytes)| bytes);
-        if let Some(summary) = bytes.as_deref().and_then(summarize) {
-            newest = Some(object);
-            catalog = bytes;
-            listed = summary.chunks;
-            break;
-        }
-        corrupt.push(object.name);
-    }
+    let NewestCatalog { intact, lost: mut corrupt } = read_newest_catalog(store, id, catalogs, format).await?;
+    let (newest, catalog, listed) = match intact {
+        Some((object, bytes, summary)) => (Some(object), Some(bytes), summary.chunks),
+        None => (None, None, Vec::new()),
+    };
     // An earlier restore did not adopt the unlisted objects that predate it, and their sequence numbers may have been
     // reissued since.
-    let (term, index) = newest.as_ref().map_or((0, 0), |object| (object.term, object.index));
+    let (term, index) = newest.as_ref().map_or((0, 0), CatalogObject::position);
     let is_current = |object_term| planted!(restores_between(object_term, term) == 0, AbandonedChunksRestored => true);
 
     let note_objects: BTreeMap<_, _> = notes.into_iter().map(|note| (note.name.clone(), note)).collect();
@@ -199,7 +215,7 @@ pub async fn load_group(
     let mut earlier_notes = Vec::new();
     for (name, bytes) in store.read(note_objects.keys().cloned().collect()).await? {
         let object = &note_objects[&name];
-        match (summarize(&bytes).is_some(), is_current(object.term)) {
+        match ((format.summarize)(&bytes).is_some(), is_current(object.term)) {
             (true, true) => notes.push(bytes),
             (true, false) => earlier_notes.push(bytes),
             (false, true) if object.index > index => corrupt.push(name),
@@ -240,48 +256,76 @@ pub async fn load_group(
     })
 }
 
-/// Splits the files in the catalog folder of a group, given with their ages, into catalogs and notes, newest first.
+/// Reads a catalog. A delta is applied to its base catalog, so the result is always a full catalog.
 ///
-/// Files with other names, such as folder markers, are ignored.
-pub fn split_catalogs_and_notes<'a>(
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn read_catalog(
+    store: &impl InventoryStore,
     group: GroupId,
-    files: impl Iterator<Item = (&'a str, Duration)>,
-) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
-    let mut catalogs = Vec::new();
-    let mut notes = Vec::new();
-    for (file, age) in files {
-        let numbers: Option<Vec<_>> = file.split('-').map(|digits| u64::from_str_radix(digits, 16).ok()).collect();
-        let (list, index, term) = match numbers.as_deref() {
-            Some(&[index, term]) => (&mut catalogs, index, term),
-            Some(&[index, term, _]) => (&mut notes, index, term),
-            Some(_) | None => continue,
-        };
-        list.push(CatalogObject { name: format!("{CATALOGS}/{:08x}/{file}", group.0), index, term, age });
+    object: &CatalogObject,
+    format: CatalogFormat,
+) -> Result<CatalogRead, TierError> {
+    let read = async |name: &String| Ok::<_, TierError>(store.read(vec![name.clone()]).await?.pop());
+    let unusable = || CatalogRead::Unusable(vec![object.name.clone()]);
+    let corrupt = || {
+        store.report_corrupt(&object.name);
+        unusable()
+    };
+    let intact = |bytes: Bytes| (format.summarize)(&bytes).map_or_else(corrupt, |it| CatalogRead::Intact(bytes, it));
+
+    let Some((_, bytes)) = read(&object.name).await? else { return Ok(unusable()) };
+    let Some(copies) = object.base_names(group) else { return Ok(intact(bytes)) };
+    for name in planted!(&copies[..], BaseCopyIgnored => &copies[..1]) {
+        let Some((_, base)) = read(name).await? else { continue };
+        match (format.apply_delta)(&base, &bytes) {
+            Ok(catalog) => return Ok(intact(catalog)),
+            Err(CorruptInput::Base) => store.report_corrupt(name),
+            Err(CorruptInput::Delta) => return Ok(corrupt()),
+        }
     }
-    // The term comes first: a restored group may continue from a lower index than the original server reached.
-    for list in [&mut catalogs, &mut notes] {
-        list.sort_by_key(|object| Reverse((object.term, object.index)));
-    }
-    (catalogs, notes)
+    Ok(CatalogRead::Unusable(planted!(copies.into(), MissingBaseIgnored => Vec::new())))
 }
 
-/// Returns the catalogs that a leader in `term` may delete. `catalogs` is sorted newest first.
-pub fn superseded_catalogs(
+/// Reads the first intact one of a group's `catalogs`, which are sorted newest first.
+///
+/// # Errors
+///
+/// Fails if the bucket is unavailable.
+pub async fn read_newest_catalog(
+    store: &impl InventoryStore,
+    group: GroupId,
     catalogs: Vec<CatalogObject>,
-    term: u64,
-    confirmed_term: u64,
-) -> impl Iterator<Item = CatalogObject> {
-    catalogs.into_iter().skip(CATALOGS_KEPT).filter(move |old| !awaits_confirmation(old.term, term, confirmed_term))
+    format: CatalogFormat,
+) -> Result<NewestCatalog, TierError> {
+    // The position of the newest catalog that needs each bad object.
+    let mut needed_by = BTreeMap::new();
+    for object in catalogs {
+        match read_catalog(store, group, &object, format).await? {
+            CatalogRead::Intact(bytes, summary) => {
+                // The other copy of this catalog is no loss.
+                needed_by.retain(|_, position| *position > object.position());
+                let lost = needed_by.into_keys().collect();
+                return Ok(NewestCatalog { intact: Some((object, bytes, summary)), lost });
+            }
+            CatalogRead::Unusable(names) => {
+                for name in names {
+                    needed_by.entry(name).or_insert(object.position());
+                }
+            }
+        }
+    }
+    Ok(NewestCatalog { intact: None, lost: needed_by.into_keys().collect() })
 }
 
 /// The number of groups that are loaded at a time. The store also reads several objects of each at a time.
 const CONCURRENT_GROUPS_MAX: usize = 8;
-/// The number of catalogs that a group keeps, so that a restore can fall back if the newest is corrupt.
-const CATALOGS_KEPT: usize = 3;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catalogs::split_catalogs_and_notes;
     use crate::expect_ready;
 
     /// The catalog folder of one group. Each file contains its own name.
@@ -319,10 +363,12 @@ mod tests {
 
     #[test]
     fn notes_from_before_a_restore_are_loaded_apart_from_later_ones() {
-        let summarize: Summarize =
-            |_| Some(CatalogSummary { groups_count: 1, segment_bytes: None, chunks: Vec::new() });
+        let format = CatalogFormat {
+            summarize: |_| Some(CatalogSummary { groups_count: 1, segment_bytes: None, chunks: Vec::new() }),
+            apply_delta: |_, _| Err(CorruptInput::Delta),
+        };
         let folder = Folder(&["5-2", "8-2-1", "9-100002", "a-100002-1"]);
-        let group = expect_ready(load_group(&folder, GroupId(1), summarize)).expect("the folder is available");
+        let group = expect_ready(load_group(&folder, GroupId(1), format)).expect("the folder is available");
         assert_eq!(group.notes, [Bytes::from("catalog/00000001/a-100002-1")]);
         assert_eq!(group.earlier_notes, [Bytes::from("catalog/00000001/8-2-1")]);
     }
@@ -331,16 +377,5 @@ mod tests {
     fn one_corrupt_catalog_header_does_not_change_the_group_count() {
         assert_eq!(most_frequent([16, 24, 24].into_iter()), Some(24));
         assert_eq!(most_frequent([24, 1 << 30, 24].into_iter()), Some(24));
-    }
-
-    #[test]
-    fn a_catalog_written_after_a_restore_is_newest_and_earlier_ones_wait_for_confirmation() {
-        let files = ["5-2", "00000001", "6-2", "7-2", "8-2-1", "9-2", "4-100002", "9-2_$folder$"];
-        let (catalogs, notes) =
-            split_catalogs_and_notes(GroupId(1), files.into_iter().map(|file| (file, Duration::ZERO)));
-        assert_eq!(catalogs.iter().map(|object| object.index).collect::<Vec<_>>(), [4, 9, 7, 6, 5]);
-        assert_eq!(notes.len(), 1);
-        assert_eq!(superseded_catalogs(catalogs.clone(), 0x10_0002, 0).count(), 0);
-        assert_eq!(superseded_catalogs(catalogs, 0x10_0002, 0x10_0002).count(), 2);
     }
 }

@@ -8,6 +8,7 @@
 
 #[cfg(feature = "bucket")]
 pub mod bucket;
+pub mod catalogs;
 mod chunk;
 mod chunk_index;
 mod chunk_list;

@@ -27,6 +27,8 @@ pub enum Feature {
     /// The erasure deadline covers the local disks, for which a checkpoint stores the segments with deleted data. Its
     /// default rises from 3 to 28 days.
     LocalErasure,
+    /// A large group uploads only the rows that have changed since its base catalog.
+    CatalogDeltas,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -74,13 +76,18 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 4] = [Self::SkipTimes, Self::LocateInOneRound, Self::UploadPositions, Self::LocalErasure];
+    pub const ALL: [Self; 5] =
+        [Self::SkipTimes, Self::LocateInOneRound, Self::UploadPositions, Self::CatalogDeltas, Self::LocalErasure];
 
     /// Returns the first level that has the feature.
     #[must_use]
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Self::SkipTimes | Self::LocateInOneRound | Self::UploadPositions | Self::LocalErasure => FeatureLevel(4),
+            Self::SkipTimes
+            | Self::LocateInOneRound
+            | Self::UploadPositions
+            | Self::LocalErasure
+            | Self::CatalogDeltas => FeatureLevel(4),
         }
     }
 
@@ -95,6 +102,7 @@ impl Feature {
                 "the erasure of deleted data from the local disks. The deadline for the tier RISES FROM 3 TO 28 DAYS, \
                  unless erasure-deadline-days is set"
             }
+            Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
         }
     }
 }

@@ -128,6 +128,7 @@ macro_rules! mutations {
                         | Self::ExpiredFromTier
                         | Self::LiveRowDropped
                         | Self::JoinedRowExpiresEarly
+                        | Self::DeltaOmitsPositions
                 )
             }
 
@@ -182,6 +183,14 @@ macro_rules! mutations {
                         | Self::GroupListingTrusted
                         | Self::ChunkListingTrusted
                         | Self::MissingCatalogIgnored
+                        | Self::DeltaOmitsDeletion
+                        | Self::DeltaOmitsKeyedRows
+                        | Self::DeltaKeepsRemovedChunks
+                        | Self::NamedBaseDeleted
+                        | Self::BaseCopyIgnored
+                        | Self::MissingBaseIgnored
+                        | Self::IdleCatalogsKept
+                        | Self::OutdatedBaseKept
                         | Self::AbandonedChunksRestored
                         | Self::UnadoptedChunksDeleted
                         | Self::RestoreAddsRecordsWithoutPosition
@@ -210,6 +219,7 @@ macro_rules! mutations {
                         | Self::FollowersDoNotMark
                         | Self::PositionsNotInCheckpoint
                         | Self::RestoreAddsRecordsWithoutPosition
+                        | Self::DeltaOmitsPositions
                         | Self::ReplayMarksBeforeInstall
                         | Self::CommitIgnoresAsOf
                         | Self::TurnsOverlap
@@ -240,6 +250,7 @@ macro_rules! mutations {
                         | Self::CommittedOffsetRegresses
                         | Self::CoordinatorRespondsEarly
                         | Self::KeyedRowsNotInCheckpoint
+                        | Self::DeltaOmitsKeyedRows
                         | Self::KeyedRowsNotInSnapshot
                         | Self::RowsOutliveBasin
                         | Self::CompactionDropsUnmappedKey
@@ -455,6 +466,16 @@ mutations! {
     GroupListingTrusted, "group-listing-trusted", "tiering/src/inventory.rs", "Restore skips groups that a listing omits";
     ChunkListingTrusted, "chunk-listing-trusted", "tiering/src/inventory.rs", "Restore treats chunks that a listing omits as lost";
     MissingCatalogIgnored, "missing-catalog-ignored", "tiering/src/inventory.rs", "Restore does not report a group without a catalog";
+    DeltaOmitsDeletion, "delta-omits-deletion", "engine/src/stream/table.rs", "A delta does not record that a stream was removed";
+    DeltaOmitsPositions, "delta-omits-positions", "engine/src/stream/table/backlogs.rs", "A delta omits a stream in which only the position of a consumer has changed";
+    DeltaOmitsKeyedRows, "delta-omits-keyed-rows", "engine/src/keyed_rows.rs", "A delta omits the keyed rows that have changed";
+    DeltaKeepsRemovedChunks, "delta-keeps-removed-chunks", "engine/src/shard/checkpoint/delta/apply.rs", "A restore lists the chunks that a delta has removed";
+    NamedBaseDeleted, "named-base-deleted", "tiering/src/catalogs.rs", "A base catalog is deleted although a retained delta names it";
+    BaseCopyIgnored, "base-copy-ignored", "tiering/src/inventory.rs", "Restore reads only one copy of a base catalog";
+    MissingBaseIgnored, "missing-base-ignored", "tiering/src/inventory.rs", "Restore skips a delta without a base catalog, and does not report that";
+    IdleCatalogsKept, "idle-catalogs-kept", "engine/src/shard/tier/catalog.rs", "An idle group keeps the catalogs that name a deleted stream";
+    OutdatedBaseKept, "outdated-base-kept", "engine/src/shard/tier/catalog/base.rs", "A group keeps a base catalog that names a deleted stream";
+    DeltasIgnoreLevel, "deltas-ignore-level", "engine/src/shard/tier/catalog/base.rs", "A group writes base catalogs and deltas before the upgrade is finalized";
     AbandonedChunksRestored, "abandoned-chunks-restored", "tiering/src/inventory.rs", "A second restore uses chunks that the first one abandoned";
     UnadoptedChunksDeleted, "unadopted-chunks-deleted", "engine/src/shard/tier/gc.rs", "A restored server deletes chunks that it did not adopt";
     RecoveryKeepsStaleChunks, "recovery-keeps-stale-chunks", "engine/src/shard/recovery/adoption.rs", "A survivor keeps its chunk list, although the lost replicas have merged or deleted those chunks";

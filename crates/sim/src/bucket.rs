@@ -8,27 +8,34 @@ use engine::event::{
     Abandonment, AdoptedChange, AdoptionJob, CatalogNote, CatalogPart, History, HistoryCheck, Listing,
 };
 use engine::format::catalog;
-use engine::shard::{TieredGroup, load_recent_batches};
+use engine::shard::{CATALOG_FORMAT, Shard, TieredGroup, load_recent_batches};
 use model::{FeatureLevel, GroupId};
 use table::Row;
-use tiering::inventory::{CatalogObject, InventoryStore, load_group, split_catalogs_and_notes, superseded_catalogs};
+use tiering::catalogs::{
+    CatalogKind, CatalogObject, oldest_object, split_catalogs_and_notes, superseded_catalogs, superseded_notes,
+};
+use tiering::inventory::{InventoryStore, load_group, read_newest_catalog};
 use tiering::{
     Chunk, ChunkId, ChunkOptions, Compression, MemoryChunkStore, TierError, chunk_name, expect_ready, note_name,
 };
 
 use crate::faulty_put;
 use crate::rng::Rng;
+use crate::violation::ScenarioViolation;
 
 /// The objects that shards have stored.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Bucket {
     pub(crate) chunks: MemoryChunkStore,
     /// Complete catalogs, by group and object name.
-    catalogs: BTreeMap<(GroupId, String), Bytes>,
+    pub(crate) catalogs: BTreeMap<(GroupId, String), Bytes>,
     /// Catalogs whose last part has not been written yet.
     partial_catalogs: BTreeMap<(GroupId, u64, u64), Vec<u8>>,
-    /// Notes written after a catalog. They are kept even once a newer catalog covers them.
+    /// Notes written after a catalog. Unless the clock runs, they are kept even once a newer catalog covers them.
     notes: BTreeMap<(GroupId, String), Bytes>,
+    /// The bucket's clock, which runs only in the restore scenario, and the time of each catalog and note by name.
+    pub(crate) now_us: u64,
+    written_us: BTreeMap<String, u64>,
     /// The term of each group when an operator last confirmed a restore.
     pub(crate) confirmed_terms: BTreeMap<GroupId, u64>,
     /// The order of `millrace tier abandon`.
@@ -45,12 +52,17 @@ pub(crate) struct TierCounts {
     pub(crate) merged: u64,
     /// The chunks that survivors have copied.
     pub(crate) adopted: u64,
+    /// The catalogs that were stored as deltas.
+    pub(crate) deltas: u64,
     /// The size of all chunks and catalogs that were stored, in bytes.
     pub(crate) uploaded_bytes: u64,
 }
 
 /// Chunks are small enough that streams count as large and a segment yields several chunks.
 pub(crate) const PACKING: ChunkOptions = ChunkOptions { chunk_bytes: 2 << 20, compression: Compression::Zstd };
+
+/// The age at which a note may be deleted.
+const NOTE_AGE_MIN: Duration = Duration::from_secs(600);
 
 /// Returns the error of a request that the simulated bucket rejects.
 pub(crate) fn slow_down_error() -> TierError {
@@ -59,24 +71,57 @@ pub(crate) fn slow_down_error() -> TierError {
 
 impl Bucket {
     /// Appends one part to a catalog, and publishes the catalog after its last part.
-    pub(crate) fn write_catalog(&mut self, part: CatalogPart) -> Result<(), TierError> {
-        if part.is_first {
-            part.check_order(&self.catalogs_of(part.group).0)?;
+    pub(crate) fn write_catalog(&mut self, part: &CatalogPart) -> Result<Option<CatalogObject>, TierError> {
+        let CatalogPart { group, index, term, kind, is_first, is_last, .. } = *part;
+        if is_first {
+            part.check_order(&self.catalogs_of(group).0)?;
         }
-        let CatalogPart { group, index, term, bytes, is_first, is_last, predecessor: _ } = part;
-        self.counts.uploaded_bytes += bytes.len() as u64;
+        self.counts.uploaded_bytes += (part.bytes.len() * part.objects().len()) as u64;
         let partial = self.partial_catalogs.remove(&(group, index, term)).filter(|_| !is_first);
         let mut catalog = partial.unwrap_or_default();
-        catalog.extend_from_slice(&bytes);
+        catalog.extend_from_slice(&part.bytes);
         if !is_last {
             self.partial_catalogs.insert((group, index, term), catalog);
-            return Ok(());
+            return Ok(None);
         }
-        self.catalogs.insert((group, format!("catalog/{:08x}/{index:016x}-{term:016x}", group.0)), catalog.into());
-        for old in superseded_catalogs(self.catalogs_of(group).0, term, self.confirmed_term(group)) {
-            self.catalogs.remove(&(group, old.name));
+        let (catalogs, notes) = self.catalogs_of(group);
+        let catalog = Bytes::from(catalog);
+        for object in part.objects() {
+            self.written_us.insert(object.name.clone(), self.now_us);
+            self.catalogs.insert((group, object.name), catalog.clone());
         }
-        Ok(())
+        self.counts.deltas += u64::from(matches!(kind, CatalogKind::Delta { .. }));
+        self.delete_superseded(group, (term, index));
+        Ok(oldest_object(&catalogs, &notes))
+    }
+
+    /// Deletes the objects that the catalog with this term and index supersedes.
+    fn delete_superseded(&mut self, group: GroupId, (term, index): (u64, u64)) {
+        let (catalogs, notes) = self.catalogs_of(group);
+        let confirmed_term = self.confirmed_term(group);
+        let notes = superseded_notes(notes, (term, index), confirmed_term, NOTE_AGE_MIN);
+        let old: Vec<_> = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).collect();
+        for object in &old {
+            let key = (group, object.name.clone());
+            self.catalogs.remove(&key);
+            self.notes.remove(&key);
+            self.written_us.remove(&object.name);
+        }
+        for name in self.catalogs_of(group).0.iter().filter_map(|object| object.base_names(group)).flatten() {
+            assert!(old.iter().all(|object| object.name != name), "{name} is deleted, but a retained delta needs it");
+        }
+    }
+
+    /// Verifies that the group whose catalog a shard is writing has recorded all changes since its base catalog.
+    pub(crate) fn check_catalog_delta(&self, shard: &Shard) -> Result<(), ScenarioViolation> {
+        let read = |name: &str| self.catalogs.iter().find(|((_, other), _)| other == name).map(|(_, it)| it.clone());
+        shard.check_catalog_delta(read).map_err(ScenarioViolation)
+    }
+
+    /// Returns the name of a catalog or a note that contains `text`.
+    pub(crate) fn find_in_catalogs(&self, text: &str) -> Option<&str> {
+        let has_text = |bytes: &Bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes());
+        self.catalogs.iter().chain(&self.notes).find(|(_, bytes)| has_text(bytes)).map(|((_, name), _)| &name[..])
     }
 
     /// Stores a note. If the request `fails`, the note may still be stored.
@@ -85,6 +130,7 @@ impl Bucket {
         // Use a separate generator so that bucket faults do not consume random numbers from the rest of the run.
         let mut rng = Rng::new(note.id.term << 40 | u64::from(note.group.0) << 32 | u64::from(note.id.number));
         if faulty_put::put(&name, note.bytes.clone(), fails, &mut rng) {
+            self.written_us.insert(name.clone(), self.now_us);
             self.notes.insert((note.group, name), note.bytes.clone());
         }
     }
@@ -133,7 +179,7 @@ impl Bucket {
     pub(crate) fn group(&self, id: GroupId) -> TieredGroup {
         let view = RestoreView { bucket: self, omissions: None };
         let loaded = expect_ready(async {
-            let mut group = load_group(&view, id, catalog::summarize).await?;
+            let mut group = load_group(&view, id, CATALOG_FORMAT).await?;
             load_recent_batches(&view, &mut group).await.map(|()| group)
         });
         loaded.expect("a simulated bucket is always available")
@@ -158,8 +204,10 @@ impl Bucket {
 
     /// Returns the chunks that the newest catalog of a group lists.
     pub(crate) fn listed_chunks(&self, group: GroupId) -> Vec<Chunk> {
-        let newest = self.catalogs_of(group).0.into_iter().next();
-        newest.and_then(|newest| catalog::chunks(&self.catalogs[&(group, newest.name)]).ok()).unwrap_or_default()
+        let view = RestoreView { bucket: self, omissions: None };
+        let newest = expect_ready(read_newest_catalog(&view, group, self.catalogs_of(group).0, CATALOG_FORMAT));
+        let newest = newest.expect("a simulated bucket is always available");
+        newest.intact.map(|(.., summary)| summary.chunks).unwrap_or_default()
     }
 
     /// Deletes all catalogs of a group.
@@ -171,9 +219,11 @@ impl Bucket {
         self.confirmed_terms.get(&group).copied().unwrap_or(0)
     }
 
-    fn catalogs_of(&self, group: GroupId) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
+    /// Lists the catalogs and the notes of a group, each newest first.
+    pub(crate) fn catalogs_of(&self, group: GroupId) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
         let names = self.catalogs.keys().chain(self.notes.keys()).filter(|(owner, _)| *owner == group);
-        split_catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, Duration::ZERO))))
+        let age = |name: &String| Duration::from_micros(self.now_us - self.written_us[name]);
+        split_catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, age(name)))))
     }
 }
 

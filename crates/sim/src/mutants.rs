@@ -153,7 +153,7 @@ impl MutantScenario {
             Self::Cluster(Scenario { minutes: 2, has_tier: true, ..operated(Procedure::Recover) })
         } else if COPY_BUGS.contains(&mutation) {
             Self::Cluster(Scenario { nodes_count: 1, minutes: 3, has_tier: true, ..operated(Procedure::Copies) })
-        } else if mutation == Mutation::SkipTimesIgnoreLevel {
+        } else if matches!(mutation, Mutation::SkipTimesIgnoreLevel | Mutation::DeltasIgnoreLevel) {
             Self::Cluster(Scenario { nodes_count: 1, has_upgrade: true, ..operated(Procedure::Copies) })
         } else if mutation == Mutation::LevelCommittedEarly {
             Self::Cluster(Scenario { has_upgrade: true, ..cluster })

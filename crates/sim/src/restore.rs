@@ -7,9 +7,11 @@
 //! - Every untrimmed record in a chunk that the newest catalog lists is restored.
 //! - Every restored record is the one that was last acknowledged at its sequence number.
 //! - A loss is reported if and only if a catalog or a listed chunk was removed from the bucket.
+//! - Base catalogs and deltas are complete, survive a bad copy, and lose the name of a deleted stream within two days.
 //! - A restored node deletes no object that predates the restore until the restore is confirmed.
 //! - No Standard stream is hidden or loses a record. Even seeds have such streams, unless they have Kafka or consumers.
 
+mod catalogs;
 mod compaction;
 mod consumer;
 mod kafka;
@@ -22,8 +24,7 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 
 use engine::event::{Append, Op, Read, ReadLimits, ReadStart, Reply, StreamPosition, StreamSpec, Target};
-use engine::format::catalog;
-use engine::shard::{ShardConfig, Skip, TieredGroup, load_recent_batches, noted_basins, restore};
+use engine::shard::{CATALOG_FORMAT, ShardConfig, Skip, TieredGroup, load_recent_batches, noted_basins, restore};
 use model::claim::CreateToken;
 use model::config::BasinConfig;
 use model::placement::Placement;
@@ -62,6 +63,9 @@ struct RestoreCounts {
     unfinished: u64,
     /// Restores from a bucket that had lost objects.
     losses: u64,
+    /// Deltas that were written, and those that were read from a bucket with bad objects.
+    deltas: u64,
+    corrupt_deltas: u64,
     /// Restored records that were compared with the model.
     records: u64,
     /// Acknowledged appends to Standard streams.
@@ -103,8 +107,9 @@ pub(crate) fn run(seed: u64, minutes: u64, has_kafka: bool, has_consumers: bool)
             counts = scenario.counts;
             result?;
         }
+        counts.deltas = scenario.node.bucket.counts.deltas;
         counts.transactions = scenario.finish_transactions()?;
-        Ok(())
+        if has_kafka { Ok(()) } else { scenario.check_erasure() }
     });
     RestoreRunResult { simulated_us, violation: violation.err(), counts }
 }
@@ -139,6 +144,7 @@ pub(crate) fn run_seeds(all: &SeedRange, trace: Option<File>, init_thread: impl 
         sum(|counts| counts.unfinished),
         sum(|counts| counts.records)
     );
+    println!("{} deltas, {} read with bad objects", sum(|counts| counts.deltas), sum(|counts| counts.corrupt_deltas));
     println!("{} appends to Standard streams acknowledged", sum(|counts| counts.standard_acks));
     if all.scenario.has_kafka {
         let mut transactions = TransactionCounts::default();
@@ -193,6 +199,7 @@ impl RestoreScenario {
         let end_us = self.node.now_us + duration_us;
         while self.node.now_us < end_us {
             self.append()?;
+            self.create_or_delete_stream()?;
             self.producer.iter_mut().try_for_each(|producer| producer.produce(&mut self.node))?;
             self.compaction.iter_mut().try_for_each(|compaction| compaction.step(&mut self.node))?;
             if let Some(standard) = &mut self.standard {
@@ -210,6 +217,7 @@ impl RestoreScenario {
         }
         self.node.crash();
         self.transactions.iter_mut().try_for_each(RestoreTransactions::on_crash)?;
+        self.check_corrupt_deltas()?;
         if self.rng.one_in(4) {
             return self.node.restart();
         }
@@ -310,7 +318,7 @@ impl RestoreScenario {
         omissions: Option<u64>,
     ) -> Result<(RestoreNode, Vec<String>), ScenarioViolation> {
         let view = RestoreView { bucket: &bucket, omissions };
-        let mut groups = expect_ready(inventory::load(&view, catalog::summarize))?;
+        let mut groups = expect_ready(inventory::load(&view, CATALOG_FORMAT))?;
         for group in &mut groups {
             expect_ready(load_recent_batches(&view, group))?;
         }
@@ -432,8 +440,12 @@ fn basin() -> BasinName {
 }
 
 fn target(index: usize) -> Target {
+    named_target(&format!("s{index}"))
+}
+
+fn named_target(name: &str) -> Target {
     let basin = basin();
-    let stream = StreamName::try_from(format!("s{index}").as_str()).expect("the name is valid");
+    let stream = StreamName::try_from(name).expect("the name is valid");
     let group = config().routes.group(Slot::of(&basin, &stream));
     Target {
         group,

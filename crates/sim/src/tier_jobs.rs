@@ -134,7 +134,7 @@ impl Disk {
                 tier.write_note(&job, fails);
                 TierDone::NoteWritten(job.group, job.id, fail_if(fails, Ok(())))
             }
-            TierJob::Catalog(part) => TierDone::CatalogWritten(fail_if(fails, tier.write_catalog(part))),
+            TierJob::Catalog(part) => TierDone::CatalogWritten(fail_if(fails, tier.write_catalog(&part))),
             TierJob::Probe => TierDone::Probed(engine::event::BucketAccess { tier: !fails, express: true }),
             TierJob::UpdateChunks(..) => unreachable!("chunk list updates are not jobs"),
         })

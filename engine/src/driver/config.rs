@@ -278,6 +278,7 @@ impl NodeConfig {
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
             erasure_deadline: self.erasure_deadline,
+            base_catalog_bytes_min: ShardConfig::BASE_CATALOG_BYTES_MIN,
             default_class: self.default_class,
             default_retention: self.default_retention,
             accept_data_loss: self.accept_data_loss,

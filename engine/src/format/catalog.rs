@@ -7,6 +7,8 @@
 //!
 //! A catalog above the base level starts with a piece that holds its feature level. Version 0.7.0 finds such a catalog
 //! intact, and then rejects the unknown piece. With another magic number, it would restore an older catalog instead.
+//!
+//! A delta has the same header and end. See `shard::checkpoint::delta` for its pieces.
 
 use bytes::Bytes;
 use model::{FeatureLevel, GroupId};

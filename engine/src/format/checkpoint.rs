@@ -78,6 +78,12 @@ pub enum PieceKind {
     DeletionTimes = 23,
     /// The feature level of a catalog. No checkpoint has this piece.
     FeatureLevel = 30,
+    /// Marks a catalog as a delta. Only a delta has this and the following kinds.
+    Delta = 31,
+    /// Changes to a group's chunk list.
+    ChunkChanges = 32,
+    /// Slots of the stream table whose streams have been removed.
+    VacantSlots = 33,
 }
 
 /// An encoder for a sequence of pieces.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Holder, StreamId, StreamName};
 use table::{Key, Row, Table};
-use tiering::inventory::CatalogObject;
+use tiering::catalogs::{CatalogKind, CatalogObject};
 use tiering::{
     Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, PurgeMark, StreamRange, TierError,
     TierRead,
@@ -108,8 +108,9 @@ pub enum TierDone {
     HeaderRead(Result<Bytes, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
     GcCandidatesListed(Result<Listing, TierError>),
-    /// The result of [`TierJob::Catalog`]. See [`CatalogPart::check_order`] for [`TierError::Lost`].
-    CatalogWritten(Result<(), TierError>),
+    /// The result of [`TierJob::Catalog`]. After the last part, it has the oldest catalog or note that the group had
+    /// before the first. See [`CatalogPart::check_order`] for [`TierError::Lost`].
+    CatalogWritten(Result<Option<CatalogObject>, TierError>),
     /// The result of [`TierJob::Merge`].
     Merged(Result<Chunk, TierError>),
     /// The result of [`TierJob::CheckHistory`].
@@ -324,6 +325,8 @@ pub struct CatalogPart {
     pub index: u64,
     /// The term of the leader that writes the catalog.
     pub term: u64,
+    /// The kind of the catalog.
+    pub kind: CatalogKind,
     /// The term and index of the newest catalog that the tier should have. Absent for a storage class.
     pub predecessor: Option<(u64, u64)>,
     /// The next bytes of the catalog.
@@ -335,18 +338,31 @@ pub struct CatalogPart {
 }
 
 impl CatalogPart {
+    /// Returns the objects in which the catalog is stored. It is complete once all of them are.
+    #[must_use]
+    pub fn objects(&self) -> Vec<CatalogObject> {
+        let first_copy = (self.kind == CatalogKind::Base).then_some(CatalogKind::Full);
+        let kinds = first_copy.into_iter().chain([self.kind]);
+        kinds.map(|kind| CatalogObject::new(self.group, self.index, self.term, kind)).collect()
+    }
+
     /// Checks that the group's `catalogs`, which are sorted newest first, allow this one to be written.
     ///
     /// # Errors
     ///
     /// [`TierError::Lost`] if one of them is unknown to the leader. Either another leader has taken over, or a snapshot
-    /// of this machine with its memory has been resumed. The leader must then check the tier again.
+    /// of this machine with its memory has been resumed. The same if this is a delta, and a copy of its base catalog is
+    /// missing. The leader must then check the tier again, and write a new base catalog.
     pub fn check_order(&self, catalogs: &[CatalogObject]) -> Result<(), TierError> {
-        match catalogs.first().zip(self.predecessor) {
-            Some((newest, known)) if (newest.term, newest.index) > known => {
-                Err(TierError::Lost(format!("{} was written by another leader", newest.name)))
-            }
-            Some(_) | None => Ok(()),
+        if let Some((newest, known)) = catalogs.first().zip(self.predecessor)
+            && newest.position() > known
+        {
+            return Err(TierError::Lost(format!("{} was written by another leader", newest.name)));
+        }
+        let mut needed = self.objects().into_iter().filter_map(|object| object.base_names(self.group)).flatten();
+        match needed.find(|name| catalogs.iter().all(|listed| listed.name != *name)) {
+            Some(name) => Err(TierError::Lost(format!("the base catalog {name} is missing; writing a new one"))),
+            None => Ok(()),
         }
     }
 }

@@ -8,6 +8,7 @@
 //!
 //! The file layout is described in `docs/contributors/formats.md`.
 
+pub(crate) mod delta;
 pub(crate) mod keyed_rows;
 pub(crate) mod load;
 pub(crate) mod page;

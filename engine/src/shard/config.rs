@@ -75,6 +75,8 @@ pub struct ShardConfig {
     pub tier_flush_us: u64,
     /// The time within which deleted data is erased, or `None` for the default of the feature level.
     pub erasure_deadline: Option<ErasureDeadline>,
+    /// The approximate size in bytes from which a group's catalog is split into a base catalog and deltas.
+    pub base_catalog_bytes_min: u64,
     /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
     /// The retention that the leader of the metadata group copies into each new basin.
@@ -91,6 +93,8 @@ pub struct ShardConfig {
 impl ShardConfig {
     /// The value of [`Self::writer_idle_s`] that the API promises.
     pub const WRITER_IDLE_S: u32 = 15 * 60;
+    /// The value of [`Self::base_catalog_bytes_min`] in a server. A smaller upload costs less than a further request.
+    pub const BASE_CATALOG_BYTES_MIN: u64 = 64 << 10;
 
     /// Returns a small single-node shard without a tier. Tests, benchmarks and the simulator override what they need.
     #[must_use]
@@ -121,6 +125,7 @@ impl ShardConfig {
             has_tier: false,
             tier_flush_us: 5_000_000,
             erasure_deadline: None,
+            base_catalog_bytes_min: 300,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
             accept_data_loss: false,

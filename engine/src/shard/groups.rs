@@ -416,9 +416,10 @@ impl Groups {
         self.groups[self.slot(group)?].applied.streams.get(id)
     }
 
+    /// Like [`Self::applied_stream`], to change the stream's index, which is local to this replica.
     pub(crate) fn applied_stream_mut(&mut self, group: GroupId, id: StreamId) -> Option<&mut Stream> {
         let slot = self.slot(group)?;
-        self.groups[slot].applied.streams.get_mut(id)
+        self.groups[slot].applied.streams.get_local_mut(id)
     }
 
     pub(crate) fn streams_count(&self) -> usize {

@@ -1,6 +1,7 @@
 //! The test harness: a synchronous driver with an in-memory disk, on which a crash may persist any subset of the writes
 //! in flight.
 
+mod catalogs;
 mod inventory;
 
 use std::collections::BTreeMap;
@@ -38,8 +39,10 @@ pub(crate) struct MemoryDisk {
     pub(crate) tables: BTreeMap<TableId, Vec<u8>>,
     /// The tier, which also survives crashes.
     pub(crate) tier: tiering::MemoryChunkStore,
-    /// The latest catalog of each group in the tier, possibly incomplete.
+    /// The latest catalog of each group in the tier, as a full catalog.
     pub(crate) catalogs: BTreeMap<GroupId, Vec<u8>>,
+    /// The catalogs as they were uploaded.
+    pub(crate) uploads: catalogs::CatalogUploads,
     /// The operator's order in the bucket.
     pub(crate) abandonment: Option<Abandonment>,
     pub(crate) notes: BTreeMap<GroupId, Vec<Bytes>>,
@@ -474,12 +477,9 @@ impl Rig {
                 self.step(Event::Tier(TierDone::HeaderRead(header)));
             }
             TierJob::Catalog(part) => {
-                let catalog = self.disk.catalogs.entry(part.group).or_default();
-                if part.is_first {
-                    catalog.clear();
-                }
-                catalog.extend_from_slice(&part.bytes);
-                self.step(Event::Tier(TierDone::CatalogWritten(Ok(()))));
+                self.shard.check_catalog_delta(|name| self.disk.uploads.get(name)).expect("no change is lost");
+                let written = self.disk.write_catalog(&part, self.now);
+                self.step(Event::Tier(TierDone::CatalogWritten(written)));
             }
             TierJob::CheckHistory(_) | TierJob::Adopt(_) | TierJob::ReadAbandonment(_) if self.is_tier_down => {
                 let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));

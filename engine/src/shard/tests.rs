@@ -3,6 +3,7 @@
 mod age;
 mod allowances;
 mod backup;
+mod catalog_deltas;
 mod claim_notes;
 mod claims;
 mod compaction;

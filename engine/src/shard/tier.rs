@@ -52,7 +52,7 @@ use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::step_budget::StepKind;
 use crate::shard::tier::backpressure::{TierBackpressure, is_overdue};
-use crate::shard::tier::catalog::{CatalogChanges, CatalogUploads, LastCatalog};
+use crate::shard::tier::catalog::{BaseCatalog, CatalogChanges, CatalogRenewal, CatalogUploads, LastCatalog};
 use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::flush::{CollectedRows, LogSlice};
@@ -68,6 +68,8 @@ struct GroupTier {
     /// The last catalog that this process has written, or has failed to write.
     last_catalog: Option<LastCatalog>,
     catalog_changes: CatalogChanges,
+    base_catalog: Option<BaseCatalog>,
+    catalog_renewal: CatalogRenewal,
     unsaved: Unsaved,
     /// True if the leader flushes the group once it has uploaded the closed segments.
     is_flush_due: bool,

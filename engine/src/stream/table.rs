@@ -18,6 +18,7 @@ use self::backlogs::Backlogs;
 use self::producers::{ProducerTotals, Senders};
 use self::reservations::Reservations;
 use self::writers::WriterTotals;
+use crate::changed_keys::ChangedKeys;
 use crate::stream::deleted_basins::DeletedBasins;
 use crate::stream::retention_pace::RetentionPace;
 use crate::stream::state::Stream;
@@ -56,6 +57,8 @@ pub struct StreamTable {
     early_evictions_count: u64,
     /// Storage usage by basin. Invariant: it equals the sum over the streams' indexes.
     pub(crate) usage: BasinUsage,
+    /// The slots whose rows in a catalog may have changed.
+    pub(crate) changed: ChangedKeys<u32>,
 }
 
 /// Stored metered bytes, by basin.
@@ -159,6 +162,7 @@ impl StreamTable {
             self.slots.resize_with(slot as usize + 1, || None);
         }
         self.free.remove(&slot);
+        self.changed.insert(&slot);
         self.compacted.extend(stream.config.compaction.as_ref().map(|_| slot));
         self.usage.add(stream.basin, stream.index.metered_bytes());
         let names = self.names.entry(stream.basin).or_default();
@@ -293,8 +297,14 @@ impl StreamTable {
         self.slots.get(slot_of(id) as usize)?.as_deref().filter(|s| s.id == id)
     }
 
-    /// Returns the stream with this ID mutably.
+    /// Returns the stream with this ID mutably. The next catalog includes its row.
     pub fn get_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
+        self.changed.insert(&slot_of(id));
+        self.get_local_mut(id)
+    }
+
+    /// Like [`Self::get_mut`], to change only what no catalog stores: the index, the deadline and the volatile fields.
+    pub(crate) fn get_local_mut(&mut self, id: StreamId) -> Option<&mut Stream> {
         self.slots.get_mut(slot_of(id) as usize)?.as_deref_mut().filter(|s| s.id == id)
     }
 
@@ -312,7 +322,12 @@ impl StreamTable {
     /// Returns the stream that currently occupies the slot of `id`, whatever its generation.
     #[must_use]
     pub fn in_slot_of(&self, id: StreamId) -> Option<&Stream> {
-        self.slots.get(slot_of(id) as usize)?.as_deref()
+        self.in_slot(slot_of(id))
+    }
+
+    /// Returns the stream in a slot.
+    pub(crate) fn in_slot(&self, slot: u32) -> Option<&Stream> {
+        self.slots.get(slot as usize)?.as_deref()
     }
 
     /// Returns the ID of the stream with this name.
@@ -345,6 +360,7 @@ impl StreamTable {
         }
         self.ids.remove(&id);
         self.free.insert(slot_of(id));
+        planted!(self.changed.insert(&slot_of(id)), DeltaOmitsDeletion => ());
         self.compacted.remove(&slot_of(id));
         self.counts.subtract(&stream);
         self.producer_totals.subtract(&stream);
@@ -358,7 +374,7 @@ impl StreamTable {
 
     /// Sets a stream's deadline. 0 clears it.
     pub fn set_deadline(&mut self, id: StreamId, deadline_s: u32) {
-        let Some(stream) = self.get_mut(id) else { return };
+        let Some(stream) = self.get_local_mut(id) else { return };
         let before = std::mem::replace(&mut stream.deadline_s, deadline_s);
         if before == deadline_s {
             return;
@@ -424,6 +440,11 @@ impl StreamTable {
     #[must_use]
     pub fn is_purging(&self, basin: BasinId) -> bool {
         self.purging.contains(&basin)
+    }
+
+    /// Returns whether any dropped basin still has streams to be removed.
+    pub(crate) fn has_purging_basin(&self) -> bool {
+        !self.purging.is_empty()
     }
 
     /// Returns the next stream to remove from a dropped basin. If there is none, ends the purge.

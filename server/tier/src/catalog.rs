@@ -4,16 +4,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use engine::driver::TierRequest;
 use engine::event::{CatalogPart, TierDone};
-use model::lineage::{awaits_confirmation, needs_renewal};
+use futures_util::future::try_join_all;
+use model::lineage::needs_renewal;
 use model::{GroupId, ShardId};
+use tiering::TierError;
 use tiering::bucket::{Bucket, BufWriter};
+use tiering::catalogs::{CatalogObject, oldest_object, superseded_catalogs, superseded_notes};
 use tiering::failures::Operation;
-use tiering::inventory::{CatalogObject, superseded_catalogs};
-use tiering::{TierError, catalog_name};
 use tokio::io::AsyncWriteExt;
 
 use super::TierContext;
@@ -26,7 +26,8 @@ pub(crate) type CatalogWriters = Mutex<BTreeMap<ShardId, CatalogWriter>>;
 pub(crate) struct CatalogWriter {
     /// Identifies late parts from an earlier run of a storage-class shard.
     term: u64,
-    writer: BufWriter,
+    /// One for each object of the catalog.
+    writers: Vec<BufWriter>,
     earlier: Folder,
 }
 
@@ -36,17 +37,20 @@ type Folder = (Vec<CatalogObject>, Vec<CatalogObject>);
 impl TierContext {
     pub(crate) async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
         let CatalogPart { group, index, term, .. } = part;
+        let objects = part.objects();
         let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
-        request.complete(TierDone::CatalogWritten(written.as_ref().map(drop).map_err(TierError::clone)));
-        if let Ok(Some(folder)) = written {
+        let oldest = |earlier: &Option<Folder>| earlier.as_ref().and_then(|(all, notes)| oldest_object(all, notes));
+        request.complete(TierDone::CatalogWritten(written.as_ref().map(oldest).map_err(TierError::clone)));
+        if let Ok(Some((mut catalogs, notes))) = written {
+            catalogs.extend(objects);
             // If this fails, the clean-up after the next catalog deletes the objects.
-            let _ = self.guarded(self.delete_old_catalogs(group, index, term, folder)).await;
+            let _ = self.guarded(self.delete_old_catalogs(group, index, term, (catalogs, notes))).await;
         }
     }
 
-    /// Uploads the next part of a catalog. After the last part, returns the group's objects including the new one.
+    /// Uploads the next part of a catalog. After the last part, returns the group's earlier objects.
     async fn write_catalog(&self, shard: ShardId, part: CatalogPart) -> Result<Option<Folder>, TierError> {
-        let CatalogPart { group, index, term, is_first, is_last, .. } = part;
+        let CatalogPart { group, term, is_first, is_last, .. } = part;
         let bucket = self.read_cache.bucket();
         let in_progress = self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).remove(&shard);
         let mut upload = match in_progress.filter(|upload| !is_first && upload.term == term) {
@@ -54,27 +58,24 @@ impl TierContext {
             None if is_first => {
                 let earlier = bucket.list_catalogs_at(group, telemetry::clock::now()).await?;
                 part.check_order(&earlier.0)?;
-                CatalogWriter { term, writer: bucket.write_catalog(group, index, term), earlier }
+                let writers = part.objects().iter().map(|object| bucket.write_catalog(&object.name)).collect();
+                CatalogWriter { term, writers, earlier }
             }
             None => {
                 return Err(TierError::Unavailable("the earlier parts of the catalog upload are missing".to_owned()));
             }
         };
-        let put =
-            upload.writer.put(part.bytes).await.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
+        let put = try_join_all(upload.writers.iter_mut().map(|writer| writer.put(part.bytes.clone()))).await;
+        let put = put.inspect_err(|error| bucket.monitor().failed(Operation::Put, error));
         put.map_err(|error| TierError::Unavailable(error.to_string()))?;
         if !is_last {
             self.catalog_writers.lock().unwrap_or_else(PoisonError::into_inner).insert(shard, upload);
             return Ok(None);
         }
-        let completed = bucket.monitor().record(Operation::Put, upload.writer.shutdown().await);
+        let completed = try_join_all(upload.writers.iter_mut().map(AsyncWriteExt::shutdown)).await;
+        let completed = bucket.monitor().record(Operation::Put, completed);
         completed.map_err(|error| TierError::Unavailable(error.to_string()))?;
-        let (mut catalogs, notes) = upload.earlier;
-        let name = catalog_name(group, index, term);
-        catalogs.retain(|earlier| earlier.name != name);
-        let position = catalogs.partition_point(|earlier| (earlier.term, earlier.index) > (term, index));
-        catalogs.insert(position, CatalogObject { name, index, term, age: Duration::ZERO });
-        Ok(Some((catalogs, notes)))
+        Ok(Some(upload.earlier))
     }
 
     /// Deletes a group's superseded objects in the tier, whose `folder` is known, and in the Express buckets.
@@ -95,9 +96,6 @@ impl TierContext {
     }
 
     /// Deletes the superseded catalogs in one bucket, and the notes that the catalog at `index` covers.
-    ///
-    /// Covered notes are kept for a while, because they refer to basins that the metadata group's catalog may not have
-    /// yet.
     async fn delete_superseded(
         self: &Arc<Self>,
         bucket: &Bucket,
@@ -108,14 +106,12 @@ impl TierContext {
     ) -> Result<(), TierError> {
         let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
         let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
-        let notes = notes.into_iter().filter(|note| {
-            note.index <= index && note.age >= self.notes_age && !awaits_confirmation(note.term, term, confirmed_term)
-        });
+        let notes = superseded_notes(notes, (term, index), confirmed_term, self.notes_age);
         let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
         let delete = |name: String| {
             let context = Arc::clone(self);
             let bucket = bucket.clone();
-            // Ignore a failed deletion, because a leftover object is harmless.
+            // The next listing shows an object whose deletion has failed.
             async move { context.delete_object(&bucket, &name).await.or(Ok(())) }
         };
         for_each_concurrently(old, SMALL_READ_CONCURRENCY, delete).await.map(drop)

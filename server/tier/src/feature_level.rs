@@ -9,7 +9,7 @@ use engine::format::catalog::{self, LEVEL_PREFIX_BYTES};
 use model::{FeatureLevel, GroupId};
 use telemetry::tier_health::TierHealth;
 use tiering::bucket::Bucket;
-use tiering::inventory::split_catalogs_and_notes;
+use tiering::catalogs::split_catalogs_and_notes;
 use tiering::{CATALOGS, TierError};
 
 /// Reads the level that the tier is marked with. A tier without catalogs has the base level.

@@ -5,17 +5,18 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{bail, ensure};
 use bytes::Bytes;
 use engine::event::VerifiedFrames;
 use engine::format::catalog;
-use engine::shard::load_recent_batches;
+use engine::shard::{CATALOG_FORMAT, load_recent_batches};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
 use table::Row;
 use tiering::bucket::Bucket;
+use tiering::catalogs::{CatalogObject, base_names};
 use tiering::inventory::{
-    CatalogObject, CatalogSummary, InventoryStore, TieredGroup, load, load_group, missing_catalog,
+    CatalogSummary, InventoryStore, TieredGroup, load, load_group, missing_catalog, read_newest_catalog,
 };
 use tiering::{
     Chunk, ChunkId, ChunkSource, MemoryChunkStore, OpenChunk, Sink as _, TierError, chunk_name, journal, read_rows,
@@ -41,7 +42,7 @@ pub async fn check_not_in_use(bucket: &Bucket) -> anyhow::Result<()> {
 /// Loads all that a restore needs of the metadata group and the data groups.
 pub async fn load_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
     let store = BucketStore(bucket);
-    let mut groups = load(&store, catalog::summarize).await?;
+    let mut groups = load(&store, CATALOG_FORMAT).await?;
     let loads = stream::iter(&mut groups).map(|group| load_recent_batches(&store, group));
     loads.buffer_unordered(CHUNK_READ_CONCURRENCY).try_collect::<()>().await?;
     Ok(groups)
@@ -57,7 +58,7 @@ pub async fn load_live_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, Ti
             if group.losses().is_empty() {
                 break;
             }
-            *group = load_group(&store, group.id, catalog::summarize).await?;
+            *group = load_group(&store, group.id, CATALOG_FORMAT).await?;
             load_recent_batches(&store, group).await?;
         }
     }
@@ -66,7 +67,7 @@ pub async fn load_live_tier(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, Ti
 
 /// Loads only the catalogs and notes of the metadata group and the data groups. All chunks appear to be missing.
 pub async fn load_catalogs(bucket: &Arc<Bucket>) -> Result<Vec<TieredGroup>, TierError> {
-    load(&WithoutChunks(BucketStore(bucket)), catalog::summarize).await
+    load(&WithoutChunks(BucketStore(bucket)), CATALOG_FORMAT).await
 }
 
 struct WithoutChunks<'a>(BucketStore<'a>);
@@ -146,6 +147,10 @@ impl InventoryStore for BucketStore<'_> {
         memory.put(group, chunk.id, self.0.get_object(&chunk_name(group, chunk.id)).await?);
         memory.read_frames(group, &chunk)
     }
+
+    fn report_corrupt(&self, name: &str) {
+        eprintln!("corrupt or missing: {name}");
+    }
 }
 
 /// The newest catalog of a group and the chunk objects that existed while it was the newest.
@@ -160,21 +165,44 @@ pub struct GroupListing {
 impl GroupListing {
     /// Lists a group. A server may be using the tier at the same time.
     pub async fn read(bucket: &Bucket, id: GroupId) -> anyhow::Result<Self> {
-        let newest = async || Ok::<_, TierError>(bucket.list_catalogs(id).await?.0.into_iter().next());
+        let shared = Arc::new(bucket.clone());
         loop {
-            let mut catalog = None;
-            if let Some(dated) = newest().await? {
-                let bytes = bucket.get_object(&dated.name).await?;
-                let summary =
-                    catalog::summarize(&bytes).with_context(|| format!("catalog {} is corrupt", dated.name))?;
-                catalog = Some((dated, summary));
-            }
+            let (mut catalogs, _) = bucket.list_catalogs(id).await?;
+            let position = catalogs.first().map(CatalogObject::position);
+            catalogs.retain(|object| Some(object.position()) == position);
+            let newest = read_newest_catalog(&BucketStore(&shared), id, catalogs, CATALOG_FORMAT).await?;
             let objects = bucket.list_chunk_objects(id).await?;
             // A listed chunk is deleted only after a later catalog has been written.
-            if newest().await?.map(|later| later.name).as_ref() == catalog.as_ref().map(|(dated, _)| &dated.name) {
-                return Ok(Self { id, catalog, objects });
+            if bucket.list_catalogs(id).await?.0.first().map(CatalogObject::position) != position {
+                continue;
             }
+            ensure!(
+                newest.lost.is_empty(),
+                "cannot read the newest catalog of Raft group {}; missing or corrupt: {}. A restore would use an \
+                 earlier catalog. If the server still runs, restart the group's leader to write a new one",
+                id.0,
+                newest.lost.join(", ")
+            );
+            let catalog = newest.intact.map(|(object, _, summary)| (object, summary));
+            return Ok(Self { id, catalog, objects });
         }
+    }
+
+    /// Verifies both copies of the base catalog, if the newest catalog is or needs one. Prints each copy that is
+    /// missing or corrupt, and returns their number.
+    pub async fn verify_base_catalog(&self, bucket: &Bucket) -> Result<usize, TierError> {
+        let Some((newest, _)) = &self.catalog else { return Ok(0) };
+        let own = base_names(self.id, newest.index, newest.term);
+        let is_base = bucket.list_catalogs(self.id).await?.0.iter().any(|object| object.name == own[1]);
+        let verify = |name: String| {
+            let bucket = bucket.clone();
+            async move {
+                let summary = catalog::summarize(&bucket.get_object(&name).await?);
+                summary.map(drop).ok_or(TierError::Lost(name))
+            }
+        };
+        let names = newest.base_names(self.id).or(is_base.then_some(own));
+        Ok(for_each_concurrently(names.into_iter().flatten().collect(), 1, verify).await?.1)
     }
 
     /// Returns the chunks that the catalog lists.

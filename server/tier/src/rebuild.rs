@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use engine::driver::{FileChange, restore_class};
-use engine::format::catalog;
-use engine::shard::{RestoredStream, load_recent_batches};
+use engine::shard::{CATALOG_FORMAT, RestoredStream, load_recent_batches};
 use model::GroupId;
 use model::claim::CLASS_SHARDS_MAX;
 use peers::identity::random;
@@ -35,7 +34,7 @@ pub async fn rebuild(
     }
     let nonce = u64::from_le_bytes(random()?);
     let dir = std::env::temp_dir().join(format!("millrace-rebuild-{nonce:016x}"));
-    let mut objects = load_group(&BucketStore(tier), group, catalog::summarize).await?;
+    let mut objects = load_group(&BucketStore(tier), group, CATALOG_FORMAT).await?;
     load_recent_batches(&BucketStore(tier), &mut objects).await?;
     let losses = objects.losses();
     let stored = async {

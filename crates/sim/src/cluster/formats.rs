@@ -4,7 +4,8 @@ use engine::event::{CatalogPart, CheckpointPart, Effect, PeerMessage, Reply, Tie
 use engine::format::peer::SnapshotMessage;
 use engine::format::{catalog, checkpoint};
 use engine::shard::FormatReport;
-use model::FeatureLevel;
+use model::{Feature, FeatureLevel};
+use tiering::catalogs::CatalogKind;
 
 use crate::violation::{ScenarioViolation, violation};
 
@@ -72,7 +73,10 @@ impl FormatScanner {
             self.catalog_level = catalog::feature_level(pieces);
             pieces = &pieces[CATALOG_PREFIX_BYTES..];
         }
-        let report = self.catalog.push(pieces);
+        let mut report = self.catalog.push(pieces);
+        if part.kind == CatalogKind::Base {
+            report.level = report.level.max(Feature::CatalogDeltas.level());
+        }
         if part.is_last {
             self.catalog.check_end()?;
         }

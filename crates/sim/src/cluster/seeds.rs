@@ -159,6 +159,8 @@ counts! {
     merged,
     /// Chunks that survivors have copied in a recovery.
     adopted,
+    /// Catalogs that were stored as deltas.
+    deltas,
 }
 
 impl Scenario {
@@ -189,8 +191,8 @@ impl Scenario {
         let Cluster { now_us: simulated_us, counts, oracle, tier, kafka, .. } = cluster;
         let kafka = kafka.as_ref().map(KafkaWorkload::counts).unwrap_or_default();
         let terms = oracle.leaders.len() as u64;
-        let TierCounts { chunks, reads: tier_reads, deleted, merged, adopted, uploaded_bytes: _ } = tier.counts;
-        let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, adopted, kafka, ..counts };
+        let TierCounts { chunks, reads: tier_reads, deleted, merged, adopted, deltas, uploaded_bytes: _ } = tier.counts;
+        let counts = ClusterCounts { terms, chunks, tier_reads, deleted, merged, adopted, deltas, kafka, ..counts };
         ClusterRunResult { simulated_us, violation, report, counts, digests: oracle.digests }
     }
 }
@@ -331,6 +333,7 @@ impl ClusterCounts {
             let Self { chunks, tier_reads, merged, deleted, .. } = self;
             println!("{chunks} chunks stored in the tier, {tier_reads} reads, {merged} merges, {deleted} deleted");
             println!("{} chunks copied by survivors, {} rewinds confirmed", self.adopted, self.confirmations);
+            println!("{} catalogs stored as deltas", self.deltas);
             println!("{} appends to Standard streams acknowledged", self.standard_acks);
         }
         if scenario.has_writers || is_swarm {

@@ -101,6 +101,9 @@ impl Cluster {
             self.trace(node, shard, "receives", &event);
         }
         self.check_event_level(node, &event)?;
+        if matches!(event, Event::Tier(TierDone::CatalogWritten(_))) {
+            self.machines(node).try_for_each(|machine| self.tier.check_catalog_delta(machine))?;
+        }
         if let Event::Peer { from, group, message: PeerMessage::Raft(message), .. } = &event {
             self.observe_vote_request(node, shard, *from, *group, message);
         }

@@ -168,7 +168,6 @@ impl RestoreNode {
 
     /// Waits until no I/O is in flight, and then moves both clocks forward at once. Periodic work runs only once for
     /// the whole time.
-    #[cfg(any(test, feature = "mutations"))]
     pub(crate) fn skip(&mut self, duration_us: u64) -> Result<(), ScenarioViolation> {
         while self.queue.values().any(|step| !matches!(step, RestoreStep::Timer)) {
             self.run_for(1000)?;
@@ -217,6 +216,7 @@ impl RestoreNode {
         while let Some(first) = self.queue.first_entry().filter(|first| first.key().0 <= end_us) {
             let ((at_us, _), step) = first.remove_entry();
             self.now_us = at_us;
+            self.bucket.now_us = self.bucket.now_us.max(at_us);
             let event = match step {
                 RestoreStep::Deliver(event) => Some(*event),
                 RestoreStep::Timer => self.timer_us.take_if(|set_us| *set_us <= at_us).map(|_| Event::Timer),
@@ -238,6 +238,9 @@ impl RestoreNode {
 
     fn step(&mut self, event: Event) -> Result<(), ScenarioViolation> {
         let now = self.now();
+        if matches!(event, Event::Tier(TierDone::CatalogWritten(_))) {
+            self.bucket.check_catalog_delta(&self.shard)?;
+        }
         let mut effects = Effects::default();
         self.shard.step(now, event, &mut effects);
         self.shard.step(now, Event::BurstEnd, &mut effects);

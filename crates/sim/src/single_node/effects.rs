@@ -556,7 +556,7 @@ impl SingleNodeSim {
                 self.enqueue_event(node, shard, Event::Tier(TierDone::GcCandidatesListed(Ok(listed))));
             }
             DiskJob::Tier(TierJob::Catalog(part)) => {
-                let written = self.nodes[node].shards[at].disk.tier.write_catalog(part);
+                let written = self.nodes[node].shards[at].disk.tier.write_catalog(&part);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::CatalogWritten(written)));
             }
             DiskJob::Tier(TierJob::CheckHistory(check)) => {

@@ -8,7 +8,7 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::keyed_rows::{RowChange, change_bytes, get_row_changes, put_row_changes};
 use crate::shard::context::Context;
 use crate::shard::groups::group::Group;
-use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, ROW_COST, StepKind};
+use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, ROW_COST, StepBudget, StepKind};
 
 /// Adds a piece with the rows of a group that follow `after`, if there are any, and charges it to the step. Returns the
 /// last key written, or `None` if no rows remain.
@@ -18,23 +18,33 @@ pub(super) fn put_keyed_rows(
     file: &mut PieceWriter,
     after: Option<&[u8]>,
 ) -> Option<Bytes> {
+    let rows = group.applied.keyed_rows.after(after).map(|(key, value)| (key.clone(), Some(value.clone())));
+    put_keyed_page(&mut cx.work, group.id, file, rows)
+}
+
+/// Like [`put_keyed_rows`], for the first of any rows or removals in key order.
+pub(super) fn put_keyed_page(
+    work: &mut StepBudget,
+    group: GroupId,
+    file: &mut PieceWriter,
+    rows: impl Iterator<Item = RowChange>,
+) -> Option<Bytes> {
     let mut page = Vec::new();
     let mut page_bytes = 0;
-    let mut rows = group.applied.keyed_rows.after(after).peekable();
-    while let Some((key, value)) = rows.next_if(|_| page.len() < PAGE_ROWS_MAX && page_bytes < PAGE_BYTES) {
-        let row = (key.clone(), Some(value.clone()));
+    let mut rows = rows.peekable();
+    while let Some(row) = rows.next_if(|_| page.len() < PAGE_ROWS_MAX && page_bytes < PAGE_BYTES) {
         page_bytes += change_bytes(&row);
         page.push(row);
     }
     let (last, _) = page.last()?;
     let mut w = Writer::new();
-    put_row_changes(w.u32(group.id.0), &page);
+    put_row_changes(w.u32(group.0), &page);
     file.push(PieceKind::KeyedRows, w);
     if page_bytes > 4 * PAGE_BYTES {
         // A large row cannot be split. Copying it takes as long as the change that wrote it.
-        cx.work.reclassify(StepKind::Change);
+        work.reclassify(StepKind::Change);
     }
-    cx.work.add(page.len() as u64 * ROW_COST + (page_bytes / COPIED_BYTES_PER_UNIT) as u64);
+    work.add(page.len() as u64 * ROW_COST + (page_bytes / COPIED_BYTES_PER_UNIT) as u64);
     rows.peek().map(|_| last.clone())
 }
 

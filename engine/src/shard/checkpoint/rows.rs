@@ -201,4 +201,4 @@ pub(crate) fn put_tiered(file: &mut PieceWriter, group: GroupId, up_to: u64, chu
 /// The number of stream table slots covered by one page.
 pub(crate) const PAGE_SLOTS: usize = 1024;
 /// The target size of a piece, which takes well under a millisecond to encode.
-const PIECE_BYTES: usize = 64 << 10;
+pub(super) const PIECE_BYTES: usize = 64 << 10;

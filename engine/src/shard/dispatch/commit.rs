@@ -281,6 +281,7 @@ impl Dispatcher {
         let group = step.groups[slot].id;
         self.subscriptions.on_control_applied(&step.groups[slot], op, step.now.mono_us, step.effects);
         self.timer.note_consumers(&step.groups[slot], step.now);
+        self.tier.note_catalog_change(&step.groups[slot], op);
         if let ControlOp::DropBasin { basin } = op {
             self.reader.close_basin_readers(step, group, *basin);
             step.groups.notify_basin_dropped(slot, *basin, step.effects);

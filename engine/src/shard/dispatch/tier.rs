@@ -33,7 +33,9 @@ impl Dispatcher {
             return;
         }
         self.tier.poll_flush(step);
-        self.tier.poll_catalogs(step, &self.checkpointer);
+        if let Some(slot) = self.tier.poll_catalogs(step, &self.checkpointer) {
+            self.stage_empty_entry(step, slot);
+        }
         if self.tier.poll_unsaved(step) {
             self.lineage.wake();
         }
@@ -154,6 +156,14 @@ impl Dispatcher {
             }
             Some(UploadStep::Repair(row)) => self.fetch_row_from_peer(step, row, RowRewriter::Tier),
             Some(UploadStep::Record(_)) | None => {}
+        }
+    }
+
+    /// Advances the log of an idle group, because each of its catalogs needs an index of its own.
+    fn stage_empty_entry(&mut self, step: &mut Step<'_>, slot: GroupSlot) {
+        if self.make_room_to_stage(step, slot, CONTROL_BYTES_MAX) {
+            step.stage_control(slot, ControlOp::ChangeChunks { put: None, up_to: 0, removed: Vec::new() }, None);
+            self.flush(step);
         }
     }
 

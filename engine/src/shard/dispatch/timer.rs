@@ -160,7 +160,7 @@ impl Dispatcher {
                 step.stage_control(slot, ControlOp::PurgeStream { id }, None);
             }
             PendingStatus::Active if is_expired => {
-                if let Some(stream) = step.groups[slot].applied.streams.get_mut(id) {
+                if let Some(stream) = step.groups[slot].applied.streams.get_local_mut(id) {
                     stream.record_retention(now_s(step.now));
                 }
                 step.groups.mark_deadline_pending(stream_ref, index);

@@ -110,7 +110,7 @@ impl Groups {
     /// Marks a stream as actively read, so that trims give its readers a grace period.
     pub(crate) fn mark_active_reader(&mut self, now: Now, StreamRef { slot, id }: StreamRef) {
         // A stream whose creation is pending has no records. It is marked when the creation is applied.
-        if let Some(stream) = self.groups[slot].applied.streams.get_mut(id) {
+        if let Some(stream) = self.groups[slot].applied.streams.get_local_mut(id) {
             stream.last_tailed_s = u32::try_from(now.mono_us / 1_000_000).unwrap_or(u32::MAX).max(1);
         }
     }

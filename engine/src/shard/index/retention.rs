@@ -87,7 +87,7 @@ impl Indexer {
         let Some(config) = groups[slot].view(stream_key.1).map(|view| Arc::clone(view.config())) else {
             return;
         };
-        let Some(stream) = groups[slot].applied.streams.get_mut(stream_key.1) else { return };
+        let Some(stream) = groups[slot].applied.streams.get_local_mut(stream_key.1) else { return };
         if Stream::expiry_cutoff_s(&config, now_s(now)) < Some(expiry.cutoff_s) {
             // The retention period was extended during the search. Retry at the stream's next deadline.
             return;

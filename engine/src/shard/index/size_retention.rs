@@ -130,7 +130,7 @@ impl Indexer {
             return;
         }
         let streams = &mut groups[slot].applied.streams;
-        let Some(stream) = streams.get_mut(id) else { return };
+        let Some(stream) = streams.get_local_mut(id) else { return };
         let is_complete = search.relocation_epoch == self.tables.relocation_epoch()
             && stream.index.first_hot(stream.tail.seq_num) == search.end_seq_num;
         let removed_bytes = if is_complete { stream.index.recount_cold(search.seen_metered_bytes) } else { 0 };

@@ -21,11 +21,12 @@ mod names;
 
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId};
-use tiering::inventory::InventoryStore;
+use tiering::inventory::{CatalogRead, InventoryStore, read_catalog};
 use tiering::{ChunkId, Compression, TierError};
 
 use self::chunks::ChunkAdoption;
 use crate::log::tier_job::{AdoptedChange, AdoptionJob, SurvivingStream};
+use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::{check_catalog_level, decode_catalog};
 use crate::stream::state::Stream;
@@ -63,10 +64,11 @@ impl AdoptionJob {
     async fn newest_catalog(&self, store: &impl InventoryStore) -> Result<NewestCatalog, TierError> {
         let (catalogs, _) = store.list_catalogs(self.leader.group).await?;
         for catalog in catalogs {
-            let Some((_, bytes)) = store.read(vec![catalog.name]).await?.pop() else { continue };
+            let read = read_catalog(store, self.leader.group, &catalog, CATALOG_FORMAT).await?;
+            let CatalogRead::Intact(bytes, _) = read else { continue };
             let level = check_catalog_level(self.leader.group, &bytes).map_err(TierError::Unavailable)?;
             if let Ok(page) = decode_catalog(self.leader.group, &bytes) {
-                return Ok(NewestCatalog { position: (catalog.term, catalog.index), level, page });
+                return Ok(NewestCatalog { position: catalog.position(), level, page });
             }
         }
         Ok(NewestCatalog::default())

@@ -34,6 +34,8 @@ impl FormatReport {
                 report.level = report.level.max(Feature::UploadPositions.level());
             } else if kind == PieceKind::DeletionTimes as u8 {
                 report.level = report.level.max(Feature::LocalErasure.level());
+            } else if kind == PieceKind::Delta as u8 {
+                report.level = report.level.max(Feature::CatalogDeltas.level());
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
                 get_rows(&mut p, &mut rows)?;
@@ -46,7 +48,9 @@ impl FormatReport {
     fn add_row(&mut self, stream: &Stream) {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
-            Feature::LocateInOneRound | Feature::UploadPositions | Feature::LocalErasure => false,
+            Feature::LocateInOneRound | Feature::UploadPositions | Feature::LocalErasure | Feature::CatalogDeltas => {
+                false
+            }
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
         self.rows_with_skips += u64::from(!stream.skipped.is_empty());

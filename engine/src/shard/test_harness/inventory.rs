@@ -1,11 +1,10 @@
 //! The harness's tier as the jobs that compare it with a log read it.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use model::GroupId;
 use table::Row;
-use tiering::inventory::{CatalogObject, InventoryStore};
+use tiering::catalogs::{CatalogKind, CatalogObject};
+use tiering::inventory::InventoryStore;
 use tiering::{Chunk, ChunkId, Compression, TierError, expect_ready};
 
 use super::MemoryDisk;
@@ -40,8 +39,8 @@ impl InventoryStore for MemoryDisk {
     async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
         let describe = |bytes: &Vec<u8>| {
             let row = SnapshotPage::decode(catalog::open(bytes).ok()?.1, group).ok()?.group?;
-            let name = group.0.to_string();
-            Some(CatalogObject { name, index: row.applied_index, term: row.hard_state.term, age: Duration::ZERO })
+            let object = CatalogObject::new(group, row.applied_index, row.hard_state.term, CatalogKind::Full);
+            Some(CatalogObject { name: group.0.to_string(), ..object })
         };
         Ok((self.catalogs.get(&group).and_then(describe).into_iter().collect(), Vec::new()))
     }

@@ -5,16 +5,29 @@
 //!
 //! A restore finds appended records in the chunks, whether or not a catalog lists them. A large catalog therefore waits
 //! while only records are appended and expire, until it costs little compared with their upload (ADR 0065).
+//!
+//! A large group uploads only its changes since a base catalog (see [`base`]). To everything else in the shard, such a
+//! delta is a catalog like any other.
+
+mod base;
+mod check;
+mod renewal;
 
 use bytes::Bytes;
+use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId};
 use tiering::TierError;
+use tiering::catalogs::{CatalogKind, CatalogObject};
 
+pub(super) use self::base::BaseCatalog;
+pub(super) use self::renewal::CatalogRenewal;
+use self::renewal::removes_name;
 use crate::event::{CatalogPart, Effect, Now, TierJob};
 use crate::format::catalog;
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::format::peer::SnapshotCursor;
 use crate::shard::checkpoint::Checkpointer;
+use crate::shard::checkpoint::delta::{ChunkChange, DeltaCursor};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
@@ -37,7 +50,7 @@ pub(super) struct CatalogUploads {
 pub(super) struct LastCatalog {
     /// The entry at which the catalog started, or 0 if it was not completed.
     index: u64,
-    /// The term in which it was written, and its size in bytes.
+    /// The term in which it was written, and its size in bytes. That of a delta is at least that of its base catalog.
     term: u64,
     bytes: u64,
     /// The earliest time for the next catalog.
@@ -78,15 +91,21 @@ struct CatalogUpload {
     index: u64,
     /// See [`CatalogPart::predecessor`].
     predecessor: Option<(u64, u64)>,
-    /// The cursor of the next part, or `None` once the last part has been sent.
-    next: Option<SnapshotCursor>,
-    /// The chunk list as of `index`. It follows the group's row.
-    chunks: ChunkListEncoder,
-    /// The last entry whose records are in those chunks.
+    kind: CatalogKind,
+    /// The position of the next part, or `None` once the last part has been sent.
+    next: Option<CatalogCursor>,
+    /// The last entry whose records are in the chunks that the catalog lists.
     listed_index: u64,
     /// The level in the header. If the group reaches another, the upload starts again.
     feature_level: FeatureLevel,
     bytes: u64,
+}
+
+#[derive(Debug)]
+enum CatalogCursor {
+    /// The next rows, and the rest of the chunk list as of the catalog's start. That list follows the group's row.
+    Full(SnapshotCursor, ChunkListEncoder),
+    Delta(DeltaCursor),
 }
 
 impl CatalogUploads {
@@ -127,73 +146,106 @@ impl Tier {
         state.unsaved.changes_since_ms.get_or_insert(now.wall_ms);
     }
 
-    /// Starts the next catalog upload if a group has changed.
-    pub(crate) fn poll_catalogs(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) {
+    /// Records what later catalogs must know of an applied operation.
+    pub(crate) fn note_catalog_change(&mut self, group: &Group, op: &ControlOp) {
+        let state = &mut self.per_group[group.slot];
+        if removes_name(op) {
+            state.catalog_renewal.removed_at = (group.applied_term, group.applied_index);
+        }
+        if let ControlOp::ChangeChunks { put, removed, .. } = op
+            && let Some(base) = state.base_catalog.as_mut().filter(|_| put.is_some() || !removed.is_empty())
+        {
+            base.chunk_changes.push(ChunkChange { removed: removed.clone(), put: *put });
+        }
+    }
+
+    /// Starts the next catalog upload if one is due. Returns an idle group that needs an entry for its next catalog.
+    pub(crate) fn poll_catalogs(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) -> Option<GroupSlot> {
         if self.catalogs.upload.is_some() || step.now.mono_us < self.catalogs.at_us {
-            return;
+            return None;
         }
         self.catalogs.at_us = step.now.mono_us + CHECK_INTERVAL_US;
+        for slot in step.groups.slots() {
+            self.per_group[slot].drop_useless_base_catalog(step.groups, slot);
+        }
         let last_of = |group: &Group| self.per_group[group.slot].last_catalog;
-        let is_due = |group: &&Group| {
-            let LastCatalog { index, next_us, feature_level, .. } = last_of(group).unwrap_or_default();
-            let is_ready = group.may_maintain_tier() && group.applied_term == group.replica.term() && group.is_exact();
-            // The group accepts no writes until then.
-            let completes_rewind = group.applied.lineage.rewind.is_some() && !self.has_catalog_of(group);
-            // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
-            let has_backlog = is_behind(step.log, group.uploads.uploaded_through());
-            let may_wait =
-                !has_backlog && self.per_group[group.slot].may_defer_catalog(group.replica.term(), step.now.mono_us);
-            // Earlier versions refuse the tier from this catalog on, and a finalization waits for it.
-            let marks_tier = group.id == GroupId::METADATA && feature_level < group.feature_level(step.cx);
-            let is_time = marks_tier || (step.now.mono_us >= next_us && !may_wait);
-            is_ready && (completes_rewind || (group.applied_index > index && is_time))
-        };
+        let idle = step.groups.iter().find(|group| self.needs_entry(step, group)).map(|group| group.slot);
         // The group that has waited longest goes first, so that busy groups cannot starve the others.
-        let due_us = |group: &&Group| last_of(group).map(|last| last.next_us);
-        let Some(group) = step.groups.iter().filter(is_due).min_by_key(due_us) else {
+        let due = step.groups.iter().filter(|group| self.is_catalog_due(step, group));
+        if let Some(slot) = due.min_by_key(|group| last_of(group).map(|last| last.next_us)).map(|group| group.slot) {
+            self.start_catalog(step, checkpointer, slot);
+        } else if step.groups.iter().any(|group| group.may_maintain_tier() && last_of(group).is_none()) {
             // A restore cannot distinguish a catalog that was never written from a lost one, so the first is urgent.
-            if step.groups.iter().any(|group| group.may_maintain_tier() && last_of(group).is_none()) {
-                self.catalogs.at_us = step.now.mono_us + FIRST_CHECK_INTERVAL_US;
-            }
-            return;
-        };
+            self.catalogs.at_us = step.now.mono_us + FIRST_CHECK_INTERVAL_US;
+        }
+        planted!(idle, IdleCatalogsKept => None)
+    }
+
+    fn is_catalog_due(&self, step: &Step<'_>, group: &Group) -> bool {
+        let state = &self.per_group[group.slot];
+        let LastCatalog { index, next_us, feature_level, .. } = state.last_catalog.unwrap_or_default();
+        let term = group.replica.term();
+        let is_ready = group.may_maintain_tier() && group.applied_term == term && group.is_exact();
+        // The group accepts no writes until then.
+        let completes_rewind = group.applied.lineage.rewind.is_some() && !self.has_catalog_of(group);
+        // During a backlog, records may expire before their upload. Only a catalog explains that gap to a restore.
+        let has_backlog = is_behind(step.log, group.uploads.uploaded_through());
+        let may_wait = !has_backlog
+            && state.may_defer_catalog(term, step.now.mono_us)
+            && !state.catalog_renewal.is_due(term, step.now.mono_us);
+        // Earlier versions refuse the tier from this catalog on, and a finalization waits for it.
+        let marks_tier = group.id == GroupId::METADATA && feature_level < group.feature_level(step.cx);
+        let is_time = marks_tier || (step.now.mono_us >= next_us && !may_wait);
+        is_ready && (completes_rewind || (group.applied_index > index && is_time))
+    }
+
+    /// Returns true if a group must renew its catalogs, but has no entry after the start of the last one.
+    fn needs_entry(&self, step: &Step<'_>, group: &Group) -> bool {
+        let state = &self.per_group[group.slot];
+        state.catalog_renewal.is_due(group.replica.term(), step.now.mono_us)
+            && group.may_maintain_tier()
+            && group.replica.last_index() == state.catalog_index()
+            && !step.log.stage().has_part(group.slot)
+    }
+
+    fn start_catalog(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer, slot: GroupSlot) {
+        let state = &mut self.per_group[slot];
+        let kind = state.next_catalog_kind(step, &step.groups[slot]);
+        let group = &mut step.groups[slot];
+        state.on_catalog_started(group, kind, step.now.mono_us);
+        state.catalog_changes = CatalogChanges::default();
         let term = group.replica.term();
         let index = group.applied_index;
-        self.per_group[group.slot].catalog_changes = CatalogChanges::default();
-        let mut chunks = ChunkListEncoder::default();
         let listed_index = group.applied.tiered.up_to;
-        let next = Some(SnapshotCursor::Start);
-        chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
-        let slot = group.slot;
+        let next = Some(match kind {
+            CatalogKind::Full | CatalogKind::Base => {
+                let mut chunks = ChunkListEncoder::default();
+                chunks.push(group.id, listed_index, group.applied.tiered.chunks.snapshot());
+                CatalogCursor::Full(SnapshotCursor::Start, chunks)
+            }
+            CatalogKind::Delta { .. } => CatalogCursor::Delta(DeltaCursor::start(checkpointer, group)),
+        });
         let feature_level = group.feature_level(step.cx);
         let needs_check = group.needs_tier_check(&step.cx.config);
-        let newest = &mut step.groups[slot].leader_state().lineage.newest_catalog;
+        let newest = &mut group.leader_state().lineage.newest_catalog;
         let predecessor = needs_check.then_some(*newest);
         *newest = (term, index).max(*newest);
         self.catalogs.upload =
-            Some(CatalogUpload { slot, term, index, predecessor, next, chunks, listed_index, feature_level, bytes: 0 });
+            Some(CatalogUpload { slot, term, index, predecessor, kind, next, listed_index, feature_level, bytes: 0 });
         self.write_catalog(step, checkpointer);
     }
 
     fn write_catalog(&mut self, step: &mut Step<'_>, checkpointer: &Checkpointer) {
         let Some(mut upload) = self.catalogs.upload.take() else { return };
-        let Some(from) = upload.next.take() else { return };
+        let page = upload.next.take().and_then(|from| self.encode_page(step, checkpointer, &upload, from));
+        let Some((pieces, next)) = page else { return };
         let group = step.groups[upload.slot].id;
-        let is_within_chunks = from != SnapshotCursor::Start && !upload.chunks.is_done();
-        let rows = if is_within_chunks {
-            Some((Bytes::new(), Some(from.clone())))
-        } else {
-            checkpointer.encode_rows_from(step.cx, step.groups, upload.slot, &from)
-        };
-        let Some((pieces, next)) = rows else { return };
+        let is_first = upload.bytes == 0;
         let mut bytes = Vec::new();
-        if from == SnapshotCursor::Start {
+        if is_first {
             bytes = catalog::begin(step.cx.config.deployment(upload.feature_level));
         }
         bytes.extend_from_slice(&pieces);
-        let (chunks, processed_bytes) = upload.chunks.next_part();
-        bytes.extend_from_slice(&chunks);
-        step.cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
         if next.is_none() {
             bytes.extend_from_slice(&catalog::end(group, upload.index, step.cx.config.segment_bytes));
         }
@@ -202,12 +254,42 @@ impl Tier {
             group,
             index: upload.index,
             term: upload.term,
+            kind: upload.kind,
             predecessor: upload.predecessor,
             bytes: Bytes::from(bytes),
-            is_first: from == SnapshotCursor::Start,
+            is_first,
             is_last: next.is_none(),
         })));
         self.catalogs.upload = Some(CatalogUpload { next, ..upload });
+    }
+
+    /// Encodes the next pieces of a catalog, and returns them with the next cursor.
+    fn encode_page(
+        &self,
+        step: &mut Step<'_>,
+        checkpointer: &Checkpointer,
+        upload: &CatalogUpload,
+        from: CatalogCursor,
+    ) -> Option<(Bytes, Option<CatalogCursor>)> {
+        match from {
+            CatalogCursor::Full(from, mut chunks) => {
+                let is_within_chunks = from != SnapshotCursor::Start && !chunks.is_done();
+                let (rows, next) = if is_within_chunks {
+                    (Bytes::new(), Some(from))
+                } else {
+                    checkpointer.encode_rows_from(step.cx, step.groups, upload.slot, &from)?
+                };
+                let (list, processed_bytes) = chunks.next_part();
+                step.cx.work.add((processed_bytes / ENCODED_BYTES_PER_UNIT) as u64);
+                Some(([&rows[..], &list[..]].concat().into(), next.map(|next| CatalogCursor::Full(next, chunks))))
+            }
+            CatalogCursor::Delta(from) => {
+                let base = self.per_group[upload.slot].base_catalog.as_ref()?;
+                let source = base.delta_source(&step.groups[upload.slot], upload.feature_level);
+                let (pieces, next) = source.encode_page(&mut step.cx.work, from);
+                Some((pieces, next.map(CatalogCursor::Delta)))
+            }
+        }
     }
 
     /// Handles the completion or failure of a catalog part.
@@ -215,43 +297,42 @@ impl Tier {
         &mut self,
         step: &mut Step<'_>,
         checkpointer: &Checkpointer,
-        result: Result<(), TierError>,
+        result: Result<Option<CatalogObject>, TierError>,
     ) {
-        let Some(CatalogUpload { slot, term, index, next, feature_level, bytes, .. }) = &self.catalogs.upload else {
-            return;
-        };
-        let is_current = || {
-            step.groups.leads_in(step.cx, *slot, *term) && step.groups[*slot].feature_level(step.cx) == *feature_level
-        };
-        if result.is_ok() && next.is_some() && is_current() {
+        let Some(upload) = &self.catalogs.upload else { return };
+        let CatalogUpload { slot, term, kind, feature_level, bytes, .. } = *upload;
+        let is_current =
+            || step.groups.leads_in(step.cx, slot, term) && step.groups[slot].feature_level(step.cx) == feature_level;
+        if result.is_ok() && upload.next.is_some() && is_current() {
             return self.write_catalog(step, checkpointer);
         }
+        let now_us = step.now.mono_us;
         let mut pause_us = step.cx.config.tier_flush_us;
-        if result.is_err() && *feature_level > FeatureLevel::BASE && step.groups.slot(GroupId::METADATA) == Some(*slot)
-        {
+        if result.is_err() && feature_level > FeatureLevel::BASE && step.groups.slot(GroupId::METADATA) == Some(slot) {
             pause_us = pause_us.min(LEVEL_RETRY_US);
         }
-        // Rate-limit large catalogs.
-        let next_us = step.now.mono_us + pause_us.max(bytes * 1_000_000 / BYTES_PER_S);
-        let overdue_us = step.now.mono_us + DEFERRED_US_MAX.min(bytes * 1_000_000 / DEFERRED_BYTES_PER_S);
-        let index = if result.is_ok() && next.is_none() { *index } else { 0 };
-        if let Some(state) = self.per_group.get_mut(*slot) {
-            state.last_catalog = Some(LastCatalog {
-                index,
-                term: *term,
-                bytes: *bytes,
-                next_us,
-                overdue_us,
-                feature_level: *feature_level,
-            });
-            if index > 0 {
-                state.unsaved.changes_since_ms = state.catalog_changes.urgent_since_ms;
-                self.unsaved_check_us = 0;
+        if let Some(state) = self.per_group.get_mut(slot) {
+            // Rate-limit large uploads.
+            let next_us = now_us + pause_us.max(bytes * 1_000_000 / BYTES_PER_S);
+            let mut last = LastCatalog { index: 0, term, bytes, next_us, overdue_us: 0, feature_level };
+            match &result {
+                Ok(oldest) if upload.next.is_none() => {
+                    last.index = upload.index;
+                    // A delta waits as long as a full catalog would, so it causes no further requests.
+                    last.bytes = state.base_catalog.as_mut().map_or(bytes, |base| base.on_written(kind, bytes));
+                    last.overdue_us = now_us + DEFERRED_US_MAX.min(last.bytes * 1_000_000 / DEFERRED_BYTES_PER_S);
+                    state.catalog_renewal.on_listed(oldest.as_ref(), term, now_us);
+                    state.unsaved.changes_since_ms = state.catalog_changes.urgent_since_ms;
+                    self.unsaved_check_us = 0;
+                }
+                Err(TierError::Lost(_)) => state.base_catalog.iter_mut().for_each(|base| base.bytes = None),
+                Ok(_) | Err(TierError::Unavailable(_)) => {}
             }
+            state.last_catalog = Some(last);
         }
         self.catalogs.upload = None;
         // Another group may have changed too.
-        self.catalogs.at_us = step.now.mono_us + if result.is_ok() { GROUP_PAUSE_US } else { FAILURE_PAUSE_US };
+        self.catalogs.at_us = now_us + if result.is_ok() { GROUP_PAUSE_US } else { FAILURE_PAUSE_US };
     }
 }
 

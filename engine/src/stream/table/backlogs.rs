@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::StreamId;
 use model::consumer::ConsumerId;
+use model::planted_bugs::planted;
 
 use super::{StreamTable, slot_of};
 use crate::consumers::Installations;
@@ -96,6 +97,7 @@ impl StreamTable {
     pub(crate) fn change_positions(&mut self, id: StreamId, change: impl FnOnce(&Stream, &mut Positions)) {
         let stream = self.slots.get_mut(slot_of(id) as usize).and_then(Option::as_deref_mut);
         let Some(stream) = stream.filter(|stream| stream.id == id) else { return };
+        planted!(self.changed.insert(&slot_of(id)), DeltaOmitsPositions => ());
         let mut new = stream.positions.as_deref().cloned().unwrap_or_default();
         change(stream, &mut new);
         let new = new.below(stream.tail.seq_num, &stream.skipped);

@@ -108,6 +108,7 @@ impl StreamTable {
     fn change_producers(&mut self, id: StreamId, change: impl FnOnce(&mut Option<Box<Producers>>)) {
         let slot = self.slots.get_mut(slot_of(id) as usize).and_then(Option::as_deref_mut);
         let Some(stream) = slot.filter(|stream| stream.id == id) else { return };
+        self.changed.insert(&slot_of(id));
         let before = Summary::of(stream);
         change(&mut stream.producers);
         if Summary::of(stream) != before {

@@ -84,6 +84,7 @@ impl StreamTable {
     pub(crate) fn replace_writers(&mut self, id: StreamId, writers: Option<Box<Writers>>) {
         let slot = self.slots.get_mut(slot_of(id) as usize).and_then(Option::as_deref_mut);
         let Some(stream) = slot.filter(|stream| stream.id == id) else { return };
+        self.changed.insert(&slot_of(id));
         self.writer_totals.subtract(stream);
         stream.writers = writers;
         self.writer_totals.add(stream);

@@ -30,6 +30,7 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
     for id in groups {
         let group = GroupListing::read(bucket, id).await?;
         lost += progress.suspend(|| group.report_missing());
+        lost += group.verify_base_catalog(bucket).await?;
         let read = |(chunk, bytes)| verify_object(Arc::clone(bucket), id, chunk, bytes, progress.clone());
         for (valid, corrupt) in for_each_concurrently(group.objects, CHUNK_READ_CONCURRENCY, read).await?.0 {
             count += valid;

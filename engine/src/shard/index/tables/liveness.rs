@@ -346,7 +346,7 @@ fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     if let Some(stream) = streams.get(stream_key.1) {
         scan.compacted_bytes.add(streams, stream, frames_bytes);
     }
-    let Some(stream) = streams.get_mut(stream_key.1) else { return };
+    let Some(stream) = streams.get_local_mut(stream_key.1) else { return };
     // A checkpoint older than a table does not know about the rows relocated to that table's segment.
     planted!(stream.index.widen_cold(last), RelocatedFramesNotSearched => ());
     // Recount only if the scanned tables cover all of the stream's flushed entries.

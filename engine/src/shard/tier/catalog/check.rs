@@ -1,0 +1,86 @@
+//! Verifies that a base catalog and a delta describe exactly the state of their group, for tests and the simulator.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use model::{FeatureLevel, StreamId};
+use tiering::catalogs::base_names;
+
+use crate::format::catalog;
+use crate::format::codec::Writer;
+use crate::shard::Shard;
+use crate::shard::checkpoint::delta::DeltaCursor;
+use crate::shard::checkpoint::delta::apply::apply_delta;
+use crate::shard::checkpoint::page::SnapshotPage;
+use crate::shard::groups::group::Group;
+use crate::shard::step_budget::StepBudget;
+use crate::shard::tier::catalog::base::{BaseCatalog, has_recorded_all_changes};
+use crate::stream::checkpoint_row::put_row_without_index;
+use crate::stream::state::Stream;
+
+impl Shard {
+    /// Encodes a whole delta of the group whose catalog is being written, and applies it to the base catalog. `read`
+    /// returns an object of the tier.
+    ///
+    /// # Errors
+    ///
+    /// If the result differs from the group's state.
+    pub fn check_catalog_delta(&self, read: impl Fn(&str) -> Option<Bytes>) -> Result<(), String> {
+        let tier = &self.dispatcher.tier;
+        let Some(group) = tier.cataloged_slot().and_then(|slot| self.groups.get(slot)) else { return Ok(()) };
+        let is_usable = |base: &&BaseCatalog| {
+            base.bytes.is_some()
+                && self.groups.leads_in(&self.cx, group.slot, base.term)
+                && has_recorded_all_changes(group)
+        };
+        let Some(base) = tier.per_group[group.slot].base_catalog.as_ref().filter(is_usable) else { return Ok(()) };
+        // A later leader may have deleted it.
+        let [name, _] = base_names(group.id, base.index, base.term);
+        let Some(stored) = read(&name) else { return Ok(()) };
+
+        let catalog = apply_delta(&stored, &self.encode_delta(group, base));
+        let catalog = catalog.map_err(|input| format!("a delta does not apply to {name}: bad {input:?}"))?;
+        let page = catalog::open(&catalog).and_then(|(_, pieces)| SnapshotPage::decode(pieces, group.id));
+        let page = page.map_err(|_| format!("a delta makes {name} corrupt"))?;
+        find_difference(page, group).map_or(Ok(()), |part| Err(format!("{name} and its delta have the wrong {part}")))
+    }
+
+    fn encode_delta(&self, group: &Group, base: &BaseCatalog) -> Bytes {
+        let level = group.feature_level(&self.cx);
+        let source = base.delta_source(group, level);
+        let mut pieces = Vec::new();
+        let mut cursor = Some(DeltaCursor::start(&self.dispatcher.checkpointer, group));
+        while let Some(from) = cursor {
+            let (page, next) = source.encode_page(&mut StepBudget::default(), from);
+            pieces.extend_from_slice(&page);
+            cursor = next;
+        }
+        catalog::wrap(&pieces, self.cx.config.deployment(level), group.id, group.applied_index)
+    }
+}
+
+/// Returns the first part in which a catalog differs from the state of a group.
+fn find_difference(mut catalog: SnapshotPage, group: &Group) -> Option<&'static str> {
+    let applied = &group.applied;
+    let streams = encode_rows(applied.streams.streams_from_slot(0).map(|(_, stream)| stream));
+    let keyed_rows = applied.keyed_rows.after(None).map(|(key, value)| (key.clone(), Some(value.clone())));
+    catalog.keyed_rows.sort();
+    if catalog.rows.len() != streams.len() || encode_rows(catalog.rows.iter().map(|(_, row)| &**row)) != streams {
+        Some("streams")
+    } else if !keyed_rows.eq(catalog.keyed_rows) {
+        Some("keyed rows")
+    } else if !applied.tiered.chunks.iter().eq(&catalog.chunks) || applied.tiered.up_to != catalog.tiered_up_to {
+        Some("chunks")
+    } else {
+        None
+    }
+}
+
+fn encode_rows<'a>(streams: impl Iterator<Item = &'a Stream>) -> BTreeMap<StreamId, Vec<u8>> {
+    let encode = |stream: &Stream| {
+        let mut w = Writer::new();
+        put_row_without_index(&mut w, stream, FeatureLevel::LATEST);
+        (stream.id, w.finish())
+    };
+    streams.map(encode).collect()
+}
