@@ -21,7 +21,7 @@ use model::GroupId;
 use table::{AddRowError, BLOCK_BYTES, FileId, FileOffset, Row, Table, TableBuilder, TableDecodeError, TableId};
 
 use crate::pages::{BuiltPages, Compression, PageDirectory, PagesBuilder};
-use crate::units::directory_bytes;
+use crate::unit_encoding::directory_bytes;
 
 /// Identifies a chunk within its group. IDs are unique because each term has at most one leader, which numbers its own
 /// chunks.

@@ -4,7 +4,7 @@
 //! ring buffer with FIFO eviction. A range is admitted only when it is fetched for the second time, so a single scan of
 //! a stream evicts nothing. The contents do not survive a restart.
 //!
-//! The cache cannot tell which of its bytes have been deleted. To keep the erasure deadline, it deletes its file after
+//! The cache does not track which of its bytes have been deleted. To keep the erasure deadline, it deletes its file after
 //! twelve hours and starts again.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -56,6 +56,7 @@ mod scatter;
 mod scatter_tests;
 #[cfg(feature = "bucket")]
 mod transport;
+mod unit_encoding;
 mod units;
 #[cfg(feature = "bucket")]
 pub mod zones;

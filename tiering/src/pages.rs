@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use table::TableDecodeError;
 
-use crate::units::{UnitEnd, encode_directory};
+use crate::unit_encoding::{UnitEnd, encode_directory};
 
 /// Uncompressed size of a full page in bytes.
 pub const PAGE_BYTES: u64 = 1 << 20;
@@ -305,7 +305,8 @@ mod tests {
 
     use super::*;
     use crate::chunk::HEADER_BYTES;
-    use crate::units::{Unit, UnitDirectory, directory_bytes};
+    use crate::unit_encoding::directory_bytes;
+    use crate::units::{Unit, UnitDirectory};
 
     /// The pages of a chunk, and its two directories.
     struct Stored {

@@ -4,11 +4,6 @@
 //! compressed page is the concatenation of one zstd frame for each unit, and the directory is in a skippable frame at
 //! the end of the last page. Version 0.7.0 decompresses such pages whole, as in zstd's seekable format.
 //!
-//! ```text
-//! skippable frame  magic u32 | size of the rest u32 | padding | directory
-//! directory        for each unit: end in the frames u32 | end in the stored pages u32; then crc u32
-//! ```
-//!
 //! A chunk whose units are its pages has no directory.
 
 use std::ops::Range;
@@ -18,6 +13,7 @@ use table::TableDecodeError;
 
 use crate::chunk::HEADER_BYTES;
 use crate::pages::{PAGE_BYTES, PageDirectory};
+use crate::unit_encoding::ENTRY_BYTES;
 
 /// Frames that can be downloaded and decoded without any others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,13 +23,6 @@ pub(crate) struct Unit {
     /// The byte range in the object.
     pub(crate) stored: Range<u64>,
     is_compressed: bool,
-}
-
-/// The end of a unit, in bytes from the start of the first page.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct UnitEnd {
-    pub(crate) frames: usize,
-    pub(crate) stored: usize,
 }
 
 /// Finds the units of a chunk.
@@ -117,23 +106,6 @@ impl UnitDirectory {
     }
 }
 
-/// Returns the size in bytes of a directory with this many units.
-pub(crate) const fn directory_bytes(units_count: u32) -> u64 {
-    units_count as u64 * ENTRY_BYTES as u64 + 4
-}
-
-/// Returns the skippable frame that holds the directory.
-pub(crate) fn encode_directory(ends: &[UnitEnd], padding_bytes: usize) -> Vec<u8> {
-    let field = |value: usize| u32::try_from(value).expect("a chunk is far below 4 GiB").to_le_bytes();
-    let entries: Vec<u8> = ends.iter().flat_map(|end| [field(end.frames), field(end.stored)]).flatten().collect();
-    let content = [&vec![0; padding_bytes][..], &entries, &crc32c::crc32c(&entries).to_le_bytes()].concat();
-    [&SKIPPABLE_MAGIC.to_le_bytes()[..], &field(content.len()), &content].concat()
-}
-
 const fn in_object(range: Range<u64>) -> Range<u64> {
     HEADER_BYTES as u64 + range.start..HEADER_BYTES as u64 + range.end
 }
-
-const ENTRY_BYTES: usize = 8;
-/// See RFC 8878, section 3.1.2.
-const SKIPPABLE_MAGIC: u32 = 0x184d_2a50;

@@ -4,6 +4,7 @@ use model::{FeatureLevel, Halt};
 use replication::control::ClusterMap;
 
 use crate::shard::config::ShardConfig;
+use crate::shard::erasure::ErasureDeadline;
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::StepBudget;
 
@@ -43,5 +44,10 @@ impl Context {
             halt: None,
             has_replica_news: false,
         }
+    }
+
+    /// Returns the configured erasure deadline, or the default of the feature level.
+    pub(crate) fn erasure_deadline(&self) -> ErasureDeadline {
+        self.config.erasure_deadline.unwrap_or(ErasureDeadline::default_at(self.feature_level))
     }
 }

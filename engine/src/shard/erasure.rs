@@ -4,9 +4,7 @@
 //! most of the deadline, so that one rewrite serves all deletions of that period. The rest is the margin in which the
 //! work is done. See ADR 0104.
 
-use model::Feature;
-
-use crate::shard::context::Context;
+use model::{Feature, FeatureLevel};
 
 /// The erasure deadline of a shard. All times are in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,9 +40,9 @@ impl ErasureDeadline {
         Self(seconds)
     }
 
-    pub(crate) fn of(cx: &Context) -> Self {
-        let days = if cx.feature_level.enables(Feature::LocalErasure) { Self::DAYS_DEFAULT } else { Self::DAYS_MIN };
-        cx.config.erasure_deadline.unwrap_or(Self::from_days(days))
+    /// Returns the deadline that applies unless the operator has set one.
+    pub(crate) fn default_at(level: FeatureLevel) -> Self {
+        Self::from_days(if level.enables(Feature::LocalErasure) { Self::DAYS_DEFAULT } else { Self::DAYS_MIN })
     }
 
     /// Returns the age at which a chunk or a segment with deleted data is due.

@@ -38,7 +38,7 @@ impl Dispatcher {
             }
         }
         if self.erasure.poll_at_us.is_none() && (is_covered || step.cx.config.has_tier) {
-            self.erasure.poll_at_us = Some(step.now.mono_us + ErasureDeadline::of(step.cx).poll_us());
+            self.erasure.poll_at_us = Some(step.now.mono_us + step.cx.erasure_deadline().poll_us());
         }
     }
 
@@ -47,7 +47,7 @@ impl Dispatcher {
         if self.erasure.poll_at_us.take_if(|at_us| *at_us <= step.now.mono_us).is_none() {
             return;
         }
-        let deadline = ErasureDeadline::of(step.cx);
+        let deadline = step.cx.erasure_deadline();
         let now_s = now_s(step.now);
         step.log.set_erasure_time(deadline.due_through_s(now_s), now_s);
         let marked = step.log.deleted_bytes().into_iter().flat_map(DeletedBytes::marked);

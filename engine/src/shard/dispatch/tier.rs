@@ -176,7 +176,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives each group, whose applied records are all in the tier, an entry that says so.
+    /// Gives each group, whose applied records are all in the tier, an entry that records this.
     ///
     /// If nothing is pending, the entry also covers itself, or the group would need another one. No record may join it
     /// then, so it is sealed immediately or withdrawn.

@@ -149,7 +149,7 @@ pub(crate) struct Cleaner {
     corrupt_unindexed: BTreeSet<SegmentNo>,
     /// Segments whose erasure is due. They are cleaned however much of them is live, as far as free space allows.
     due: BTreeSet<SegmentNo>,
-    /// Those of them that the next choice of victims may include.
+    /// The due segments that the next choice of victims may include.
     affordable: BTreeSet<SegmentNo>,
     /// The rate at which they are cleaned in time.
     due_bytes_per_s: u64,

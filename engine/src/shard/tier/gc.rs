@@ -26,7 +26,6 @@ use tiering::{Chunk, ChunkId, ChunkListUpdate, PurgeMark, StreamRange, TierError
 
 use crate::event::{ChunkStreams, Effect, Listing, Now, TierJob};
 use crate::shard::context::Context;
-use crate::shard::erasure::ErasureDeadline;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
@@ -266,7 +265,7 @@ impl Tier {
             .iter()
             .rfind(|slice| needed_from(step.groups, indexer, slot, slice.stream, slice.end_seq_num).is_some());
         if let Some(StreamRange { stream, end_seq_num: end, .. }) = live_ref {
-            let purge = PurgeSchedule::new(step.now, ErasureDeadline::of(step.cx));
+            let purge = PurgeSchedule::new(step.now, step.cx.erasure_deadline());
             let first = LiveRef { stream: *stream, end: *end, purge };
             let live_ref = self.per_group[slot].live_refs.entry(chunk.id).or_insert(first);
             live_ref.stream = *stream;
@@ -336,7 +335,7 @@ impl Tier {
 
     fn rewrite_if_due(&mut self, step: &Step<'_>, slot: GroupSlot, chunk: Chunk, usage: ChunkUsage) {
         let Some(live_ref) = self.per_group[slot].live_refs.get_mut(&chunk.id) else { return };
-        if live_ref.purge.decide_rewrite(step.now, ErasureDeadline::of(step.cx), &chunk, &usage) {
+        if live_ref.purge.decide_rewrite(step.now, step.cx.erasure_deadline(), &chunk, &usage) {
             self.merger.queue_rewrite(slot, chunk, usage.into_purge(step.now));
         }
     }
