@@ -330,7 +330,7 @@ async fn read_block<S: ChunkSource + Sync>(
     open.table.block(at.block, &bytes).map_err(|reason| lost(group, chunk, reason))
 }
 
-async fn read_unit_directory<S: ChunkSource + Sync>(
+pub(crate) async fn read_unit_directory<S: ChunkSource + Sync>(
     source: &S,
     group: GroupId,
     open: &OpenChunk,

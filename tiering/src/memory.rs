@@ -14,7 +14,7 @@ use table::Row;
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::lookup::{
     ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, chunk_name, list_streams, locate, lost,
-    read_frames, read_rows,
+    read_frames, read_rows, read_unit_directory,
 };
 use crate::scatter::{TierRead, gather, locate_runs};
 use crate::units::Unit;
@@ -43,11 +43,12 @@ impl MemoryChunkStore {
     ) -> Result<Vec<T>, TierError> {
         let group = read.query.group;
         let chunks = registry.chunks(group);
-        let runs = expect_ready(locate_runs(self, read, locate(self, &chunks, read.query), &read.candidates(&chunks)))?;
+        let first = locate(self, &chunks, read.query);
+        let runs = expect_ready(locate_runs(self, read, first, &read.candidates(&chunks), std::future::pending()))?;
         let read_run = |run: &FrameLocation| {
             verify(&self.read_run(group, run)?).ok_or_else(|| lost(group, run.open.chunk(), "frames are corrupt"))
         };
-        expect_ready(gather(runs.iter().map(read_run).map(ready).collect()))
+        expect_ready(gather(runs.iter().map(read_run).map(ready).collect(), std::future::pending()))
     }
 
     fn read_run(&self, group: GroupId, run: &FrameLocation) -> Result<Bytes, TierError> {
@@ -90,6 +91,15 @@ impl MemoryChunkStore {
     /// Fails if the chunk is missing or corrupt.
     pub fn read_frames(&self, group: GroupId, chunk: &Chunk) -> Result<Bytes, TierError> {
         self.read_run(group, &FrameLocation::whole_chunk(expect_ready(self.open(group, chunk))?))
+    }
+
+    /// Verifies the unit directory of a chunk, which only the reads of single streams use.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the chunk is missing or the directory is corrupt.
+    pub fn verify_unit_directory(&self, group: GroupId, chunk: &Chunk) -> Result<(), TierError> {
+        expect_ready(read_unit_directory(self, group, &expect_ready(self.open(group, chunk))?)).map(drop)
     }
 
     /// Returns the IDs of all stored chunks of a group, including unreferenced ones.

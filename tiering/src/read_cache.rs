@@ -178,7 +178,7 @@ impl ReadCache {
         }
         self.track_reader(shard, read.query, &runs, known_reader);
         let downloads = runs.iter().map(|run| self.read_run(group, run, verify)).collect();
-        gather(downloads).await
+        gather(downloads, later_runs_grace()).await
     }
 
     /// Locates the runs of a read, in as many chunks as the pool allows. See [`Self::locate`] for `last`.
@@ -192,7 +192,8 @@ impl ReadCache {
         let mut reservation = self.fetch_pool.reserve(read.holder);
         let count = candidates.iter().take_while(|chunk| reservation.try_add(chunk.tail_bytes.into())).count();
         candidates.truncate(count);
-        locate_runs(&MetadataSource::for_lookups(self), read, self.locate(shard, last, read.query), &candidates).await
+        let first = self.locate(shard, last, read.query);
+        locate_runs(&MetadataSource::for_lookups(self), read, first, &candidates, later_runs_grace()).await
     }
 
     async fn read_run<T>(
@@ -375,6 +376,11 @@ impl ReadCache {
         self.disk.iter().for_each(|disk| disk.on_fetched(key, &fetched));
         Ok(fetched)
     }
+}
+
+/// Ends a second after its first poll. A chunk that hangs must not withhold the records before it.
+async fn later_runs_grace() {
+    tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
 const fn unit_key(group: GroupId, chunk: &Chunk, unit: &Unit) -> PageKey {

@@ -2,13 +2,13 @@
 //!
 //! The shard's index has the arrival time of each row, which selects its chunks. A read searches all of those at once,
 //! puts the runs of frames that it finds in order, and downloads them at once. Only the first run can fail a read. Any
-//! other failure shortens the result, and the next read starts there.
+//! other failure or a long delay shortens the result, and the next read starts there.
 
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::pin;
 
 use futures_util::StreamExt as _;
-use futures_util::future::{Either, join_all, select};
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesOrdered;
 use model::Holder;
 use table::Row;
@@ -70,27 +70,35 @@ impl TierRead {
     }
 }
 
-/// Returns the run that `first` locates, followed by the runs of `candidates` that continue it.
+/// Returns the run that `first` locates, followed by the runs of `candidates` that continue it. `grace` is first polled
+/// when that run is known, and ends the other searches.
 pub(crate) async fn locate_runs<S: ChunkSource + Sync>(
     source: &S,
     read: &TierRead,
     first: impl Future<Output = Result<FrameLocation, TierError>>,
     candidates: &[Chunk],
+    grace: impl Future<Output = ()>,
 ) -> Result<Vec<FrameLocation>, TierError> {
     // A row without records may stand for lost ones that another chunk has.
     let has_records = |row: &Row| row.records_count > 0;
-    let searches: Vec<_> = candidates.iter().map(|chunk| find_run(source, chunk, read.query, has_records)).collect();
-    let first = pin!(first);
-    let searches = pin!(join_all(searches));
-    let (first, found) = match select(first, searches).await {
+    let searches: FuturesOrdered<_> =
+        candidates.iter().map(|chunk| find_run(source, chunk, read.query, has_records)).collect();
+    let mut found = Vec::new();
+    let searches = searches.for_each(|result| {
+        found.extend(result.ok().flatten());
+        ready(())
+    });
+    let first = match select(pin!(first), pin!(searches)).await {
         Either::Left((first, searches)) => {
             let first = first?;
-            let found = if read.continues_after(&first) { searches.await } else { Vec::new() };
-            (first, found)
+            if read.continues_after(&first) {
+                select(searches, pin!(grace)).await;
+            }
+            first
         }
-        Either::Right((found, first)) => (first.await?, found),
+        Either::Right(((), first)) => first.await?,
     };
-    Ok(chain(read, first, found.into_iter().flatten().flatten().collect()))
+    Ok(chain(read, first, found))
 }
 
 /// Appends to `first` the runs that continue it, within the limits of the read. Runs overlap if two leaders have
@@ -114,15 +122,16 @@ fn chain(read: &TierRead, first: FrameLocation, mut others: Vec<FrameLocation>) 
 }
 
 /// Runs `downloads` concurrently. Returns their results up to the first failure, unless that is the first result.
-pub(crate) async fn gather<T>(downloads: Vec<impl Future<Output = Result<T, TierError>>>) -> Result<Vec<T>, TierError> {
+/// `grace` is first polled after that result, and ends the other downloads.
+pub(crate) async fn gather<T>(
+    downloads: Vec<impl Future<Output = Result<T, TierError>>>,
+    grace: impl Future<Output = ()>,
+) -> Result<Vec<T>, TierError> {
     let mut downloads: FuturesOrdered<_> = downloads.into_iter().collect();
-    let mut results = Vec::new();
-    while let Some(result) = downloads.next().await {
-        match result {
-            Ok(frames) => results.push(frames),
-            Err(error) if results.is_empty() => return Err(error),
-            Err(_) => break,
-        }
+    let mut results = Vec::from_iter(downloads.next().await.transpose()?);
+    let mut others = pin!(downloads.take_until(grace));
+    while let Some(Ok(frames)) = others.next().await {
+        results.push(frames);
     }
     Ok(results)
 }

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::faulty_store::FaultyStore;
 use crate::read_cache::ReadCache;
+use crate::scatter::gather;
 use crate::{
     Chunk, ChunkBuilder, ChunkId, ChunkListUpdate, Compression, ReadPattern, TierError, TierQuery, TierRead,
     chunk_name, create,
@@ -110,6 +111,16 @@ async fn runs_are_chained_in_order_up_to_the_first_hole() {
     tier.add_intact([3..4, 0..2, 1..3, 5..6]).await;
     assert_eq!(tier.read_stream(0..6).await, Ok(vec![0, 1, 1, 2, 3]), "the shard skips the duplicate");
     assert_eq!(tier.read_stream(0..3).await, Ok(vec![0, 1, 1, 2]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_that_hangs_does_not_withhold_the_earlier_ones() {
+    let after = async |seconds| {
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+        Ok(seconds)
+    };
+    let grace = async { tokio::time::sleep(Duration::from_secs(2)).await };
+    assert_eq!(gather([5, 6, 100, 1].map(after).into(), grace).await, Ok(vec![5, 6]));
 }
 
 #[tokio::test(start_paused = true)]
