@@ -229,6 +229,7 @@ pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Resul
     let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
     for (chunk, _) in memory.load_chunks(group)? {
         VerifiedFrames::verify(&memory.read_frames(group, &chunk)?).ok_or_else(corrupt)?;
+        memory.verify_unit_directory(group, &chunk)?;
     }
     Ok(())
 }
