@@ -91,7 +91,9 @@ impl Log {
 
     /// Returns true if the records of an index entry are not on this disk, so that a read needs the tier.
     pub(crate) fn is_evicted(&self, entry: &IndexEntry) -> bool {
-        entry.is_placeholder() || !self.segments().contains(self.geometry().segment(entry.lsn))
+        // A coalesced row locates no frames, even if the file of its segment has survived a failed removal.
+        let is_coalesced = self.geometry().offset(entry.lsn) == 0;
+        entry.is_placeholder() || is_coalesced || !self.segments().contains(self.geometry().segment(entry.lsn))
     }
 
     pub(crate) const fn geometry(&self) -> Geometry {

@@ -67,7 +67,6 @@ impl LayoutSearch {
 
     /// Returns whether the records of an index entry are absent from the disk, and whether they are in the tier.
     fn locate(&self, log: &Log, groups: &Groups, entry: &IndexEntry) -> (bool, bool) {
-        let segment = log.geometry().segment(entry.lsn);
         let is_evicted = log.is_evicted(entry);
         let group = &groups[self.slot];
         (is_evicted, is_evicted || group.uploads.pending.is_uploaded_to(entry.end()))

@@ -23,7 +23,9 @@ pub(super) struct SweepScheduler {
 
 #[derive(Debug)]
 struct Activity {
-    /// The metered bytes that the group has delivered since it became active.
+    /// The time at which the group became active.
+    since_us: u64,
+    /// The metered bytes that the group has delivered since then.
     read_bytes: u64,
     /// The last time at which one of its reads started or ended.
     last_us: u64,
@@ -66,7 +68,9 @@ impl SweepScheduler {
         if self.waiting.is_empty() {
             return None;
         }
-        let has_had_share = |_: &GroupId, activity: &mut Activity| activity.read_bytes >= SHARE_BYTES;
+        let has_had_share = |_: &GroupId, activity: &mut Activity| {
+            activity.read_bytes >= SHARE_BYTES || now_us >= activity.since_us + SHARE_US
+        };
         self.waiting.extend(self.active.extract_if(.., has_had_share).map(|(group, _)| group));
         self.active.retain(|group, activity| {
             let attachment = &groups[group];
@@ -77,7 +81,7 @@ impl SweepScheduler {
             return None;
         }
         let group = self.waiting.pop_front()?;
-        self.active.insert(group, Activity { read_bytes: 0, last_us: now_us });
+        self.active.insert(group, Activity { since_us: now_us, read_bytes: 0, last_us: now_us });
         Some(group)
     }
 }
@@ -89,3 +93,5 @@ const HANGING_US: u64 = 2_000_000;
 const ACTIVE_MAX: usize = 4;
 /// After so many bytes, a group yields to a waiting one. It may then lose its units in the cache, about 4 MiB.
 const SHARE_BYTES: u64 = 32 << 20;
+/// A group also yields after this time, so that a slow member leaves no group waiting for hours.
+pub(super) const SHARE_US: u64 = 20_000_000;

@@ -173,6 +173,7 @@ impl Attachment {
     pub(super) fn rewind(&mut self, stream: StreamId) {
         if let Some(tracked) = self.streams.get_mut(&stream) {
             tracked.next_seq_num = 0;
+            tracked.route = Route::Lookup;
             if tracked.state == TurnState::Open {
                 tracked.state = TurnState::Obsolete;
             }

@@ -1,7 +1,7 @@
 //! The groups from which a member reads the tier at the same time.
 
 use super::*;
-use crate::tasks::subscription::sweeps::ANTICIPATION_US;
+use crate::tasks::subscription::sweeps::{ANTICIPATION_US, SHARE_US};
 
 /// Returns a session with six groups, each of which has granted this many turns in the slow lane.
 fn with_slow_turns(count: u64) -> Session {
@@ -46,4 +46,16 @@ fn a_group_yields_after_its_share() {
     reply.batches[0].metered_bytes = 32 << 20;
     session.subscription.on_read(0, &read, reply);
     assert_eq!(groups_of(&session.reads()), [5]);
+}
+
+#[test]
+fn the_groups_of_a_slow_member_yield_after_their_time() {
+    let mut session = with_slow_turns(8);
+    let reads = session.reads();
+    session.now_us = SHARE_US;
+    for group in 1..=4 {
+        let read = reads.iter().find(|read| read.target.group.0 == group).expect("the group is active");
+        session.subscription.on_read(SHARE_US, read, records(&[10], 0, 11));
+    }
+    assert!(groups_of(&session.reads()).ends_with(&[5, 6]));
 }
