@@ -1,7 +1,7 @@
 //! Encodes a catalog delta: the changes to a data group since its base catalog started (ADR 0107).
 //!
 //! ```text
-//! delta             header | 2 group | 31 delta | 32 chunk changes* | 20 keyed* | (9 rows, 33 vacant slots)* | end
+//! delta             header | 2 group | 31 delta | 32 chunk changes+ | 20 keyed* | (9 rows, 33 vacant slots)+ | end
 //! 31 delta          index of the base catalog u64 | up_to u64
 //! 32 chunk changes  (count u32 | (term u64 | number u32)* removed | is put u8 | [chunk])*
 //! 33 vacant slots   slot u32*

@@ -69,11 +69,14 @@ impl<'a> Delta<'a> {
             keyed_pages: Vec::new(),
             stream_pages: Vec::new(),
         };
+        // The checksum of a piece does not cover its kind, so only the order reveals a corrupt one.
+        let mut previous = PieceKind::Delta;
         while !r.is_empty() {
             let (kind, payload) = next_piece(&mut r)?;
+            previous = *successors(previous).iter().find(|next| **next as u8 == kind).ok_or(Malformed)?;
             decoded.add_piece(kind, payload)?;
         }
-        Ok(decoded)
+        if previous == PieceKind::VacantSlots { Ok(decoded) } else { Err(Malformed) }
     }
 
     fn add_piece(&mut self, kind: u8, payload: &'a [u8]) -> Result<(), Malformed> {
@@ -133,6 +136,19 @@ impl<'a> Delta<'a> {
         }
         list.iter().copied().collect()
     }
+}
+
+/// Returns the kinds of piece that may follow one of this kind in a delta.
+fn successors(kind: PieceKind) -> &'static [PieceKind] {
+    use PieceKind::{ChunkChanges, Delta, KeyedRows, Rows, VacantSlots};
+    let order: [(_, &[_]); 5] = [
+        (Delta, &[ChunkChanges]),
+        (ChunkChanges, &[ChunkChanges, KeyedRows, Rows]),
+        (KeyedRows, &[KeyedRows, Rows]),
+        (Rows, &[VacantSlots]),
+        (VacantSlots, &[Rows]),
+    ];
+    order.into_iter().find(|(before, _)| *before == kind).map_or(&[], |(_, after)| after)
 }
 
 /// A piece with streams, split into their encoded rows.
