@@ -212,6 +212,9 @@ impl Tier {
         let since_us = state.orphans_since_us.unwrap_or(now.mono_us);
         state.orphans_since_us = (is_led && state.may_have_orphans).then_some(since_us);
         self.garbage.note_unfinished(state.orphans_since_us.unwrap_or(now.mono_us));
+        if is_led && let Some(since_us) = state.catalog_renewal.overdue_since_us(group.replica.term()) {
+            self.garbage.note_unfinished(since_us);
+        }
     }
 
     /// Returns the time by which the erasure of deleted records from the tier is behind its schedule, in seconds. It

@@ -22,6 +22,8 @@ pub(in crate::shard::tier) struct CatalogRenewal {
     oldest: Option<((u64, u64), u64)>,
     /// The pause between two catalogs of a renewal.
     pause_us: u64,
+    /// The term in which the listings have shown an object that should be gone, and the time of the first of them.
+    overdue: Option<(u64, u64)>,
 }
 
 impl CatalogRenewal {
@@ -36,14 +38,21 @@ impl CatalogRenewal {
         self.oldest.is_some_and(|(position, due_us)| now_us >= due_us && self.is_outdated(position, term))
     }
 
+    /// Returns the time since which the leader of `term` has tried to displace an outdated object.
+    pub(in crate::shard::tier) fn overdue_since_us(&self, term: u64) -> Option<u64> {
+        self.overdue.filter(|(overdue_term, _)| *overdue_term == term).map(|(_, since_us)| since_us)
+    }
+
     /// Records the oldest object that the group had before its latest catalog.
     pub(super) fn on_listed(&mut self, oldest: Option<&CatalogObject>, term: u64, now_us: u64) {
         let Some(oldest) = oldest else {
             self.oldest = None;
+            self.overdue = None;
             return;
         };
         let left_us = OUTDATED_US_MAX.saturating_sub(u64::try_from(oldest.age.as_micros()).unwrap_or(u64::MAX));
         let is_overdue = left_us == 0 && self.is_outdated(oldest.position(), term);
+        self.overdue = is_overdue.then_some((term, self.overdue_since_us(term).unwrap_or(now_us)));
         self.pause_us = if is_overdue { (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX) } else { 0 };
         self.oldest = Some((oldest.position(), now_us + left_us.max(self.pause_us)));
     }
