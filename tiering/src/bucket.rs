@@ -416,7 +416,8 @@ impl Bucket {
         let folder = format!("{CATALOGS}/{:08x}", group.0);
         let age = |object: &ObjectMeta| now.duration_since(object.last_modified.into());
         let objects = self.list_folder(&folder).await?.objects;
-        let files = objects.iter().filter_map(|it| Some((it.location.filename()?, age(it).unwrap_or_default())));
+        let files =
+            objects.iter().filter_map(|it| Some((it.location.filename()?, age(it).unwrap_or_default(), it.size)));
         Ok(split_catalogs_and_notes(group, files))
     }
 

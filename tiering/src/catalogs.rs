@@ -27,6 +27,8 @@ pub struct CatalogObject {
     pub kind: CatalogKind,
     /// The time since it was written.
     pub age: Duration,
+    /// The size in bytes, or 0 if the object does not come from a listing.
+    pub bytes: u64,
 }
 
 /// The kinds of catalog.
@@ -53,7 +55,7 @@ impl CatalogObject {
             CatalogKind::Base => format!("{name}.{BASE}"),
             CatalogKind::Delta { base_index } => format!("{name}.{DELTA}{base_index:016x}"),
         };
-        Self { name, index, term, kind, age: Duration::ZERO }
+        Self { name, index, term, kind, age: Duration::ZERO, bytes: 0 }
     }
 
     /// Returns the term and the index, by which objects are ordered. The term comes first, because a restored group may
@@ -83,16 +85,16 @@ pub fn base_names(group: GroupId, index: u64, term: u64) -> [String; 2] {
     [CatalogKind::Full, CatalogKind::Base].map(|kind| CatalogObject::new(group, index, term, kind).name)
 }
 
-/// Splits the files in the catalog folder of a group, given with their ages, into catalogs and notes, newest first.
+/// Splits the files in the catalog folder of a group into catalogs and notes, newest first.
 ///
-/// Files with other names, such as folder markers, are ignored.
+/// Each file has its name, its age and its size in bytes. Files with other names, such as folder markers, are ignored.
 pub fn split_catalogs_and_notes<'a>(
     group: GroupId,
-    files: impl Iterator<Item = (&'a str, Duration)>,
+    files: impl Iterator<Item = (&'a str, Duration, u64)>,
 ) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
     let mut catalogs = Vec::new();
     let mut notes = Vec::new();
-    for (file, age) in files {
+    for (file, age, bytes) in files {
         let Some((stem, kind)) = split_kind(file) else { continue };
         let numbers: Option<Vec<_>> = stem.split('-').map(parse_number).collect();
         let (list, index, term) = match numbers.as_deref() {
@@ -100,7 +102,8 @@ pub fn split_catalogs_and_notes<'a>(
             Some(&[index, term, _]) if kind == CatalogKind::Full => (&mut notes, index, term),
             Some(_) | None => continue,
         };
-        list.push(CatalogObject { name: format!("{CATALOGS}/{:08x}/{file}", group.0), index, term, kind, age });
+        let name = format!("{CATALOGS}/{:08x}/{file}", group.0);
+        list.push(CatalogObject { name, index, term, kind, age, bytes });
     }
     for list in [&mut catalogs, &mut notes] {
         list.sort_by_key(|object| (Reverse(object.position()), object.kind));
@@ -169,7 +172,7 @@ mod tests {
     use super::*;
 
     fn split(files: &[&str]) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
-        split_catalogs_and_notes(GroupId(1), files.iter().map(|file| (*file, Duration::ZERO)))
+        split_catalogs_and_notes(GroupId(1), files.iter().map(|file| (*file, Duration::ZERO, 0)))
     }
 
     fn files(objects: impl Iterator<Item = CatalogObject>) -> Vec<String> {

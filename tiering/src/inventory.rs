@@ -337,7 +337,7 @@ mod tests {
         }
 
         async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
-            Ok(split_catalogs_and_notes(group, self.0.iter().map(|file| (*file, Duration::ZERO))))
+            Ok(split_catalogs_and_notes(group, self.0.iter().map(|file| (*file, Duration::ZERO, 0))))
         }
 
         async fn list_chunks(&self, _: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {

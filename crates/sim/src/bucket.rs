@@ -221,9 +221,12 @@ impl Bucket {
 
     /// Lists the catalogs and the notes of a group, each newest first.
     pub(crate) fn catalogs_of(&self, group: GroupId) -> (Vec<CatalogObject>, Vec<CatalogObject>) {
-        let names = self.catalogs.keys().chain(self.notes.keys()).filter(|(owner, _)| *owner == group);
-        let age = |name: &String| Duration::from_micros(self.now_us - self.written_us[name]);
-        split_catalogs_and_notes(group, names.filter_map(|(_, name)| Some((name.rsplit_once('/')?.1, age(name)))))
+        let objects = self.catalogs.iter().chain(&self.notes).filter(|((owner, _), _)| *owner == group);
+        let files = objects.filter_map(|((_, name), bytes)| {
+            let age = Duration::from_micros(self.now_us - self.written_us[name]);
+            Some((name.rsplit_once('/')?.1, age, bytes.len() as u64))
+        });
+        split_catalogs_and_notes(group, files)
     }
 }
 

@@ -327,6 +327,8 @@ pub struct CatalogPart {
     pub term: u64,
     /// The kind of the catalog.
     pub kind: CatalogKind,
+    /// For a delta, the size in bytes that each copy of its base catalog must have.
+    pub base_bytes: Option<u64>,
     /// The term and index of the newest catalog that the tier should have. Absent for a storage class.
     pub predecessor: Option<(u64, u64)>,
     /// The next bytes of the catalog.
@@ -352,7 +354,7 @@ impl CatalogPart {
     ///
     /// [`TierError::Lost`] if one of them is unknown to the leader. Either another leader has taken over, or a snapshot
     /// of this machine with its memory has been resumed. The same if this is a delta, and a copy of its base catalog is
-    /// missing. The leader must then check the tier again, and write a new base catalog.
+    /// missing or truncated. The leader must then check the tier again, and write a new base catalog.
     pub fn check_order(&self, catalogs: &[CatalogObject]) -> Result<(), TierError> {
         if let Some((newest, known)) = catalogs.first().zip(self.predecessor)
             && newest.position() > known
@@ -360,8 +362,11 @@ impl CatalogPart {
             return Err(TierError::Lost(format!("{} was written by another leader", newest.name)));
         }
         let mut needed = self.objects().into_iter().filter_map(|object| object.base_names(self.group)).flatten();
-        match needed.find(|name| catalogs.iter().all(|listed| listed.name != *name)) {
-            Some(name) => Err(TierError::Lost(format!("the base catalog {name} is missing; writing a new one"))),
+        let complete = catalogs.iter().filter(|listed| self.base_bytes.is_none_or(|bytes| listed.bytes == bytes));
+        match needed.find(|name| complete.clone().all(|listed| listed.name != *name)) {
+            Some(name) => {
+                Err(TierError::Lost(format!("the base catalog {name} is missing or truncated; writing a new one")))
+            }
             None => Ok(()),
         }
     }

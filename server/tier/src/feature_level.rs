@@ -21,7 +21,8 @@ pub async fn read_level(bucket: &Bucket) -> Result<FeatureLevel, TierError> {
     let files = bucket.list_sizes(&format!("{CATALOGS}/{:08x}", GroupId::METADATA.0)).await?;
     // Reading beyond the end of a truncated object would fail like an unavailable bucket.
     let files = files.iter().filter(|(_, bytes)| *bytes >= LEVEL_PREFIX_BYTES);
-    let (catalogs, _) = split_catalogs_and_notes(GroupId::METADATA, files.map(|(name, _)| (&name[..], Duration::ZERO)));
+    let files = files.map(|(name, bytes)| (&name[..], Duration::ZERO, *bytes));
+    let (catalogs, _) = split_catalogs_and_notes(GroupId::METADATA, files);
     for object in catalogs {
         match bucket.get_range(&object.name, 0..LEVEL_PREFIX_BYTES).await {
             Ok(prefix) => return Ok(catalog::feature_level(&prefix)),

@@ -28,8 +28,12 @@ impl CatalogUploads {
     }
 
     fn list(&self, group: GroupId, now: Now) -> Vec<CatalogObject> {
-        let files = self.objects.iter().filter(|(_, (owner, ..))| *owner == group).map(|(name, (_, at_ms, _))| {
-            (name.rsplit('/').next().unwrap(), Duration::from_millis(now.wall_ms.saturating_sub(*at_ms)))
+        let files = self.objects.iter().filter(|(_, (owner, ..))| *owner == group).map(|(name, (_, at_ms, bytes))| {
+            (
+                name.rsplit('/').next().unwrap(),
+                Duration::from_millis(now.wall_ms.saturating_sub(*at_ms)),
+                bytes.len() as u64,
+            )
         });
         split_catalogs_and_notes(group, files).0
     }

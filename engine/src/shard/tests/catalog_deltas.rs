@@ -143,14 +143,18 @@ fn deltas_start_with_the_finalization() {
 }
 
 #[test]
-fn a_leader_replaces_a_base_catalog_that_has_lost_a_copy() {
-    let mut rig = with_idle_streams(rig());
-    rig.disk.uploads.objects.retain(|name, _| !name.ends_with(".base"));
-    let catalogs = catalogs_after(&mut rig, |rig| {
-        create_streams(rig, "new", 1);
-        rig.advance_time(FLUSH_MS);
-    });
-    assert_eq!(catalogs[0].0, CatalogKind::Base);
+fn a_leader_replaces_a_base_catalog_of_which_a_copy_is_missing_or_truncated() {
+    for is_missing in [true, false] {
+        let mut rig = with_idle_streams(rig());
+        let objects = &mut rig.disk.uploads.objects;
+        objects.retain(|name, _| !(is_missing && name.contains(".base")));
+        objects.iter_mut().filter(|(name, _)| name.contains(".base")).for_each(|(_, (.., bytes))| bytes.truncate(99));
+        let catalogs = catalogs_after(&mut rig, |rig| {
+            create_streams(rig, "new", 1);
+            rig.advance_time(FLUSH_MS);
+        });
+        assert_eq!(catalogs[0].0, CatalogKind::Base);
+    }
 }
 
 #[test]
@@ -168,8 +172,8 @@ fn any_corruption_of_a_base_catalog_or_a_delta_is_attributed_to_it() {
     let delta = find(&rig, ".delta");
     // No checksum covers the number of groups.
     let corruptions = |object: &[u8], at: usize| {
-        let flipped = [&object[..at], &[!object[at]], &object[at + 1..]].concat();
-        [object[..at].to_vec()].into_iter().chain((!(8..12).contains(&at)).then_some(flipped))
+        let flipped = [0xff, 1].map(|bits| [&object[..at], &[object[at] ^ bits], &object[at + 1..]].concat());
+        [object[..at].to_vec()].into_iter().chain(flipped.into_iter().filter(move |_| !(8..12).contains(&at)))
     };
     for bad in (0..base.len()).flat_map(|at| corruptions(&base, at)) {
         assert_eq!(apply_delta(&bad, &delta), Err(CorruptInput::Base));

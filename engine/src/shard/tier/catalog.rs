@@ -255,6 +255,7 @@ impl Tier {
             index: upload.index,
             term: upload.term,
             kind: upload.kind,
+            base_bytes: self.per_group[upload.slot].base_catalog.as_ref().and_then(|base| base.bytes),
             predecessor: upload.predecessor,
             bytes: Bytes::from(bytes),
             is_first,
