@@ -1,4 +1,4 @@
-//! The deletion deadline: deleted records leave chunks and class journals in bounded time.
+//! The erasure deadline: deleted records leave chunks and class journals in bounded time.
 
 use model::config::{BasinConfig, MeteredClass};
 use model::{GroupId, Holder, Routes};
