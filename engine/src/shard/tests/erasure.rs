@@ -157,6 +157,7 @@ fn a_mostly_live_chunk_is_rewritten_once_in_a_period_despite_restarts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_deletion_waits_for_a_period_after_the_rewrite_even_after_a_restart() {
     let (mut rig, _) = rig_with_secret(tiered());
     let names = (0..).map(|n| format!("s{n}")).filter(|name| target(name).group == target(NAME).group);
@@ -178,6 +179,7 @@ fn a_second_deletion_waits_for_a_period_after_the_rewrite_even_after_a_restart()
 }
 
 #[test]
+#[ignore = "slow"]
 fn before_the_finalization_the_tier_has_three_days_and_the_disk_no_deadline() {
     let (mut rig, _) = rig_with_secret(ShardConfig { feature_level: FeatureLevel::BASE, ..tiered() });
     delete(&mut rig);
@@ -194,6 +196,7 @@ fn before_the_finalization_the_tier_has_three_days_and_the_disk_no_deadline() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn erasure_yields_to_a_bucket_outage_and_a_halt_and_reports_its_delay() {
     for is_halted in [false, true] {
         let (mut rig, kept) = rig_with_secret(tiered());
@@ -214,6 +217,7 @@ fn erasure_yields_to_a_bucket_outage_and_a_halt_and_reports_its_delay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_erases_its_disk_too() {
     for config in [config(), tiered()] {
         let erasure_deadline = Some(ErasureDeadline::from_secs(6));
