@@ -11,7 +11,7 @@ import pytest
 from harness.protocols import raw_grpc, raw_http
 from harness.protocols.append_many import Call, Post
 from harness.protocols.raw_grpc import field, framed
-from harness.servers.millrace_process import Millrace
+from harness.servers.millrace_process import Millrace, wait_until
 from harness.services.fake_s3 import Bucket
 
 pytestmark = pytest.mark.millrace_only
@@ -222,7 +222,7 @@ def test_anonymous_http_entries_use_up_only_the_memory_share_of_their_basin(tmp_
         stack.callback(uploads_allowed.set)
         greedy, other = account.create_basin(), account.create_basin()
         slow = greedy.create_stream({"storage_class": "standard"})
-        fast_streams = [greedy.create_stream(), other.create_stream()]
+        fast_streams = [other.create_stream(), greedy.create_stream()]
         body = "x" * 500_000
         uploads_allowed.clear()
 
@@ -231,5 +231,11 @@ def test_anonymous_http_entries_use_up_only_the_memory_share_of_their_basin(tmp_
             entries = [entry(slow, body), entry(slow, append={"records": []})]
             return next(stack.enter_context(Post(server.target, entries)).results)["id"] == 1
 
-        assert not all(is_admitted() for _ in range(200))
-        assert [post(account, entry(stream, body))[0].get("status") for stream in fast_streams] == [429, None]
+        def is_only_the_greedy_basin_rejected():
+            assert not all(is_admitted() for _ in range(200))
+            other_status, greedy_status = (post(account, entry(each, body))[0].get("status") for each in fast_streams)
+            assert other_status is None
+            return greedy_status == 429
+
+        # On a slow machine, the first entries can time out and release their memory in between.
+        wait_until(is_only_the_greedy_basin_rejected, "the greedy basin has used up its share", 60)
