@@ -136,10 +136,11 @@ impl ClassRunner {
             unlisted.extend(LogDir::table_id(&name).map(|id| (id, FileChange::Remove(entry.path()))));
         }
         let image = DiskImage::open(&log, segment_bytes)?;
-        let (shard, recovered) = Shard::recover(setup.config.clone(), &image)?;
-        if let Some(unreadable) = image.into_read_error(false) {
+        let result = Shard::recover(setup.config.clone(), &image);
+        if let Some(unreadable) = image.into_read_error(result.is_err()) {
             return Err(unreadable.into());
         }
+        let (shard, recovered) = result?;
         unlisted.retain(|id, _| !recovered.tables.contains(id));
         if !unlisted.is_empty() {
             journal.commit(unlisted.into_values().collect(), Box::new(drop));

@@ -144,7 +144,12 @@ impl LogImage for DiskImage {
     }
 
     fn range_bytes(&self, segment: SegmentNo, range: Range<u64>) -> &[u8] {
-        Self::readable_slice(&self.segments[&segment], range, &self.read_error)
+        let file = &self.segments[&segment];
+        // The scan probes thousands of blocks, and a failing disk can take seconds for each. The first error is fatal.
+        if self.read_error.borrow().is_some() && !file.has_read(&range) {
+            return &[];
+        }
+        Self::readable_slice(file, range, &self.read_error)
     }
 
     fn checkpoint(&self, copy: CheckpointCopy) -> Option<&[u8]> {
@@ -184,25 +189,33 @@ impl ImageFile {
         Ok(Self { path, map, was_read: RefCell::new(vec![false; pieces_count]) })
     }
 
+    /// Returns the numbers of the pieces that hold a part of `range`.
+    fn pieces(&self, range: &Range<u64>) -> Range<u64> {
+        range.start / PIECE_BYTES as u64..range.end.min(self.map.len() as u64).div_ceil(PIECE_BYTES as u64)
+    }
+
+    /// Returns true if all pieces of `range` have been loaded.
+    fn has_read(&self, range: &Range<u64>) -> bool {
+        let was_read = self.was_read.borrow();
+        self.pieces(range).all(|piece| was_read[usize::try_from(piece).expect("the file is mapped")])
+    }
+
     /// Loads the pieces of `range` that have not been read yet. On failure, returns the offset of the first unreadable
     /// byte.
     fn read(&self, range: Range<u64>) -> Result<(), (u64, io::Error)> {
-        let mut was_read = self.was_read.borrow_mut();
-        let mut memory = Vec::new();
-        let piece_bytes = PIECE_BYTES as u64;
-        let pieces = range.start / piece_bytes..range.end.div_ceil(piece_bytes);
-        let is_read = |piece| was_read[usize::try_from(piece).expect("the file is mapped")];
-        if pieces.clone().all(is_read) {
+        if self.has_read(&range) {
             return Ok(());
         }
+        let mut was_read = self.was_read.borrow_mut();
+        let mut memory = vec![0; PIECE_BYTES];
+        let piece_bytes = PIECE_BYTES as u64;
         // Reopen the file each time, because a large log has more files than the process has descriptors.
         let file = File::open(&self.path).map_err(|error| (range.start, error))?;
-        for piece in pieces {
+        for piece in self.pieces(&range) {
             let done = &mut was_read[usize::try_from(piece).expect("the file is mapped")];
             if *done {
                 continue;
             }
-            memory.resize(PIECE_BYTES, 0);
             let whole = piece * piece_bytes..((piece + 1) * piece_bytes).min(self.map.len() as u64);
             *done = read_all(&file, whole.clone(), &mut memory).is_ok();
             if !*done {
@@ -299,6 +312,7 @@ mod tests {
             "the slice ends at the first unreadable byte"
         );
         assert_eq!(image.range_bytes(SegmentNo(1), 45_056..len).len(), 0);
+        assert_eq!(image.range_bytes(SegmentNo(1), 0..4096).len(), 0, "nothing more is read after an error");
         let error = image.into_read_error(true).unwrap().to_string();
         assert!(error.contains("0000000000000001.seg at offset 40960: "), "{error}");
     }
