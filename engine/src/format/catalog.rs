@@ -74,10 +74,18 @@ pub fn feature_level(catalog: &[u8]) -> FeatureLevel {
 /// Decodes the header fields of a catalog or a note. Returns `None` if it is corrupt or incomplete.
 #[must_use]
 pub fn summarize(catalog: &[u8]) -> Option<CatalogSummary> {
-    let (groups_count, pieces) = open(catalog).ok()?;
-    let (_, end) = next_piece(&mut Reader::new(&Header::decode(catalog).ok()?.rest[pieces.len()..])).ok()?;
-    let segment_bytes = Some(CheckpointEnd::decode(end).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
+    let groups_count = Header::decode(catalog).ok()?.groups_count;
+    let segment_bytes = Some(decode_end(catalog).ok()?.durable_lsn.0).filter(|bytes| *bytes > 0);
     Some(CatalogSummary { groups_count, segment_bytes, chunks: chunks(catalog).ok()? })
+}
+
+/// Returns the group of a catalog or a note.
+///
+/// # Errors
+///
+/// If the catalog is corrupt or incomplete.
+pub fn group(catalog: &[u8]) -> Result<GroupId, Malformed> {
+    decode_end(catalog)?.applied.first().map(|(group, _)| *group).ok_or(Malformed)
 }
 
 /// Returns the number of data groups, and all pieces except those of the level and the end.
@@ -116,6 +124,12 @@ pub fn chunks(catalog: &[u8]) -> Result<Vec<Chunk>, Malformed> {
         }
     }
     Ok(chunks)
+}
+
+fn decode_end(catalog: &[u8]) -> Result<CheckpointEnd, Malformed> {
+    let (_, pieces) = open(catalog)?;
+    let (_, end) = next_piece(&mut Reader::new(&Header::decode(catalog)?.rest[pieces.len()..]))?;
+    CheckpointEnd::decode(end)
 }
 
 /// The start of a catalog. Later versions must keep its layout, so that this one can refuse their catalogs.

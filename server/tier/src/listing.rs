@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use engine::event::VerifiedFrames;
-use engine::format::catalog;
 use engine::shard::{CATALOG_FORMAT, load_recent_batches};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
@@ -197,7 +196,7 @@ impl GroupListing {
         let verify = |name: String| {
             let bucket = bucket.clone();
             async move {
-                let summary = catalog::summarize(&bucket.get_object(&name).await?);
+                let summary = (CATALOG_FORMAT.summarize)(&bucket.get_object(&name).await?);
                 summary.map(drop).ok_or(TierError::Lost(name))
             }
         };

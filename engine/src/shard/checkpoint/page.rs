@@ -36,7 +36,9 @@ impl SnapshotPage {
             let mut p = Reader::new(payload);
             if kind == PieceKind::Group as u8 {
                 page.group = Some(GroupRow::decode(payload)?).filter(|row| row.id == group);
-            } else if kind == PieceKind::Tiered as u8 {
+                continue;
+            }
+            if kind == PieceKind::Tiered as u8 {
                 (_, page.tiered_up_to, page.chunks) = get_tiered(&mut p)?;
             } else if kind == PieceKind::Basins as u8 {
                 let _basins_index = p.u64()?;
@@ -58,6 +60,10 @@ impl SnapshotPage {
                 }
                 page.rows.extend(rows.into_iter().map(|(_, as_of, row)| (as_of, row)));
             } else {
+                return Err(Malformed);
+            }
+            // No checksum covers the kind, and the start of a payload can be valid for another kind.
+            if !p.is_empty() {
                 return Err(Malformed);
             }
         }

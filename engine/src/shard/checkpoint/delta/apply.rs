@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use model::FeatureLevel;
 use model::planted_bugs::planted;
-use tiering::inventory::{CatalogFormat, CorruptInput};
+use tiering::inventory::{CatalogFormat, CatalogSummary, CorruptInput};
 use tiering::{Chunk, IndexedChunkList};
 
 use crate::format::catalog::{self, Deployment};
@@ -15,12 +15,39 @@ use crate::format::keyed_rows::put_row_changes;
 use crate::shard::checkpoint::delta::ChunkChange;
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
 use crate::shard::checkpoint::load::get_tiered;
+use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::put_tiered;
 use crate::stream::checkpoint_row::get_row;
 use crate::stream::table::slot_of;
 
 /// The functions with which the inventory of a tier decodes catalogs.
-pub const CATALOG_FORMAT: CatalogFormat = CatalogFormat { summarize: catalog::summarize, apply_delta };
+pub const CATALOG_FORMAT: CatalogFormat = CatalogFormat { summarize: summarize_verified, apply_delta };
+
+/// Like [`catalog::summarize`], but also decodes each piece, because no checksum covers the kind of a piece.
+fn summarize_verified(bytes: &[u8]) -> Option<CatalogSummary> {
+    let summary = catalog::summarize(bytes)?;
+    // The caller refuses a later level, whose pieces may be unknown.
+    let is_later = catalog::feature_level(bytes) > FeatureLevel::LATEST;
+    (is_later || decode_each_piece(bytes).is_ok()).then_some(summary)
+}
+
+fn decode_each_piece(bytes: &[u8]) -> Result<(), Malformed> {
+    let group = catalog::group(bytes)?;
+    let mut r = Reader::new(catalog::open(bytes)?.1);
+    let mut has_group_row = false;
+    while !r.is_empty() {
+        let start = r.rest();
+        let (kind, _) = next_piece(&mut r)?;
+        let page = SnapshotPage::decode(&start[..start.len() - r.rest().len()], group)?;
+        if kind == PieceKind::Group as u8 {
+            if has_group_row || page.group.is_none() {
+                return Err(Malformed);
+            }
+            has_group_row = true;
+        }
+    }
+    Ok(())
+}
 
 /// Returns the full catalog that a base catalog and a delta describe together.
 pub(crate) fn apply_delta(base: &[u8], delta: &[u8]) -> Result<Bytes, CorruptInput> {
