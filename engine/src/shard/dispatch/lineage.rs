@@ -168,9 +168,12 @@ impl Dispatcher {
         let is_superseded = group.applied.lineage.rewind.is_some_and(|rewind| rewind.term > leader.term);
         let work = &mut group.leader_state().lineage;
         work.awaits_job = false;
-        if result.is_err() {
+        if let Err(error) = &result {
             work.next_us = step.now.mono_us + JOB_RETRY_US;
-            self.replicator.record_upload(step.now.mono_us, false);
+            // Another leader would find the same corrupt object.
+            if matches!(error, TierError::Unavailable(_)) {
+                self.replicator.record_upload(step.now.mono_us, false);
+            }
             self.lineage.release(slot);
         }
         result.ok().filter(|_| !is_superseded).map(|value| (slot, value))

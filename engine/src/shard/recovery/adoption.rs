@@ -21,7 +21,7 @@ mod names;
 
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId};
-use tiering::inventory::{CatalogRead, InventoryStore, read_catalog};
+use tiering::inventory::{InventoryStore, read_newest_catalog};
 use tiering::{ChunkId, Compression, TierError};
 
 use self::chunks::ChunkAdoption;
@@ -36,8 +36,8 @@ impl AdoptionJob {
     ///
     /// # Errors
     ///
-    /// If the bucket is unavailable, or a chunk that must lose a transactional stream's records is corrupt. The job can
-    /// be repeated.
+    /// If the bucket is unavailable, or a needed object is corrupt: the newest catalog, a later note, or a chunk that
+    /// must lose a transactional stream's records. The job can be repeated.
     pub async fn perform<F: Future<Output = Result<(), TierError>>>(
         &self,
         store: &impl InventoryStore,
@@ -60,19 +60,36 @@ impl AdoptionJob {
         Ok(changes)
     }
 
-    /// Returns the newest intact catalog, or an empty one.
+    /// Returns the newest catalog, or an empty one if the group has none.
+    ///
+    /// An earlier catalog cannot replace a corrupt one of the lost history. The group would trim the records of chunks
+    /// that have since been merged, and would lose the newer claims.
     async fn newest_catalog(&self, store: &impl InventoryStore) -> Result<NewestCatalog, TierError> {
-        let (catalogs, _) = store.list_catalogs(self.leader.group).await?;
-        for catalog in catalogs {
-            let read = read_catalog(store, self.leader.group, &catalog, CATALOG_FORMAT).await?;
-            let CatalogRead::Intact(bytes, _) = read else { continue };
-            let level = check_catalog_level(self.leader.group, &bytes).map_err(TierError::Unavailable)?;
-            if let Ok(page) = decode_catalog(self.leader.group, &bytes) {
-                return Ok(NewestCatalog { position: catalog.position(), level, page });
-            }
+        let group = self.leader.group;
+        let (catalogs, _) = store.list_catalogs(group).await?;
+        let newest = read_newest_catalog(store, group, catalogs.clone(), CATALOG_FORMAT).await?;
+        let known = newest.intact.as_ref().map(|(object, ..)| object.position()).max(self.rewind.kept);
+        let needed = catalogs.into_iter().filter(|object| Some(object.position()) > known);
+        let needed: Vec<_> = needed.map(|object| object.name).collect();
+        if !needed.is_empty() {
+            return Err(unusable_objects(group, &newest.lost, &needed));
         }
-        Ok(NewestCatalog::default())
+        let Some((object, bytes, _)) = newest.intact else { return Ok(NewestCatalog::default()) };
+        let level = check_catalog_level(group, &bytes).map_err(TierError::Unavailable)?;
+        let page = decode_catalog(group, &bytes).map_err(TierError::Lost)?;
+        Ok(NewestCatalog { position: object.position(), level, page })
     }
+}
+
+/// Returns the error for `corrupt` objects, which make the `needed` catalogs or notes unusable.
+fn unusable_objects(group: GroupId, corrupt: &[String], needed: &[String]) -> TierError {
+    TierError::Lost(format!(
+        "cannot read the newest state of Raft group {}; missing or corrupt: {}. Restore these objects from a copy of \
+         the bucket. To continue without the records and the streams that only they list, delete {} instead",
+        group.0,
+        corrupt.join(", "),
+        needed.join(", ")
+    ))
 }
 
 #[derive(Default)]

@@ -10,7 +10,8 @@ use tiering::{Chunk, ChunkId, Compression, TierError, expect_ready};
 use super::MemoryDisk;
 use crate::event::{AdoptedChange, AdoptionJob};
 use crate::format::catalog;
-use crate::shard::checkpoint::page::SnapshotPage;
+use crate::format::checkpoint::{GroupRow, next_piece};
+use crate::format::codec::Reader;
 
 impl MemoryDisk {
     /// Performs an adoption, and stores its copies of chunks.
@@ -38,7 +39,8 @@ impl InventoryStore for MemoryDisk {
 
     async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
         let describe = |bytes: &Vec<u8>| {
-            let row = SnapshotPage::decode(catalog::open(bytes).ok()?.1, group).ok()?.group?;
+            let (_, first) = next_piece(&mut Reader::new(catalog::open(bytes).ok()?.1)).ok()?;
+            let row = GroupRow::decode(first).ok()?;
             let object = CatalogObject::new(group, row.applied_index, row.hard_state.term, CatalogKind::Full);
             Some(CatalogObject { name: group.0.to_string(), ..object })
         };

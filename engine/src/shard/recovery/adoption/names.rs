@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use model::GroupId;
 use model::lineage::restores_between;
 use tiering::TierError;
+use tiering::catalogs::CatalogObject;
 use tiering::inventory::InventoryStore;
 
+use super::unusable_objects;
 use crate::log::tier_job::{AdoptedChange, AdoptedClaim, AdoptionJob};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::{decode_catalog, keep_newest};
@@ -25,7 +27,13 @@ pub(super) async fn find_claims(
 ) -> Result<Vec<AdoptedChange>, TierError> {
     let catalog_index = catalog.group.map_or(0, |row| row.applied_index);
     let mut rows = catalog.rows;
-    for note in read_notes(store, job.leader.group, |term| restores_between(term, catalog_term) == 0).await? {
+    let notes = read_notes(store, job.leader.group, |term| restores_between(term, catalog_term) == 0).await?;
+    let is_needed = |note: &CatalogObject| note.index > catalog_index && Some(note.position()) > job.rewind.kept;
+    let needed: Vec<_> = notes.corrupt.into_iter().filter(is_needed).map(|note| note.name).collect();
+    if !needed.is_empty() {
+        return Err(unusable_objects(job.leader.group, &needed, &needed));
+    }
+    for note in notes.intact {
         rows.extend(note.rows.into_iter().filter(|(as_of, _)| *as_of > catalog_index));
     }
     keep_newest(&mut rows);
@@ -60,7 +68,7 @@ pub(super) async fn find_basins(
     let known_id = catalog.known_basin_id.unwrap_or(0);
     let mut basins = BTreeMap::new();
     for group in store.list_groups().await?.into_iter().filter(|group| !group.is_class_group()) {
-        let noted = read_notes(store, group, |_| true).await?.into_iter().flat_map(|note| note.basins);
+        let noted = read_notes(store, group, |_| true).await?.intact.into_iter().flat_map(|note| note.basins);
         basins.extend(noted.filter(|(info, _)| info.id.0 > known_id).map(|(info, _)| (info.id, info)));
     }
     // A note has only the name of a basin, and the catalog also its settings.
@@ -68,13 +76,30 @@ pub(super) async fn find_basins(
     Ok(basins.into_values().map(AdoptedChange::Basin).collect())
 }
 
-/// Reads the intact notes of a group whose terms are wanted.
+/// The notes of a group.
+#[derive(Default)]
+struct Notes {
+    intact: Vec<SnapshotPage>,
+    corrupt: Vec<CatalogObject>,
+}
+
+/// Reads the notes of a group whose terms are wanted.
 async fn read_notes(
     store: &impl InventoryStore,
     group: GroupId,
     is_wanted: impl Fn(u64) -> bool,
-) -> Result<Vec<SnapshotPage>, TierError> {
-    let (_, notes) = store.list_catalogs(group).await?;
-    let names = notes.into_iter().filter(|note| is_wanted(note.term)).map(|note| note.name).collect();
-    Ok(store.read(names).await?.iter().filter_map(|(_, bytes)| decode_catalog(group, bytes).ok()).collect())
+) -> Result<Notes, TierError> {
+    let (_, listed) = store.list_catalogs(group).await?;
+    let wanted = listed.into_iter().filter(|note| is_wanted(note.term));
+    let mut objects: BTreeMap<_, _> = wanted.map(|note| (note.name.clone(), note)).collect();
+    let mut notes = Notes::default();
+    for (name, bytes) in store.read(objects.keys().cloned().collect()).await? {
+        if let Ok(page) = decode_catalog(group, &bytes) {
+            notes.intact.push(page);
+        } else {
+            store.report_corrupt(&name);
+            notes.corrupt.extend(objects.remove(&name));
+        }
+    }
+    Ok(notes)
 }

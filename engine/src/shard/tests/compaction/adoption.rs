@@ -6,6 +6,9 @@ use replication::control::{Recovery, ReplicaCommand};
 use replication::membership::MemberId;
 
 use super::*;
+use crate::format::catalog;
+use crate::format::checkpoint::next_piece;
+use crate::format::codec::Reader;
 use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, basin, membership};
 use crate::shard::tests::tier::tiered;
@@ -94,6 +97,25 @@ fn a_merged_chunk_is_adopted_without_the_records_beyond_the_survivors_tail() {
     assert!(matches!(survivor.tail("s"), Reply::Failed(_)), "the recovery waits for the bucket");
     survivor.is_tier_down = false;
     force(&mut survivor);
+    assert_eq!(continue_and_read(survivor), ["0 old", "1 old", "2 old", "3 new"]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_recovery_waits_until_a_corrupt_catalog_is_replaced() {
+    let mut leader = new_leader();
+    append_chunks(&mut leader, "a b c", "old");
+    let mut survivor = survivor_of(leader, |leader| append_chunks(leader, &["d"; 40].join(" "), "lost"));
+    let intact = survivor.disk.catalogs.clone();
+    let bytes = survivor.disk.catalogs.get_mut(&target("s").group).unwrap();
+    let mut pieces = Reader::new(catalog::open(bytes).unwrap().1);
+    next_piece(&mut pieces).unwrap();
+    let second_kind_at = pieces.rest().as_ptr().addr() - bytes.as_ptr().addr();
+    bytes[second_kind_at] ^= 0x40;
+    force(&mut survivor);
+    assert!(matches!(survivor.tail("s"), Reply::Failed(_)));
+    survivor.disk.catalogs = intact;
+    survivor.advance_time(5_000);
     assert_eq!(continue_and_read(survivor), ["0 old", "1 old", "2 old", "3 new"]);
 }
 
