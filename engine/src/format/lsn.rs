@@ -36,6 +36,13 @@ impl Geometry {
         lsn.0 % self.segment_bytes
     }
 
+    /// Returns true if `lsn` is that of a coalesced index row. Such a row points to the header of an evicted segment.
+    /// It locates no frames, even if the segment's file has survived a failed removal or its extents are cached.
+    #[must_use]
+    pub const fn is_coalesced(&self, lsn: Lsn) -> bool {
+        self.offset(lsn) == 0
+    }
+
     /// Returns whether the LSNs of `segment` fit in 64 bits. A file name can contain any number.
     #[must_use]
     pub const fn is_addressable(&self, segment: SegmentNo) -> bool {

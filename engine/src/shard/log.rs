@@ -91,9 +91,12 @@ impl Log {
 
     /// Returns true if the records of an index entry are not on this disk, so that a read needs the tier.
     pub(crate) fn is_evicted(&self, entry: &IndexEntry) -> bool {
-        // A coalesced row locates no frames, even if the file of its segment has survived a failed removal.
-        let is_coalesced = self.geometry().offset(entry.lsn) == 0;
-        entry.is_placeholder() || is_coalesced || !self.segments().contains(self.geometry().segment(entry.lsn))
+        entry.is_placeholder() || !self.has_frames_at(entry.lsn)
+    }
+
+    /// Returns true if an index row with this LSN locates frames in a file of this log.
+    pub(crate) fn has_frames_at(&self, lsn: Lsn) -> bool {
+        !self.geometry().is_coalesced(lsn) && self.segments().contains(self.geometry().segment(lsn))
     }
 
     pub(crate) const fn geometry(&self) -> Geometry {

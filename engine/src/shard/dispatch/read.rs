@@ -131,9 +131,7 @@ impl Dispatcher {
         {
             return;
         }
-        // A coalesced row locates no frames, even if the file of its segment has survived a failed removal.
-        let is_coalesced = step.log.geometry().offset(ranges[0].start) == 0;
-        if step.cx.config.has_tier && (is_coalesced || !step.log.segments().contains(segment)) {
+        if step.cx.config.has_tier && !step.log.has_frames_at(ranges[0].start) {
             return self.read_tier(step, read);
         }
         self.reader.read_log(step, read, ranges);

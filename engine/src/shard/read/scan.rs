@@ -91,8 +91,7 @@ fn scan_entries(
     // A concurrent trim may have moved the read past the fetched ranges. Once the step's scan budget is spent, the
     // rest is read from disk, which lets other requests run.
     let disk = buffers.map(LogSource::Disk).filter(|disk| disk.contains(from));
-    // A coalesced row points to the header of an evicted segment, whose extents may still be in the cache.
-    let is_coalesced = || step.log.geometry().offset(from) == 0;
+    let is_coalesced = || step.log.geometry().is_coalesced(from);
     // A snapshot sends placeholders for tiered records, which it would copy if it found them in the cache.
     let is_tiered = || step.log.geometry().segment(from) <= step.groups.uploaded_through(read.target.group);
     let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !(is_peer_read(read.to) && is_tiered());
