@@ -18,12 +18,26 @@ use crate::stream::positions::ConsumerOp;
 pub(in crate::shard::tier) struct CatalogRenewal {
     /// The position of the last applied entry that has removed a name.
     pub(super) removed_at: (u64, u64),
-    /// The position of the oldest object in the latest listing, and the time from which it must go if it is outdated.
-    oldest: Option<((u64, u64), u64)>,
+    oldest: Option<OldestObject>,
     /// The pause between two catalogs of a renewal.
     pause_us: u64,
-    /// The term in which the listings have shown an object that should be gone, and the time of the first of them.
-    overdue: Option<(u64, u64)>,
+    overdue: Option<Overdue>,
+}
+
+/// The oldest object in the latest listing.
+#[derive(Debug, Clone, Copy)]
+struct OldestObject {
+    position: (u64, u64),
+    /// The time from which it must be displaced if it is outdated.
+    due_us: u64,
+}
+
+/// The listings of one term that have shown an object that should be gone.
+#[derive(Debug, Clone, Copy)]
+struct Overdue {
+    term: u64,
+    /// The time of the first of them.
+    since_us: u64,
 }
 
 impl CatalogRenewal {
@@ -35,12 +49,12 @@ impl CatalogRenewal {
 
     /// Returns true if the leader of `term` must write a catalog even if nothing has changed.
     pub(super) fn is_due(&self, term: u64, now_us: u64) -> bool {
-        self.oldest.is_some_and(|(position, due_us)| now_us >= due_us && self.is_outdated(position, term))
+        self.oldest.is_some_and(|oldest| now_us >= oldest.due_us && self.is_outdated(oldest.position, term))
     }
 
     /// Returns the time since which the leader of `term` has tried to displace an outdated object.
     pub(in crate::shard::tier) fn overdue_since_us(&self, term: u64) -> Option<u64> {
-        self.overdue.filter(|(overdue_term, _)| *overdue_term == term).map(|(_, since_us)| since_us)
+        self.overdue.filter(|overdue| overdue.term == term).map(|overdue| overdue.since_us)
     }
 
     /// Records the oldest object that the group had before its latest catalog.
@@ -52,9 +66,9 @@ impl CatalogRenewal {
         };
         let left_us = OUTDATED_US_MAX.saturating_sub(u64::try_from(oldest.age.as_micros()).unwrap_or(u64::MAX));
         let is_overdue = left_us == 0 && self.is_outdated(oldest.position(), term);
-        self.overdue = is_overdue.then_some((term, self.overdue_since_us(term).unwrap_or(now_us)));
+        self.overdue = is_overdue.then_some(Overdue { term, since_us: self.overdue_since_us(term).unwrap_or(now_us) });
         self.pause_us = if is_overdue { (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX) } else { 0 };
-        self.oldest = Some((oldest.position(), now_us + left_us.max(self.pause_us)));
+        self.oldest = Some(OldestObject { position: oldest.position(), due_us: now_us + left_us.max(self.pause_us) });
     }
 }
 
