@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use model::StreamId;
+use model::consumer::ConsumerId;
 use table::{Block, BlockId, CursorStep, Lookup, Seek, SeekGoal};
 
 use crate::shard::groups::group::Group;
@@ -97,12 +98,19 @@ impl SlowQueue {
 }
 
 impl PlaceSearch {
-    /// Returns `None` if the stream has no records in the tables.
-    pub(super) fn new(indexer: &Indexer, group: &Group, id: StreamId, seq_num: u64) -> Option<Self> {
+    /// Searches the first record from `seq_num` on that the consumer has not committed. Returns `None` if the stream
+    /// has no records in the tables.
+    pub(super) fn new(
+        indexer: &Indexer,
+        group: &Group,
+        consumer: ConsumerId,
+        id: StreamId,
+        seq_num: u64,
+    ) -> Option<Self> {
         let stream = group.applied.streams.get(id)?;
         let cold = stream.index.cold()?;
-        let seek =
-            Seek { group: group.id, stream: id, from_seq_num: seq_num.max(stream.trim_point), goal: SeekGoal::Any };
+        let from_seq_num = seq_num.max(stream.committed_by(consumer)).max(stream.trim_point);
+        let seek = Seek { group: group.id, stream: id, from_seq_num, goal: SeekGoal::Any };
         Some(Self(indexer.tables().lookup(seek, cold.first..=cold.last)))
     }
 

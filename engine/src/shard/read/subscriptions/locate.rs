@@ -44,7 +44,7 @@ impl Subscriptions {
             };
             let of = MemberStream { slot, member, stream };
             step.cx.work.add(LOOKUP_COST);
-            match PlaceSearch::new(indexer, &step.groups[slot], stream, seq_num) {
+            match PlaceSearch::new(indexer, &step.groups[slot], member.consumer.id, stream, seq_num) {
                 Some(search) => self.advance_search(step, indexer, of, search, None),
                 None => self.on_located(of, Place::Unknown),
             }
