@@ -1252,7 +1252,7 @@ type ConsumerLag struct {
 	DeletedRecords uint64 `protobuf:"varint,7,opt,name=deleted_records,json=deletedRecords,proto3" json:"deleted_records,omitempty"`
 	// The number of members.
 	MemberCount uint32 `protobuf:"varint,8,opt,name=member_count,json=memberCount,proto3" json:"member_count,omitempty"`
-	// True if some streams are unavailable. The other fields do not include them.
+	// True if some streams are unavailable, or have not been counted yet. The other fields do not include them.
 	Partial bool `protobuf:"varint,9,opt,name=partial,proto3" json:"partial,omitempty"`
 	// The number of streams whose delivery has failed, and has not succeeded since.
 	FailingStreams uint64 `protobuf:"varint,10,opt,name=failing_streams,json=failingStreams,proto3" json:"failing_streams,omitempty"`
@@ -1740,7 +1740,7 @@ type ListUnhealthyConsumersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The consumers with failing streams, and then the others. Each kind is ordered by basin and name.
 	Consumers []*UnhealthyConsumer `protobuf:"bytes,1,rep,name=consumers,proto3" json:"consumers,omitempty"`
-	// True if some streams are unavailable, and were not considered.
+	// True if some streams were not considered, because they are unavailable or have not been counted yet.
 	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2042,7 +2042,7 @@ type ListConsumerStreamsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
 	Streams []*ConsumerStream `protobuf:"bytes,1,rep,name=streams,proto3" json:"streams,omitempty"`
-	// True if some streams are unavailable, and were not considered.
+	// True if some streams were not considered, because they are unavailable or have not been counted yet.
 	Partial       bool `protobuf:"varint,2,opt,name=partial,proto3" json:"partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

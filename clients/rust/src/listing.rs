@@ -71,7 +71,7 @@ pub struct ConsumerLag {
     pub failing_streams: u64,
     /// The number of members.
     pub member_count: u32,
-    /// Whether some streams are unavailable. The other fields do not include them.
+    /// Whether some streams are unavailable, or have not been counted yet. The other fields do not include them.
     pub is_partial: bool,
 }
 

@@ -6226,7 +6226,7 @@ pub struct ConsumerLag {
     /// The number of members.
     #[prost(uint32, tag = "8")]
     pub member_count: u32,
-    /// True if some streams are unavailable. The other fields do not include them.
+    /// True if some streams are unavailable, or have not been counted yet. The other fields do not include them.
     #[prost(bool, tag = "9")]
     pub partial: bool,
     /// The number of streams whose delivery has failed, and has not succeeded since.
@@ -6313,7 +6313,7 @@ pub struct ListUnhealthyConsumersResponse {
     /// The consumers with failing streams, and then the others. Each kind is ordered by basin and name.
     #[prost(message, repeated, tag = "1")]
     pub consumers: ::prost::alloc::vec::Vec<UnhealthyConsumer>,
-    /// True if some streams are unavailable, and were not considered.
+    /// True if some streams were not considered, because they are unavailable or have not been counted yet.
     #[prost(bool, tag = "2")]
     pub partial: bool,
 }
@@ -6371,7 +6371,7 @@ pub struct ListConsumerStreamsResponse {
     /// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
     #[prost(message, repeated, tag = "1")]
     pub streams: ::prost::alloc::vec::Vec<ConsumerStream>,
-    /// True if some streams are unavailable, and were not considered.
+    /// True if some streams were not considered, because they are unavailable or have not been counted yet.
     #[prost(bool, tag = "2")]
     pub partial: bool,
 }

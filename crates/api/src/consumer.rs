@@ -72,7 +72,7 @@ impl From<MemberStatus> for ConsumerMember {
 pub struct ListConsumerStreamsResponse {
     /// The failing streams, and then the others. Each kind is in descending order of uncommitted records.
     pub streams: Vec<ConsumerStream>,
-    /// True if some streams are unavailable, and were not considered.
+    /// True if some streams were not considered, because they are unavailable or have not been counted yet.
     pub partial: bool,
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct UnhealthyConsumers {
     /// The consumers with failing streams, and then the others. Each kind is ordered by basin and name.
     pub consumers: Vec<UnhealthyConsumer>,
-    /// True if some streams are unavailable, and were not considered.
+    /// True if some streams were not considered, because they are unavailable or have not been counted yet.
     pub partial: bool,
 }
 

@@ -246,7 +246,7 @@ impl BacklogArgs {
         let request = self.consumer.request(Request::get, "/streams").query("limit", self.limit);
         let listing = manager.call(&format!("list the streams of consumer {}", self.consumer), &request).await?;
         if listing["partial"] == true {
-            output::warn("some streams are unavailable, and are not listed");
+            output::warn("some streams are not listed, because they are unavailable or have not been counted yet");
         }
         Ok(listing)
     }

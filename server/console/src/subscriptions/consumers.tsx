@@ -199,7 +199,7 @@ function LagSummary({ lag }: { lag?: Lag }) {
   return (
     <>
       {lag?.partial && (
-        <Notice tone="warning">Some streams are unavailable, so the lag may be higher than shown.</Notice>
+        <Notice tone="warning">Some streams are unavailable or not yet counted, so the lag may be higher.</Notice>
       )}
       {lag && lag.deleted_records !== 0 && (
         <Notice tone="warning">

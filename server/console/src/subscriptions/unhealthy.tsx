@@ -46,7 +46,7 @@ export function UnhealthyConsumers() {
     { title: "Oldest record", kind: "number", cell: (row) => formatDuration(row.oldest_age_secs) },
   ];
   return (
-    <Card title="Consumers that need attention" note={data.partial && "Some streams are unavailable, and not counted"}>
+    <Card title="Consumers that need attention" note={data.partial && "Some streams have not been counted"}>
       <LongTable
         limit={SHOWN_ROWS}
         columns={columns}

@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use api::ApiError;
 use api::consumer::{ConsumerStream, ListConsumerStreamsResponse};
 use engine::event::{BasinInfo, ConsumerAction, ConsumerReply};
+use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use model::consumer::{ConsumerKey, StreamLag};
 use model::grant::{AccessTarget, ResourceKind};
@@ -35,7 +36,9 @@ impl Caller<'_> {
         let ranking = RefCell::new(Ranking { limit, streams: Vec::new() });
         let search = |group| self.search_backlog(consumer.key(), group, &ranking);
         let searches = stream::iter(self.services.subscription_groups()).map(search).buffer_unordered(SEARCHES_MAX);
-        let results: Vec<_> = searches.collect().await;
+        // The lag shows whether a group is still counting the streams of a new consumer.
+        let (lags, results) = join(self.consumer_lags(&[consumer.key()]), searches.collect::<Vec<_>>()).await;
+        let partial = results.contains(&None) || lags.values().any(|lag| lag.is_partial);
         let describe = |stream: StreamLag| {
             Some(ConsumerStream {
                 position: stream.position,
@@ -47,7 +50,7 @@ impl Caller<'_> {
             })
         };
         let streams = ranking.into_inner().streams.into_iter().filter_map(describe).collect();
-        Ok(ListConsumerStreamsResponse { streams, partial: results.contains(&None) })
+        Ok(ListConsumerStreamsResponse { streams, partial })
     }
 
     /// Adds the streams of one group to `ranking`. Returns `None` if the group does not respond.
