@@ -14,8 +14,8 @@ use crate::faulty_store::FaultyStore;
 use crate::read_cache::ReadCache;
 use crate::scatter::gather;
 use crate::{
-    Chunk, ChunkBuilder, ChunkId, ChunkListUpdate, Compression, ReadPattern, TierError, TierQuery, TierRead,
-    chunk_name, create,
+    Chunk, ChunkBuilder, ChunkId, ChunkListUpdate, ChunkSource as _, Compression, MemoryChunkStore, ReadPattern,
+    TierError, TierQuery, TierRead, chunk_name, create, expect_ready,
 };
 
 const GROUP: GroupId = GroupId(1);
@@ -155,6 +155,25 @@ async fn corruption_ends_a_read_and_fails_the_next_one_with_the_name_of_the_obje
         assert!(matches!(&failed, Err(TierError::Lost(problem)) if problem.contains(&name)), "{part}: {failed:?}");
         assert_eq!(tier.read_stream(2..3).await, Ok(vec![2]), "{part}");
     }
+}
+
+#[test]
+fn verification_finds_a_corrupt_unit_directory() {
+    let id = ChunkId { term: 1, number: 1 };
+    let mut builder = ChunkBuilder::new(GROUP, id, Compression::None);
+    for stream in (0..STREAMS_COUNT).map(StreamId) {
+        builder.push(&row(stream, 0), &[&[0; RECORD_BYTES]]).unwrap();
+    }
+    let (chunk, mut object) = builder.finish().unwrap().unwrap();
+    let mut store = MemoryChunkStore::default();
+    store.put(GROUP, id, object.clone());
+    assert_eq!(store.verify_unit_directory(GROUP, &chunk), Ok(()));
+    let directory = expect_ready(store.open(GROUP, &chunk)).unwrap().unit_directory().unwrap();
+    object[usize::try_from(directory.start).unwrap()] ^= 1;
+    let mut store = MemoryChunkStore::default();
+    store.put(GROUP, id, object);
+    assert!(store.read_frames(GROUP, &chunk).is_ok(), "a read of the whole chunk does not use the directory");
+    assert!(matches!(store.verify_unit_directory(GROUP, &chunk), Err(TierError::Lost(_))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,6 +19,8 @@ pub(crate) struct CatalogUploads {
     pub(crate) objects: BTreeMap<String, (GroupId, u64, Bytes)>,
     /// The group, the kind and the size of every catalog so far.
     pub(crate) history: Vec<(GroupId, CatalogKind, usize)>,
+    /// True if superseded objects stay.
+    pub(crate) fails_deletions: bool,
     unfinished: Vec<u8>,
 }
 
@@ -63,8 +65,10 @@ impl MemoryDisk {
         for object in part.objects() {
             uploads.objects.insert(object.name, (part.group, now.wall_ms, bytes.clone()));
         }
-        for old in superseded_catalogs(uploads.list(part.group, now), part.term, self.confirmed_term) {
-            uploads.objects.remove(&old.name);
+        if !uploads.fails_deletions {
+            for old in superseded_catalogs(uploads.list(part.group, now), part.term, self.confirmed_term) {
+                uploads.objects.remove(&old.name);
+            }
         }
         Ok(oldest_object(&earlier, &[]))
     }

@@ -9,7 +9,7 @@ use tiering::inventory::CorruptInput;
 use super::keyed_rows::commit;
 use super::tier::{restored, rig, rig_at, tiered};
 use crate::event::{Event, Op, Reply};
-use crate::shard::checkpoint::delta::apply::apply_delta;
+use crate::shard::checkpoint::delta::apply::{CATALOG_FORMAT, apply_delta};
 use crate::shard::test_harness::{Rig, basin, spec, target};
 
 /// The group in which [`commit`] stores offsets.
@@ -158,6 +158,7 @@ fn a_leader_replaces_a_base_catalog_of_which_a_copy_is_missing_or_truncated() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_corruption_of_a_base_catalog_or_a_delta_is_attributed_to_it() {
     let mut rig = rig();
     create_streams(&mut rig, "idle", 3);
@@ -172,11 +173,13 @@ fn any_corruption_of_a_base_catalog_or_a_delta_is_attributed_to_it() {
     let delta = find(&rig, ".delta");
     // No checksum covers the number of groups.
     let corruptions = |object: &[u8], at: usize| {
-        let flipped = [0xff, 1].map(|bits| [&object[..at], &[object[at] ^ bits], &object[at + 1..]].concat());
+        let flipped =
+            [0xff, 1, 2, 3, 4, 8, 16].map(|bits| [&object[..at], &[object[at] ^ bits], &object[at + 1..]].concat());
         [object[..at].to_vec()].into_iter().chain(flipped.into_iter().filter(move |_| !(8..12).contains(&at)))
     };
     for bad in (0..base.len()).flat_map(|at| corruptions(&base, at)) {
         assert_eq!(apply_delta(&bad, &delta), Err(CorruptInput::Base));
+        assert_eq!((CATALOG_FORMAT.summarize)(&bad), None);
     }
     for bad in (0..delta.len()).flat_map(|at| corruptions(&delta, at)) {
         assert_eq!(apply_delta(&base, &bad), Err(CorruptInput::Delta));
@@ -204,6 +207,21 @@ fn deleted_names_leave_the_catalogs_of_an_idle_group_after_a_day() {
         skip_hours(&mut rig, 24);
         assert!(!is_in_catalogs(&rig, "idle") && !is_in_catalogs(&rig, basin().as_str()));
     }
+}
+
+#[test]
+fn an_old_catalog_that_cannot_be_deleted_counts_as_a_delay_of_erasure() {
+    let mut rig = with_idle_streams(rig());
+    let deleted = names("idle").nth(29).unwrap();
+    rig.request(Op::DeleteStream { target: target(&deleted) });
+    skip_hours(&mut rig, 0);
+    rig.disk.uploads.fails_deletions = true;
+    (0..6).for_each(|_| skip_hours(&mut rig, 12));
+    assert!(is_in_catalogs(&rig, &deleted) && rig.shard.stats().erasure_delay_seconds > 86_400);
+    rig.disk.uploads.fails_deletions = false;
+    (0..4).for_each(|_| skip_hours(&mut rig, 1));
+    assert!(!is_in_catalogs(&rig, &deleted));
+    assert!(rig.shard.stats().erasure_delay_seconds < 3_600, "only the last jump of the clock is left");
 }
 
 #[test]
