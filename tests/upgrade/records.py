@@ -10,6 +10,8 @@ STANDARD = "standard"
 # The steps use this basin, which has no consumer.
 STEPS_BASIN = "upgrade-steps"
 FILLERS = [f"filler-{number}" for number in range(4)]
+# These streams share chunks of several units. Their names make each group's catalog large enough for deltas.
+SMALL = [f"small-{number:03}-".ljust(450, "n") for number in range(400)]
 
 
 def basin(node, name=BASIN):
@@ -39,6 +41,11 @@ def append(stream, *records):
     response = stream.append_records(records, match_seq_num=tail)
     assert response.status == 200 or stream.tail()["seq_num"] == tail + len(records), response
     return tail
+
+
+def list_small_streams(node):
+    listed = basin(node, STEPS_BASIN).send("GET", "/streams?prefix=small-").json()["streams"]
+    return [stream["name"] for stream in listed]
 
 
 def write_before_skip(node):

@@ -26,6 +26,7 @@ class Source:
     flags: list
     acknowledged: dict
     committed: list
+    small_streams: list
     # The settings of the restored server.
     settings: dict = dataclasses.field(default_factory=dict)
 
@@ -113,7 +114,7 @@ def refuse_restore(deployment, *flags):
 
 def written_so_far(deployment):
     load = deployment.load
-    written = load.acknowledged(), list(load.transactions.committed)
+    written = load.acknowledged(), list(load.transactions.committed), records.list_small_streams(deployment.nodes[0])
     # Once a later transaction has ended, the partitions have the markers of these.
     load.wait_for_progress()
     return written
@@ -138,3 +139,4 @@ def check_contents(deployment, server, source):
     assert records.basin(server).send("GET", f"/consumers/{CONSUMER}").status == 200
     records.check_skips(server)
     situations.check_compacted_streams(server)
+    situations.check_small_streams(server, source.small_streams)

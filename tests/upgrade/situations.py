@@ -1,6 +1,7 @@
 """Steps that make one version write what the other must read. Each checks that its situation has really occurred."""
 
 import contextlib
+import os
 import shutil
 
 import records
@@ -55,6 +56,23 @@ def check_compacted_streams(node):
     listed = records.basin(node, records.STEPS_BASIN).send("GET", "/streams?prefix=keyed").json()["streams"]
     for stream in listed:
         assert records.read(node, stream["name"], records.STEPS_BASIN) == SURVIVORS
+
+
+@step
+def write_small_streams(deployment):
+    basin = records.basin(deployment.nodes[0], records.STEPS_BASIN)
+    for name in records.SMALL:
+        records.append(basin.create_stream(name=name), {"body": 2 * name})
+
+
+def check_small_streams(node, names):
+    assert records.list_small_streams(node) == names
+    for name in names[::20]:
+        assert records.read(node, name, records.STEPS_BASIN) == [(0, 2 * name)]
+
+
+def has_catalog_deltas(deployment):
+    return any(".delta-" in name for _, _, names in os.walk(deployment.tier) for name in names)
 
 
 @step

@@ -6,6 +6,7 @@ import procedure
 import refusals
 import restores
 import situations
+from deployment import eventually
 from versions import NEW, OLD
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive, pytest.mark.timeout(2400)]
@@ -110,6 +111,7 @@ def upgrade_cluster(deployment):
 
 def restore_with_both_versions(deployment):
     """Only new nodes run, and the upgrade is not finalized."""
+    situations.write_small_streams(deployment)
     restores.restore(deployment, restores.back_up(deployment, NEW), OLD)
     restores.restore(deployment, restores.back_up(deployment, OLD), NEW)
     for version in (OLD, NEW):
@@ -137,7 +139,9 @@ def roll_back_cluster(deployment):
 
 def finalize(deployment):
     earlier_backup = restores.back_up(deployment, NEW)
+    assert not situations.has_catalog_deltas(deployment)
     procedure.finalize(deployment)
+    eventually(lambda: situations.has_catalog_deltas(deployment), "a group uploads a delta")
     restores.old_version_refuses_tier(deployment)
     refusals.old_version_refuses_disks(deployment, deployment.nodes[-1])
     # The command is idempotent.
