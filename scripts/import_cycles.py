@@ -36,6 +36,8 @@ class Module:
         self.name, self.parent, self.path = name, parent, path
         self.children, self.imports, self.globs = {}, {}, []
         self.reexports = {}
+        # The names that the module defines, or None until `parse_uses` has run.
+        self.defined = None
         self.code, self.uses = code, []
         self.root = parent.root if parent else self
 
@@ -195,7 +197,7 @@ def imports_of(module):
 
 def parse_uses(module):
     """Parses the `use` items of a module into its name tables, unless that was already done."""
-    if module.uses or module.imports or module.globs:
+    if module.defined is not None:
         return
     module.defined = set(DEFINED.findall(module.code))
     for found in USE.finditer(module.code):

@@ -58,6 +58,7 @@ def account_with_schema_registry(tmp_path, driver):
         registry.shutdown()
 
 
+@pytest.mark.ci
 def test_the_document_is_valid(document):
     openapi_spec_validator.validate(document.value)
     assert document.value["openapi"].startswith("3.1.")
@@ -478,6 +479,7 @@ def permits_parameter(document, parameter, pointer, text):
         return False
 
 
+@pytest.mark.ci
 def test_server_accepts_every_parameter_that_the_document_permits(account, document):
     """The converse is not checked: the server may ignore an irrelevant value, such as an unneeded encryption key."""
     basin = account.create_basin({"stream_cipher": "aegis-256"})

@@ -106,7 +106,6 @@ class Writers:
 
 
 @pytest.mark.parametrize("storage_class", full_except_first(reversed(CLASSES)))
-@pytest.mark.smoke
 def test_storage_class_needs_no_local_log(server, tmp_path, storage_class):
     assert not (tmp_path / "bucket" / "journal").exists(), "an unused class should have no journal"
     stream, count = basin_of(server, storage_class).create_stream(), 300
@@ -195,6 +194,7 @@ def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
     wait_until(lambda: metric(server, "streams", 0) == 4, "the remaining claims are removed without any request", 90)
 
 
+@pytest.mark.smoke
 def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     stream = basin_of(server, "express").create_stream()
     assert stream.append("first").status == 200
