@@ -138,7 +138,14 @@ impl Change {
         let streams = format_count(streams_count, "stream");
         match self {
             Self::Delete => format!("Delete {streams} with all records?"),
-            Self::Configure(_) => format!("A shorter retention deletes records. Configure {streams}?"),
+            Self::Configure(fields) => {
+                let risks = [
+                    ("retention_policy", "A shorter retention deletes records. "),
+                    ("delete_on_empty", "Streams that are already empty may be deleted at once. "),
+                ];
+                let warnings = risks.into_iter().filter(|(field, _)| fields.get(field).is_some());
+                format!("{}Configure {streams}?", warnings.map(|(_, warning)| warning).collect::<String>())
+            }
         }
     }
 
