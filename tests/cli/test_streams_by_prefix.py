@@ -86,6 +86,7 @@ def test_all_streams_are_selected_only_with_a_star(cli, basin):
         assert "BASIN/*" in cli.error("stream", "delete", "--prefix", selection, "--yes", status=2)
     cli.run("stream", "delete", f"{basin.name}/a", "--prefix", f"{basin.name}/b", "--yes", status=2)
     cli.run("stream", "delete", f"{basin.name}/a", "--start-after", "a", "--yes", status=2)
+    cli.run("stream", "delete", "--prefix", f"{basin.name}/a", "--start-after", f"{basin.name}/a", "--yes", status=2)
     assert cli.json("stream", "delete", "--prefix", f"{basin.name}/*", "--yes")["changed"] == 2
 
 

@@ -23,7 +23,7 @@ use super::manager::ManagerArgs;
 use crate::address::{plain_prefix, split};
 use crate::endpoint::RETRY_TIME;
 use crate::http::{HttpClient, HttpError, Request, Response, stream_path};
-use crate::output::{self, CommandError, EXIT_INTERRUPTED, escape, format_count};
+use crate::output::{self, CommandError, EXIT_INTERRUPTED, EXIT_USAGE, escape, format_count};
 use crate::progress::{self, Progress};
 use crate::signals::StopSignals;
 
@@ -46,6 +46,11 @@ pub(super) enum Change {
 
 /// Counts the streams, prompts for confirmation unless `yes` is set, changes them, and prints the result.
 pub(super) async fn run(args: &ManagerArgs, selection: &Selection, change: &Change, yes: bool) -> anyhow::Result<()> {
+    // A name in another form, such as BASIN/NAME, could sort before the streams that the user wants to skip.
+    if !selection.start_after.is_empty() && !selection.start_after.starts_with(&selection.prefix) {
+        let error = CommandError::new(format!("--start-after must name a stream in {selection}"));
+        return Err(error.hint("pass the stream's full name, without its basin").status(EXIT_USAGE).into());
+    }
     let count = selection.count(&mut args.connection.client()?).await;
     let count = count.with_context(|| format!("cannot count the streams of {selection}"))?;
     output::note(&format!("found {} in {selection}", format_count(count.streams, "stream")));
