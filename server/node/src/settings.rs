@@ -734,6 +734,12 @@ fn collect_warnings(settings: &Settings, environment: &Environment, file: Option
     let listener_keys = listeners.iter().map(|listener| ("tls-key", listener.tls_key.as_deref()));
     let present = secrets.into_iter().chain(listener_keys).filter_map(|(setting, path)| Some((setting, path?)));
     warnings.extend(present.filter_map(|(setting, path)| warnings::readable_by_others(setting, path)));
+    // Version 0.7.0 accepted such settings, so only an explicit deadline makes them an error.
+    if settings.erasure_deadline_days == 0
+        && let Err(conflict) = settings.check_erasure_within(engine::shard::ErasureDeadline::DAYS_DEFAULT)
+    {
+        warnings.push(conflict.to_string());
+    }
     warnings
 }
 

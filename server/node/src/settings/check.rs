@@ -162,6 +162,11 @@ impl Settings {
         if !allowed.contains(&days) {
             bail!("erasure-deadline-days is {days}, but must be from {} to {}", allowed.start(), allowed.end());
         }
+        self.check_erasure_within(days)
+    }
+
+    /// Checks that no setting delays erasure beyond a deadline of `days` days.
+    pub(super) fn check_erasure_within(&self, days: u32) -> anyhow::Result<()> {
         // A record is erased only after its upload, and an orphan only when it is old enough.
         let secs_max = u64::from(days - 2) * 86_400;
         for (name, secs) in

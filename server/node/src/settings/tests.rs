@@ -223,6 +223,16 @@ fn reload_reports_the_changed_keys() {
 }
 
 #[test]
+fn a_setting_that_delays_erasure_is_an_error_only_with_an_explicit_deadline() {
+    let slow = ["--tier-orphan-age-secs", "9000000"];
+    let loaded = load(&slow).expect("valid");
+    assert!(loaded.settings.check().is_ok());
+    assert!(loaded.warnings.iter().any(|warning| warning.contains("erasure deadline of 28 days")));
+    let explicit = load(&[&slow[..], &["--erasure-deadline-days", "7"]].concat()).expect("the flags are valid");
+    assert!(error_text(explicit.settings.check()).contains("erasure deadline of 7 days"));
+}
+
+#[test]
 fn secret_file_readable_by_others_produces_a_warning() {
     use std::os::unix::fs::PermissionsExt as _;
     let (_dir, path) = file("a-root-token-of-the-tests\n");
