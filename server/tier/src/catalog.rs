@@ -39,6 +39,9 @@ impl TierContext {
         let CatalogPart { group, index, term, .. } = part;
         let objects = part.objects();
         let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
+        if let Err(error @ TierError::Lost(_)) = &written {
+            tracing::warn!(raft_group = group.0, %error, "the tier's catalogs have changed unexpectedly");
+        }
         let oldest = |earlier: &Option<Folder>| earlier.as_ref().and_then(|(all, notes)| oldest_object(all, notes));
         request.complete(TierDone::CatalogWritten(written.as_ref().map(oldest).map_err(TierError::clone)));
         if let Ok(Some((mut catalogs, notes))) = written {

@@ -218,7 +218,8 @@ async fn await_rewinds(client: &mut ControlClient, recovered: &[GroupRecovery]) 
         if let Some(trimmed) = client.trimmed_streams(groups.clone()).await? {
             return Ok(trimmed);
         }
-        let line = "waiting for the recovered Raft groups to accept writes; they need their tier, if there is one";
+        let line = "waiting for the recovered Raft groups to accept writes; if this lasts, check the tier and the \
+                    logs of their leaders";
         watch.poll(client, line.to_owned()).await?;
     }
 }
