@@ -58,8 +58,6 @@ def test_one_seed_violates_no_invariant(arguments):
         # Both seeds have a tier and idempotent writers. The first adds consumers, and the second a recovery.
         "--swarm --seed 6 --minutes 1",
         "--swarm --seed 9 --minutes 1",
-        # It found a void order for a recovery, but its history has changed since; see the next test.
-        "--swarm --consumers --seed 650001002 --minutes 2",
         # A new leader has a trim grace period for records that its predecessor has not uploaded.
         "--swarm --consumers --seed 1798825662004 --minutes 2",
         # Group 0 is recovered on a shard of its own, after the cluster has gained a tier.
@@ -68,7 +66,7 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator recover --kafka --consumers --seed 1798825662004 --minutes 2",
         # A client gets the generation of its lost lease again, while a batch with the old token is in flight.
         "--operator recover --seed 1798827491007 --minutes 2",
-        # A stream has a hundred probes left when the faults end.
+        # A recovery keeps a stream of which no append was acknowledged.
         "--operator recover --kafka --consumers --seed 1798837012013 --minutes 2",
         # A stream is trimmed during a snapshot, and a subscriber then reads from that follower.
         "--swarm --consumers --seed 1798837012008 --minutes 2",
@@ -154,7 +152,7 @@ def test_standard_streams_survive_recoveries():
 @pytest.mark.full
 def test_a_group_recovers_although_its_order_becomes_void():
     """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
-    output = simulate("--swarm --seed 232 --minutes 1")
+    output = simulate("--swarm --consumers --seed 650001002 --minutes 2")
     assert re.search(r"^[1-9]\d* orders for a recovery were repeated", output, re.M)
 
 

@@ -369,10 +369,6 @@ const SCALE_BUGS: [Mutation; 13] = [
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
-
-#[cfg(test)]
-#[path = "mutants_tests.rs"]
-mod tests;
 /// The bugs that leave deleted bytes beyond the erasure deadline.
 const ERASURE_BUGS: [Mutation; 4] = [
     Mutation::LeftoversForgotten,
@@ -380,3 +376,7 @@ const ERASURE_BUGS: [Mutation; 4] = [
     Mutation::CleanerCopiesTrimmedFrames,
     Mutation::MergePostponesPurge,
 ];
+
+#[cfg(test)]
+#[path = "mutants_tests.rs"]
+mod tests;

@@ -329,7 +329,9 @@ impl StreamHistory {
 
     /// Returns true if the sequence numbers from `from` to `to` may be the gap of a rewind.
     fn may_be_skipped(&self, from: u64, to: u64) -> bool {
-        self.may_have_gaps && from < to && self.attempts.range(from..to).next().is_none()
+        // A rewind does not know of a stream without an acknowledgement or a delivery. Only a skip gives such a number.
+        let has_skipped = SKIPPED_COUNT > 0 && to >= SKIPPED_COUNT.into();
+        (self.may_have_gaps || has_skipped) && from < to && self.attempts.range(from..to).next().is_none()
     }
 
     /// Returns true if the gap of a rewind may contain `seq_num` and end at `end`. No batch is nearly as long as a gap.
