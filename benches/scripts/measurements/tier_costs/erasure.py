@@ -31,7 +31,8 @@ def daily_deletions(settings):
     with new_shifted_deployment(settings) as (deployment, clock):
         for _ in range(ROUNDS_COUNT):
             deployment.append_concurrently(names, lambda name: small_bodies.get(name) or text(16 << 10))
-        deployment.wait_until_quiet(2 * FLUSH_SECONDS)
+        # A longer pause never comes, because the server checks the owner of the tier every ten seconds.
+        deployment.wait_until_quiet(FLUSH_SECONDS + 2)
         stored_bytes = deployment.stored_bytes()
         assert oldest_deleted_day(deployment, days_count) == 0, "the records must be visible in the chunks"
         deployment.transfers.clear()
