@@ -90,6 +90,14 @@ def test_a_compressed_request_is_read(stream, coding):
     assert stream.read(seq_num=0).json()["records"][0]["body"] == "x" * 5000
 
 
+def test_a_request_in_an_obsolete_zstd_format_is_rejected(stream):
+    data = json.dumps({"records": [{"body": "x"}]}).encode()
+    # A frame of zstd 0.7 has a magic number and a header, here one uncompressed block, and an end mark.
+    frame = bytes.fromhex("27b52ffd 0000") + bytes([0x40, 0, len(data)]) + data + bytes([0xC0, 0, 0])
+    headers = {"content-type": "application/json", "content-encoding": "zstd"}
+    assert stream.send("POST", "/records", None, headers, frame).status == 400
+
+
 def test_large_response_is_compressed_on_request(stream):
     stream.append("x" * 5000)
     response = stream.read({"accept-encoding": "gzip"}, seq_num=0)

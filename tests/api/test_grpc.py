@@ -1,6 +1,7 @@
 """Tests records and leases over gRPC, with a client built only from server reflection (docs/reference/grpc-api.md)."""
 
 import base64
+import gzip
 import itertools
 import os
 import queue
@@ -497,6 +498,19 @@ def test_health(api):
     for service in ["", "millrace.v1.RecordService", "millrace.v1.LeaseService"]:
         assert health_client.Check(service=service).status == 1
     expect_error(Code.NOT_FOUND, health_client.Check, service="other")
+
+
+@pytest.mark.parametrize("encoding, compress", [("gzip", gzip.compress), ("zstd", zstandard.compress)])
+def test_a_health_check_may_be_compressed(target, encoding, compress):
+    def status(message, flag=raw_grpc.COMPRESSED):
+        body = raw_grpc.framed(message, flag)
+        return raw_grpc.call(target, "/grpc.health.v1.Health/Check", body, {"grpc-encoding": encoding}).status
+
+    assert status(compress(raw_grpc.field(1, "millrace.v1.RecordService"))) == Code.OK.value[0]
+    assert status(compress(raw_grpc.field(1, "other"))) == Code.NOT_FOUND.value[0]
+    assert status(b"not compressed") == Code.INVALID_ARGUMENT.value[0]
+    assert status(compress(raw_grpc.field(1, "x" * 5000))) == Code.INVALID_ARGUMENT.value[0]
+    assert status(raw_grpc.field(1, "x" * 5000), raw_grpc.PLAIN) == Code.OUT_OF_RANGE.value[0]
 
 
 def test_grpc_appends_are_visible_over_rest(account, api, client, basin, stream):

@@ -9,6 +9,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api::compression::{Compression, Decompressor};
+use api::grpc::frame::{self, MessageDecoder};
+use api::grpc::metadata;
 use bytes::Bytes;
 use http::request::Parts;
 use http::{Request, Response};
@@ -19,8 +22,8 @@ use node::memory::MemoryCategory;
 use node::worker::Worker;
 use telemetry::task;
 use tokio::sync::mpsc;
+use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::CompressionEncoding::{Gzip, Zstd};
 use tonic::codegen::Service;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -31,7 +34,7 @@ use super::status::CallError;
 use super::tonic_body::TonicBody;
 use super::{grpc_response, rpc};
 use crate::request_body::RequestBody;
-use crate::response::HttpResponse;
+use crate::response::{HttpResponse, header};
 use crate::response_body::ResponseContent as PayloadKind;
 
 /// The tonic services of one worker.
@@ -56,13 +59,8 @@ impl TonicServices {
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
         let (reporter, health) = tonic_health::server::health_reporter();
-        // A client that enables compression uses it for every service.
-        let health =
-            health.accept_compressed(Gzip).accept_compressed(Zstd).max_decoding_message_size(REQUEST_BYTES_MAX);
-        let v1 = builder().build_v1()?.accept_compressed(Gzip).accept_compressed(Zstd);
-        let v1 = v1.max_decoding_message_size(REQUEST_BYTES_MAX);
-        let v1alpha = builder().build_v1alpha()?.accept_compressed(Gzip).accept_compressed(Zstd);
-        let v1alpha = v1alpha.max_decoding_message_size(REQUEST_BYTES_MAX);
+        let v1 = builder().build_v1()?;
+        let v1alpha = builder().build_v1alpha()?;
         let services = vec![
             ("/grpc.health.v1.Health/", RefCell::new(boxed(health))),
             ("/grpc.reflection.v1.ServerReflection/", RefCell::new(boxed(v1))),
@@ -103,7 +101,7 @@ where
 /// documented information. A streaming call occupies an anonymous call slot.
 ///
 /// # Errors
-/// Fails if the method does not exist or no slot is available.
+/// Fails if the method does not exist, the compression is unknown, or no slot is available.
 pub(crate) async fn serve(
     worker: &Rc<Worker>,
     services: &TonicServices,
@@ -115,11 +113,12 @@ pub(crate) async fn serve(
     let Some((_, service)) = services.services.iter().find(|(prefix, _)| path.starts_with(prefix)) else {
         return Err(CallError::no_such_method(path));
     };
+    let encoding = metadata::encoding(header(&parts.headers, "grpc-encoding"))?;
     let is_streaming = !matches!(path, "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/List");
     let slot = is_streaming.then(|| services.anonymous_calls.acquire_slot(connection.id())).transpose()?;
     let slot =
         slot.map(|slot| (slot, connection.budget_client.force_charge(MemoryCategory::Responses, STREAMING_CALL_BYTES)));
-    let response_future = service.borrow_mut()(tonic_request(parts, body));
+    let response_future = service.borrow_mut()(tonic_request(parts, ChannelBody::spawn(body, encoding)));
     let Ok(tonic_response) = tokio::time::timeout(REQUEST_TIME_MAX, response_future).await else {
         return Err(CallError::deadline_exceeded(false));
     };
@@ -139,12 +138,13 @@ pub(crate) async fn serve(
 
 /// Builds the request for a tonic service. Copies only the relevant headers, because the service may retain the request
 /// for a long time.
-fn tonic_request(parts: &Parts, body: RequestBody) -> Request<ChannelBody> {
-    let mut request = Request::new(ChannelBody::spawn(body));
+fn tonic_request(parts: &Parts, body: ChannelBody) -> Request<ChannelBody> {
+    let mut request = Request::new(body);
     *request.method_mut() = parts.method.clone();
     *request.version_mut() = parts.version;
     *request.uri_mut() = parts.uri.path().parse().expect("the path of a URI is a valid URI");
-    let is_relevant = |name: &str| name.starts_with("grpc-") || matches!(name, "content-type" | "te");
+    let is_relevant =
+        |name: &str| (name.starts_with("grpc-") && name != "grpc-encoding") || matches!(name, "content-type" | "te");
     let headers =
         parts.headers.iter().filter(|(name, value)| is_relevant(name.as_str()) && value.len() <= VALUE_BYTES_MAX);
     request.headers_mut().extend(headers.map(|(name, value)| (name.clone(), value.clone())));
@@ -152,36 +152,65 @@ fn tonic_request(parts: &Parts, body: RequestBody) -> Request<ChannelBody> {
 }
 
 /// A `Send` request body, as tonic requires. A local task feeds it from the non-`Send` body.
-struct ChannelBody(mpsc::Receiver<Bytes>);
+///
+/// Its messages are already decompressed. A client that enables compression uses it for every service, and tonic's own
+/// support for zstd would link the decoders of obsolete formats.
+struct ChannelBody(mpsc::Receiver<Result<Bytes, Status>>);
 
 impl ChannelBody {
-    fn spawn(mut body: RequestBody) -> Self {
+    fn spawn(body: RequestBody, encoding: Compression) -> Self {
         let (sender, receiver) = mpsc::channel(1);
         task::spawn("gRPC request body", async move {
-            loop {
-                let frame = tokio::select! {
-                    frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)) => frame,
-                    () = sender.closed() => return,
-                };
-                // A transport error ends the body early; tonic rejects the truncated message.
-                let Some(Ok(frame)) = frame else { return };
-                if let Ok(data) = frame.into_data()
-                    && sender.send(data).await.is_err()
-                {
-                    return;
+            tokio::select! {
+                result = forward_messages(body, encoding, &sender) => {
+                    if let Err(status) = result {
+                        sender.send(Err(status)).await.ok();
+                    }
                 }
+                () = sender.closed() => {}
             }
         });
         Self(receiver)
     }
 }
 
+/// Sends each message of `body`, decompressed and with its prefix, until the body ends or the service drops it.
+async fn forward_messages(
+    mut body: RequestBody,
+    encoding: Compression,
+    sender: &mpsc::Sender<Result<Bytes, Status>>,
+) -> Result<(), Status> {
+    let bad_frame = |error: api::ApiError| Status::invalid_argument(api::subscription::message_of(&error));
+    let too_large = || Status::out_of_range(format!("a request message may have at most {REQUEST_BYTES_MAX} bytes"));
+    let mut decoder = MessageDecoder::new(encoding);
+    // A transport error ends the body early.
+    while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
+        let Ok(data) = frame.into_data() else { continue };
+        decoder.push(data);
+        while let Some(payload) = decoder.next_payload().map_err(bad_frame)? {
+            if payload.bytes.len() > REQUEST_BYTES_MAX {
+                return Err(too_large());
+            }
+            let message = Decompressor::default().decompress_payload(payload, REQUEST_BYTES_MAX);
+            let message = message.map_err(Status::invalid_argument)?;
+            let framed = [&frame::head(message.len())[..], &message].concat();
+            if sender.send(Ok(framed.into())).await.is_err() {
+                return Ok(());
+            }
+        }
+        if decoder.held_bytes() > frame::HEAD_BYTES + REQUEST_BYTES_MAX {
+            return Err(too_large());
+        }
+    }
+    decoder.finish().map_err(bad_frame)
+}
+
 impl http_body::Body for ChannelBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.0.poll_recv(cx).map(|data| data.map(|data| Ok(Frame::data(data))))
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.poll_recv(cx).map(|message| message.map(|message| message.map(Frame::data)))
     }
 }
 
