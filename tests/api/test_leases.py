@@ -58,7 +58,7 @@ def test_acquire_renew_inspect_release(stream):
     assert release(stream, lease["token"]).status == 204
     assert inspect(stream) is None and release(stream, lease["token"]).code == "lease_lost"
     assert stream.append("x", fencing_token=lease["token"]).status == 412
-    assert must_acquire(stream, "worker-2")["generation"] == 2
+    assert must_acquire(stream, "worker-2")["generation"] > 1
 
 
 def test_acquiring_appends_an_ordinary_fence_record(stream):
@@ -75,7 +75,7 @@ def test_expired_lease_can_be_taken_and_the_old_holder_is_fenced(stream):
     # The lease has expired but has no new holder, so the old fencing token is still valid.
     assert stream.append("x", fencing_token=old["token"]).status == 200
     new = must_acquire(stream, "new")
-    assert new["generation"] == 2 and new["token"] != old["token"]
+    assert new["generation"] > old["generation"] and new["token"] != old["token"]
     response = stream.append("x", fencing_token=old["token"])
     assert response.status == 412 and response.json() == {"fencing_token_mismatch": new["token"]}
     assert renew(stream, old["token"]).code == "lease_lost" and release(stream, old["token"]).code == "lease_lost"
@@ -127,7 +127,7 @@ def test_waiters_acquire_the_lease_one_at_a_time(stream):
         thread.start()
     for thread in threads:
         thread.join()
-    assert not errors and not overlaps and held == [1, 2, 3, 4, 5, 6]
+    assert not errors and not overlaps and len(held) == 6 and held == sorted(set(held))
 
 
 def test_wait_ends_when_the_lease_expires_or_times_out(stream):
@@ -145,7 +145,7 @@ def test_fence_by_another_client_ends_the_lease(stream):
     assert stream.fence("mine").status == 200
     assert inspect(stream) is None and renew(stream, lease["token"]).code == "lease_lost"
     assert stream.append("x", fencing_token=lease["token"]).status == 412
-    assert must_acquire(stream, "other")["generation"] == 2
+    assert must_acquire(stream, "other")["generation"] > lease["generation"]
     assert stream.append("x", fencing_token="mine").status == 412
 
 
@@ -210,9 +210,9 @@ def test_lease_survives_a_restart_and_its_timer_resets(tmp_path, stop_method):
         assert stream.append("x", fencing_token=lease["token"]).status == 200
         assert renew(stream, lease["token"], duration_ms=1000).status == 200
         new = must_acquire(stream, "new", 5000, wait_ms=10_000)
-        assert new["generation"] == 2
+        assert new["generation"] > lease["generation"]
         assert stream.append("x", fencing_token=lease["token"]).status == 412
-        assert must_acquire(other, "w")["generation"] == 2
+        assert must_acquire(other, "w")["generation"] > released["generation"]
 
 
 def test_acknowledged_lease_survives_a_kill(tmp_path):

@@ -95,7 +95,7 @@ impl Lease {
         &self.state.token
     }
 
-    /// Returns the number of times that the stream's lease has been granted.
+    /// Returns a number that grows with each grant of the stream's lease. It is not consecutive.
     #[must_use]
     pub const fn generation(&self) -> u64 {
         self.generation

@@ -58,7 +58,7 @@ pub struct LeaseInfo {
     pub holder: LeaseHolder,
     /// Time for which the lease stays valid without renewal.
     pub duration: LeaseDuration,
-    /// Number of times that a lease on this stream has been granted, including this grant.
+    /// A number that grows with each grant of this stream's lease, also across a restore. It is not consecutive.
     pub generation: u64,
     /// Time until the lease expires, in milliseconds.
     pub expires_in_ms: u64,

@@ -481,6 +481,7 @@ mutations! {
     RecoveryKeepsStaleChunks, "recovery-keeps-stale-chunks", "engine/src/shard/recovery/adoption.rs", "A survivor keeps its chunk list, although the lost replicas have merged or deleted those chunks";
     RecoveryForgetsClaims, "recovery-forgets-claims", "engine/src/shard/recovery/adoption.rs", "A recovery hides a Standard stream that was created while the survivor was behind";
     RecoveryReusesSeqNums, "recovery-reuses-seq-nums", "engine/src/shard/dispatch/rewind.rs", "A recovery skips no sequence numbers";
+    RecoveryKeepsLeaseToken, "recovery-keeps-lease-token", "engine/src/shard/dispatch/rewind.rs", "A recovery does not fence the holders of leases";
     ForeignHistoryIgnored, "foreign-history-ignored", "engine/src/shard/dispatch/lineage.rs", "A leader on an old copy writes to a tier that has a later history";
     ForeignChunkIgnored, "foreign-chunk-ignored", "engine/src/shard/recovery/history_check.rs", "A leader on an old copy looks for a later history only in catalogs and notes";
     CursorSurvivesRecovery, "cursor-survives-recovery", "engine/src/shard/dispatch/consumers.rs", "A group accepts a cursor that it issued before it was recovered";

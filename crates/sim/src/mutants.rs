@@ -347,8 +347,12 @@ const RACE_BUGS: [Mutation; 11] = [
     Mutation::TransferBeforeDemotionSkipped,
 ];
 /// The bugs that need the recovery of a lost quorum, with a tier.
-const RECOVERY_BUGS: [Mutation; 3] =
-    [Mutation::RecoveryKeepsStaleChunks, Mutation::RecoveryForgetsClaims, Mutation::RecoveryReusesSeqNums];
+const RECOVERY_BUGS: [Mutation; 4] = [
+    Mutation::RecoveryKeepsStaleChunks,
+    Mutation::RecoveryForgetsClaims,
+    Mutation::RecoveryReusesSeqNums,
+    Mutation::RecoveryKeepsLeaseToken,
+];
 /// The bugs that need old copies of all directories.
 const COPY_BUGS: [Mutation; 2] = [Mutation::ForeignHistoryIgnored, Mutation::ForeignChunkIgnored];
 /// The bugs that need replicas to move, or nodes to be down for long.

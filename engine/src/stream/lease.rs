@@ -1,7 +1,10 @@
 //! Stream leases.
 //!
 //! A lease has no token of its own. Its holder owns the fencing token that was set with it, and setting a different
-//! token ends the lease. A lease is therefore active only while the stream has that token.
+//! token ends the lease.
+//!
+//! A rewind is the one exception. It removes the token, because the lost history may have fenced its holder. The lease
+//! stays until it expires, because the holder does not know of the rewind (ADR 0088).
 //!
 //! Log entries record only the duration. The deadline is known only to the leader that granted or renewed the lease
 //! (`LeaseDeadlines`). After a leader change or a restart, the full duration starts again.
@@ -27,7 +30,7 @@ pub struct LeaseGrant {
 /// The lease state of a stream that has had a lease. Other streams do not allocate it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lease {
-    /// Number of times that the lease has been granted.
+    /// The generation of the latest grant. See [`Lease::next_generation`].
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<LeaseGrant>,
@@ -81,10 +84,12 @@ impl LeaseDeadlines {
 }
 
 impl Lease {
-    /// Returns the generation of the next grant.
+    /// Returns the generation of a grant whose fence record gets the sequence number `fence_seq_num`.
+    ///
+    /// It is above that number, so it inherits the skip of every rewind, and never repeats a lost generation.
     #[must_use]
-    pub const fn next_generation(&self) -> u64 {
-        self.generation + 1
+    pub fn next_generation(previous: Option<&Self>, fence_seq_num: u64) -> u64 {
+        previous.map_or(0, |lease| lease.generation).max(fence_seq_num).saturating_add(1)
     }
 
     /// Encodes the lease.

@@ -117,7 +117,7 @@ pub enum ControlOp {
         id: StreamId,
         /// The holder and duration.
         held: LeaseGrant,
-        /// Number of times that the lease has been granted.
+        /// The generation of the grant.
         generation: u64,
     },
     /// Metadata group: creates a basin, or changes its configuration or state.

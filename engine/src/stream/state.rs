@@ -282,6 +282,13 @@ impl Stream {
         }
     }
 
+    /// Removes the fencing token if the lease has set it, as a restore must. The lease stays until it expires.
+    pub(crate) fn remove_lease_token(&mut self) {
+        if self.lease.as_ref().is_some_and(|lease| lease.held.is_some()) {
+            self.token = None;
+        }
+    }
+
     /// Applies a committed batch. Returns the new trim point if a command moved it, in which case the caller must trim
     /// the index.
     pub fn commit(&mut self, op: &BatchOp) -> Option<u64> {

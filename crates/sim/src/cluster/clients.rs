@@ -64,6 +64,8 @@ pub(super) struct StreamOutcomes {
     /// Generations of all leases granted to clients.
     pub(super) leases: BTreeSet<u64>,
     pub(super) skips: Skips,
+    /// The time of the latest rewind, which has fenced the holders of all earlier leases.
+    pub(super) rewound_us: u64,
 }
 
 impl Cluster {

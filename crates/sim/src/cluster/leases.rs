@@ -6,8 +6,8 @@
 //! append is acknowledged with a token whose lease is known to have ended, and no record is stored under a different
 //! token than it was sent with.
 //!
-//! A rewind voids the guarantees of all holders, who do not notice. The lease that the group keeps still fences the
-//! earlier ones, and all rules hold for the grants and renewals that follow.
+//! A rewind voids the guarantees of all holders, who do not notice. It fences all of them, and all rules hold for the
+//! grants and renewals that follow.
 
 use engine::event::{LeaseInfo, LeaseRequest, Op, Reply};
 use model::lease::{LeaseDuration, LeaseHolder};
@@ -120,7 +120,8 @@ impl Cluster {
         let fence = FenceContext {
             generation: held.generation,
             since_us: held.since_us,
-            has_ended: self.streams[stream].lease > (held.generation, false),
+            has_ended: self.streams[stream].lease > (held.generation, false)
+                || held.since_us < self.streams[stream].rewound_us,
         };
         self.streams[stream].fenced.insert(attempt, held.token);
         self.pending.insert(attempt, PendingClusterRequest::Fenced(context, fence));

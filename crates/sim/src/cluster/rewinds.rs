@@ -54,6 +54,7 @@ impl Cluster {
         for stream in self.streams_of(group) {
             let history = &mut self.streams[stream];
             history.skips.expect(history.acked_end, SKIPPED_COUNT.into(), self.last_token);
+            history.rewound_us = self.now_us;
         }
     }
 

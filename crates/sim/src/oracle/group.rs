@@ -336,10 +336,10 @@ impl GroupOracle {
             return violated(Rule::Leases, format!("stream `{}`: no client requested {held:?}", stream.name));
         };
         let sent = attempts.leases.get(attempt).expect("just found");
-        let before = (stream.lease.current().as_ref(), stream.leases_granted);
+        let before = (stream.lease.current().as_ref(), stream.lease_generation.max(stream.tail.seq_num.saturating_sub(1)));
         let holding = apply_lease(before, held.clone(), generation, sent, context.decided, &mut observed);
         let holding = holding.map_err(|v| v.in_stream(&stream.name))?;
-        stream.leases_granted = generation;
+        stream.lease_generation = generation;
         stream.lease.push(Some(holding));
         attempts.leases.record_logged(attempt, held, generation);
         self.observed.leases = observed;

@@ -39,7 +39,7 @@ pub(crate) struct DecisionTime {
 pub(crate) struct LeaseOracle {
     /// Holder and duration.
     pub held: LeaseGrant,
-    /// Number of grants so far.
+    /// The generation of the grant.
     pub generation: u64,
     /// Fencing token of the lease.
     pub token: String,
@@ -129,6 +129,8 @@ pub(super) fn check_holder(
 }
 
 /// Checks a logged lease against the acquisition or renewal that wrote it, and returns the new lease state.
+///
+/// `before` is the previous lease, and the number that the generation of a new one must exceed by 1.
 pub(super) fn apply_lease(
     before: (Option<&LeaseOracle>, u64),
     held: LeaseGrant,

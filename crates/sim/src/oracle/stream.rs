@@ -123,8 +123,8 @@ pub(crate) struct StreamOracle {
     pub cipher: Option<Cipher>,
     /// Current and recent leases.
     pub(crate) lease: Versions<Option<LeaseOracle>>,
-    /// Number of leases granted.
-    pub leases_granted: u64,
+    /// The generation of the latest lease, or 0.
+    pub lease_generation: u64,
     /// Time of the last write in seconds on the shard's wall clock.
     pub written_s: u32,
     /// Highest tail reported to any client.
@@ -154,7 +154,7 @@ impl StreamOracle {
             token: Versions::new(String::new()),
             cipher,
             lease: Versions::new(None),
-            leases_granted: 0,
+            lease_generation: 0,
             written_s: seconds(created_ms),
             reported_tail: 0,
         }

@@ -196,6 +196,7 @@ fn encode_streams(
     for Restoring { mut row, arrived_s } in streams.into_values() {
         let next = row.tail.seq_num;
         row.forget_writers(next);
+        row.remove_lease_token();
         if skip.count > 0 && !row.is_base {
             final_frames.skip_seq_nums(&mut row, next, skip);
         }

@@ -54,15 +54,17 @@ impl Dispatcher {
         self.check_space(step, target.group, WritePurpose::Control)?;
         match (request, held) {
             (LeaseRequest::Acquire { holder, duration, token }, _) => {
-                let previous = step.groups.stream(stream_ref).lease();
-                let generation = planted!(previous.map_or(1, Lease::next_generation), LeaseGenerationReused =>
-                    previous.map_or(1, |lease| lease.generation));
+                let stream = step.groups.stream(stream_ref);
+                let generation = planted!(
+                    Lease::next_generation(stream.lease(), stream.next().seq_num),
+                    LeaseGenerationReused => stream.lease().map_or(1, |lease| lease.generation)
+                );
                 planted!(step.stage_fence(stream_ref, &token, BatchReply::NoReply)?, LeaseWithoutItsFence => ());
-                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
+                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, Some(to));
             }
             (LeaseRequest::Renew { duration, .. }, Some(LeaseInfo { holder, duration: before, generation, .. })) => {
                 let duration = planted!(duration.unwrap_or(before), LeaseRenewalUnwritten => before);
-                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, to);
+                step.stage_lease(stream_ref, LeaseGrant { holder, duration }, generation, Some(to));
             }
             (LeaseRequest::Release { .. }, _) => {
                 step.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::With(to, Box::new(Reply::Done)))?;

@@ -76,16 +76,25 @@ impl Dispatcher {
         }
     }
 
-    /// Appends a gap to each of the next streams, from the table slot `from` on.
+    /// Appends a gap to each of the next streams, from the table slot `from` on, and fences the holders of their leases.
     fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, count: u64) -> Option<u64> {
+        let count = planted!(count, RecoveryReusesSeqNums => 0);
         let group = &step.groups[slot];
         let id = group.id;
         let frames_count = skip_frames(id, StreamId(0), Position::default(), count, 0).count();
-        let stream_bytes = frames_count * FRAME_HEADER_BYTES;
-        let streams_max =
-            if planted!(count > 0, RecoveryReusesSeqNums => false) { GAP_FRAMES_MAX.div_ceil(frames_count) } else { 0 };
-        let streams: Vec<_> =
-            group.applied.streams.streams_from_slot(from).take(streams_max).map(|(_, it)| it.id).collect();
+        let streams_max = GAP_FRAMES_MAX.div_ceil(frames_count.max(1));
+        let mut bytes = CONTROL_BYTES_MAX;
+        let mut leases_count = 0;
+        let mut streams = Vec::new();
+        for (_, stream) in group.applied.streams.streams_from_slot(from).take(streams_max) {
+            let has_lease = stream.lease.is_some();
+            bytes += frames_count * FRAME_HEADER_BYTES + usize::from(has_lease) * CONTROL_BYTES_MAX;
+            leases_count += usize::from(has_lease);
+            streams.push(stream.id);
+            if leases_count == LEASES_MAX {
+                break;
+            }
+        }
         let Some(last) = streams.last() else {
             return self.stage_lineage_op(step, slot, LineageOp::Advance(Some(RewindStage::Adopting)));
         };
@@ -94,7 +103,7 @@ impl Dispatcher {
         step.groups[slot].leader_state().lineage.is_out_of_space = !has_space && !step.cx.config.has_tier;
         if !has_space {
             return Some(step.now.mono_us + WAIT_US);
-        } else if !self.make_room_to_stage(step, slot, streams.len() * stream_bytes + CONTROL_BYTES_MAX) {
+        } else if !self.make_room_to_stage(step, slot, bytes) {
             return Some(step.now.mono_us + STAGE_RETRY_US);
         }
         for stream in &streams {
@@ -104,7 +113,9 @@ impl Dispatcher {
             };
             let gaps = skip_frames(id, *stream, first, count, now_s(step.now));
             let frames: Vec<_> = gaps.map(|gap| (gap, Bytes::new())).collect();
-            step.stage_frames(StreamRef { slot, id: *stream }, &frames, BatchReply::NoReply);
+            let stream_ref = StreamRef { slot, id: *stream };
+            step.stage_frames(stream_ref, &frames, BatchReply::NoReply);
+            planted!(step.stage_lease_token_removal(stream_ref), RecoveryKeepsLeaseToken => ());
         }
         self.stage_lineage_op(step, slot, LineageOp::Advance(Some(RewindStage::Skipping(slot_of(*last) + 1))))
     }
@@ -274,6 +285,8 @@ fn stage_basin(step: &mut Step<'_>, rewind: Rewind, info: &BasinInfo) {
 const STEP_WORK_MAX: u64 = 512;
 /// The number of gap frames after which no further stream skips in the same entry.
 const GAP_FRAMES_MAX: usize = 128;
+/// The same for the streams with a lease.
+const LEASES_MAX: usize = 16;
 /// The maximum number of streams that one step describes.
 const DESCRIBED_STREAMS_MAX: usize = 512;
 /// The maximum number of adopted changes in one entry.

@@ -29,7 +29,7 @@ use crate::shard::log::decode::batch_op;
 use crate::shard::log::stage::{BatchReply, GroupPart, PersistId, StagedOp};
 use crate::shard::step_budget::{COPIED_BYTES_PER_UNIT, STAGE_COST};
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
-use crate::stream::lease::LeaseGrant;
+use crate::stream::lease::{Lease, LeaseGrant};
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::Stream;
 
@@ -105,14 +105,27 @@ impl Step<'_> {
         StreamRef { slot, id }: StreamRef,
         held: LeaseGrant,
         generation: u64,
-        to: ReplyTo,
+        to: Option<ReplyTo>,
     ) {
         let index = self.groups[slot].next_index();
         let (pending, applied) = self.groups[slot].pending_and_applied();
         pending.streams.put_lease(&applied.streams, id, held.clone(), generation, index);
         self.groups[slot].leader_state().leases.put(id, generation, held.duration, self.now.mono_us);
         let reply = Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }));
-        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, Some((to, reply)));
+        self.stage_control(slot, ControlOp::PutLease { id, held, generation }, to.map(|to| (to, reply)));
+    }
+
+    /// Removes the fencing token of a stream if its lease has set that token. The lease stays, with its full duration.
+    pub(crate) fn stage_lease_token_removal(&mut self, stream_ref: StreamRef) {
+        let stream = self.groups.stream(stream_ref);
+        let Some(Lease { generation, held: Some(held) }) = stream.lease().filter(|_| stream.token().is_some()).cloned()
+        else {
+            return;
+        };
+        // A stream that cannot take a fence record cannot take the holder's records either.
+        if self.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::NoReply).is_ok() {
+            self.stage_lease(stream_ref, held, generation, None);
+        }
     }
 
     pub(crate) fn stage_token(&mut self, change: TokenChange, reply: Option<(ReplyTo, Reply)>) {

@@ -260,6 +260,7 @@ pub fn restore(
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             recent.restore_skips(&mut stream, &kept);
             stream.forget_writers(catalog_tail);
+            stream.remove_lease_token();
             restore_positions(&mut stream, &consumers, catalog_tail);
             planted!(recent.rebuild(&mut stream, (first, catalog_tail), &kept), ProducersNotRebuilt => ());
             for row in &kept {

@@ -2,8 +2,9 @@
 
 use model::{Failure, FencingToken, Rejected};
 
+use super::tier;
 use crate::event::{LeaseInfo, LeaseRequest, Op, Reply};
-use crate::shard::test_harness::{Rig, append_op, command, target};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, target};
 use crate::stream::checkpoint_row::round_trip_row;
 
 fn token(text: &str) -> FencingToken {
@@ -36,7 +37,7 @@ fn describe(reply: Reply) -> String {
 }
 
 /// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`,
-/// `fence TOKEN`, `pass MS`, `restart`, `delete` or `create`.
+/// `fence TOKEN`, `pass MS`, `restart`, `rewind SKIPPED`, `delete` or `create`.
 fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
     let words: Vec<&str> = line.split(' ').collect();
     let ms = |text: &str| text.parse::<u64>().expect("a number");
@@ -71,6 +72,9 @@ fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
         }
         // The new process has a different monotonic clock, so the elapsed time is lost.
         ["restart"] => return (Rig::recover(rig.disk).expect("the log is intact").0, String::new()),
+        ["rewind", skipped] => {
+            return (Rig::recover_accepting_loss(rig.disk, skipped.parse().expect("a number")).0, String::new());
+        }
         _ => panic!("{line}"),
     };
     let reply = rig.request(op);
@@ -80,7 +84,11 @@ fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
 
 #[track_caller]
 fn check(script: &str) {
-    let (mut rig, _) = run_command(Rig::new(), "create");
+    check_on(run_command(Rig::new(), "create").0, script);
+}
+
+#[track_caller]
+fn check_on(mut rig: Rig, script: &str) {
     for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let (command_line, expected) = line.split_once(" -> ").unwrap_or((line, ""));
         let outcome;
@@ -117,7 +125,7 @@ fn unrenewed_lease_expires_and_can_be_acquired() {
          renew ta -> lost
          release ta -> lost
          append ta -> at 1
-         acquire b 1000 tb -> b #2 for 1000 of 1000
+         acquire b 1000 tb -> b #3 for 1000 of 1000
          append ta -> fenced by \"tb\"
          renew ta -> lost
          release ta -> lost
@@ -148,7 +156,7 @@ fn release_frees_the_lease_and_invalidates_its_token() {
          look -> free
          append ta -> fenced by \"\"
          release ta -> lost
-         acquire b 5000 tb -> b #2 for 5000 of 5000",
+         acquire b 5000 tb -> b #3 for 5000 of 5000",
     );
 }
 
@@ -165,7 +173,7 @@ fn fence_with_another_token_ends_the_lease() {
          fence ta -> at 3
          look -> free
          renew ta -> lost
-         acquire b 5000 tb -> b #2 for 5000 of 5000",
+         acquire b 5000 tb -> b #5 for 5000 of 5000",
     );
 }
 
@@ -181,18 +189,62 @@ fn restart_extends_a_lease_to_its_full_duration_plus_a_second() {
          pass 5999
          acquire b 5000 tb -> held by a #1 for 1 of 5000
          pass 1
-         acquire b 5000 tb -> b #2 for 5000 of 5000
+         acquire b 5000 tb -> b #3 for 5000 of 5000
          restart
          append ta -> fenced by \"tb\"
-         renew tb -> b #2 for 5000 of 5000
+         renew tb -> b #3 for 5000 of 5000
          fence x -> at 3
          restart
          look -> free
-         acquire c 5000 tc -> c #3 for 5000 of 5000
+         acquire c 5000 tc -> c #5 for 5000 of 5000
          release tc -> done
          restart
          look -> free
-         acquire d 5000 td -> d #4 for 5000 of 5000",
+         acquire d 5000 td -> d #7 for 5000 of 5000",
+    );
+}
+
+#[test]
+fn rewind_fences_the_holder_and_the_next_grant_waits_for_the_old_duration() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         pass 6000
+         rewind 1000
+         append ta -> fenced by \"\"
+         renew ta -> lost
+         pass 4000
+         acquire b 5000 tb -> held by a #1 for 900 of 5000
+         pass 900
+         acquire b 5000 tb -> b #1003 for 5000 of 5000
+         rewind 0
+         append tb -> fenced by \"\"",
+    );
+}
+
+#[test]
+fn rewind_keeps_a_token_that_a_client_has_chosen() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         fence mine -> at 1
+         rewind 1000
+         append mine -> at 1002",
+    );
+}
+
+#[test]
+fn restore_fences_the_holder_and_repeats_no_generation() {
+    let (mut rig, _) = run_command(tier::rig(), "create");
+    (rig, _) = run_command(rig, "acquire a 60000 ta");
+    rig.advance_time(30_000);
+    let disk = MemoryDisk { tier: rig.disk.tier.clone(), ..tier::restored(&rig.disk, 1000).0 };
+    let (mut rig, _) = Rig::recover_with(tier::tiered(), disk).expect("the restored log recovers");
+    rig.advance_time(1000);
+    check_on(
+        rig,
+        "append ta -> fenced by \"\"
+         acquire b 5000 tb -> held by a #1 for 60000 of 60000
+         pass 60000
+         acquire b 5000 tb -> b #1002 for 5000 of 5000",
     );
 }
 
@@ -282,5 +334,5 @@ fn foreign_fence_ends_a_pending_lease() {
     let second = rig.send(acquire("b", "t2"));
     rig.settle();
     let mut outcome_of = |token| describe(rig.replies.remove(&token).expect("a reply was sent"));
-    assert_eq!([outcome_of(first), outcome_of(second)], ["a #1 for 5000 of 5000", "b #2 for 5000 of 5000"]);
+    assert_eq!([outcome_of(first), outcome_of(second)], ["a #2 for 5000 of 5000", "b #4 for 5000 of 5000"]);
 }

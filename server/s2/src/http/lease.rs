@@ -102,7 +102,7 @@ pub(crate) fn schemas() -> [(&'static str, Value); 7] {
             description,
             [
                 ("holder", text("Name of the lease holder.")),
-                ("generation", schema::u64("Number of times that the lease on this stream has been granted.")),
+                ("generation", schema::u64("A number that grows with each grant. It is not consecutive.")),
                 ("duration_ms", schema::u64("Duration of each grant or renewal, in milliseconds.")),
                 ("expires_in_ms", schema::u64("Time until the lease expires, in milliseconds.")),
             ],
