@@ -23,12 +23,12 @@ from test_produce import (
     NOT_LEADER_OR_FOLLOWER,
     OUT_OF_ORDER_SEQUENCE_NUMBER,
     UNKNOWN_TOPIC_OR_PARTITION,
+    final_code,
     new_topic,
     numbered,
     producer_id,
     serving_connection,
     stored,
-    wait_until_gaps_are_final,
 )
 
 NOT_ENOUGH_REPLICAS = 19
@@ -158,7 +158,8 @@ def test_a_new_leader_repeats_the_refusal_that_it_sent_as_a_follower(start_clust
     assert pipeline(connection, topic, producer, [1]) == [NOT_LEADER_OR_FOLLOWER]
 
     cluster.move_all_leaders_to(follower)
-    wait_until_gaps_are_final(connection, topic)
+    serving = serving_connection(cluster, topic)
+    assert final_code(serving, topic, numbered(producer, 2)) == OUT_OF_ORDER_SEQUENCE_NUMBER
     assert pipeline(connection, topic, producer, [2, 3]) == [NOT_LEADER_OR_FOLLOWER] * 2
     assert pipeline(connection, topic, producer, [1, 2, 3]) == [0, 0, 0]
 
@@ -180,8 +181,11 @@ def test_a_batch_that_overtakes_another_at_a_new_leader_gets_a_retriable_code(st
     assert send(0) == {0}
     wait_until(lambda: send(2) == {OUT_OF_ORDER_SEQUENCE_NUMBER}, "a lasting gap is reported", interval=0.5)
 
-    started, leader = time.monotonic(), cluster.leader(topic)
+    leader = cluster.leader(topic)
     cluster.move_all_leaders_to(next(node for node in cluster.nodes if node is not leader))
+    # The old leader may refuse the missing batch long after the election.
+    time.sleep(GAP_GRACE_SECONDS + 1)
+    started = time.monotonic()
     codes = send(2, 3)
     assert codes <= {NOT_ENOUGH_REPLICAS, OUT_OF_ORDER_SEQUENCE_NUMBER}
     assert codes == {NOT_ENOUGH_REPLICAS} or time.monotonic() - started > GAP_GRACE_SECONDS

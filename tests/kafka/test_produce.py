@@ -13,6 +13,7 @@ CORRUPT_MESSAGE = 2
 UNKNOWN_TOPIC_OR_PARTITION = 3
 NOT_LEADER_OR_FOLLOWER = 6
 MESSAGE_TOO_LARGE = 10
+NOT_ENOUGH_REPLICAS = 19
 INVALID_REQUIRED_ACKS = 21
 INVALID_TIMESTAMP = 32
 OUT_OF_ORDER_SEQUENCE_NUMBER = 45
@@ -46,11 +47,14 @@ def producer_id(connection):
     return wait_until(request, "the broker allocates a producer ID").producer_id
 
 
-def wait_until_gaps_are_final(connection, topic):
-    """A new leader responds to a gap with a retriable code for a few seconds."""
-    producer = producer_id(connection)
-    is_final = lambda: connection.produce(topic, numbered(producer, 1)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER
-    wait_until(is_final, "a gap gets its own code", interval=0.2)
+def final_code(connection, topic, batch):
+    """Repeats a batch while its code is NOT_ENOUGH_REPLICAS, which a cluster gives a new gap for a few seconds."""
+
+    def attempt():
+        code = connection.produce(topic, batch).error_code
+        return code != NOT_ENOUGH_REPLICAS and [code]
+
+    return wait_until(attempt, "the batch gets another code", interval=0.2)[0]
 
 
 def numbered(producer, sequence, epoch=0):
@@ -128,13 +132,13 @@ def test_pipelined_batches_keep_their_order_although_some_take_long_to_validate(
 
 def test_a_retry_gets_its_first_offset_and_a_gap_or_an_old_epoch_is_refused(broker):
     topic, connection = new_topic(broker)
-    if "KAFKA_TARGET" not in os.environ:
-        wait_until_gaps_are_final(connection, topic)
     producer = producer_id(connection)
     assert producer_id(connection) != producer
     sent = [connection.send_produce(topic, numbered(producer, sequence)) for sequence in [0, 1, 0, 2, 4, 1]]
     outcomes = [outcome(connection.receive(each).responses[0].partition_responses[0]) for each in sent]
-    assert outcomes == [(0, 0), (0, 1), (0, 0), (0, 2), (OUT_OF_ORDER_SEQUENCE_NUMBER, -1), (0, 1)]
+    assert outcomes.pop(4) in [(OUT_OF_ORDER_SEQUENCE_NUMBER, -1), (NOT_ENOUGH_REPLICAS, -1)]
+    assert outcomes == [(0, 0), (0, 1), (0, 0), (0, 2), (0, 1)]
+    assert final_code(connection, topic, numbered(producer, 4)) == OUT_OF_ORDER_SEQUENCE_NUMBER
     assert outcome(connection.produce(topic, numbered(producer, 0, epoch=1))) == (0, 3)
     assert connection.produce(topic, numbered(producer, 3)).error_code == INVALID_PRODUCER_EPOCH
     assert [record.value for record in stored(connection, topic)] == [b"0", b"1", b"2", b"0"]
@@ -205,16 +209,15 @@ def test_a_follower_names_the_leader_and_a_new_leader_recognizes_a_retry(start_c
 
 def test_a_producer_that_predates_the_data_directory_continues_in_order(broker):
     topic, connection = new_topic(broker)
-    wait_until_gaps_are_final(connection, topic)
     old_producer = 1_000
     corrupt = numbered(old_producer, 57)[:-1] + b"?"
     assert connection.produce(topic, corrupt).error_code != 0
-    assert connection.produce(topic, numbered(old_producer, 58)).error_code == OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert final_code(connection, topic, numbered(old_producer, 58)) == OUT_OF_ORDER_SEQUENCE_NUMBER
     outcomes = [outcome(connection.produce(topic, numbered(old_producer, sequence))) for sequence in (57, 58)]
     assert outcomes == [(0, 0), (0, 1)]
 
 
 def test_a_new_producer_must_start_at_zero(broker):
     topic, connection = new_topic(broker)
-    wait_until_gaps_are_final(connection, topic)
+    assert final_code(connection, topic, numbered(producer_id(connection), 1)) == OUT_OF_ORDER_SEQUENCE_NUMBER
     assert connection.list_offset(topic, -1).offset == 0

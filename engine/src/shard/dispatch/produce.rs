@@ -2,7 +2,7 @@
 //! stages the batch. From there on, a Kafka batch takes the same path as an append.
 
 use model::kafka::{ErrorCode, ProducerSequence};
-use model::{Failure, GroupId, Position, Rejected, Unavailable};
+use model::{Failure, Position, Rejected, Unavailable};
 
 use crate::event::{AppendTimes, Appended, Produce, Reply, ReplyTo};
 use crate::shard::Dispatcher;
@@ -16,13 +16,16 @@ impl Dispatcher {
     pub(super) fn produce(&mut self, step: &mut Step<'_>, to: ReplyTo, arrived_us: u64, produce: &Produce) {
         match self.check_produce(step, produce) {
             Ok((stream_ref, Admission::Append(first, end))) => {
+                if let Some(producer) = produce.batch.header().producer {
+                    step.groups[stream_ref.slot].leader_state().producer_gaps.close(stream_ref.id, producer.id);
+                }
                 step.stage_produce(stream_ref, produce, first, end, to, arrived_us);
             }
             Ok((stream_ref, Admission::Duplicate(first, end))) => {
                 self.acknowledge_duplicate(step, stream_ref, first, end, to, arrived_us);
             }
             Err((Failure::Rejected(Rejected::Kafka(ErrorCode::OutOfOrderSequenceNumber)), apply_point))
-                if has_new_leader(step, produce.target.group) =>
+                if observe_gap(step, produce) =>
             {
                 step.fail(to, (Unavailable::EarlyBatch.into(), apply_point));
             }
@@ -102,18 +105,15 @@ impl Dispatcher {
     }
 }
 
-/// Returns true if another node may have led `group` until recently, and refused the batch that a gap lacks.
-///
-/// librdkafka can send the next batch here before it repeats that one. After `OUT_OF_ORDER_SEQUENCE_NUMBER`, it would
-/// raise its epoch, and store the unacknowledged batches of all partitions again.
-fn has_new_leader(step: &Step<'_>, group: GroupId) -> bool {
+/// Records a gap in a producer's sequence numbers. Returns true while the producer may still repeat the missing batch,
+/// because another leader has refused it.
+fn observe_gap(step: &mut Step<'_>, produce: &Produce) -> bool {
     // The shard of a storage class has no peers, but moves between nodes.
-    let can_move = step.cx.config.membership.has_peers || group.is_class_group();
-    let leader_state = step.groups.slot(group).and_then(|slot| step.groups[slot].leader_state.as_ref());
-    can_move && leader_state.is_some_and(|leader| step.now.mono_us < leader.since_us + GAP_GRACE_US)
+    let can_move = step.cx.config.membership.has_peers || produce.target.group.is_class_group();
+    let Some(producer) = produce.batch.header().producer.filter(|_| can_move) else { return false };
+    let Ok(StreamRef { slot, id }) = step.groups.require_stream(step.cx, &produce.target) else { return false };
+    step.groups[slot].leader_state().producer_gaps.observe(step.now.mono_us, id, producer.id)
 }
 
-/// The time for which a new leader responds to a gap in a producer's sequence numbers with a retriable error.
-const GAP_GRACE_US: u64 = 5_000_000;
 /// The suggested delay for a new producer whose basin or partition has too many.
 const PRODUCER_RETRY_MS: u32 = 1000;

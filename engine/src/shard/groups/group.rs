@@ -37,6 +37,7 @@ use crate::shard::groups::pending_consumers::PendingConsumers;
 use crate::shard::groups::retained_entries::{RetainedEntries, RetainedEntry};
 use crate::shard::groups::sizes::GroupSizes;
 use crate::shard::groups::tiered::TieredState;
+use crate::shard::groups::producer_gaps::ProducerGaps;
 use crate::shard::groups::uploads::UploadProgress;
 use crate::shard::log::stage::{Spans, StagedOp};
 use crate::stream::lease::LeaseDeadlines;
@@ -127,6 +128,7 @@ pub(crate) struct LeaderState {
     pub(crate) sessions: BTreeSet<SessionId>,
     pub(crate) client_locality: ClientLocality,
     pub(crate) early_acks: EarlyAcks,
+    pub(crate) producer_gaps: ProducerGaps,
     pub(crate) coordinators: CoordinatorHost,
     /// The group's data in segments up to this one has been uploaded, by this leader or an earlier one.
     pub(crate) uploaded_through: SegmentNo,
@@ -162,6 +164,7 @@ impl LeaderState {
             sessions: BTreeSet::new(),
             client_locality: ClientLocality::default(),
             early_acks: EarlyAcks::default(),
+            producer_gaps: ProducerGaps::default(),
             coordinators: CoordinatorHost::default(),
             uploaded_through: SegmentNo(0),
             chunks_count: 0,

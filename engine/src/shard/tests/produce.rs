@@ -135,12 +135,16 @@ fn a_retry_of_a_pending_batch_is_acknowledged_only_when_that_batch_is_durable() 
 }
 
 #[test]
-fn a_gap_is_retriable_only_while_the_leader_is_new() {
+fn a_gap_is_retriable_for_five_seconds_after_the_leader_has_first_seen_it() {
     let mut pair = Pair::new();
     pair.request(create_op("p"));
     let replies = [1, 0, 2, 1, 2].map(|sequence| pair.request(numbered(sequence)).expect("a reply"));
     assert_eq!(replies.each_ref().map(is_early), [true, false, true, false, false]);
-    pair.advance_time(50);
+    pair.advance_time(100);
+    assert!(is_early(&pair.request(numbered(4)).expect("a reply")));
+    pair.advance_time(49);
+    assert!(is_early(&pair.request(numbered(5)).expect("a reply")));
+    pair.advance_time(1);
     assert_eq!(rejected(pair.request(numbered(4)).expect("a reply")), OUT_OF_ORDER);
     assert_eq!(appended(pair.request(numbered(3)).expect("a reply")).start.seq_num, 3);
 }
