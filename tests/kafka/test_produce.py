@@ -1,6 +1,5 @@
 """The Produce and InitProducerId APIs: validation, acknowledgements, pipelining and idempotent producers."""
 
-import os
 import random
 import time
 

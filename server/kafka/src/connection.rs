@@ -23,7 +23,7 @@ use std::time::Duration;
 use api::kafka::{CheckedRequest, DecodeError, RequestHeader, api_versions, api_versions_fallback};
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
-use model::Holder;
+use model::{Holder, Unavailable};
 use node::connection::stream::{ClientStream, ConnectionFuture};
 use node::connection::timeouts::{ConnectionGuard, OpenRequest};
 use node::connection::unauthenticated::Progress;
@@ -145,6 +145,7 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
         if self.sasl.identity().is_some() {
             self.deadline.end_setup();
         }
+        let connected_at = Instant::now().into_std();
         while shutdown.phase() < ShutdownPhase::Closing {
             let limits = match self.sasl.identity() {
                 Some(_) => RequestLimits::for_memory_budget(self.kafka.settings.worker_bytes_max.as_usize()),
@@ -157,6 +158,9 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
                 self.deadline.end_setup();
             }
             self.deadline.clear();
+            if let Some(halt) = self.kafka.worker.halt_that_closes(connected_at) {
+                return Err(CloseReason::Unavailable(Unavailable::Halted(halt).into()));
+            }
             self.wait_for_queue(ResponseQueue::has_space).await;
         }
         Err(CloseReason::Draining)

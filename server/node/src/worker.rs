@@ -6,9 +6,11 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use api::{ApiError, Code};
 use http::HeaderMap;
+use model::Halt;
 use peers::steering::WorkerId;
 use telemetry::metrics::WorkerMetrics;
 use telemetry::process::EXIT_WORKER_FAILED;
@@ -26,6 +28,9 @@ use crate::running_entries::RunningEntries;
 use crate::service::Services;
 use crate::session::SessionRegistry;
 use crate::shutdown_phase::ShutdownPhase;
+
+/// How long a connection that carries many requests may stay open on a halted node.
+const HALTED_CONNECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The state that the connections of one worker share. It belongs to the worker's thread.
 pub struct Worker {
@@ -56,6 +61,14 @@ pub struct Worker {
 }
 
 impl Worker {
+    /// Returns the reason to close a connection between two requests, if this node is halted.
+    ///
+    /// A client that keeps its connection would never notice that the address now leads to another site. A new
+    /// connection may stay for a few seconds, so that clients can still read the records of this site.
+    pub fn halt_that_closes(&self, connected_at: Instant) -> Option<Halt> {
+        self.health.tier().halt().filter(|_| connected_at.elapsed() >= HALTED_CONNECTION_TIME_MAX)
+    }
+
     /// Authenticates an HTTP request or a gRPC call, and admits it with [`Self::admit`].
     ///
     /// # Errors

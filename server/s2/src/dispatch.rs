@@ -165,8 +165,8 @@ pub(crate) async fn serve(
     if is_head {
         response = response::without_body(response);
     }
-    if ends_connection && parts.version < Version::HTTP_2 {
-        // The body is too large to read and discard, so the connection cannot carry another request.
+    if (ends_connection || worker.health.tier().halt().is_some()) && parts.version < Version::HTTP_2 {
+        // The body is too large to read and discard, or the next connection may reach a site that is not halted.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if worker.services.shutdown.phase() > ShutdownPhase::Serving {

@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
+use std::time::Instant;
 
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -82,6 +83,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(server: Rc<HttpServer>
     };
     let mut http = pin!(server.builder.serve_connection(io, service));
     let worker = &server.dispatcher.worker;
+    let connected_at = Instant::now();
     let mut sent_goaway = false;
     poll_fn(|cx| {
         if connection.poll_aborted(cx) {
@@ -89,9 +91,9 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(server: Rc<HttpServer>
         }
         // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
         // here could lose a request in flight.
-        if !sent_goaway
-            && (connection.should_drain() || should_send_goaway(worker.services.shutdown.phase(), &connection))
-        {
+        let is_halted = || connection.is_idle_h2() && worker.halt_that_closes(connected_at).is_some();
+        let is_stopping = || should_send_goaway(worker.services.shutdown.phase(), &connection);
+        if !sent_goaway && (connection.should_drain() || is_stopping() || is_halted()) {
             sent_goaway = true;
             http.as_mut().graceful_shutdown();
         }

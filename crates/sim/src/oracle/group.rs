@@ -336,7 +336,8 @@ impl GroupOracle {
             return violated(Rule::Leases, format!("stream `{}`: no client requested {held:?}", stream.name));
         };
         let sent = attempts.leases.get(attempt).expect("just found");
-        let before = (stream.lease.current().as_ref(), stream.lease_generation.max(stream.tail.seq_num.saturating_sub(1)));
+        let before =
+            (stream.lease.current().as_ref(), stream.lease_generation.max(stream.tail.seq_num.saturating_sub(1)));
         let holding = apply_lease(before, held.clone(), generation, sent, context.decided, &mut observed);
         let holding = holding.map_err(|v| v.in_stream(&stream.name))?;
         stream.lease_generation = generation;

@@ -48,6 +48,9 @@ impl Dispatcher {
     /// Halts the shard, or resumes it. Another deployment may have written to the tier during the halt.
     pub(super) fn on_halt(&mut self, step: &mut Step<'_>, halt: Option<Halt>) {
         step.cx.halt = halt;
+        if halt.is_some() {
+            step.groups.iter().for_each(|group| self.reader.redirect_readers(group.id));
+        }
         for group in step.groups.iter_mut().filter(|group| group.leader_state.is_some() && halt.is_none()) {
             if group.needs_tier_check(&step.cx.config) {
                 group.leader_state().lineage.check = TierCheck::Due;

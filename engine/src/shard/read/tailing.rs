@@ -1,9 +1,9 @@
 //! Tailing reads. A read session that has reached the tail sends a *follow* request, which waits here until records
-//! arrive, the stream is deleted, or leadership changes.
+//! arrive, the stream is deleted, or leadership changes. Nothing waits on a halted node, where no record will arrive.
 
 use model::planted_bugs::planted;
 use model::pool::Occupancy;
-use model::{BasinId, GroupId, Holder, Pool, StreamId};
+use model::{BasinId, GroupId, Holder, Pool, StreamId, Unavailable};
 
 use crate::event::{Effects, Follow, Reply, ReplyTo};
 use crate::log::Lsn;
@@ -63,6 +63,10 @@ impl Reader {
             };
             return Some(read);
         }
+        if let Some(halt) = step.cx.halt {
+            step.effects.reply(to, Reply::Failed(Unavailable::Halted(halt).into()));
+            return None;
+        }
         if planted!(!self.may_wait(target.holder, step.cx.config.readers_max), ReadersUnbounded => false) {
             step.cx.stats.rejected_full_total += 1;
             step.effects.reply(to, busy_reply());
@@ -118,7 +122,7 @@ impl Reader {
     }
 
     /// Wakes all readers of a group that this node no longer serves, so that they are redirected. They would miss new
-    /// records if this node were partitioned or installed a snapshot.
+    /// records if this node were partitioned, halted or installing a snapshot.
     pub(crate) fn redirect_readers(&mut self, group: GroupId) {
         self.woken.extend(self.waiters.take_group(group));
         self.watches.wake_group(group);

@@ -41,6 +41,9 @@ impl Reader {
         let may_wait = (waits_for_stable || watch.mode == WatchMode::Wait) && !watch.streams.is_empty();
         let streams = may_wait.then(|| watch.streams.iter().zip(&statuses).map(unchanged).collect::<Option<Vec<_>>>());
         let Some(streams) = streams.flatten() else { return step.effects.reply(to, Reply::Watched(statuses)) };
+        if let Some(halt) = step.cx.halt {
+            return step.effects.reply(to, Reply::Watched(vec![Err(Unavailable::Halted(halt).into()); streams.len()]));
+        }
         let readers_max = step.cx.config.readers_max;
         let streams_max = readers_max.saturating_mul(WATCHED_STREAMS_PER_READER);
         let streams_room = self.watches.streams_counts().room(Pool::WatchedPartitions, watch.holder(), streams_max);

@@ -157,9 +157,12 @@ impl Driver {
         }
     }
 
-    /// Fails if the client's permissions have ended or the server is stopping.
+    /// Fails if the client's permissions have ended, or the server is halted or stopping.
     fn check_server(&self) -> Result<(), ApiError> {
         self.source.access.check()?;
+        if let Some(halt) = self.worker.health.tier().halt() {
+            return Err(Failure::from(Unavailable::Halted(halt)).into());
+        }
         if self.worker.services.shutdown.phase() == ShutdownPhase::Serving {
             Ok(())
         } else if self.source.is_named() || !self.outbox.borrow().has_started() {
