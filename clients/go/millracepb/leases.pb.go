@@ -26,7 +26,7 @@ type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name that the holder gave itself.
 	Holder string `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
-	// The number of times that this stream's lease has been granted.
+	// A number that grows with each grant of this stream's lease, also across a restore. It is not consecutive.
 	Generation uint64 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
 	// The time for which the lease lasts without renewal, in milliseconds.
 	DurationMs uint64 `protobuf:"varint,3,opt,name=duration_ms,json=durationMs,proto3" json:"duration_ms,omitempty"`

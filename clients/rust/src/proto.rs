@@ -3299,7 +3299,7 @@ pub struct Lease {
     /// The name that the holder gave itself.
     #[prost(string, tag = "1")]
     pub holder: ::prost::alloc::string::String,
-    /// The number of times that this stream's lease has been granted.
+    /// A number that grows with each grant of this stream's lease, also across a restore. It is not consecutive.
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     /// The time for which the lease lasts without renewal, in milliseconds.
