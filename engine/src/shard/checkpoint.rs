@@ -59,6 +59,8 @@ pub(crate) struct Checkpointer {
     /// The size in bytes of the last checkpoint that this process committed, and the time of its commit.
     last_bytes: u64,
     committed_us: u64,
+    /// The time at which a checkpoint is due however little has been written. `None` while nothing has changed.
+    periodic_at_us: Option<u64>,
     /// The earliest time for another attempt after a failure, or 0 if the last attempt succeeded.
     retry_at_us: u64,
     /// True if the last attempt failed for lack of file descriptors or memory.
@@ -115,6 +117,7 @@ impl Checkpointer {
             written_bytes: 0,
             last_bytes: 0,
             committed_us: 0,
+            periodic_at_us: None,
             retry_at_us: 0,
             is_resource_exhausted: false,
             final_deadline_us: None,
@@ -164,6 +167,27 @@ impl Checkpointer {
         (EXPANSION_FACTOR * self.last_bytes).min(log.half_capacity_bytes(config) / 4).max(config.checkpoint_log_bytes)
     }
 
+    /// Schedules a periodic checkpoint if one would shorten the replay.
+    ///
+    /// Recovery cannot apply the log after a corrupt extent, so records should not depend on a replay for long. In a
+    /// cluster, replay starts where the previous checkpoint started, so a shard that becomes idle writes two.
+    pub(crate) fn schedule_periodic(&mut self, step: &Step<'_>) {
+        // The checkpoint of a storage class is in a bucket, where each one costs requests.
+        if self.periodic_at_us.is_some() || self.is_in_progress() || step.cx.config.class_group().is_some() {
+            return;
+        }
+        let (latest, previous) = self.last_started;
+        if step.log.writer().end() > latest || (self.active_replay_start < latest && previous < latest) {
+            let period_us = PERIOD_US_MIN.max(self.last_bytes / PERIODIC_BYTES_PER_SEC_MAX * 1_000_000);
+            self.periodic_at_us = Some(step.now.mono_us + period_us);
+        }
+    }
+
+    /// Returns the time of the next periodic checkpoint, unless that has passed.
+    pub(crate) fn periodic_at_us(&self, now: Now) -> Option<u64> {
+        self.periodic_at_us.filter(|at_us| now.mono_us < *at_us)
+    }
+
     /// Returns true if a checkpoint should start. `is_wanted` is true if a snapshot install or a change of a replica
     /// waits for one, and `is_unwanted` if an install waits for a moment without one. `can_replay_less` reports whether
     /// a checkpoint would move the start of replay to a later segment.
@@ -186,7 +210,8 @@ impl Checkpointer {
         let yields = is_unwanted && step.now.mono_us < self.committed_us + YIELD_US;
         let is_routine = !yields
             && (written.max(freed_bytes) >= self.interval_bytes(&step.cx.config, step.log)
-                || indexer.tables().bytes_awaiting_checkpoint() > self.last_bytes);
+                || indexer.tables().bytes_awaiting_checkpoint() > self.last_bytes
+                || self.periodic_at_us.is_some_and(|at_us| at_us <= step.now.mono_us));
         let is_wanted = is_wanted || indexer.table_waits_for_checkpoint(&step.cx.config, step.log, step.groups);
         is_routine || (freed_bytes > 0 && step.log.is_space_low()) || is_wanted
     }
@@ -278,6 +303,7 @@ impl Checkpointer {
         self.phase = CheckpointPhase::Idle;
         self.last_bytes = self.written_bytes;
         self.committed_us = now.mono_us;
+        self.periodic_at_us = None;
         // Segments become free, so deferred requests can proceed.
         cx.work.reclassify(StepKind::Segment);
         self.is_resource_exhausted = false;
@@ -464,6 +490,10 @@ const FINAL_CHECKPOINT_US_MAX: u64 = 5_000_000;
 const FINAL_CHECKPOINT_BYTES_MIN: u64 = 1 << 20;
 /// The log between two checkpoints, as a multiple of a checkpoint's size. Each checkpoint is written twice.
 const EXPANSION_FACTOR: u64 = 8;
+/// The time from a change to a periodic checkpoint. Two of them, and the time to write them, fit into ten minutes.
+const PERIOD_US_MIN: u64 = 4 * 60 * 1_000_000;
+/// The average rate of periodic checkpoints. It lengthens the period for checkpoints above 60 MiB.
+const PERIODIC_BYTES_PER_SEC_MAX: u64 = 256 << 10;
 /// The pause between checkpoints in which a snapshot install can start. It suffices for one request to each replica.
 const YIELD_US: u64 = 3_000_000;
 /// The delay before retrying a failed checkpoint.

@@ -5,9 +5,10 @@ use crate::shard::groups::step::Step;
 use crate::shard::raft::snapshot::InstallPhase;
 
 impl Dispatcher {
-    /// Starts a checkpoint if enough log has been written since the last one, if it would free as much space or
-    /// urgently needed segments, or if another component is waiting for one.
+    /// Starts a checkpoint if enough log has been written since the last one or a change is old enough, if it would
+    /// free as much space or urgently needed segments, or if another component is waiting for one.
     pub(super) fn consider_checkpoint(&mut self, step: &mut Step<'_>) {
+        self.checkpointer.schedule_periodic(step);
         let snapshots = self.replicator.snapshots();
         let is_wanted = snapshots.wants_checkpoint() || self.changes.wants_checkpoint(step.groups);
         let is_unwanted = snapshots.is_starting();

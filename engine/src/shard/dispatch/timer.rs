@@ -233,6 +233,7 @@ impl Dispatcher {
             self.subscriptions.next_sweep_us(step.now.mono_us),
             self.checkpointer.final_deadline_us(),
             self.checkpointer.retry_at_us(step.now),
+            self.checkpointer.periodic_at_us(step.now),
             self.indexer.tables().retry_at_us(),
             self.tier.next_tier_poll_us(step),
             self.indexer.next_liveness_scan_us(step.log),

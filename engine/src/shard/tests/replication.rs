@@ -198,6 +198,18 @@ fn leader_whose_entries_do_not_commit_rejects_the_writes_of_that_group_only() {
 }
 
 #[test]
+fn a_record_of_a_quiet_cluster_leaves_the_replay_within_ten_minutes() {
+    let mut pair = Pair::new();
+    pair.request(Op::Append(append_op("s", batch(&[b"quiet"]))));
+    pair.advance_time(10 * 60 * 10);
+    for rig in &pair.0 {
+        assert_eq!(rig.shard.dispatcher.checkpointer.active_replay_start(), rig.shard.log.writer().end());
+    }
+    pair.advance_time(5 * 60 * 10);
+    assert!(pair.0.iter().all(|rig| rig.shard.cx.stats.checkpoints_total == 2), "an idle shard writes nothing");
+}
+
+#[test]
 fn leadership_moves_only_to_a_reachable_node() {
     let Pair([leader, _]) = &mut Pair::new();
     let mut move_to = |to| {

@@ -228,7 +228,7 @@ const LOG: &[ShardMetric] = &[
     metric(
         "millrace_shard_checkpoints_total",
         Counter,
-        "Checkpoints written, about one for every 256 MiB of log, or fewer with very many streams.",
+        "Checkpoints written: one for every 256 MiB of log or 4 minutes of changes, or fewer with very many streams.",
         |s| s.checkpoints_total,
     ),
 ];
