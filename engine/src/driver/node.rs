@@ -415,6 +415,7 @@ fn describe(config: &NodeConfig, driver: SelectedDriver, directory: &DataDirecto
         segment_bytes,
         segments_max: with_data_groups.map(|drive| drive.log_bytes_max / segment_bytes).sum(),
         recovered: Vec::new(),
+        accepts_data_loss: config.accept_data_loss,
         recovery_duration: Duration::ZERO,
         memory: config.memory_budget(placement.shards_count),
     }

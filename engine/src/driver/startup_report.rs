@@ -76,6 +76,8 @@ pub struct NodeReport {
     pub segments_max: u64,
     /// The result of recovery for each shard. It is empty for a shard whose drive is missing.
     pub recovered: Vec<RecoverySummary>,
+    /// True if the operator has allowed recovery to discard acknowledged records.
+    pub accepts_data_loss: bool,
     /// Duration of recovery, which runs for all shards in parallel.
     pub recovery_duration: Duration,
     /// The memory limits.
@@ -110,8 +112,12 @@ impl fmt::Display for NodeReport {
             if let Some(detail) = &recovered.checkpoint_corruption {
                 writeln!(f, "warning: {detail}")?;
             }
-            if let Some(lost) = &recovered.discarded_corruption {
-                writeln!(f, "DATA LOST (allowed by --accept-data-loss): {lost}")?;
+            match &recovered.discarded_corruption {
+                Some(lost) if self.accepts_data_loss => {
+                    writeln!(f, "DATA LOST (allowed by --accept-data-loss): {lost}")?;
+                }
+                Some(lost) => writeln!(f, "warning: {lost}. This node copies the records from the other nodes")?,
+                None => {}
             }
         }
         write!(
