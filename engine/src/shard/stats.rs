@@ -181,6 +181,8 @@ pub struct GroupsStatus {
     pub voting_count: u64,
     /// The number of groups that this node leads.
     pub leading_count: u64,
+    /// The number of groups that this node leads, and that accept no appends until they have completed a rewind.
+    pub rewinding_count: u64,
     /// True if a leader has detected that this node lost entries that it had acknowledged.
     pub has_lost_state: bool,
     /// The number of unreachable voters of the groups that this node leads.

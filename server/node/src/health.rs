@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use api::admin::NodeDrive;
-use engine::driver::{Node, supported_level};
+use engine::driver::{Node, pluralize, supported_level};
 use engine::shard::ShardStats;
 use model::NodeId;
 use replication::control::{Group, Reason, ReplicaPhase, ReplicaState};
@@ -220,6 +220,13 @@ impl Health {
     pub fn conditions(&self) -> Vec<String> {
         let mut lines = self.sample_drives().iter().flat_map(DriveSample::conditions).collect::<Vec<_>>();
         lines.extend(self.tier.conditions());
+        let rewinding_count: u64 = self.shards().iter().map(|stats| stats.groups.rewinding_count).sum();
+        if rewinding_count > 0 {
+            lines.push(format!(
+                "appends wait for a rewind in {}. If this lasts, check the tier, the free space and this node's log",
+                pluralize(rewinding_count, "Raft group")
+            ));
+        }
         let unavailable = self.unavailable_classes().into_iter();
         lines.extend(unavailable.map(|class| {
             format!("storage class {class} is unavailable: appends to its streams fail. Check its buckets")

@@ -97,6 +97,8 @@ pub struct Peers {
     pub controller_status: watch::Sender<Option<ControllerStatus>>,
     /// See [`identity::JoinSecret::proof`].
     pub join_proof: Option<String>,
+    /// The number of addresses in `--join`.
+    pub seeds_count: usize,
     /// This node's availability zone, or empty if none is configured.
     pub zone: Arc<str>,
     /// The compression of messages to other nodes.

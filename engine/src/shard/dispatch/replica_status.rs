@@ -27,7 +27,7 @@ impl Shard {
                 has_leader: group.replica.leader().is_some(),
                 bytes: group.retained_bytes().min(bytes_max),
                 written_bytes: group.sizes.written_bytes,
-                in_sync: group.leader_state.as_ref().map(|_| group.replica.in_sync(now.mono_us).collect()),
+                in_sync: dispatcher.replicator.in_sync_nodes(&self.cx, group, now),
                 learner_lag_entries: learner_lag_entries(group),
             }
         };

@@ -7,6 +7,7 @@ use model::{GroupId, NodeId};
 
 use crate::event::{Now, ReplicaLag};
 use crate::shard::config::ShardConfig;
+use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
@@ -116,6 +117,23 @@ impl Replicator {
         led
     }
 
+    /// Returns the nodes whose replicas are in sync, if this node leads the group.
+    ///
+    /// A new leader knows nothing of a follower until it responds. It therefore keeps the reachable nodes of the last
+    /// report for a moment, as Kafka keeps the ISR across an election. Otherwise every transfer would degrade the group.
+    pub(crate) fn in_sync_nodes(&self, cx: &Context, group: &Group, now: Now) -> Option<Vec<NodeId>> {
+        let since_us = group.leader_state.as_ref()?.since_us;
+        let confirmed: Vec<_> = group.replica.in_sync(now.mono_us).collect();
+        let is_new = now.mono_us < since_us + IN_SYNC_LAG_US;
+        let reported = cx.map.as_ref().and_then(|map| map.group(group.id)).filter(|_| is_new);
+        let is_inherited = |node: NodeId| {
+            reported.is_some_and(|it| it.report.in_sync.contains(&node))
+                && self.is_reachable(&cx.config, now.mono_us, node)
+        };
+        let members = group.replica.configuration().members.iter().map(|member| member.store.node);
+        Some(members.filter(|node| confirmed.contains(node) || is_inherited(*node)).collect())
+    }
+
     /// Returns the state of each member of a group that this node leads, or nothing on a single node.
     pub(crate) fn replica_states(&self, config: &ShardConfig, group: &Group) -> Vec<ReplicaLag> {
         let state = |id: NodeId| {
@@ -128,11 +146,13 @@ impl Replicator {
 
     /// Returns a summary of the groups' replication state.
     pub(crate) fn groups_status(&self, config: &ShardConfig, groups: &Groups) -> GroupsStatus {
+        let rewinding = groups.iter().filter(|group| group.leader_state.is_some() && group.awaits_rewind(false));
+        let mut status = GroupsStatus { rewinding_count: rewinding.count() as u64, ..GroupsStatus::default() };
         if !config.membership.has_peers {
             let count = groups.len() as u64;
-            return GroupsStatus { voting_count: count, leading_count: count, ..GroupsStatus::default() };
+            return GroupsStatus { voting_count: count, leading_count: count, ..status };
         }
-        let mut status = GroupsStatus { is_drained: self.health.is_drained(), ..GroupsStatus::default() };
+        status.is_drained = self.health.is_drained();
         for group in groups.iter() {
             status.voting_count += u64::from(group.is_voter());
             status.has_lost_state |= group.replica.has_detected_lost_state();

@@ -3,13 +3,16 @@
 //! The survey needs neither a token nor a client listener, so it also works while the nodes wait for a quorum at
 //! start-up.
 
+use std::time::{Duration, Instant};
+
 use anyhow::Context as _;
 use api::admin::{CLUSTER_PATH, ClusterHealth, ClusterStatus};
 use clap::Args;
 use cluster::status::report::{QUERIED_NODES_MAX, report_from_address};
 use commands::ConnectionArgs;
+use commands::duration::parse_duration;
 use commands::http::Request;
-use commands::output::{CommandError, OutputArgs};
+use commands::output::{CommandError, OutputArgs, escape};
 use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
 
@@ -35,6 +38,9 @@ pub(crate) struct StatusArgs {
     /// Also list recent events, such as elections
     #[arg(long)]
     events: bool,
+    /// Repeat the query for this long until the cluster is healthy, in seconds or with a unit such as ms or m
+    #[arg(long, default_value = "0s", value_parser = parse_duration)]
+    wait: Duration,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
@@ -45,16 +51,11 @@ pub(crate) struct StatusArgs {
 ///
 /// A message for the operator, if the status cannot be determined.
 pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Result<bool> {
-    let mut status = match &args.node {
-        Some(url) if url.contains("://") => {
-            let error = CommandError::new(format!("{url} is a URL, not a peer address"));
-            return Err(error.hint(format!("run `millrace cluster status --endpoint {url}`")).into());
-        }
-        Some(address) => {
-            report_from_address(address, if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX }).await?
-        }
-        None => request_status(&args.connection).await?,
-    };
+    if let Some(url) = args.node.as_ref().filter(|node| node.contains("://")) {
+        let error = CommandError::new(format!("{url} is a URL, not a peer address"));
+        return Err(error.hint(format!("run `millrace cluster status --endpoint {url}`")).into());
+    }
+    let mut status = wait_for_health(args).await?;
     if let Some(slot) = args.stream {
         let groups_count = status.groups_count.saturating_sub(1).max(1);
         let group = Routes::for_single_node(Placement { groups_count, shards_count: 1 }).group(slot);
@@ -66,6 +67,33 @@ pub(crate) async fn status(args: &StatusArgs, output: OutputArgs) -> anyhow::Res
         render(&status, args.all_nodes) + &groups + &events
     })?;
     Ok(status.health == ClusterHealth::Healthy)
+}
+
+/// Returns the first healthy status, or the last result within `--wait`. Nodes that are starting may not respond yet.
+async fn wait_for_health(args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
+    let started_at = Instant::now();
+    let mut last_reason = String::new();
+    loop {
+        let result = match &args.node {
+            Some(address) => {
+                report_from_address(address, if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX }).await
+            }
+            None => request_status(&args.connection).await,
+        };
+        let reason = match &result {
+            Ok(status) if status.health == ClusterHealth::Healthy => return result,
+            Ok(status) => status.conditions.first().map_or(&status.summary, |it| &it.message).clone(),
+            Err(error) => format!("{error:#}"),
+        };
+        if started_at.elapsed() >= args.wait {
+            return result;
+        }
+        if reason != last_reason {
+            eprintln!("waiting: {}", escape(&reason));
+            last_reason = reason;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
 pub(super) async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {
@@ -82,3 +110,6 @@ fn parse_stream_slot(text: &str) -> anyhow::Result<Slot> {
     let basin = BasinName::try_from(basin)?;
     Ok(Slot::of(&basin, &StreamName::try_from(stream)?))
 }
+
+/// The pause between two queries with `--wait`.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -318,6 +318,7 @@ impl Cluster {
             traffic: Arc::default(),
             controller_status: watch::Sender::new(None),
             join_proof: self.join_policy.proof(self.identity.fingerprint()),
+            seeds_count: self.seeds.addresses.len(),
             zone: Arc::clone(&self.zone),
             compression: self.compression,
             worker: 0,

@@ -1,7 +1,7 @@
 //! The status that this node reports about itself, on its peer port and in the admin API.
 
 use api::admin::{DiskUsage, NodeDrive, TierBacklog};
-use engine::driver::Leaders;
+use engine::driver::{Leaders, pluralize};
 use engine::shard::{GroupsStatus, ShardStats};
 use model::GroupId;
 use node::health::Health;
@@ -19,6 +19,7 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
     let published = peers.leaders.replication_statuses();
     let mut local = local_status(peers.identity.fingerprint(), health, router);
     local.conditions.extend(address_conflicts(peers, router));
+    local.conditions.extend(awaited_nodes(peers));
     NodeStatus {
         cluster: Some((*peers.initial_cluster).clone()),
         zone: peers.zone.to_string(),
@@ -34,6 +35,24 @@ pub(crate) fn member_status(peers: &Peers, health: &Health, router: &Router) -> 
         proof: peers.join_proof.clone(),
         ..local
     }
+}
+
+/// Returns a condition if the cluster lacks replicas because nodes in `--join` have yet to join it.
+///
+/// A restored server forms a cluster of one, whose map knows nothing of the other nodes. A cluster from which the
+/// operator has removed nodes may be that small on purpose.
+fn awaited_nodes(peers: &Peers) -> Option<String> {
+    let map = peers.map();
+    let joined_count = map.nodes().len();
+    let wanted_count = peers.seeds_count.min(map.settings().replication_factor.into());
+    (joined_count < wanted_count && !map.has_removed_nodes()).then(|| {
+        format!(
+            "--join lists {} addresses, but the cluster has only {}, so streams lack replicas. Start the other \
+             nodes, or remove them from --join",
+            peers.seeds_count,
+            pluralize(joined_count as u64, "node")
+        )
+    })
 }
 
 /// Returns this node's replica of group 0, if it is complete.
