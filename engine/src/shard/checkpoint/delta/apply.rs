@@ -14,7 +14,6 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::keyed_rows::put_row_changes;
 use crate::shard::checkpoint::delta::ChunkChange;
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
-use crate::shard::checkpoint::load::get_tiered;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::put_tiered;
 use crate::stream::checkpoint_row::get_row;
@@ -139,9 +138,10 @@ impl<'a> Delta<'a> {
         file.push(PieceKind::Group, self.group.encode());
         let mut chunks = Vec::new();
         while !r.is_empty() {
+            let start = r.rest();
             let (kind, payload) = next_piece(&mut r)?;
             if kind == PieceKind::Tiered as u8 {
-                (_, _, chunks) = get_tiered(&mut Reader::new(payload))?;
+                chunks = SnapshotPage::decode(&start[..start.len() - r.rest().len()], id)?.chunks;
             } else if kind == PieceKind::KeyedRows as u8 {
                 copy_keyed_rows(payload, &self.changed_keys, &mut file)?;
             } else if kind == PieceKind::Rows as u8 {
