@@ -1,5 +1,6 @@
 """Tests the cluster status and the metric history of the admin API on a cluster."""
 
+import contextlib
 import json
 import signal
 import time
@@ -53,6 +54,25 @@ def test_status_follows_a_cluster_until_it_has_lost_its_quorum(tmp_path, driver)
             result = cluster.command("status", *arguments)
             # The rest of the summary can change from one survey to the next.
             assert result.returncode == 1 and result.stdout.startswith("UNAVAILABLE: "), result
+
+
+def test_a_growing_server_is_healthy_only_with_its_other_nodes(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--raft-groups", "4"])
+    first, *others = cluster.nodes
+    with contextlib.ExitStack() as stack:
+        stack.push(cluster)
+        cluster.start_standalone(first).terminate()
+        cluster.spawn_seeds(*cluster.nodes)
+        wait_until((first.data / "cluster.toml").exists, "the first node forms a cluster", 60, 0.002)
+        for node in others:
+            node.process.send_signal(signal.SIGSTOP)
+        wait_until(lambda: cluster.ready(first), "the first node serves", 60)
+        waited = cluster.command("status", "--wait", "2s", first.peer)
+        for node in others:
+            node.process.send_signal(signal.SIGCONT)
+        assert waited.returncode == 1 and waited.stderr.startswith("waiting: "), waited
+        assert cluster.command("status", "--wait", "5m", first.peer).returncode == 0
+        assert len(cluster.status()["nodes"]) == 3
 
 
 @pytest.mark.full

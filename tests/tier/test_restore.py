@@ -1,6 +1,7 @@
 """Restore after unfinished uploads, incomplete listings and lost objects, and the takeover of a tier in use."""
 
 import base64
+import contextlib
 import json
 import os
 import random
@@ -13,8 +14,10 @@ import time
 import pytest
 
 from harness.commands import guides
+from harness.kafka import raw_kafka
 from harness.protocols import raw_http
-from harness.servers.millrace_process import Millrace, binary, wait_until
+from harness.protocols.raw_subscription import Subscription
+from harness.servers.millrace_process import Millrace, binary, free_port, wait_until
 from harness.services.fake_s3 import Bucket
 
 EXIT_SETTINGS, EXIT_CORRUPT = 2, 65
@@ -394,6 +397,25 @@ def test_a_superseded_server_halts_and_restarts_until_it_gets_the_tier_back(guid
         restored.start_halted()
     finally:
         restored.kill()
+
+
+def test_a_halted_server_sends_waiting_clients_away(lab, streams):
+    kafka_address = f"127.0.0.1:{free_port()}"
+    with lab.server("lost", "--kafka-listen", kafka_address) as old, contextlib.ExitStack() as stack:
+        stream = reopen(old, streams[0])
+        events = stack.enter_context(raw_http.Events.at_tail(stream))
+        subscription = stack.enter_context(Subscription(stream.basin, prefix="none/"))
+        kafka = raw_kafka.Connection(kafka_address)
+        stack.callback(kafka.socket.close)
+        assert lab.take_over("restored").returncode == 0
+        wait_until(old.is_halted, "the idle server sees its successor", 60)
+
+        wait_until(lambda: ("event", "error") in events.read_event(), "the read ends", 60, 0)
+        assert subscription.next()["code"] == "hot_server"
+        assert stream.read(seq_num=1, wait=30).code == "hot_server"
+        assert stream.read(seq_num=0).json()["records"][0]["body"] == "kept"
+        with pytest.raises((EOFError, ConnectionError)):
+            wait_until(lambda: not kafka.call("Metadata", 12, topics=[]), "the Kafka connection closes", 60)
 
 
 @pytest.mark.full

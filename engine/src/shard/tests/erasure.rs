@@ -101,7 +101,8 @@ fn a_shard_without_deletions_erases_and_writes_nothing() {
     let (mut rig, _) = rig_with_secret(config());
     let end = rig.shard.log.writer().end();
     pass_days(&mut rig, 60);
-    assert_eq!((rig.shard.log.writer().end(), rig.shard.stats().checkpoints_total), (end, 0));
+    // The only checkpoint is the periodic one after the appends.
+    assert_eq!((rig.shard.log.writer().end(), rig.shard.stats().checkpoints_total), (end, 1));
 }
 
 #[test]
