@@ -197,13 +197,15 @@ groups:
             shard threads.
 
       - alert: MillraceCorruptRecords
-        expr: increase(millrace_shard_corrupt_reads_total{job="millrace"}[1h]) > 0
+        expr: >-
+          increase(millrace_shard_corrupt_reads_total{job="millrace"}[1h]) > 0
+          or millrace_shard_unrepaired_ranges{job="millrace"} > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} found corrupt records on its disk"
           description: >-
-            A cluster serves these records from another replica; on a single server the reads fail. Check the kernel
-            log, and replace the disk or the node. See docs/guides/replace-a-node.md.
+            `millrace cluster status` names the records that have not been repaired. Check the kernel log, and replace
+            the disk or the node. See docs/guides/restore.md#repair-corrupt-records.
 
       - alert: MillraceBackupOld
         expr: time() - (max by (job) (millrace_last_backup_timestamp_seconds{job="millrace"}) > 0) > 36 * 3600

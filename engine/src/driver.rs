@@ -25,6 +25,7 @@ pub mod cluster_clock;
 mod cluster_directory;
 mod config;
 mod context;
+mod corruption_log;
 mod datadir;
 mod doorbell;
 mod drives;

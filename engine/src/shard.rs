@@ -23,6 +23,7 @@ pub mod backup;
 mod checkpoint;
 mod config;
 mod context;
+mod corrupt_ranges;
 mod deadline;
 mod dispatch;
 mod erasure;
@@ -60,6 +61,8 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
+use crate::shard::corrupt_ranges::CorruptRanges;
+pub use crate::shard::corrupt_ranges::{CorruptRange, Replacement};
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
@@ -121,6 +124,7 @@ struct Dispatcher {
     changes: ReplicaChanges,
     lineage: LineageSchedule,
     erasure: ErasureState,
+    corrupt_ranges: CorruptRanges,
     /// True if the leaders must compare their configurations with their targets.
     are_targets_due: bool,
     /// The batches of idempotent writers that were applied since the last check of their memory.

@@ -68,6 +68,7 @@ tests:
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="1.310720"}', values: "0+60x400"}
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="+Inf"}', values: "0+60x400"}
       - {series: 'millrace_shard_corrupt_reads_total{job="millrace",instance="corrupt",shard="0"}', values: "0x380 1x20"}
+      - {series: 'millrace_shard_unrepaired_ranges{job="millrace",instance="unrepaired",shard="0"}', values: "1x400"}
       - {series: 'process_open_fds{job="millrace",instance="fds"}', values: "900x400"}
       - {series: 'process_max_fds{job="millrace",instance="fds"}', values: "1024x400"}
     promql_expr_test:
@@ -94,6 +95,7 @@ tests:
           - {labels: '{alertname="MillraceAppendsSlow", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceReadsSlow", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceCorruptRecords", instance="corrupt"}', value: 1}
+          - {labels: '{alertname="MillraceCorruptRecords", instance="unrepaired"}', value: 1}
           - {labels: '{alertname="MillraceFileDescriptorsLow", instance="fds"}', value: 1}
     alert_rule_test:
       - eval_time: 390m

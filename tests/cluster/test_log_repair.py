@@ -2,12 +2,13 @@
 
 import concurrent.futures
 import os
+import subprocess
 
 import pytest
 
 from harness.protocols import raw_http
-from harness.servers.millrace_cluster import Cluster
-from harness.servers.millrace_process import wait_until
+from harness.servers.millrace_cluster import Cluster, RetryingBasin
+from harness.servers.millrace_process import binary, wait_until
 from test_cluster import Writer, wait_until_healthy
 
 # A small cache, so that old records are read from disk.
@@ -64,6 +65,7 @@ def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
             corrupted.spawn()
             wait_until_healthy(cluster)
             assert corrupted.log().count("log is partly corrupt") == attempt + 1
+            assert "--accept-data-loss" not in corrupted.log()
     # Stop each intact node in turn. The repaired node must hold every acknowledged record.
     for node in cluster.nodes[:2]:
         node.kill()
@@ -104,3 +106,32 @@ def test_corrupt_old_records_are_read_from_another_replica(cluster):
         lambda: sum(each.metric("millrace_shard_repaired_rows_total") for each in cluster.nodes) > 30, seconds=60
     )
     read_all()
+
+
+def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, tmp_path):
+    leader = cluster.nodes[0]
+    basin = RetryingBasin.create(leader.target)
+    repaired, lost, filler = (basin.create_stream(name=name) for name in ("repaired", "lost", "filler"))
+    assert repaired.append("one copy is corrupt").status == lost.append("all copies are corrupt").status == 200
+    # These records displace the others from the cache.
+    assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
+    cluster.move_all_leaders_to(leader)
+
+    def corrupt(node, body):
+        found = [(path, path.read_bytes().find(body)) for path in segments(node)]
+        path, offset = next((path, offset) for path, offset in found if offset >= 0)
+        flip_bits(path, [offset])
+
+    corrupt(leader, b"one copy is corrupt")
+    backup = [binary(), "backup", "--endpoint", leader.target, "--to", tmp_path / "backups"]
+    assert (result := subprocess.run(backup, capture_output=True, text=True, check=False)).returncode == 0, result
+    wait_until(lambda: "replaced corrupt records" in leader.log(), "the repair", 120)
+
+    for node in cluster.nodes:
+        corrupt(node, b"all copies are corrupt")
+    assert raw_http.Basin(leader.target, basin.name).stream("lost").read(seq_num=0).code == "storage"
+    conditions = lambda: [each["message"] for each in cluster.status()["conditions"] if "corrupt" in each["message"]]
+    wait_until(lambda: len(conditions()) == 3, "every node names the records", 120)
+    assert all(f"stream `lost` in basin `{basin.name}`" in each for each in conditions())
+    assert lost.trim(1).status == 200
+    wait_until(lambda: not conditions(), "the conditions end", 60)

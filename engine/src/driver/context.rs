@@ -19,7 +19,7 @@ use super::peers::PeerLanes;
 use super::tier::TierHandle;
 use super::tokens::TokenDirectory;
 use crate::allowances::{Ledger, Resources, ShardUsage};
-use crate::shard::{ShardConfig, ShardStats};
+use crate::shard::{CorruptRange, ShardConfig, ShardStats};
 
 /// State shared by all threads of a node.
 #[derive(Debug)]
@@ -52,6 +52,7 @@ pub(super) struct SharedState {
 #[derive(Debug, Default)]
 pub(super) struct PublishedStats {
     stats: Mutex<ShardStats>,
+    pub(super) corrupt_ranges: Mutex<Vec<CorruptRange>>,
     /// True if the shard is draining, and all accepted requests are durable and have replies.
     is_drained: AtomicBool,
     /// The size of the write in which the shard's thread is blocked, or 0. The shard publishes nothing meanwhile.

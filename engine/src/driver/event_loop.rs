@@ -17,6 +17,7 @@ use replication::control::ShardReplicas;
 
 use super::clock::Stopwatch;
 use super::context::ShardContext;
+use super::corruption_log::publish_corrupt_ranges;
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
 use super::heartbeats::{HeartbeatSender, carrying_worker};
@@ -36,7 +37,7 @@ use crate::event::{
 };
 use crate::format::peer::SnapshotMessage;
 use crate::log::Lsn;
-use crate::shard::{LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
+use crate::shard::{CorruptRange, LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
 
 /// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
 pub(super) trait StateMachine: Debug {
@@ -59,6 +60,10 @@ pub(super) trait StateMachine: Debug {
     /// See [`Shard::replication_status`].
     fn replication_status(&self) -> ReplicationStatus {
         ReplicationStatus::default()
+    }
+    /// See [`Shard::corrupt_ranges`].
+    fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        Vec::new()
     }
     /// See [`Shard::snapshot_progress`].
     fn snapshot_progress(&self) -> SnapshotProgress {
@@ -97,6 +102,10 @@ impl StateMachine for Shard {
 
     fn replication_status(&self) -> ReplicationStatus {
         Self::replication_status(self)
+    }
+
+    fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        Self::corrupt_ranges(self)
     }
 
     fn snapshot_progress(&self) -> SnapshotProgress {
@@ -381,6 +390,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         }
         self.invalid_messages.report(self.context.shard, stats.invalid_peer_messages_total, now_us);
         self.context.published_stats().publish(stats, drained);
+        publish_corrupt_ranges(&self.context, self.machine.corrupt_ranges());
         if self.context.shared.peers.is_some() {
             self.context.shared.leaders.publish_status(self.context.shard, self.machine.replication_status());
             if now_us >= self.replicas_published_us + REPLICAS_INTERVAL_US {

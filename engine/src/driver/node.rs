@@ -44,6 +44,7 @@ use super::watchdog;
 use super::worker_port::WorkerPort;
 use crate::allowances::{DriveSpace, Ledger};
 use crate::log::SegmentNo;
+use crate::shard::CorruptRange;
 use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min};
 
 /// The running shards of a process. Dropping the node stops them.
@@ -222,6 +223,13 @@ impl Node {
         };
         let shards_count = self.report.placement.shards_count.into();
         self.shared.published_stats.iter().take(shards_count).map(PublishedStats::stats).map(with_tier_lag).collect()
+    }
+
+    /// Returns the corrupt ranges that the shards have published. See [`crate::shard::Shard::corrupt_ranges`].
+    #[must_use]
+    pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        let published = self.shared.published_stats.iter();
+        published.flat_map(|it| it.corrupt_ranges.lock().unwrap_or_else(PoisonError::into_inner).clone()).collect()
     }
 
     /// Returns the statistics that a regular or storage-class shard published last, without the tier's lag.

@@ -16,7 +16,6 @@ use bytes::Bytes;
 use table::{Block, BlockId, Row};
 
 use crate::event::{LogReadId, ReadFailure};
-use crate::format::frame::FrameHeader;
 use crate::log::{Lsn, SegmentNo};
 use crate::read::trim_grace::TrimGrace;
 use crate::shard::groups::step::Step;
@@ -128,11 +127,6 @@ impl Indexer {
             }
         }
         None
-    }
-
-    /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
-    pub(crate) fn on_row_fetched(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
-        self.cleaner.on_row_fetched(row, frames);
     }
 
     /// Records that the checkpoint in progress was committed.

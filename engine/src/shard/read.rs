@@ -180,6 +180,17 @@ impl PendingRead {
         })
     }
 
+    /// Returns the index entry of `stream` or the table row that has the next record, with its end sequence number.
+    pub(crate) fn next_entry<'a>(&'a self, stream: &'a Stream) -> Option<(&'a IndexEntry, u64)> {
+        let (entries, end) = match &self.table_rows {
+            Some(found) => (&found.entries[..], found.end),
+            None => (stream.index.entries(), stream.tail.seq_num),
+        };
+        let after = entries.partition_point(|entry| entry.first_seq_num <= self.next_seq_num);
+        let end = entries.get(after).map_or(end, |next| next.first_seq_num);
+        Some((entries[..after].last()?, end)).filter(|_| self.next_seq_num < end)
+    }
+
     /// Makes the read stop before `end_seq_num`.
     pub(crate) fn stop_at(&mut self, end_seq_num: u64) {
         self.limits.end_seq_num = Some(self.limits.end_seq_num.map_or(end_seq_num, |before| before.min(end_seq_num)));

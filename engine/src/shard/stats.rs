@@ -106,6 +106,8 @@ pub struct ShardStats {
     pub corrupt_reads_total: u64,
     /// Reads of the log cleaner and of uploads to the tier that found corrupt records.
     pub corrupt_rewrites_total: u64,
+    /// The listed ranges of corrupt records that neither another replica nor the tier has replaced.
+    pub unrepaired_ranges_count: u64,
     /// Reads of corrupt records that another replica served.
     pub peer_served_reads_total: u64,
     /// Corrupt index rows whose records were rewritten from another replica.

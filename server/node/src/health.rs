@@ -1,6 +1,7 @@
 //! The health of a node, shared by the HTTP, gRPC and peer endpoints.
 
 pub mod caught_up;
+mod corruption;
 mod disk_stall;
 mod drives;
 pub(crate) mod event_log;
@@ -219,6 +220,7 @@ impl Health {
     #[must_use]
     pub fn conditions(&self) -> Vec<String> {
         let mut lines = self.sample_drives().iter().flat_map(DriveSample::conditions).collect::<Vec<_>>();
+        lines.extend(self.node.upgrade().iter().flat_map(|node| corruption::conditions(node)));
         lines.extend(self.tier.conditions());
         let rewinding_count: u64 = self.shards().iter().map(|stats| stats.groups.rewinding_count).sum();
         if rewinding_count > 0 {

@@ -65,6 +65,9 @@ impl Dispatcher {
                 RowStatus::MissingFrom(_) if !is_fetched => {
                     return self.fetch_records(step, slot, (as_of, row), false);
                 }
+                RowStatus::MissingFrom(from) if self.replicator.suspend_if_unavailable(step, (row.id, from)) => {
+                    return self.tier.request_check();
+                }
                 RowStatus::SourceBehind if self.replicator.snapshots().is_stuck() => {
                     // The replica that was further along is gone, and the leader may need this replica to make
                     // progress.

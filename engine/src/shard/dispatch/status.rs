@@ -1,5 +1,6 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
+use crate::shard::corrupt_ranges::CorruptRange;
 use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
@@ -66,6 +67,7 @@ impl Shard {
             table_cache_bytes: indexer.tables().cache.bytes() as u64,
             tables_count: indexer.tables().tables_count() as u64,
             tables_corrupt_count: indexer.tables().corrupt_count() as u64,
+            unrepaired_ranges_count: self.corrupt_ranges().iter().filter(|it| it.replacement.is_none()).count() as u64,
             table_merges_total: indexer.tables().merges_total(),
             index_bytes_max: self.cx.config.index_bytes_max as u64,
             // The header of an empty open extent is not waiting to be written.
@@ -90,6 +92,12 @@ impl Shard {
             longest_steps: LongestSteps { work: self.cx.work.longest(), ..LongestSteps::default() },
             ..self.cx.stats
         }
+    }
+
+    /// Returns the corrupt ranges that the shard has found since its start, while their segments are in use.
+    #[must_use]
+    pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
+        self.dispatcher.corrupt_ranges.describe(&self.cx.config, &self.log, &self.groups)
     }
 
     /// Describes the shard's background work for the simulator's diagnostics.

@@ -140,6 +140,8 @@ pub(crate) struct Cleaner {
     moved_us: u64,
     /// Segments that contain rows that cannot be relocated. They are left as they are.
     stuck: BTreeSet<SegmentNo>,
+    /// The stuck segments for whose rows some replica has not responded, and the time of the next attempt for each.
+    unanswered: BTreeMap<SegmentNo, u64>,
     /// Segments that are skipped until the next scan. See [`SegmentLiveness::is_pinned`].
     pinned: BTreeSet<SegmentNo>,
     /// Segments with corruption. They are cleaned regardless of free space, and their corrupt records are fetched from
@@ -206,12 +208,6 @@ impl Cleaner {
     fn was_moved(&self, segment: SegmentNo) -> bool {
         let mut sources = self.moved.values().map(|moved| &moved.sources).chain([&self.open_sources]);
         sources.any(|sources| sources.contains(&segment))
-    }
-
-    /// Receives the frames of the next row from another replica. `frames` is empty if no replica has them.
-    pub(crate) fn on_row_fetched(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
-        self.is_reading = false;
-        self.fetched = Some((row, frames));
     }
 
     /// Chooses victim segments from the liveness of each indexed segment and the level of free space. Keeps the number
@@ -520,8 +516,15 @@ impl Indexer {
     /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
     /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
     /// must free several victims.
+    ///
+    /// A corrupt segment is closed early too, because only rows in a table can be rewritten.
     pub(crate) fn close_segment_at_us(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<u64> {
-        let moved = self.cleaner.moved.get(&log.segments().current()?)?;
+        let current = log.segments().current()?;
+        let is_corrupt = self.cleaner.corrupt_unindexed.contains(&current) && !config.has_tier;
+        let moved = self.cleaner.moved.get(&current);
+        if moved.is_none() && !is_corrupt {
+            return None;
+        }
         let has_further_batch = self.cleaner.next_batch.after.is_some() || self.cleaner.packing.is_running();
         if !self.cleaner.queue.is_empty() || has_further_batch || !log.segments().has_ready() {
             return None;
@@ -531,11 +534,12 @@ impl Indexer {
         }
         let free_bytes = log.free_bytes();
         if !self.has_space(config, log, free_bytes, WritePurpose::Data) {
-            return Some(self.next_idle_write_us(log));
+            return moved.map(|_| self.next_idle_write_us(log));
         }
-        let emptied = moved.sources.difference(&self.cleaner.stuck).count();
+        let sources = || moved.into_iter().flat_map(|moved| &moved.sources);
+        let emptied = sources().filter(|source| !self.cleaner.stuck.contains(source)).count();
         let is_forced =
-            !moved.sources.is_disjoint(&self.cleaner.corrupt) || !moved.sources.is_disjoint(&self.cleaner.due);
+            is_corrupt || sources().any(|it| self.cleaner.corrupt.contains(it) || self.cleaner.due.contains(it));
         let can_spare =
             self.has_space(config, log, free_bytes.saturating_sub(log.geometry().segment_bytes), WritePurpose::Data);
         ((emptied >= SOURCES_MIN || is_forced) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
@@ -697,6 +701,24 @@ impl Indexer {
         self.cleaner.due = due;
     }
 
+    /// Receives the frames of the next row from another replica. `frames` is empty if all replicas have confirmed that
+    /// they lack them, and `None` if one may have them.
+    pub(crate) fn on_row_fetched(&mut self, now: Now, row: Row, frames: Option<Vec<(FrameHeader, Bytes)>>) {
+        if frames.is_none() {
+            self.cleaner.unanswered.insert(SegmentNo(row.location.file.0), now.mono_us + UNANSWERED_RETRY_US);
+        }
+        self.cleaner.is_reading = false;
+        self.cleaner.fetched = Some((row, frames.unwrap_or_default()));
+    }
+
+    /// Lets the cleaner choose segments again whose repair has failed because a replica did not respond.
+    pub(crate) fn retry_unanswered_repairs(&mut self, now: Now) {
+        let Cleaner { unanswered, stuck, .. } = &mut self.cleaner;
+        for (segment, _) in unanswered.extract_if(.., |_, at_us| *at_us <= now.mono_us) {
+            stuck.remove(&segment);
+        }
+    }
+
     /// Makes the cleaner rewrite the live records of a corrupt segment.
     pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo) {
         self.cleaner.mark_corrupt(segment, self.tables.indexed_through());
@@ -780,6 +802,8 @@ const LOW_SPACE_PAUSE_US: u64 = 2_000;
 const SOURCES_MIN: usize = 3;
 /// The time without relocations after which the destination segment may be closed early.
 const CLOSE_IDLE_US: u64 = 5_000_000;
+/// The delay before the replicas are asked again for a corrupt row. Each attempt needs a liveness scan.
+const UNANSWERED_RETRY_US: u64 = 60_000_000;
 /// The delay after a failed read.
 pub(super) const RETRY_US: u64 = 1_000_000;
 

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 
 use bytes::{Bytes, BytesMut};
-use model::{Failure, NodeId, Position, Unavailable};
+use model::{NodeId, Position, Unavailable};
 use table::Row;
 
 use crate::event::{Effect, Now, PeerMessage, ReadLimits, Reply, ReplyTo};
@@ -19,7 +19,6 @@ use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
 use crate::shard::read::PendingRead;
-use crate::shard::read::reply::busy_reply;
 
 /// The fetches that are waiting for another replica.
 #[derive(Debug, Default)]
@@ -45,11 +44,20 @@ pub(crate) struct WantedRecords {
     pub(crate) from_seq_num: u64,
 }
 
+/// A read whose next records are corrupt locally.
+#[derive(Debug)]
+pub(crate) struct FailedRead {
+    pub(crate) read: PendingRead,
+    /// A description of the local corruption.
+    pub(crate) problem: String,
+    /// True if the tier has the records.
+    pub(crate) is_uploaded: bool,
+}
+
 /// The consumer of fetched records.
 #[derive(Debug)]
 enum RepairConsumer {
-    /// A client read, with a description of the local corruption.
-    Read(PendingRead, String),
+    Read(FailedRead),
     /// A rewrite of this index row, with the frames fetched so far.
     Rewrite(RowRewriter, Row, Vec<(FrameHeader, Bytes)>),
 }
@@ -70,40 +78,46 @@ impl RepairFetches {
 
     /// Cancels the fetch for a read whose client no longer waits.
     pub(crate) fn cancel(&mut self, to: ReplyTo) {
-        self.0.retain(|fetch| !matches!(&fetch.consumer, RepairConsumer::Read(read, _) if read.to() == to));
+        self.0.retain(|fetch| !matches!(&fetch.consumer, RepairConsumer::Read(it) if it.read.to() == to));
     }
 }
 
 /// The result of fetching a row: its frames, no frames if every replica has lost them, or `None` if that is unknown.
 pub(crate) type FetchedRow = (RowRewriter, Row, Option<Vec<(FrameHeader, Bytes)>>);
 
-/// The effect of a peer's response on one fetch.
+/// The end of a fetch.
 pub(crate) enum RepairOutcome {
-    /// The read can continue with the received frames. The string describes the local problem.
-    Read(PendingRead, String),
-    /// The fetch of a row has ended.
+    /// The read can continue with these frames, which are part of a response of `memory_bytes`.
+    Served {
+        failed: FailedRead,
+        frames: Vec<(FrameHeader, Bytes)>,
+        memory_bytes: usize,
+    },
+    /// No replica has sent the records of the read.
+    Unserved(FailedRead),
     Row(FetchedRow),
 }
 
 impl Replicator {
-    /// Requests the records of a read from another voter, of which there must be at least one.
+    /// Returns true if another read may wait for a replica.
+    pub(crate) const fn has_room_for_fetch(&self) -> bool {
+        self.repair_fetches.0.len() < REPAIR_FETCHES_MAX
+    }
+
+    /// Requests the records of a read from another voter. Returns the result at once if there is none.
     pub(crate) fn fetch_for_read(
         &mut self,
         step: &mut Step<'_>,
-        read: PendingRead,
-        problem: String,
+        failed: FailedRead,
         stream: StreamRef,
-    ) {
-        if self.repair_fetches.0.len() >= REPAIR_FETCHES_MAX {
-            return step.effects.reply(read.to(), busy_reply());
-        }
-        let wanted = WantedRecords { stream, from_seq_num: read.next_seq_num() };
-        self.start_repair_fetch(step, RepairConsumer::Read(read, problem), wanted);
+    ) -> Option<RepairOutcome> {
+        let wanted = WantedRecords { stream, from_seq_num: failed.read.next_seq_num() };
+        self.start_repair_fetch(step, RepairConsumer::Read(failed), wanted)
     }
 
     /// Requests the frames of a row from another replica. Returns the result at once if there is no other replica.
-    pub(crate) fn fetch_row(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) -> Option<FetchedRow> {
-        let Some(slot) = step.groups.slot(row.key.group) else { return Some((writer, row, None)) };
+    pub(crate) fn fetch_row(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) -> Option<RepairOutcome> {
+        let Some(slot) = step.groups.slot(row.key.group) else { return Some(RepairOutcome::Row((writer, row, None))) };
         let stream = StreamRef { slot, id: row.key.stream };
         let trim_point = step.groups[slot].applied.streams.get(stream.id).map_or(0, |stream| stream.trim_point);
         let wanted = WantedRecords { stream, from_seq_num: row.key.first_seq_num.max(trim_point) };
@@ -115,7 +129,7 @@ impl Replicator {
         step: &mut Step<'_>,
         consumer: RepairConsumer,
         wanted: WantedRecords,
-    ) -> Option<FetchedRow> {
+    ) -> Option<RepairOutcome> {
         let local = step.cx.config.membership.node();
         let group = step.groups.get(wanted.stream.slot);
         let mut peers_left: Vec<_> = group.into_iter().flat_map(Group::other_voters).collect();
@@ -127,20 +141,25 @@ impl Replicator {
         )
     }
 
-    /// Returns the result if the fetch was for a row, and no peer is left or the group has been removed.
-    pub(crate) fn fetch_from_next_peer(&mut self, step: &mut Step<'_>, mut fetch: RepairFetch) -> Option<FetchedRow> {
+    /// Returns the result if no peer is left or the group has been removed.
+    pub(crate) fn fetch_from_next_peer(
+        &mut self,
+        step: &mut Step<'_>,
+        mut fetch: RepairFetch,
+    ) -> Option<RepairOutcome> {
         let WantedRecords { stream, from_seq_num } = fetch.wanted;
         let (Some(group), Some(to)) = (step.groups.get(stream.slot), fetch.peers_left.pop()) else {
             return match fetch.consumer {
-                RepairConsumer::Read(read, problem) => {
-                    let is_removed = step.groups.get(stream.slot).is_none();
-                    let failure = if is_removed { Unavailable::NotLeader.into() } else { Failure::Corrupt(problem) };
-                    step.effects.reply(read.to(), Reply::Failed(failure));
+                RepairConsumer::Read(failed) if step.groups.contains(stream.slot) => {
+                    Some(RepairOutcome::Unserved(failed))
+                }
+                RepairConsumer::Read(failed) => {
+                    step.effects.reply(failed.read.to(), Reply::Failed(Unavailable::NotLeader.into()));
                     None
                 }
                 RepairConsumer::Rewrite(writer, row, _) => {
                     let is_lost = !fetch.has_timed_out && step.groups.contains(stream.slot);
-                    Some((writer, row, is_lost.then(Vec::new)))
+                    Some(RepairOutcome::Row((writer, row, is_lost.then(Vec::new))))
                 }
             };
         };
@@ -167,19 +186,20 @@ impl Replicator {
         self.repair_fetches.0.extract_if(.., |fetch| fetch.wanted == wanted).collect()
     }
 
-    /// Continues a fetch with the frames of a response. Returns `None` if nothing is ready for another component.
+    /// Continues a fetch with the frames of a response of `memory_bytes`. Returns the result if the fetch has ended.
     pub(crate) fn advance_fetch(
         &mut self,
         step: &mut Step<'_>,
         fetch: RepairFetch,
         found: &[(FrameHeader, Bytes)],
+        memory_bytes: usize,
     ) -> Option<RepairOutcome> {
         let WantedRecords { stream, from_seq_num: from } = fetch.wanted;
-        let fetched = match fetch.consumer {
+        match fetch.consumer {
             _ if found.is_empty() => self.fetch_from_next_peer(step, fetch),
-            RepairConsumer::Read(read, problem) => {
+            RepairConsumer::Read(failed) => {
                 step.cx.stats.peer_served_reads_total += 1;
-                return Some(RepairOutcome::Read(read, problem));
+                Some(RepairOutcome::Served { failed, frames: found.to_vec(), memory_bytes })
             }
             RepairConsumer::Rewrite(writer, row, mut frames) => {
                 match collect_row_frames(&row, from, found, &mut frames) {
@@ -188,12 +208,11 @@ impl Replicator {
                         RepairConsumer::Rewrite(writer, row, frames),
                         WantedRecords { stream, from_seq_num: next },
                     ),
-                    Some(_) => Some((writer, row, Some(frames))),
-                    None => Some((writer, row, None)),
+                    Some(_) => Some(RepairOutcome::Row((writer, row, Some(frames)))),
+                    None => Some(RepairOutcome::Row((writer, row, None))),
                 }
             }
-        };
-        fetched.map(RepairOutcome::Row)
+        }
     }
 }
 

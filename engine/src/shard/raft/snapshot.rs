@@ -16,7 +16,8 @@
 //!
 //! If the disk fills up, the install processes the remaining rows without their records, which still applies the
 //! source's trims and deletions. It then suspends the group in the state that a crash would leave, and continues with
-//! the next group, whose dead records may be what fills the log. An install without a source is suspended too.
+//! the next group, whose dead records may be what fills the log. An install is also suspended if it has no
+//! source, or if no source has some of its records.
 //!
 //! A new replica starts in that state too, with nothing. See ADR 0016, ADR 0040 and ADR 0068.
 
@@ -97,6 +98,8 @@ struct SnapshotInstall {
     page_timeouts: u32,
     /// The number of consecutive responses that made no progress.
     stalled_count: u32,
+    /// The latest records that a source did not have, and the number of consecutive requests for them.
+    unavailable: Option<((StreamId, u64), u32)>,
     /// The index and term of the last entry that the source had applied when the snapshot started.
     snapshot_point: (u64, u64),
     /// The LSN before which all of the group's earlier log entries lie, or [`UNPLACED`] if some are in the open extent.
@@ -256,6 +259,7 @@ impl SnapshotInstall {
             chunks: IndexedChunkList::default(),
             page_timeouts: 0,
             stalled_count: 0,
+            unavailable: None,
             snapshot_point: (0, 0),
             log_start: Lsn(0),
             rows: VecDeque::new(),

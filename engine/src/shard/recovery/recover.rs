@@ -17,6 +17,7 @@ use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
+use crate::shard::corrupt_ranges::CorruptRanges;
 use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
 use crate::shard::log::deleted_bytes::DeletedBytes;
@@ -286,6 +287,7 @@ impl Shard {
                 changes: ReplicaChanges::default(),
                 lineage: LineageSchedule::new(&state),
                 erasure: ErasureState::default(),
+                corrupt_ranges: CorruptRanges::default(),
                 unchecked_writer_batches: 0,
                 are_targets_due: false,
                 timer: Timer::default(),

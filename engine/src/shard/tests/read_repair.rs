@@ -3,6 +3,7 @@
 use model::{Failure, NodeId};
 
 use crate::event::*;
+use crate::format::peer::{RecordRange, SnapshotMessage};
 use crate::log::SegmentNo;
 use crate::shard::test_harness::*;
 use crate::shard::tests::replication::Pair;
@@ -106,4 +107,82 @@ fn corrupt_row_is_not_declared_lost_while_a_replica_is_unreachable() {
         frames.any(|frames| frames.windows(16).any(|part| part == [3; 16]))
     };
     assert!(pair.0.iter().any(is_stored));
+}
+
+const BODY: &[u8] = b"a body that the disk corrupts";
+
+/// Flips a bit of [`BODY`] in the log.
+fn corrupt_body(rig: &mut Rig) {
+    let (segment, at) = find_body(&rig.disk, BODY);
+    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
+}
+
+/// Returns a pair whose leader has a corrupt copy of the first record of `s`, in its current segment.
+fn pair_with_a_corrupt_record(config: &ShardConfig) -> Pair {
+    let mut pair = Pair::with_config(&ShardConfig { cache_bytes_max: 0, ..config.clone() });
+    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
+    for (stream, body) in [("s", BODY), ("other", &[7; 100_000])] {
+        assert!(matches!(pair.request(Op::Append(append_op(stream, batch(&[body])))), Some(Reply::Appended(_))));
+    }
+    pair.advance_time(if config.has_tier { 100 } else { 1 });
+    corrupt_body(&mut pair.0[0]);
+    pair
+}
+
+fn replacements(rig: &Rig) -> Vec<Option<Replacement>> {
+    rig.shard.corrupt_ranges().iter().map(|range| range.replacement).collect()
+}
+
+#[test]
+fn a_corrupt_range_is_listed_once_until_it_is_trimmed() {
+    let mut rig = Rig::recover_with(ShardConfig { cache_bytes_max: 0, ..config() }, Rig::new().disk).expect("intact").0;
+    rig.append("s", &[BODY, b"second"]);
+    rig.fill_segment();
+    corrupt_body(&mut rig);
+    for _ in 0..2 {
+        assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
+    }
+    let ranges = rig.shard.corrupt_ranges();
+    let [range] = &ranges[..] else { panic!("{ranges:?}") };
+    assert_eq!((range.stream.as_str(), range.seq_nums.clone(), range.replacement), ("s", 0..2, None));
+    assert_eq!(rig.shard.stats().unrepaired_ranges_count, 1);
+    rig.request(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
+    assert_eq!(rig.shard.corrupt_ranges(), []);
+}
+
+#[test]
+fn a_backup_reads_from_another_replica_and_the_quiet_leader_repairs_its_copy() {
+    let mut pair = pair_with_a_corrupt_record(&config());
+    let stream = super::backup::stream(&pair.0[0], "s").expect("the stream exists").id;
+    let message = SnapshotMessage::FetchRanges(vec![RecordRange { stream, from: 0, end: 1 }]);
+    let reply = pair.request(Op::Backup(Box::new(BackupMessage { group: target("s").group, message, frames: vec![] })));
+    let Some(Reply::Backup(response)) = reply else { panic!("{reply:?}") };
+    assert!(response.frames.concat().windows(BODY.len()).any(|bytes| bytes == BODY));
+    assert_eq!(replacements(&pair.0[0]), [None]);
+    pair.advance_time(200);
+    assert_eq!(pair.0[0].shard.stats().repaired_rows_total, 1);
+    assert_eq!(pair.0[0].shard.stats().unrepaired_ranges_count, 0);
+}
+
+#[test]
+fn a_repair_is_repeated_if_a_replica_has_not_responded() {
+    let mut pair = pair_with_a_corrupt_record(&config());
+    let (segment, at) = find_body(&pair.0[1].disk, BODY);
+    let flip = |rig: &mut Rig| rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
+    flip(&mut pair.0[1]);
+    assert!(pair.read(0).is_none(), "the third replica may have the record");
+    pair.advance_time(200);
+    assert_eq!(replacements(&pair.0[0]), [None]);
+    assert_eq!(replacements(&pair.0[1]), [None], "a read for another replica reveals corruption too");
+    flip(&mut pair.0[1]);
+    pair.advance_time(700);
+    assert_eq!(pair.0[0].shard.stats().repaired_rows_total, 1);
+}
+
+#[test]
+fn another_replica_serves_uploaded_records_without_the_tier() {
+    let mut pair = pair_with_a_corrupt_record(&ShardConfig { has_tier: true, ..config() });
+    pair.0[0].is_tier_down = true;
+    assert_eq!(pair.read_to(1), [BODY[0]]);
+    assert_eq!(replacements(&pair.0[0]), [Some(Replacement::Tier)]);
 }

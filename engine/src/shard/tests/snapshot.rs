@@ -13,7 +13,9 @@ use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, 
 use crate::format::catalog;
 use crate::format::peer::SnapshotMessage;
 use crate::shard::groups::lookup::StreamRef;
-use crate::shard::test_harness::{Rig, append_op, basin, batch, command, config, membership, records_of, spec};
+use crate::shard::test_harness::{
+    Rig, append_op, basin, batch, command, config, find_body, membership, records_of, spec,
+};
 use crate::shard::tests::keyed_rows::{commit, create_topic_op, group_op};
 use crate::shard::{NodeMembership, Shard, ShardConfig};
 use crate::stream::op::ControlOp;
@@ -380,6 +382,31 @@ fn an_install_without_a_source_lets_another_group_install_and_continues_later() 
     pair.isolated = None;
     (0..3000).for_each(|_| pair.tick());
     pair.assert_replicas_match();
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_install_whose_records_are_corrupt_at_the_source_lets_another_group_install() {
+    let mut pair = Pair::new(&ShardConfig { cache_bytes_max: 0, ..config() }, 8);
+    let body = b"a body that the disk corrupts";
+    let target = Target { stream: "corrupt".try_into().expect("a valid name"), ..pair.load[0].target.clone() };
+    pair.leader.request(Op::Append(Append { target, batch: batch(&[body]), ..pair.load[0].clone() }));
+    let (segment, at) = find_body(&pair.leader.disk, body);
+    pair.leader.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
+    pair.stall_snapshot(0);
+    let other = Append { target: Target { group: GroupId(2), ..pair.load[0].target.clone() }, ..pair.load[0].clone() };
+    (0..50).for_each(|_| drop(pair.leader.request(Op::Append(other.clone()))));
+    pair.leader.to_peers.clear();
+    for ms in 0..7000 {
+        // The other streams of the group keep the install busy.
+        if ms % 50 == 0 {
+            pair.append();
+        }
+        pair.tick();
+    }
+    assert_eq!(pair.learner.shard.digest(GroupId(2)), pair.leader.shard.digest(GroupId(2)));
+    assert!(pair.learner.shard.groups[pair.learner.slot(GROUP.0)].is_partial);
+    assert_eq!(pair.leader.shard.stats().unrepaired_ranges_count, 1);
 }
 
 #[test]

@@ -420,6 +420,12 @@ const REPLICATION: &[ShardMetric] = &[
         s.corrupt_reads_total + s.corrupt_rewrites_total
     }),
     metric(
+        "millrace_shard_unrepaired_ranges",
+        Gauge,
+        "Ranges of corrupt records on the local disk that neither another replica nor the tier has replaced, up to 64.",
+        |s| s.unrepaired_ranges_count,
+    ),
+    metric(
         "millrace_shard_peer_served_reads_total",
         Counter,
         "Reads of corrupt records that were served by another replica.",

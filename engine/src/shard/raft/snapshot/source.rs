@@ -214,6 +214,13 @@ impl Replicator {
         has_room
     }
 
+    /// Returns true if a reply belongs to a read for another replica, and false for that of a client or a backup.
+    pub(crate) fn is_read_for_replica(&self, to: ReplyTo) -> bool {
+        let source = &self.snapshots.source;
+        let response = source.reads.get(&to.token).and_then(|(id, _)| source.responses.get(id));
+        is_peer_read(to) && !matches!(response, Some(OpenResponse { to: Recipient::Backup(_), .. }))
+    }
+
     pub(crate) fn has_snapshot_responses(&self) -> bool {
         !self.snapshots.source.responses.is_empty()
     }

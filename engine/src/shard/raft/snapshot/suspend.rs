@@ -3,7 +3,7 @@
 //!
 //! The group stays in the state that a crash would leave, and its next install copies only what it still lacks.
 
-use model::GroupId;
+use model::{GroupId, StreamId};
 
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::step::Step;
@@ -16,7 +16,7 @@ pub(super) struct Suspension {
     pub(super) group: GroupId,
     /// The time at which the install of an incomplete group may start again.
     pub(super) until_us: u64,
-    /// True if the log was full, and false if no replica responded.
+    /// True if the log was full, and false if no replica responded or had the records.
     pub(super) lacks_space: bool,
 }
 
@@ -35,6 +35,19 @@ impl Replicator {
             self.suspend_install(step, slot, SUSPEND_US_MAX, false);
         }
         is_silent
+    }
+
+    /// Records that the source did not send the records of a stream from a sequence number on. Suspends the install if
+    /// that has happened repeatedly, as it does if they are corrupt on every replica. Returns true if it did.
+    pub(crate) fn suspend_if_unavailable(&mut self, step: &mut Step<'_>, records: (StreamId, u64)) -> bool {
+        let Some(install) = &mut self.snapshots.install else { return false };
+        let slot = install.slot;
+        let count = install.unavailable.filter(|(last, _)| *last == records).map_or(1, |(_, count)| count + 1);
+        install.unavailable = Some((records, count));
+        if count >= UNAVAILABLE_COUNT_MAX {
+            self.suspend_install(step, slot, SUSPEND_US_MAX, false);
+        }
+        count >= UNAVAILABLE_COUNT_MAX
     }
 
     /// Suspends an install that has processed all rows but had no space for some of their records.
@@ -70,6 +83,8 @@ impl Replicator {
 
 /// The time without a response after which an install is suspended. It suffices to try every replica twice.
 const SILENCE_US_MAX: u64 = 5_000_000;
+/// The requests for the same records after which an install is suspended. They suffice to try every replica twice.
+const UNAVAILABLE_COUNT_MAX: u32 = 10;
 /// After an install has run out of space, the pause is this multiple of the time that its remaining rows took.
 const SUSPEND_FACTOR: u64 = 4;
 /// The longest pause after a suspension.
