@@ -133,5 +133,6 @@ def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, t
     conditions = lambda: [each["message"] for each in cluster.status()["conditions"] if "corrupt" in each["message"]]
     wait_until(lambda: len(conditions()) == 3, "every node names the records", 120)
     assert all(f"stream `lost` in basin `{basin.name}`" in each for each in conditions())
+    assert b"lost" not in raw_http.request(leader.target, "GET", "/readyz").body
     assert lost.trim(1).status == 200
     wait_until(lambda: not conditions(), "the conditions end", 60)

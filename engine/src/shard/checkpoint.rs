@@ -177,7 +177,9 @@ impl Checkpointer {
             return;
         }
         let (latest, previous) = self.last_started;
-        if step.log.writer().end() > latest || (self.active_replay_start < latest && previous < latest) {
+        let shortens_replay = step.log.writer().end() > latest || self.active_replay_start.max(previous) < latest;
+        // A silent replica may have skipped a corrupt extent. A checkpoint would free the intact records after that.
+        if shortens_replay && !step.groups.iter().any(|group| group.replica.is_silent()) {
             let period_us = PERIOD_US_MIN.max(self.last_bytes / PERIODIC_BYTES_PER_SEC_MAX * 1_000_000);
             self.periodic_at_us = Some(step.now.mono_us + period_us);
         }

@@ -48,18 +48,18 @@ pub(crate) struct CorruptLocation {
     pub(crate) end: Lsn,
 }
 
-/// The result of the latest attempt to get the records from another replica.
+/// The result of the latest attempt to get the records from another copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RepairState {
     Pending,
-    /// No replica had them, so an upload may have left them out.
+    /// The tier lacks them, or no replica had them, so that an upload may have left them out.
     Failed,
     Rewritten,
 }
 
 /// The ranges that a shard has found, oldest first.
 ///
-/// At most [`RANGES_MAX`] are listed. Further ones are counted and repaired all the same.
+/// At most [`RANGES_MAX`] are listed. Further ones are counted and repaired, but not named.
 #[derive(Debug, Default)]
 pub(crate) struct CorruptRanges(Vec<(CorruptLocation, RepairState)>);
 
@@ -92,6 +92,15 @@ impl CorruptRanges {
         }
         if self.0.len() < RANGES_MAX {
             self.0.push((found.clone(), RepairState::Pending));
+        }
+    }
+
+    /// Records that the tier has no intact copy of a record.
+    pub(crate) fn on_missing_from_tier(&mut self, group: GroupId, stream: StreamId, seq_num: u64) {
+        for (listed, state) in &mut self.0 {
+            if (listed.group, listed.stream) == (group, stream) && listed.seq_nums.contains(&seq_num) {
+                *state = RepairState::Failed;
+            }
         }
     }
 

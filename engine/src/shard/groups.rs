@@ -19,7 +19,7 @@ pub(crate) mod lookup;
 mod passes;
 mod pending_consumers;
 pub(crate) mod pending_records;
-mod producer_gaps;
+pub(crate) mod producer_gaps;
 mod reapply;
 mod replicas;
 pub(crate) mod retained_entries;

@@ -216,11 +216,16 @@ impl Health {
         &self.tier
     }
 
-    /// Returns one line for each condition that needs an operator's attention. Empty if the node is healthy.
+    /// Returns the conditions for corrupt records. They name streams, so the public health checks must not show them.
+    #[must_use]
+    pub fn corruption_conditions(&self) -> Vec<String> {
+        self.node.upgrade().map(|node| corruption::conditions(&node)).unwrap_or_default()
+    }
+
+    /// Returns one line for each other condition that needs an operator's attention. Empty if the node is healthy.
     #[must_use]
     pub fn conditions(&self) -> Vec<String> {
         let mut lines = self.sample_drives().iter().flat_map(DriveSample::conditions).collect::<Vec<_>>();
-        lines.extend(self.node.upgrade().iter().flat_map(|node| corruption::conditions(node)));
         lines.extend(self.tier.conditions());
         let rewinding_count: u64 = self.shards().iter().map(|stats| stats.groups.rewinding_count).sum();
         if rewinding_count > 0 {

@@ -61,7 +61,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Returns the reason to close a connection between two requests, if this node is halted.
+    /// Returns the reason to accept no further requests on a connection, if this node is halted.
     ///
     /// A client that keeps its connection would never notice that the address now leads to another site. A new
     /// connection may stay for a few seconds, so that clients can still read the records of this site.

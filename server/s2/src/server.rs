@@ -91,7 +91,7 @@ async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(server: Rc<HttpServer>
         }
         // HTTP/1.1 connections are closed by a response instead, from the dispatcher or `MonitoredSocket`. Closing them
         // here could lose a request in flight.
-        let is_halted = || connection.is_idle_h2() && worker.halt_that_closes(connected_at).is_some();
+        let is_halted = || connection.is_used_h2() && worker.halt_that_closes(connected_at).is_some();
         let is_stopping = || should_send_goaway(worker.services.shutdown.phase(), &connection);
         if !sent_goaway && (connection.should_drain() || is_stopping() || is_halted()) {
             sent_goaway = true;

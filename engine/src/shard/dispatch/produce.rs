@@ -8,6 +8,7 @@ use crate::event::{AppendTimes, Appended, Produce, Reply, ReplyTo};
 use crate::shard::Dispatcher;
 use crate::shard::groups::lookup::{PendingFailure, StreamRef};
 use crate::shard::groups::now_s;
+use crate::shard::groups::producer_gaps::GRACE_US;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::stream::produce::{Admission, admit_produce};
@@ -112,7 +113,10 @@ fn observe_gap(step: &mut Step<'_>, produce: &Produce) -> bool {
     let can_move = step.cx.config.membership.has_peers || produce.target.group.is_class_group();
     let Some(producer) = produce.batch.header().producer.filter(|_| can_move) else { return false };
     let Ok(StreamRef { slot, id }) = step.groups.require_stream(step.cx, &produce.target) else { return false };
-    step.groups[slot].leader_state().producer_gaps.observe(step.now.mono_us, id, producer.id)
+    let leader_state = step.groups[slot].leader_state();
+    // An election causes many gaps at once, which may be more than the leader remembers.
+    let is_new_leader = step.now.mono_us < leader_state.since_us + GRACE_US;
+    leader_state.producer_gaps.observe(step.now.mono_us, id, producer.id) || is_new_leader
 }
 
 /// The suggested delay for a new producer whose basin or partition has too many.

@@ -87,7 +87,7 @@ impl Dispatcher {
         let mut leases_count = 0;
         let mut streams = Vec::new();
         for (_, stream) in group.applied.streams.streams_from_slot(from).take(streams_max) {
-            let has_lease = stream.lease.is_some();
+            let has_lease = stream.lease.as_ref().is_some_and(|lease| lease.held.is_some());
             bytes += frames_count * FRAME_HEADER_BYTES + usize::from(has_lease) * CONTROL_BYTES_MAX;
             leases_count += usize::from(has_lease);
             streams.push(stream.id);

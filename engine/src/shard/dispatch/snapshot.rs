@@ -237,10 +237,11 @@ impl Dispatcher {
 
     /// Starts reads for other replicas as far as this step has work left, and sends the responses that are complete.
     pub(super) fn poll_snapshot_responses(&mut self, step: &mut Step<'_>) {
+        // A read can outlast its response, which ends when the replica is removed.
+        self.replicator.collect_snapshot_reads(step.effects);
         if !self.replicator.has_snapshot_responses() {
             return;
         }
-        self.replicator.collect_snapshot_reads(step.effects);
         // The budget of a checkpoint step has no room for a read.
         while step.cx.work.last().0 != StepKind::Checkpoint
             && step.cx.work.units() < READING_WORK_MAX

@@ -95,6 +95,13 @@ impl Dispatcher {
             }
             TierDone::Probed(access) => return self.replicator.record_probe(access),
             TierDone::Read(id, result) => {
+                if let (Err(TierError::Lost(_)), Some(read)) = (&result, self.reader.tier_read(id)) {
+                    self.corrupt_ranges.on_missing_from_tier(
+                        read.target().group,
+                        read.stored_in(),
+                        read.next_seq_num(),
+                    );
+                }
                 if let Some(read) = self.reader.on_tier_read(step, &self.indexer, id, result) {
                     self.run_read(step, read);
                 }

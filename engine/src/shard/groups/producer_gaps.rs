@@ -40,7 +40,7 @@ impl ProducerGaps {
 }
 
 /// The time for which a gap gets a retriable error.
-const GRACE_US: u64 = 5_000_000;
+pub(crate) const GRACE_US: u64 = 5_000_000;
 /// The gaps that the leader of a group remembers. It then forgets the lasting ones, or else reports a new gap at once.
 const GAPS_MAX: usize = 1024;
 /// The temporary gaps of one partition, so that its producers cannot take all places.

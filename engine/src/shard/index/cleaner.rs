@@ -149,6 +149,9 @@ pub(crate) struct Cleaner {
     corrupt: BTreeSet<SegmentNo>,
     /// Segments with corruption that have no table yet.
     corrupt_unindexed: BTreeSet<SegmentNo>,
+    /// The newest segment in which a read has found corruption. Those that recovery has found do not count, because
+    /// they must stay until the replicas have been replaced.
+    newest_corrupt: Option<SegmentNo>,
     /// Segments whose erasure is due. They are cleaned however much of them is live, as far as free space allows.
     due: BTreeSet<SegmentNo>,
     /// The due segments that the next choice of victims may include.
@@ -520,7 +523,7 @@ impl Indexer {
     /// A corrupt segment is closed early too, because only rows in a table can be rewritten.
     pub(crate) fn close_segment_at_us(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<u64> {
         let current = log.segments().current()?;
-        let is_corrupt = self.cleaner.corrupt_unindexed.contains(&current) && !config.has_tier;
+        let is_corrupt = self.cleaner.newest_corrupt == Some(current);
         let moved = self.cleaner.moved.get(&current);
         if moved.is_none() && !is_corrupt {
             return None;
@@ -713,8 +716,9 @@ impl Indexer {
 
     /// Lets the cleaner choose segments again whose repair has failed because a replica did not respond.
     pub(crate) fn retry_unanswered_repairs(&mut self, now: Now) {
-        let Cleaner { unanswered, stuck, .. } = &mut self.cleaner;
-        for (segment, _) in unanswered.extract_if(.., |_, at_us| *at_us <= now.mono_us) {
+        let Cleaner { unanswered, stuck, queue, .. } = &mut self.cleaner;
+        // A segment becomes stuck only when its row leaves the queue.
+        for (segment, _) in unanswered.extract_if(.., |_, at_us| *at_us <= now.mono_us && queue.is_empty()) {
             stuck.remove(&segment);
         }
     }
@@ -722,6 +726,7 @@ impl Indexer {
     /// Makes the cleaner rewrite the live records of a corrupt segment.
     pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo) {
         self.cleaner.mark_corrupt(segment, self.tables.indexed_through());
+        self.cleaner.newest_corrupt = self.cleaner.newest_corrupt.max(Some(segment));
     }
 }
 

@@ -133,8 +133,13 @@ impl Replicator {
         let local = step.cx.config.membership.node();
         let group = step.groups.get(wanted.stream.slot);
         let mut peers_left: Vec<_> = group.into_iter().flat_map(Group::other_voters).collect();
+        let is_unreachable = |peer: NodeId| !self.is_reachable(&step.cx.config, step.now.mono_us, peer);
+        if matches!(&consumer, RepairConsumer::Read(failed) if failed.is_uploaded) {
+            // The tier responds sooner than a timeout.
+            peers_left.retain(|peer| !is_unreachable(*peer));
+        }
         // Each node starts with its successor, which spreads the requests.
-        peers_left.sort_by_key(|peer| Reverse((*peer < local, *peer)));
+        peers_left.sort_by_key(|peer| Reverse((is_unreachable(*peer), *peer < local, *peer)));
         self.fetch_from_next_peer(
             step,
             RepairFetch { consumer, wanted, peers_left, requested_us: None, has_timed_out: false },

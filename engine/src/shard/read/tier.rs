@@ -64,6 +64,11 @@ impl Reader {
         step.effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
     }
 
+    /// Returns the read that waits for the fetch with this ID.
+    pub(crate) fn tier_read(&self, id: u64) -> Option<&PendingRead> {
+        if let ReadConsumer::Tier(read) = self.reads.get(&LogReadId(id))? { Some(read) } else { None }
+    }
+
     /// Handles a completed read from the tier.
     ///
     /// Returns the read if it must continue locally.

@@ -186,3 +186,16 @@ fn another_replica_serves_uploaded_records_without_the_tier() {
     assert_eq!(pair.read_to(1), [BODY[0]]);
     assert_eq!(replacements(&pair.0[0]), [Some(Replacement::Tier)]);
 }
+
+#[test]
+fn uploaded_records_count_as_unrepaired_if_the_tier_has_lost_them() {
+    let config = ShardConfig { has_tier: true, cache_bytes_max: 0, ..config() };
+    let mut rig = Rig::recover_with(config, Rig::new().disk).expect("intact").0;
+    rig.append("s", &[BODY]);
+    rig.append("other", &[&[7; 100_000]]);
+    rig.advance_time(30_000);
+    corrupt_body(&mut rig);
+    rig.disk.tier = Rig::new().disk.tier;
+    assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
+    assert_eq!(replacements(&rig), [None]);
+}

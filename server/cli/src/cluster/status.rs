@@ -11,7 +11,7 @@ use clap::Args;
 use cluster::status::report::{QUERIED_NODES_MAX, report_from_address};
 use commands::ConnectionArgs;
 use commands::duration::parse_duration;
-use commands::http::Request;
+use commands::http::{HttpError, Request};
 use commands::output::{CommandError, OutputArgs, escape};
 use model::placement::Placement;
 use model::{BasinName, Routes, Slot, StreamName};
@@ -83,7 +83,10 @@ async fn wait_for_health(args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
         let reason = match &result {
             Ok(status) if status.health == ClusterHealth::Healthy => return result,
             Ok(status) => status.conditions.first().map_or(&status.summary, |it| &it.message).clone(),
-            Err(error) => format!("{error:#}"),
+            Err(error) if args.node.is_some() || error.downcast_ref().is_some_and(HttpError::is_transient) => {
+                format!("{error:#}")
+            }
+            Err(_) => return result,
         };
         if started_at.elapsed() >= args.wait {
             return result;

@@ -100,7 +100,7 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         serving_count: leading_count(&shards),
         lag_entries: lag_entries(&shards),
         is_drained: shards.iter().any(|shard| shard.groups.is_drained),
-        conditions: health.conditions(),
+        conditions: [health.conditions(), health.corruption_conditions()].concat(),
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),

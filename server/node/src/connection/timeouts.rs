@@ -429,9 +429,14 @@ impl ClientConnection {
         self.is_h2.get()
     }
 
+    /// Returns true if this is an HTTP/2 connection that has had a request.
+    pub fn is_used_h2(&self) -> bool {
+        self.is_h2.get() && self.has_seen_request.get()
+    }
+
     /// Returns true if this is an HTTP/2 connection between requests.
     pub fn is_idle_h2(&self) -> bool {
-        self.is_h2.get() && self.has_seen_request.get() && self.open_requests.get() == 0
+        self.is_used_h2() && self.open_requests.get() == 0
     }
 
     /// Returns true if this is an HTTP/1.1 connection between requests: all responses are sent, and the next head has
