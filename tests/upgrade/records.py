@@ -10,8 +10,8 @@ STANDARD = "standard"
 # The steps use this basin, which has no consumer.
 STEPS_BASIN = "upgrade-steps"
 FILLERS = [f"filler-{number}" for number in range(4)]
-# These streams share chunks of several units. Their names make each group's catalog large enough for deltas.
-SMALL = [f"small-{number:03}-".ljust(450, "n") for number in range(400)]
+# These streams share chunks of several units. A group uploads deltas from about 440 streams on.
+SMALL = [f"small-{number:03}-".ljust(200, "n") for number in range(960)]
 
 
 def basin(node, name=BASIN):
