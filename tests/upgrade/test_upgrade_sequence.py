@@ -72,7 +72,7 @@ def test_a_planted_bug_that_writes_new_formats_too_early_is_detected(deployment,
     for source in (restores.copy_tier(deployment), restores.back_up(deployment, NEW)):
         with pytest.raises(AssertionError, match="the old version failed.*a newer (version|format)"):
             restores.restore(deployment, source, OLD)
-    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*the checkpoint is corrupt"):
+    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*checkpoint was written by a newer"):
         procedure.roll_back(deployment, server)
 
 
