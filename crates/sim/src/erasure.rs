@@ -45,7 +45,7 @@ struct ErasureScenario {
 
 /// The simulated time of a run.
 #[cfg(feature = "mutations")]
-pub(crate) const RUN_US: u64 = DAYS as u64 * DAY_US;
+pub(crate) const RUN_US: u64 = (DAYS + DEADLINE_DAYS) as u64 * DAY_US;
 
 /// Runs one seed.
 pub(crate) fn run(seed: u64) -> Result<(), ScenarioViolation> {
@@ -62,6 +62,7 @@ pub(crate) fn run(seed: u64) -> Result<(), ScenarioViolation> {
         scenario.check_erased()?;
         scenario.disturb()?;
     }
+    scenario.erase_replayed_trim()?;
     scenario.check_live()
 }
 
@@ -156,12 +157,30 @@ impl ErasureScenario {
             // The crash may interrupt a step of an erasure.
             self.node.skip(DAY_US / TICKS_PER_DAY)?;
             self.node.run_for(self.rng.below(2000))?;
-            self.node.crash();
-            self.node.restart()?;
-            self.node.run_for(SETTLE_US)
+            self.crash_for(0)
         } else {
             Ok(())
         }
+    }
+
+    /// Crashes before a checkpoint covers a trim, and stays down for days. No other deletion is pending, which would
+    /// erase the same segment.
+    fn erase_replayed_trim(&mut self) -> Result<(), ScenarioViolation> {
+        let stream = self.next_tag();
+        self.append_record(stream)?;
+        self.trim_first_record(stream)?;
+        self.crash_for(DOWN_DAYS * DAY_US)?;
+        for _ in 0..=(u64::from(DEADLINE_DAYS) - DOWN_DAYS) * TICKS_PER_DAY {
+            self.tick()?;
+        }
+        self.check_erased()
+    }
+
+    fn crash_for(&mut self, down_us: u64) -> Result<(), ScenarioViolation> {
+        self.node.crash();
+        self.node.now_us += down_us;
+        self.node.restart()?;
+        self.node.run_for(SETTLE_US)
     }
 
     /// Replaces the disk with one that is restored from a complete tier, and confirms the restore.
@@ -295,6 +314,8 @@ const TAG_PREFIX: &str = "#tag-";
 const TAG_DIGITS: usize = 6;
 const DEADLINE_DAYS: u32 = 6;
 const DAYS: u32 = 30;
+/// The longest outage after a deletion that leaves the two days which an erasure may take.
+const DOWN_DAYS: u64 = 4;
 const DAY_US: u64 = 86_400_000_000;
 /// Periodic work runs once in a tick. The tier lists its orphans in one tick out of 60, which must be within a day.
 const TICKS_PER_DAY: u64 = 72;
