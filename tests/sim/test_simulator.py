@@ -152,7 +152,7 @@ def test_standard_streams_survive_recoveries():
 @pytest.mark.full
 def test_a_group_recovers_although_its_order_becomes_void():
     """A node with drives restarts before it has executed the order. If the seed no longer does that, find another."""
-    output = simulate("--swarm --consumers --seed 650001002 --minutes 2")
+    output = simulate("--swarm --consumers --seed 650001004 --minutes 2")
     assert re.search(r"^[1-9]\d* orders for a recovery were repeated", output, re.M)
 
 
