@@ -210,6 +210,22 @@ fn a_record_of_a_quiet_cluster_leaves_the_replay_within_ten_minutes() {
 }
 
 #[test]
+fn a_new_leader_keeps_a_reachable_follower_in_sync_for_a_moment() {
+    let Pair([leader, _]) = &mut Pair::new();
+    leader.shard.cx.map = Some(initial_map());
+    let follower = NodeId(3);
+    let is_in_sync = |leader: &Rig| {
+        let replicas = leader.shard.replicas(leader.now).replicas;
+        replicas.iter().flat_map(|replica| &replica.in_sync).any(|nodes| nodes.contains(&follower))
+    };
+    assert!(!is_in_sync(leader), "the follower is unreachable");
+    respond_only_to_heartbeats(leader, follower, 300);
+    assert!(is_in_sync(leader));
+    respond_only_to_heartbeats(leader, follower, 2000);
+    assert!(!is_in_sync(leader), "the follower has acknowledged no entry");
+}
+
+#[test]
 fn leadership_moves_only_to_a_reachable_node() {
     let Pair([leader, _]) = &mut Pair::new();
     let mut move_to = |to| {
