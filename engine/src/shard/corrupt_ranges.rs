@@ -24,7 +24,7 @@ pub struct CorruptRange {
     pub seq_nums: Range<u64>,
     /// The segment that holds them.
     pub segment: SegmentNo,
-    /// What replaces the corrupt copy, if anything does.
+    /// The copy that replaces the corrupt one, if there is any.
     pub replacement: Option<Replacement>,
 }
 

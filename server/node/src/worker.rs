@@ -29,7 +29,7 @@ use crate::service::Services;
 use crate::session::SessionRegistry;
 use crate::shutdown_phase::ShutdownPhase;
 
-/// How long a connection that carries many requests may stay open on a halted node.
+/// The time for which a connection that carries many requests may stay open on a halted node.
 const HALTED_CONNECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The state that the connections of one worker share. It belongs to the worker's thread.

@@ -2,7 +2,7 @@
 //!
 //! A read tries the other replicas and then the tier, whether it is for a client, a backup or key compaction. The log
 //! cleaner and uploads try the other replicas. A read for another replica tries only the tier, because that replica
-//! asks the others itself.
+//! queries the others itself.
 //!
 //! The corrupt range is listed for the operator. In a cluster without a tier, the cleaner then rewrites its segment.
 

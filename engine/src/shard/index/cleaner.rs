@@ -807,7 +807,7 @@ const LOW_SPACE_PAUSE_US: u64 = 2_000;
 const SOURCES_MIN: usize = 3;
 /// The time without relocations after which the destination segment may be closed early.
 const CLOSE_IDLE_US: u64 = 5_000_000;
-/// The delay before the replicas are asked again for a corrupt row. Each attempt needs a liveness scan.
+/// The delay before the replicas are queried again for a corrupt row. Each attempt needs a liveness scan.
 const UNANSWERED_RETRY_US: u64 = 60_000_000;
 /// The delay after a failed read.
 pub(super) const RETRY_US: u64 = 1_000_000;
