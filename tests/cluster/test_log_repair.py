@@ -112,23 +112,24 @@ def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, t
     leader = cluster.nodes[0]
     basin = RetryingBasin.create(leader.target)
     repaired, lost, filler = (basin.create_stream(name=name) for name in ("repaired", "lost", "filler"))
-    assert repaired.append("one copy is corrupt").status == lost.append("all copies are corrupt").status == 200
-    # These records displace the others from the cache.
-    assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
     cluster.move_all_leaders_to(leader)
 
-    def corrupt(node, body):
-        found = [(path, path.read_bytes().find(body)) for path in segments(node)]
-        path, offset = next((path, offset) for path, offset in found if offset >= 0)
-        flip_bits(path, [offset])
+    def append_and_corrupt(stream, body, nodes):
+        assert stream.append(body).status == 200
+        # These records displace it from the cache.
+        assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
+        wait_until(lambda: cluster.passes(leader, "/caughtupz"), "all nodes have the records", 120)
+        for node in nodes:
+            found = [(path, path.read_bytes().find(body.encode())) for path in segments(node)]
+            path, offset = next((path, offset) for path, offset in found if offset >= 0)
+            flip_bits(path, [offset])
 
-    corrupt(leader, b"one copy is corrupt")
+    append_and_corrupt(repaired, "one copy is corrupt", [leader])
     backup = [binary(), "backup", "--endpoint", leader.target, "--to", tmp_path / "backups"]
     assert (result := subprocess.run(backup, capture_output=True, text=True, check=False)).returncode == 0, result
     wait_until(lambda: "replaced corrupt records" in leader.log(), "the repair", 120)
 
-    for node in cluster.nodes:
-        corrupt(node, b"all copies are corrupt")
+    append_and_corrupt(lost, "all copies are corrupt", cluster.nodes)
     assert raw_http.Basin(leader.target, basin.name).stream("lost").read(seq_num=0).code == "storage"
     conditions = lambda: [each["message"] for each in cluster.status()["conditions"] if "corrupt" in each["message"]]
     wait_until(lambda: len(conditions()) == 3, "every node names the records", 120)
