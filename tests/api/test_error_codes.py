@@ -148,9 +148,14 @@ def resource_already_exists(account):
 
 
 def stream_deletion_pending(account):
-    stream = account.create_basin().create_stream()
-    assert stream.send("DELETE").status == 202
-    return stream.append("late")
+    def append_after_deletion():
+        stream = account.create_basin().create_stream()
+        assert stream.send("DELETE").status == 202
+        response = stream.append("late")
+        # The stream is purged within a second, which can be before the append arrives.
+        return response.code != "stream_not_found" and response
+
+    return millrace_process.wait_until(append_after_deletion, "an append arrives before the purge")
 
 
 def stream_not_found(account):
