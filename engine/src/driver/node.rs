@@ -44,8 +44,9 @@ use super::watchdog;
 use super::worker_port::WorkerPort;
 use crate::allowances::{DriveSpace, Ledger};
 use crate::log::SegmentNo;
-use crate::shard::CorruptRange;
-use crate::shard::{LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min};
+use crate::shard::{
+    CorruptRange, LogImage, RecoveryError, RecoverySummary, Shard, ShardConfig, ShardStats, segments_min,
+};
 
 /// The running shards of a process. Dropping the node stops them.
 #[derive(Debug)]

@@ -356,18 +356,6 @@ fn shutdown_writes_a_checkpoint_unless_there_is_little_to_replay() {
 }
 
 #[test]
-fn a_quiet_shard_checkpoints_a_change_within_ten_minutes_and_then_writes_nothing() {
-    let mut rig = Rig::new();
-    rig.append("s", &[b"quiet"]);
-    rig.advance_time(10 * 60 * 1000);
-    assert_eq!(rig.shard.cx.stats.checkpoints_total, 1);
-    let end = rig.shard.log.writer().end();
-    rig.advance_time(3_600_000);
-    assert_eq!((rig.shard.cx.stats.checkpoints_total, rig.shard.log.writer().end()), (1, end));
-    assert_eq!(Rig::recover(rig.disk).expect("intact").1.extents_count, 0, "nothing is left to replay");
-}
-
-#[test]
 fn shutdown_abandons_a_slow_or_failed_checkpoint() {
     let config = ShardConfig { checkpoint_log_bytes: 64 << 20, ..config() };
     for fails in [false, true] {

@@ -90,7 +90,7 @@ impl Dispatcher {
         }
     }
 
-    fn deliver_fetched_row(&mut self, step: &mut Step<'_>, (writer, row, frames): FetchedRow) {
+    fn deliver_fetched_row(&mut self, step: &mut Step<'_>, FetchedRow { writer, row, frames }: FetchedRow) {
         let state = match (frames.as_deref(), writer) {
             (Some([]), _) => RepairState::Failed,
             (Some(_), RowRewriter::Cleaner) => RepairState::Rewritten,

@@ -13,6 +13,8 @@
 //!             -> rows in the new segment's table -> scan finds the victim empty -> checkpoint -> free
 //! ```
 
+mod repair;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -703,31 +705,6 @@ impl Indexer {
         self.cleaner.due_bytes_per_s = if due.is_empty() { 0 } else { bytes_per_s };
         self.cleaner.due = due;
     }
-
-    /// Receives the frames of the next row from another replica. `frames` is empty if all replicas have confirmed that
-    /// they lack them, and `None` if one may have them.
-    pub(crate) fn on_row_fetched(&mut self, now: Now, row: Row, frames: Option<Vec<(FrameHeader, Bytes)>>) {
-        if frames.is_none() {
-            self.cleaner.unanswered.insert(SegmentNo(row.location.file.0), now.mono_us + UNANSWERED_RETRY_US);
-        }
-        self.cleaner.is_reading = false;
-        self.cleaner.fetched = Some((row, frames.unwrap_or_default()));
-    }
-
-    /// Lets the cleaner choose segments again whose repair has failed because a replica did not respond.
-    pub(crate) fn retry_unanswered_repairs(&mut self, now: Now) {
-        let Cleaner { unanswered, stuck, queue, .. } = &mut self.cleaner;
-        // A segment becomes stuck only when its row leaves the queue.
-        for (segment, _) in unanswered.extract_if(.., |_, at_us| *at_us <= now.mono_us && queue.is_empty()) {
-            stuck.remove(&segment);
-        }
-    }
-
-    /// Makes the cleaner rewrite the live records of a corrupt segment.
-    pub(crate) fn mark_corrupt(&mut self, segment: SegmentNo) {
-        self.cleaner.mark_corrupt(segment, self.tables.indexed_through());
-        self.cleaner.newest_corrupt = self.cleaner.newest_corrupt.max(Some(segment));
-    }
 }
 
 /// Replaces the leading frames of a row that end before `retained_from` with a gap, so that their records are erased.
@@ -807,8 +784,6 @@ const LOW_SPACE_PAUSE_US: u64 = 2_000;
 const SOURCES_MIN: usize = 3;
 /// The time without relocations after which the destination segment may be closed early.
 const CLOSE_IDLE_US: u64 = 5_000_000;
-/// The delay before the replicas are queried again for a corrupt row. Each attempt needs a liveness scan.
-const UNANSWERED_RETRY_US: u64 = 60_000_000;
 /// The delay after a failed read.
 pub(super) const RETRY_US: u64 = 1_000_000;
 

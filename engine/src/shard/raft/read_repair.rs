@@ -82,8 +82,13 @@ impl RepairFetches {
     }
 }
 
-/// The result of fetching a row: its frames, no frames if every replica has lost them, or `None` if that is unknown.
-pub(crate) type FetchedRow = (RowRewriter, Row, Option<Vec<(FrameHeader, Bytes)>>);
+/// The result of fetching a row.
+pub(crate) struct FetchedRow {
+    pub(crate) writer: RowRewriter,
+    pub(crate) row: Row,
+    /// The row's frames, no frames if every replica has lost them, or `None` if that is unknown.
+    pub(crate) frames: Option<Vec<(FrameHeader, Bytes)>>,
+}
 
 /// The end of a fetch.
 pub(crate) enum RepairOutcome {
@@ -117,7 +122,9 @@ impl Replicator {
 
     /// Requests the frames of a row from another replica. Returns the result at once if there is no other replica.
     pub(crate) fn fetch_row(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) -> Option<RepairOutcome> {
-        let Some(slot) = step.groups.slot(row.key.group) else { return Some(RepairOutcome::Row((writer, row, None))) };
+        let Some(slot) = step.groups.slot(row.key.group) else {
+            return Some(RepairOutcome::Row(FetchedRow { writer, row, frames: None }));
+        };
         let stream = StreamRef { slot, id: row.key.stream };
         let trim_point = step.groups[slot].applied.streams.get(stream.id).map_or(0, |stream| stream.trim_point);
         let wanted = WantedRecords { stream, from_seq_num: row.key.first_seq_num.max(trim_point) };
@@ -164,7 +171,7 @@ impl Replicator {
                 }
                 RepairConsumer::Rewrite(writer, row, _) => {
                     let is_lost = !fetch.has_timed_out && step.groups.contains(stream.slot);
-                    Some(RepairOutcome::Row((writer, row, is_lost.then(Vec::new))))
+                    Some(RepairOutcome::Row(FetchedRow { writer, row, frames: is_lost.then(Vec::new) }))
                 }
             };
         };
@@ -213,8 +220,8 @@ impl Replicator {
                         RepairConsumer::Rewrite(writer, row, frames),
                         WantedRecords { stream, from_seq_num: next },
                     ),
-                    Some(_) => Some(RepairOutcome::Row((writer, row, Some(frames)))),
-                    None => Some(RepairOutcome::Row((writer, row, None))),
+                    Some(_) => Some(RepairOutcome::Row(FetchedRow { writer, row, frames: Some(frames) })),
+                    None => Some(RepairOutcome::Row(FetchedRow { writer, row, frames: None })),
                 }
             }
         }

@@ -280,3 +280,15 @@ fn corrupt_extent_header_fails_the_read_but_not_the_shard() {
     }
     assert!(corrupt_count > 3, "{corrupt_count}");
 }
+
+#[test]
+fn a_quiet_shard_checkpoints_a_change_within_ten_minutes_and_then_writes_nothing() {
+    let mut rig = Rig::new();
+    rig.append("s", &[b"quiet"]);
+    rig.advance_time(10 * 60 * 1000);
+    assert_eq!(rig.shard.cx.stats.checkpoints_total, 1);
+    let end = rig.shard.log.writer().end();
+    rig.advance_time(3_600_000);
+    assert_eq!((rig.shard.cx.stats.checkpoints_total, rig.shard.log.writer().end()), (1, end));
+    assert_eq!(Rig::recover(rig.disk).expect("intact").1.extents_count, 0, "nothing is left to replay");
+}
