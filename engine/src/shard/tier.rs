@@ -20,10 +20,10 @@ mod eviction;
 mod flush;
 pub(crate) mod gc;
 mod idle_groups;
+mod journal_erasure;
 mod merge;
 mod next_upload;
 mod purge;
-mod scrub;
 mod unsaved;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -58,8 +58,8 @@ use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
 use crate::shard::tier::flush::{CollectedRows, LogSlice};
 use crate::shard::tier::gc::{GarbageCollector, LiveRef};
+use crate::shard::tier::journal_erasure::JournalErasure;
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
-use crate::shard::tier::scrub::Scrub;
 use crate::shard::tier::unsaved::Unsaved;
 use crate::stream::op::ControlOp;
 
@@ -116,7 +116,7 @@ pub(crate) struct Tier {
     garbage: GarbageCollector,
     catalogs: CatalogUploads,
     merger: ChunkMerger,
-    scrub: Scrub,
+    journal_erasure: JournalErasure,
     pub(crate) claim_notes: ClaimNotes,
     backpressure: TierBackpressure,
     /// The earliest time for the next [`Self::poll_unsaved`].
@@ -192,7 +192,7 @@ impl Tier {
             garbage: GarbageCollector::default(),
             catalogs: CatalogUploads::default(),
             merger: ChunkMerger::default(),
-            scrub: Scrub::default(),
+            journal_erasure: JournalErasure::default(),
             claim_notes: ClaimNotes::default(),
             backpressure: TierBackpressure::default(),
             unsaved_check_us: 0,
@@ -224,7 +224,7 @@ impl Tier {
             retry_blocked_us: _,
             idle_check_us: _,
             needs_check: _,
-            scrub: _,
+            journal_erasure: _,
             backpressure: _,
             unsaved_check_us: _,
         } = self;
@@ -282,7 +282,7 @@ impl Tier {
             self.garbage.next_us(),
             self.catalogs.next_us(),
             self.merger.next_us(),
-            self.scrub.at_us,
+            self.journal_erasure.at_us,
             self.claim_notes.next_us(groups, is_draining),
             self.backpressure.next_us(),
         ])
@@ -378,7 +378,7 @@ impl Tier {
         self.idle_check_us = None;
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.merger.stop();
-        self.scrub = Scrub::default();
+        self.journal_erasure = JournalErasure::default();
     }
 
     /// Describes each group's upload progress for the simulator's diagnostics.

@@ -23,7 +23,7 @@ use crate::shard::log::space::WritePurpose;
 impl Dispatcher {
     /// Marks the segments that new deletions concern, and schedules the next poll. Cheap without deletions.
     pub(super) fn track_deletions(&mut self, step: &mut Step<'_>) {
-        // The journal of a storage class is erased by its scrub.
+        // The journal of a storage class has its own erasure, in `tier::journal_erasure`.
         let is_covered = step.cx.feature_level.enables(Feature::LocalErasure) && step.cx.config.class_group().is_none();
         if is_covered && step.log.deleted_bytes().is_none() {
             step.log.start_erasure(now_s(step.now));

@@ -44,7 +44,7 @@ impl Dispatcher {
         self.tier.merge_chunks(step);
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
         self.tier.evict_uploaded_segments(&step.cx.config, step.log, checkpoint_interval_bytes);
-        self.scrub_journal(step);
+        self.erase_journal(step);
         self.tier.retry_blocked_uploads(step, &self.indexer);
         self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(step, slot));
         let idle_groups = self.tier.poll_idle_groups(step, &self.indexer);
@@ -204,23 +204,23 @@ impl Dispatcher {
         }
     }
 
-    /// Starts or continues a scrub if one is due.
-    fn scrub_journal(&mut self, step: &mut Step<'_>) {
-        if !self.tier.is_scrub_due(&step.cx.config, step.now) {
+    /// Starts or continues the erasure of a storage class's journal, if that is due.
+    fn erase_journal(&mut self, step: &mut Step<'_>) {
+        if !self.tier.is_journal_erasure_due(&step.cx.config, step.now) {
             return;
         }
-        let is_done = match self.tier.scrubbed_segment() {
+        let is_done = match self.tier.last_segment_to_erase() {
             Some(last) => self.release_segments(step, last),
-            None if self.tier.is_scrubbed(step) => true,
+            None if self.tier.is_journal_erased(step) => true,
             None => {
                 let current = step.log.segments().current().filter(|_| step.log.can_close_segment());
                 if current.is_some() && self.close_segment(step) {
-                    self.tier.begin_scrub(step, current);
+                    self.tier.begin_journal_erasure(step, current);
                 }
                 false
             }
         };
-        self.tier.schedule_scrub(step.now, is_done);
+        self.tier.schedule_journal_erasure(step.now, is_done);
     }
 
     /// Moves the segments up to `last` towards being recycled. Returns true once none of them exists.
