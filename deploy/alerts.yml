@@ -202,10 +202,40 @@ groups:
           or millrace_shard_unrepaired_ranges{job="millrace"} > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} found corrupt records on its disk"
+          summary: "{{ $labels.instance }} found corrupt records"
           description: >-
             `millrace cluster status` names the records that have not been repaired. Check the kernel log, and replace
             the disk or the node. See docs/guides/restore.md#repair-corrupt-records.
+
+      - alert: MillraceRecordsWithoutCopy
+        expr: max by (job, basin, stream, records) (millrace_records_without_copy{job="millrace"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The records {{ $labels.records }} of {{ $labels.basin }}/{{ $labels.stream }} have no intact copy"
+          description: >-
+            Reads, consumers and key compaction stop there, backups have a hole, and new replicas of the stream's Raft
+            group may not catch up. See docs/guides/restore.md#repair-corrupt-records.
+
+      - alert: MillraceCorruptChunk
+        expr: increase(millrace_shard_tier_corrupt_reads_total{job="millrace"}[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} found a corrupt or missing chunk in the tier"
+          description: >-
+            Run `millrace tier verify`, and restore the object from a version or a copy of the bucket. See
+            docs/guides/restore.md#repair-corrupt-records.
+
+      - alert: MillraceScrubOverdue
+        expr: >-
+          millrace_shard_scrub_age_seconds{job="millrace"} > 2 * millrace_shard_scrub_interval_seconds{job="millrace"}
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not verified its data for {{ $value | humanizeDuration }}"
+          description: >-
+            Corruption may go unnoticed until the other copies are damaged too. Run `millrace cluster scrub --status`,
+            and check the disk.
 
       - alert: MillraceBackupOld
         expr: time() - (max by (job) (millrace_last_backup_timestamp_seconds{job="millrace"}) > 0) > 36 * 3600
@@ -497,8 +527,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not upload corrupt records"
           description: >-
-            The records were corrupt on every replica, so the tier does not have them. Check the server log and the
-            disks.
+            No replica has supplied an intact copy, so the upload has left them out. The leader adds them if one does.
+            `millrace cluster status` names them.
 
       - alert: MillraceHalted
         expr: millrace_halted{job="millrace"} > 0

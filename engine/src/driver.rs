@@ -54,6 +54,7 @@ mod slot_pool;
 mod snapshot_events;
 mod start_error;
 mod startup_report;
+mod state_machine;
 mod supported_level;
 #[cfg(test)]
 mod test_machine;
@@ -76,7 +77,7 @@ pub use level_store::LevelStore;
 pub use node::{Node, SelectedDriver, choose_driver};
 pub use snapshot_events::{SnapshotEvent, SnapshotEvents};
 pub use start_error::StartError;
-pub use startup_report::{DriverKind, MemoryBudget, NodeReport, pluralize};
+pub use startup_report::{DriverKind, MemoryBudget, NodeReport, name_records, pluralize};
 pub use supported_level::supported_level;
 pub use tier::{TierHandle, TierRequest};
 pub use tokens::{LiveToken, TokenDirectory};
@@ -84,6 +85,7 @@ pub use worker_port::WorkerPort;
 
 pub use crate::driver::datadir::attach::METADATA_LOG_FACTOR;
 pub use crate::driver::datadir::clear::clear_directory;
+pub use crate::driver::datadir::damaged_logs::{damaged_logs, set_log_aside};
 pub use crate::driver::datadir::directory::{
     check_has_no_log, directory_level, init_directory, set_directory_level, set_groups_count,
 };

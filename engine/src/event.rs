@@ -39,8 +39,8 @@ pub use self::reply::{
     AppendTimes, Appended, LineageStatus, Losses, Provision, ReadBatch, ReadReply, Reply, StreamStatus, WholeFrames,
 };
 pub use self::request::{
-    ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, Op, ReplyTo,
-    Request, UsageScope,
+    ClassRequest, FollowerRead, GroupQuery, HOME_NODE, LastAdministrator, LeadershipCommand, LeaseRequest, MarkLost,
+    Op, ReplyTo, Request, UsageScope,
 };
 pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
 pub use self::target::{StreamSpec, Target};
@@ -54,6 +54,6 @@ pub use crate::log::index_job::{MergeJob, TableDone, TableJob};
 pub use crate::log::segments::PrepareFailure;
 pub use crate::log::tier_job::{
     AdoptedChange, AdoptedClaim, AdoptionJob, BucketAccess, CatalogNote, CatalogPart, ChunkMergeJob, ChunkStreams,
-    History, HistoryCheck, LeaderId, Listing, SegmentIndex, SegmentRange, TierDone, TierJob, UploadJob, UploadedChunk,
-    VerifiedFrames,
+    History, HistoryCheck, LeaderId, Listing, SegmentIndex, SegmentRange, SurveyJob, TierDone, TierJob, UploadJob,
+    UploadedChunk, VerifiedFrames,
 };

@@ -3,6 +3,7 @@
 
 pub mod buffer;
 pub mod extent;
+pub(crate) mod extent_walk;
 pub mod frame_directory;
 pub mod index_job;
 pub mod recovery;

@@ -39,10 +39,10 @@ pub use self::delta::DeltaCodec;
 use crate::event::{
     Abandonment, AppendTimes, Appended, BackupMessage, ClassRequest, CompactionRequest, Follow, FollowerRead,
     GroupEnvelope, GroupMessage, GroupQuery, LastAdministrator, LeaderId, LeadershipCommand, LeaseRequest,
-    LineageStatus, Losses, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision, Read,
-    ReadBatch, ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult, SessionId,
-    ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch, WatchMode,
-    WatchedStream, WholeFrames,
+    LineageStatus, Losses, MarkLost, Op, Origin, PeerMessage, Produce, ProducersAction, ProducersRequest, Provision,
+    Read, ReadBatch, ReadStart, ReplicaLag, Reply, RestoreAction, RestoreProgress, RestoreRequest, ScanResult,
+    SessionId, ShardHeartbeat, StoredRange, StreamLayout, StreamSpec, StreamStatus, Target, UsageScope, Watch,
+    WatchMode, WatchedStream, WholeFrames,
 };
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
@@ -243,6 +243,8 @@ choices!(Op {
     71 NoteClaim { target };
     50 SyncPartition { target, action };
     51 TrimStream { target, topic_id, up_to };
+    150 MarkLost(request);
+    151 StartScrub;
     13 Lease { target, request };
     14 ListStreams { basin_id, prefix, start_after, limit };
     96 ListGroupStreams { group, basin_id, prefix, start_after, limit };
@@ -288,9 +290,13 @@ macro_rules! local_only {
     )+};
 }
 
+type SeqNums = std::ops::Range<u64>;
+
 // Kafka clients connect to the leader, and the compactor runs on it. Only a node's own agent commands its shards.
 local_only!(Produce, CompactionRequest, ScanResult, ReplicaCommand);
 
+fields!(MarkLost { target, seq_nums, gone });
+fields!(SeqNums { start, end });
 fields!(ProducersRequest { target, topic_id, action });
 choices!(ProducersAction {
     1 WriteMarker(marker);

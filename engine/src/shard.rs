@@ -3,7 +3,7 @@
 //! A shard performs no I/O and reads no clock. Its driver passes each event to [`Shard::step`] and executes the
 //! resulting effects in order, so the same code runs in production and in the simulator.
 //!
-//! A shard consists of seven components. Each owns its fields, and may use only those that precede it in this
+//! A shard consists of eight components. Each owns its fields, and may use only those that precede it in this
 //! list. The first two are passed as part of a `Step`, and the others as separate arguments.
 //!
 //! 1. `log`: the open extent, the extents in flight, the segments and the tail cache.
@@ -13,6 +13,7 @@
 //! 5. `read`: reads from the tail cache, the log and the tier, and the readers and subscriptions that wait for records.
 //! 6. `raft`: replication between nodes, including ReadIndex, catch-up, snapshots and leadership transfer.
 //! 7. `tier`: uploads to object storage, the merging of its chunks, and garbage collection.
+//! 8. `repair`: the scrubber, and the list and the repair of corrupt records.
 //!
 //! A component that needs a later one returns that need as a value. `Dispatcher`, whose methods are in `dispatch`,
 //! handles the events and acts on these values.
@@ -23,7 +24,6 @@ pub mod backup;
 mod checkpoint;
 mod config;
 mod context;
-mod corrupt_ranges;
 mod deadline;
 mod dispatch;
 mod erasure;
@@ -38,6 +38,7 @@ mod membership;
 mod raft;
 mod read;
 mod recovery;
+mod repair;
 mod replica_changes;
 mod stats;
 mod step_budget;
@@ -61,10 +62,10 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
-use crate::shard::corrupt_ranges::CorruptRanges;
-pub use crate::shard::corrupt_ranges::{CorruptRange, Replacement};
+use crate::shard::dispatch::mark_lost::VerifiedLoss;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
+use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
@@ -89,6 +90,12 @@ pub use crate::shard::recovery::restore::{
     RestoredLog, RestoredStream, Skip, TieredGroup, load_recent_batches, noted_basins, restore, restored_level,
     tiered_streams,
 };
+use crate::shard::repair::Repairs;
+use crate::shard::repair::inspector::Inspector;
+use crate::shard::repair::salvage::Salvages;
+pub use crate::shard::repair::scrubber::ScrubStatus;
+use crate::shard::repair::scrubber::Scrubber;
+pub use crate::shard::repair::{CorruptRange, RepairState, merged};
 use crate::shard::replica_changes::ReplicaChanges;
 pub use crate::shard::stats::{GroupsStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
@@ -116,15 +123,21 @@ struct Dispatcher {
     /// Requests waiting for space in the open extent, in arrival order. Bounded by the workers' limits on outstanding
     /// requests.
     deferred: VecDeque<Request>,
-    /// Writes to a group whose leadership is being transferred or whose leader holds them, in arrival order. They
-    /// precede that group's requests in `deferred`, and have the same bound.
+    /// Writes to a group whose leadership is being transferred, whose leader holds them or whose window is full, in
+    /// arrival order. They precede that group's requests in `deferred`, and have the same bound.
     paused: VecDeque<Request>,
+    /// The groups whose writes are paused because their followers have no space for more.
+    full_windows: BTreeSet<GroupSlot>,
     /// Append sessions in which an append has failed. The session's worker removes the entry when the session ends.
     poisoned: BTreeSet<SessionId>,
     changes: ReplicaChanges,
     lineage: LineageSchedule,
     erasure: ErasureState,
-    corrupt_ranges: CorruptRanges,
+    repairs: Repairs,
+    salvages: Salvages,
+    inspector: Inspector,
+    scrubber: Scrubber,
+    verified_losses: VecDeque<VerifiedLoss>,
     /// True if the leaders must compare their configurations with their targets.
     are_targets_due: bool,
     /// The batches of idempotent writers that were applied since the last check of their memory.

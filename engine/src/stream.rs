@@ -10,6 +10,7 @@ pub(crate) mod config_codec;
 pub(crate) mod deleted_basins;
 pub mod index;
 pub mod lease;
+pub mod lost;
 pub mod marks;
 pub mod op;
 pub(crate) mod pending;

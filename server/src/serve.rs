@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use cli::exit::{EXIT_ADDRESS, EXIT_CORRUPT, EXIT_IN_USE, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::{missing_volume, sizing};
 use cluster::{Cluster, ClusterMode};
-use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level};
+use engine::driver::{DriverKind, Node, NodeConfig, StartError, directory_level, set_log_aside};
 use model::config::MeteredClass;
 use node::auth::network::NetworkGuard;
 use node::auth::{Authenticator, ExternalIdentities};
@@ -329,21 +329,37 @@ fn stop_workers(
     Arc::into_inner(node)
 }
 
-/// Starts the node. A cluster member skips a corrupt part of its log, because the other replicas have that data.
+/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log whose index is corrupt, because
+/// the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
-    let started = Node::start(config.clone());
-    let Err(StartError::Recovery { error, .. }) = &started else { return started };
-    let Some(cluster) = cluster else { return started };
-    if !error.is_skippable {
-        return started;
-    }
-    match cluster.accept_log_corruption(&mut config) {
-        Ok(true) => Node::start(config),
-        Ok(false) => started,
-        Err(source) => {
-            let operation = "record the new epoch in".to_owned();
-            let path = config.dir;
-            Err(StartError::Io { operation, path, source })
+    let io_error = |operation: &str, config: &NodeConfig, source| StartError::Io {
+        operation: operation.to_owned(),
+        path: config.dir.clone(),
+        source,
+    };
+    let mut is_in_new_epoch = false;
+    loop {
+        let started = Node::start(config.clone());
+        let (Err(StartError::Recovery { shard, error }), Some(cluster)) = (&started, cluster) else { return started };
+        if !error.is_index_corrupt && (!error.is_skippable || is_in_new_epoch) {
+            return started;
+        }
+        if !is_in_new_epoch {
+            let accepted = cluster.accept_log_corruption(&mut config);
+            is_in_new_epoch = accepted.map_err(|source| io_error("record the new epoch in", &config, source))?;
+        }
+        if !is_in_new_epoch {
+            return started;
+        }
+        if error.is_index_corrupt {
+            let path = set_log_aside(&config.dir, *shard);
+            let path = path.map_err(|source| io_error("set aside a log with a corrupt index in", &config, source))?;
+            let problem = error.text.split_once(". Nothing was changed").map_or(&*error.text, |(problem, _)| problem);
+            tracing::error!(
+                problem,
+                path = %path.display(),
+                "set aside a log with a corrupt index; it is deleted when its replicas have been replaced"
+            );
         }
     }
 }
@@ -431,6 +447,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
     config.tier_flush_us = settings.tier_flush_secs * 1_000_000;
+    config.scrub_interval_s = u32::from(settings.scrub_interval_days).saturating_mul(86_400);
     let erasure_days = Some(settings.erasure_deadline_days).filter(|days| *days > 0);
     config.erasure_deadline = erasure_days.map(engine::shard::ErasureDeadline::from_days);
     config.default_class = match settings.storage_class {

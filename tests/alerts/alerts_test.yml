@@ -69,6 +69,12 @@ tests:
       - {series: 'millrace_request_seconds_bucket{job="millrace",instance="slow",route="tail",le="+Inf"}', values: "0+60x400"}
       - {series: 'millrace_shard_corrupt_reads_total{job="millrace",instance="corrupt",shard="0"}', values: "0x380 1x20"}
       - {series: 'millrace_shard_unrepaired_ranges{job="millrace",instance="unrepaired",shard="0"}', values: "1x400"}
+      - {series: 'millrace_records_without_copy{job="millrace",instance="a",basin="b",stream="s",records="7-9"}', values: "3x400"}
+      - {series: 'millrace_shard_tier_corrupt_reads_total{job="millrace",instance="chunk",shard="0"}', values: "0x380 1x20"}
+      - {series: 'millrace_shard_scrub_age_seconds{job="millrace",instance="overdue",shard="0"}', values: "200000x400"}
+      - {series: 'millrace_shard_scrub_interval_seconds{job="millrace",instance="overdue",shard="0"}', values: "86400x400"}
+      - {series: 'millrace_shard_scrub_age_seconds{job="millrace",instance="scrubbed",shard="0"}', values: "100000x400"}
+      - {series: 'millrace_shard_scrub_interval_seconds{job="millrace",instance="scrubbed",shard="0"}', values: "86400x400"}
       - {series: 'process_open_fds{job="millrace",instance="fds"}', values: "900x400"}
       - {series: 'process_max_fds{job="millrace",instance="fds"}', values: "1024x400"}
     promql_expr_test:
@@ -96,6 +102,9 @@ tests:
           - {labels: '{alertname="MillraceReadsSlow", instance="slow"}', value: 1}
           - {labels: '{alertname="MillraceCorruptRecords", instance="corrupt"}', value: 1}
           - {labels: '{alertname="MillraceCorruptRecords", instance="unrepaired"}', value: 1}
+          - {labels: '{alertname="MillraceRecordsWithoutCopy"}', value: 1}
+          - {labels: '{alertname="MillraceCorruptChunk", instance="chunk"}', value: 1}
+          - {labels: '{alertname="MillraceScrubOverdue", instance="overdue"}', value: 1}
           - {labels: '{alertname="MillraceFileDescriptorsLow", instance="fds"}', value: 1}
     alert_rule_test:
       - eval_time: 390m

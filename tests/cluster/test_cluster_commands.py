@@ -57,6 +57,7 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
         "transfer-leadership": ["move-leader", "1", second.peer],
         "drain-node": ["drain", third.peer],
         "cancel-removal": ["remove", "--cancel", third.peer],
+        "start-scrub": ["scrub"],
         "finalize-upgrade": ["finalize", "--yes"],
     }
 

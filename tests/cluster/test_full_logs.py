@@ -83,3 +83,28 @@ def test_an_added_node_makes_a_full_cluster_writable(tmp_path, driver):
         wait_until(has_shrunk, "each old node has given up replicas", MOVE_SECONDS_MAX, 0.5)
         for stream in streams:
             wait_until(lambda: stream.append(body).status == 200, "the append is accepted", 120, 0.2)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_a_full_node_and_a_lost_one_are_recovered_as_the_status_advises(cluster):
+    small, lost, large = cluster.nodes
+    basin = RetryingBasin.create(large.target)
+    filler, orders = basin.create_stream(name="filler"), basin.create_stream(name="orders")
+    cluster.move_all_leaders_to(large)
+    accepted = [filler.append(BODY).status for _ in range(200)].count(200)
+    assert accepted * len(BODY) > 160 << 20 and orders.append("before").status == 200
+    lost.kill()
+
+    def summary():
+        return (text := cluster.status()["summary"]).startswith("UNAVAILABLE") and small.peer in text and text
+
+    assert "Run `millrace cluster recover`" in wait_until(summary, "the status names the full node", 120, 0.5)
+    recover = ("recover", "--yes", "--data", large.data, lost.peer)
+    wait_until(lambda: cluster.command(*recover).returncode == 0, "the recovery", 120, 1)
+    cluster.forget(lost)
+    assert filler.send("DELETE").status == 202
+    assert orders.append("after").status == 200
+    assert [record["body"] for record in orders.read(seq_num=0, count=1).json()["records"]] == ["before"]
+    cluster.grow(1)
+    cluster.wait_until_healthy()

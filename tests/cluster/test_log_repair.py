@@ -1,14 +1,18 @@
 """A node repairs a corrupt log from the other replicas."""
 
 import concurrent.futures
+import json
 import os
+import random
 import subprocess
 
 import pytest
 
+from harness.commands import backups
 from harness.protocols import raw_http
+from harness.protocols.raw_subscription import Subscription, create_consumer, lag
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
-from harness.servers.millrace_process import binary, wait_until
+from harness.servers.millrace_process import Millrace, binary, wait_until
 from test_cluster import Writer, wait_until_healthy
 
 # A small cache, so that old records are read from disk.
@@ -48,6 +52,23 @@ def flip_bits(path, offsets):
         os.fsync(file.fileno())
 
 
+def corrupt(node, *texts):
+    """Flips a bit in the first copy of each text in the node's log."""
+    contents = {path: path.read_bytes() for path in segments(node)}
+    for text in texts:
+        found = ((path, content.find(text.encode())) for path, content in contents.items())
+        path, offset = next((path, offset) for path, offset in found if offset >= 0)
+        flip_bits(path, [offset])
+
+
+def wait_for_replicas(cluster):
+    wait_until(lambda: all(cluster.passes(node, "/caughtupz") for node in cluster.nodes), "the nodes catch up", 120)
+
+
+def corruption_conditions(cluster):
+    return [each["message"] for each in cluster.status()["conditions"] if "corrupt" in each["message"]]
+
+
 def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
     basin = raw_http.Basin(cluster.nodes[0].target, "some-basin")
     basin.create_basin(name=basin.name)
@@ -59,9 +80,7 @@ def test_node_with_a_corrupt_log_starts_and_recovers_from_its_peers(cluster):
             count = writer.count
             wait_until(lambda count=count: writer.count > count + 50, seconds=60)
             corrupted.kill()
-            found = [(path, path.read_bytes().find(marker)) for path in segments(corrupted)]
-            path, offset = next((path, offset) for path, offset in found if offset >= 0)
-            flip_bits(path, [offset])
+            corrupt(corrupted, marker.decode())
             corrupted.spawn()
             wait_until_healthy(cluster)
             assert corrupted.log().count("log is partly corrupt") == attempt + 1
@@ -120,20 +139,155 @@ def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, t
         assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
         wait_until(lambda: cluster.passes(leader, "/caughtupz"), "all nodes have the records", 120)
         for node in nodes:
-            found = [(path, path.read_bytes().find(body.encode())) for path in segments(node)]
-            path, offset = next((path, offset) for path, offset in found if offset >= 0)
-            flip_bits(path, [offset])
+            corrupt(node, body)
 
     append_and_corrupt(repaired, "one copy is corrupt", [leader])
     backup = [binary(), "backup", "--endpoint", leader.target, "--to", tmp_path / "backups"]
     assert (result := subprocess.run(backup, capture_output=True, text=True, check=False)).returncode == 0, result
-    wait_until(lambda: "replaced corrupt records" in leader.log(), "the repair", 120)
+    wait_until(lambda: "repaired corrupt records" in leader.log(), "the repair", 120)
 
     append_and_corrupt(lost, "all copies are corrupt", cluster.nodes)
     assert raw_http.Basin(leader.target, basin.name).stream("lost").read(seq_num=0).code == "storage"
-    conditions = lambda: [each["message"] for each in cluster.status()["conditions"] if "corrupt" in each["message"]]
+    conditions = lambda: corruption_conditions(cluster)
     wait_until(lambda: len(conditions()) == 3, "every node names the records", 120)
     assert all(f"stream `lost` in basin `{basin.name}`" in each for each in conditions())
     assert b"lost" not in raw_http.request(leader.target, "GET", "/readyz").body
     assert lost.trim(1).status == 200
     wait_until(lambda: not conditions(), "the conditions end", 60)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("has_tier", [False, True])
+def test_one_pass_repairs_a_hundred_records_that_nobody_reads(tmp_path, driver, has_tier):
+    tier = ["--tier", f"file:{tmp_path / 'tier'}"] if has_tier else []
+    with Cluster(tmp_path, driver, [*ARGUMENTS, *tier]) as cluster:
+        basin = RetryingBasin.create(cluster.nodes[0].target)
+        streams = [basin.create_stream(name=f"s{number}") for number in range(10)]
+        labels = [f"record {number:04} " for number in range(400)]
+        for number, label in enumerate(labels):
+            assert streams[number % 10].append(label + "x" * 150_000).status == 200
+        wait_for_replicas(cluster)
+        chosen = random.Random(1).sample(labels, 100)
+        for number, node in enumerate(cluster.nodes):
+            corrupt(node, *chosen[number::3])
+
+        assert [node["unrepaired_count"] for node in cluster.manage("scrub", "--wait")] == [0, 0, 0]
+        found = [node.log().count("found corrupt records") for node in cluster.nodes]
+        print("ranges found:", found, "repaired:", [node.log().count("repaired corrupt") for node in cluster.nodes])
+        corrupt_reads = lambda: [node.metric("millrace_shard_corrupt_reads_total") for node in cluster.nodes]
+        before = corrupt_reads()
+        assert all(count >= 33 for count in before), before
+        cluster.manage("scrub", "--wait")
+        # Each node serves all records without another replica.
+        for node in cluster.nodes:
+            for number, stream in enumerate(streams):
+                cluster.move_leader(f"{basin.name}/{stream.name}", node)
+                for seq_num, label in enumerate(labels[number::10]):
+                    assert stream.read(seq_num=seq_num, count=1).json()["records"][0]["body"].startswith(label)
+        assert corrupt_reads() == before
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp_path, driver):
+    first, second, third = cluster.nodes
+    basin = RetryingBasin.create(first.target)
+    orders, filler = basin.create_stream(name='or"ders'), basin.create_stream(name="filler")
+    name, location = f"{basin.name}/{orders.name}", tmp_path / "backups"
+    create_consumer(basin, prefix="or", start="earliest")
+    assert orders.append("the first order").status == 200
+    complete = backups.back_up(first, location)
+    for body in ("the second order", "the third order"):
+        assert orders.append(body).status == 200
+    assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
+    wait_for_replicas(cluster)
+    for node in cluster.nodes:
+        corrupt(node, "the second order")
+    cluster.manage("scrub")
+    is_named = lambda each: f"no intact copy exists of corrupt record 1 of stream `{orders.name}`" in each
+    wait_until(lambda: sum(map(is_named, corruption_conditions(cluster))) == 3, "every node names the record", 120)
+    assert b'stream="or\\"ders",records="1-1"} 1' in raw_http.request(first.target, "GET", "/metrics").body
+
+    failed = backups.finish(backups.spawn_backup(first, location))
+    assert failed.returncode != 0 and "record 1 " in failed.stderr, failed
+    assert complete["name"] in [backup["name"] for backup in backups.list_backups(location)]
+
+    assert "has an intact copy" in cluster.refusal("mark-lost", "--yes", name, "0-1")
+    third.kill()
+    cluster.wait([first, second])
+    assert "--gone" in cluster.refusal("mark-lost", "--yes", name, "1")
+    cluster.manage("mark-lost", "--yes", name, "1", "--gone", third.peer)
+    successor = cluster.replace(third, 4)
+    cluster.move_leader(name, successor)
+    survivors = {0: "the first order", 2: "the third order"}
+
+    def read_all(stream):
+        responses = (stream.read(seq_num=seq_num).json() for seq_num in (0, 1))
+        return {record["seq_num"]: record["body"] for response in responses for record in response["records"]}
+
+    assert read_all(orders) == survivors
+    with Subscription(basin, consumer="c") as session:
+        events = [session.next() for _ in range(3)]
+        assert [event["event"] for event in events] == ["batch", "trimmed", "batch"], json.dumps(events)
+        assert (events[1]["start_seq_num"], events[1]["end_seq_num"]) == (1, 2)
+        session.commit(*events)
+    wait_until(lambda: lag(basin)["trimmed_records"] == 1, "the consumer counts the loss", 60)
+    backups.back_up(first, location)
+    backups.succeeded(backups.restore(location, tmp_path / "restored"))
+    with Millrace(tmp_path / "restored", driver) as restored:
+        assert read_all(raw_http.Basin(restored.target, basin.name).stream(orders.name)) == survivors
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pattern", ["*.tbl", "tables"])
+def test_a_node_with_a_corrupt_index_keeps_its_log_until_it_has_caught_up(cluster, pattern):
+    first, second, corrupted = cluster.nodes
+    basin = RetryingBasin.create(first.target)
+    stream = basin.create_stream(name="s")
+    bodies = [f"{number:06}" * 150_000 for number in range(24)]
+    assert all(stream.append(body).status == 200 for body in bodies)
+    path = wait_until(lambda: next(corrupted.data.glob(f"log/00/{pattern}"), None), "the index has a table", 60)
+    for node in cluster.nodes:
+        node.kill()
+    flip_bits(path, [path.stat().st_size - 20] if pattern == "tables" else range(0, path.stat().st_size, 64))
+    before = {path.name: path.read_bytes() for path in segments(corrupted)}
+
+    corrupted.spawn()
+    wait_until(lambda: "set aside a log with a corrupt index" in corrupted.log(), "the node starts", 60)
+    first.spawn()
+    wait_until(lambda: cluster.status().get("placement", {}).get("without_quorum"), "the node does not vote", 60)
+    aside = corrupted.data / "log" / "00.damaged"
+    assert {path.name: path.read_bytes() for path in aside.glob("*.seg")} == before
+    second.spawn()
+    cluster.wait_until_healthy()
+    wait_until(lambda: not aside.exists(), "the damaged log is deleted", 60)
+    cluster.move_leader(f"{basin.name}/s", corrupted)
+    assert [stream.read(seq_num=at, count=1).json()["records"][0]["body"] for at in range(24)] == bodies
+
+
+@pytest.mark.full
+def test_damage_after_the_checkpoint_on_a_majority_is_recovered_from_the_node_that_the_status_names(cluster):
+    *damaged, intact = cluster.nodes
+    basin = RetryingBasin.create(intact.target)
+    stream = basin.create_stream(name="orders")
+    bodies = [f"order-{number:04}" for number in range(200)]
+    assert all(stream.append(body).status == 200 for body in bodies)
+    wait_for_replicas(cluster)
+    for node in cluster.nodes:
+        node.kill()
+    for node, body in zip(damaged, ("order-0050", "order-0150")):
+        corrupt(node, body)
+    for node in cluster.nodes:
+        node.spawn()
+    advice = f"The best copy of Raft group 0 is on node {intact.peer}"
+    wait_until(lambda: advice in cluster.status()["summary"], "the status names the best node", 60, 0.3)
+    for node in damaged:
+        assert not list(node.data.glob("log/*/checkpoint*")), "a checkpoint would free the rest of the damaged log"
+
+    intact.kill()
+    assert cluster.command("recover", "--metadata", "--yes", "--data", intact.data).returncode == 0
+    intact.spawn()
+    wait_until(lambda: cluster.try_manage("recover", "--yes", *backups.DENSE).returncode == 0, "the recovery", 120, 1)
+    cluster.wait_until_healthy()
+    assert [record["body"] for record in stream.read(seq_num=0).json()["records"]] == bodies

@@ -72,6 +72,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--swarm --consumers --seed 1798837012008 --minutes 2",
         # The cleaner of a full log waits for a slow merge.
         "--nodes 3 --seed 1798837012011 --minutes 1",
+        # A leader with a larger log gets a burst for which neither follower has space.
+        "--nodes 3 --tier --seed 1798743105033 --minutes 1",
         # A recovery leaves four nodes for five replicas.
         "--swarm --kafka --tier --seed 1798741488008 --minutes 2",
         "--operator backups --seeds 1..3 --minutes 1",

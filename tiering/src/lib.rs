@@ -54,6 +54,7 @@ mod scatter;
 #[cfg(test)]
 #[cfg(feature = "bucket")]
 mod scatter_tests;
+mod survey;
 #[cfg(feature = "bucket")]
 mod transport;
 mod unit_encoding;
@@ -68,11 +69,12 @@ pub use chunk_index::ChunkIndex;
 pub use chunk_list::{ChunkList, IndexedChunkList};
 pub use conditional_put::{CreateOutcome, Sink, create};
 pub use lookup::{
-    CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, StreamRange, TierError, TierQuery, catalog_name, chunk_name,
-    list_streams, note_name, parse_chunk_name, read_rows,
+    CATALOGS, ChunkListUpdate, ChunkRegistry, ChunkSource, DISTANT_CHUNKS_MAX, StreamRange, TierError, TierQuery,
+    catalog_name, chunk_name, list_streams, note_name, parse_chunk_name, read_rows,
 };
 pub use memory::{MemoryChunkStore, expect_ready};
 pub use merge::merge;
 pub use pages::{Compression, PAGE_BYTES, PageDirectory, compress_object, decompress_object};
 pub use purge_mark::PurgeMark;
 pub use scatter::{ReadPattern, TierRead};
+pub use survey::Coverage;

@@ -118,6 +118,8 @@ pub(crate) struct FrameLocation {
     pub(crate) frames_count: u64,
     /// True if the stream continues in this chunk, beyond the limits of the query.
     pub(crate) is_cut: bool,
+    /// True if the first row has no records, as if it stood for a gap or for records that an upload has left out.
+    pub(crate) starts_empty: bool,
 }
 
 impl FrameLocation {
@@ -125,7 +127,7 @@ impl FrameLocation {
     pub(crate) fn whole_chunk(open: OpenChunk) -> Self {
         let directory = UnitDirectory::of_whole_pages(open.pages().clone());
         let range = 0..open.chunk().frames_bytes.into();
-        Self { open, directory, range, numbers: 0..0, frames_count: 0, is_cut: false }
+        Self { open, directory, range, numbers: 0..0, frames_count: 0, is_cut: false, starts_empty: false }
     }
 
     /// Returns the size of the frames in bytes.
@@ -222,12 +224,16 @@ pub(crate) async fn locate<S: ChunkSource + Sync>(
     query: TierQuery,
 ) -> Result<FrameLocation, TierError> {
     let mut first_corruption = None;
+    let mut empty = None;
     let mut distant_count = 0;
     for (distance_s, chunk) in chunks.nearest(query.arrived_s) {
-        if distance_s > 0 && first_corruption.is_some() {
+        distant_count += usize::from(distance_s > 0);
+        if distant_count > 0 && empty.is_some() {
             break;
         }
-        distant_count += usize::from(distance_s > 0);
+        if distant_count > DISTANT_CHUNKS_AFTER_CORRUPTION_MAX && first_corruption.is_some() {
+            break;
+        }
         if distant_count > DISTANT_CHUNKS_MAX {
             return Err(TierError::Lost(format!(
                 "{} (searched only the {DISTANT_CHUNKS_MAX} chunks nearest in time)",
@@ -235,6 +241,8 @@ pub(crate) async fn locate<S: ChunkSource + Sync>(
             )));
         }
         match locate_in_chunk(source, chunk, query).await {
+            // A later leader may have uploaded the records that an earlier one had to leave out.
+            Ok(Some(located)) if located.starts_empty => drop(empty.get_or_insert(located)),
             Ok(Some(located)) => return Ok(located),
             Ok(None) => {}
             // Another chunk that covers the same time may contain the records.
@@ -242,7 +250,7 @@ pub(crate) async fn locate<S: ChunkSource + Sync>(
             Err(failure @ TierError::Unavailable(_)) => return Err(failure),
         }
     }
-    Err(first_corruption.unwrap_or_else(|| record_not_found(query)))
+    empty.ok_or_else(|| first_corruption.unwrap_or_else(|| record_not_found(query)))
 }
 
 fn record_not_found(TierQuery { group, stream, from_seq_num, .. }: TierQuery) -> TierError {
@@ -315,11 +323,11 @@ pub async fn list_streams<S: ChunkSource + Sync>(
 }
 
 /// Returns the most recently fetched block if it is the block at `at`.
-fn cached_block(fetched: &Option<(BlockId, Block)>, at: BlockId) -> Option<Block> {
+pub(crate) fn cached_block(fetched: &Option<(BlockId, Block)>, at: BlockId) -> Option<Block> {
     fetched.as_ref().filter(|(position, _)| *position == at).map(|(_, block)| block.clone())
 }
 
-async fn read_block<S: ChunkSource + Sync>(
+pub(crate) async fn read_block<S: ChunkSource + Sync>(
     source: &S,
     group: GroupId,
     chunk: &Chunk,
@@ -365,8 +373,8 @@ pub(crate) async fn find_run<S: ChunkSource + Sync>(
     }
     let rows = find_rows(source, &open, query, may_start);
     let (run, directory) = join(rows, read_unit_directory(source, query.group, &open)).await;
-    let Some(RowRun { range, numbers, frames_count, is_cut, .. }) = run? else { return Ok(None) };
-    Ok(Some(FrameLocation { open, directory: directory?, range, numbers, frames_count, is_cut }))
+    let Some(RowRun { range, numbers, frames_count, is_cut, starts_empty, .. }) = run? else { return Ok(None) };
+    Ok(Some(FrameLocation { open, directory: directory?, range, numbers, frames_count, is_cut, starts_empty }))
 }
 
 async fn find_rows<S: ChunkSource + Sync>(
@@ -407,6 +415,7 @@ struct RowRun {
     records_count: u64,
     frames_count: u64,
     is_cut: bool,
+    starts_empty: bool,
 }
 
 impl RowRun {
@@ -419,6 +428,7 @@ impl RowRun {
             records_count: numbers_count.min(row.records_count.into()),
             frames_count: numbers_count.min(row.frames_count.into()),
             is_cut: false,
+            starts_empty: row.records_count == 0,
         }
     }
 
@@ -468,6 +478,8 @@ pub fn note_name(group: GroupId, index: u64, ChunkId { term, number }: ChunkId) 
 
 /// The most chunks that one read searches beyond those that cover the record's arrival time. The read then fails
 /// permanently, because a retry would search the same chunks.
-const DISTANT_CHUNKS_MAX: usize = 512;
+pub const DISTANT_CHUNKS_MAX: usize = 512;
+/// The same after a chunk with a corrupt index, which probably had the record.
+const DISTANT_CHUNKS_AFTER_CORRUPTION_MAX: usize = 32;
 /// The folder of catalogs and notes.
 pub const CATALOGS: &str = "catalog";

@@ -13,10 +13,11 @@ use table::Row;
 
 use crate::chunk::{Chunk, ChunkId, OpenChunk};
 use crate::lookup::{
-    ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, chunk_name, list_streams, locate, lost,
-    read_frames, read_rows, read_unit_directory,
+    ChunkRegistry, ChunkSource, FrameLocation, StreamRange, TierError, TierQuery, chunk_name, list_streams, locate,
+    lost, read_frames, read_rows, read_unit_directory,
 };
 use crate::scatter::{TierRead, gather, locate_runs};
+use crate::survey::{Coverage, survey};
 use crate::units::Unit;
 
 /// Chunk objects held in memory.
@@ -49,6 +50,20 @@ impl MemoryChunkStore {
             verify(&self.read_run(group, run)?).ok_or_else(|| lost(group, run.open.chunk(), "frames are corrupt"))
         };
         expect_ready(gather(runs.iter().map(read_run).map(ready).collect(), std::future::pending()))
+    }
+
+    /// Searches the registered chunks for the row with a record, or else for the next row of its stream.
+    ///
+    /// # Errors
+    ///
+    /// Never fails. The result has the same type as that of a bucket.
+    pub fn survey(
+        &self,
+        registry: &ChunkRegistry,
+        query: TierQuery,
+        distant_max: usize,
+    ) -> Result<Coverage, TierError> {
+        expect_ready(survey(self, &registry.chunks(query.group), query, distant_max))
     }
 
     fn read_run(&self, group: GroupId, run: &FrameLocation) -> Result<Bytes, TierError> {

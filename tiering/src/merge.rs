@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 use model::GroupId;
-use table::Row;
+use table::{Key, Row};
 
 use crate::chunk::{Chunk, ChunkBuilder, ChunkId};
 use crate::lookup::{TierError, chunk_name};
@@ -37,6 +37,7 @@ pub fn merge(
     }
     // Among rows with the same key, sort the longest first: a table cannot hold a row that ends before its predecessor.
     rows.sort_unstable_by_key(|(row, _)| (row.key, Reverse(row.end_seq_num)));
+    drop_covered_gaps(&mut rows);
     let mut last = None::<Row>;
     for (row, from) in rows {
         let is_duplicate = last.is_some_and(|last| {
@@ -56,4 +57,22 @@ pub fn merge(
     }
     let finished = merged.finish()?;
     finished.ok_or_else(|| TierError::Lost("the chunks to merge contain no live records".to_owned()))
+}
+
+/// Drops each row without records whose sequence numbers other rows have records for. An upload may have left out what
+/// a later one has found. The rows are sorted by key.
+fn drop_covered_gaps(rows: &mut Vec<(Row, usize)>) {
+    let mut covered = Vec::<(Key, u64)>::new();
+    for (row, _) in rows.iter().filter(|(row, _)| row.records_count > 0) {
+        let adjoins = |(first, end): &&mut (Key, u64)| first.stream == row.key.stream && row.key.first_seq_num <= *end;
+        match covered.last_mut().filter(adjoins) {
+            Some((_, end)) => *end = row.end_seq_num.max(*end),
+            None => covered.push((row.key, row.end_seq_num)),
+        }
+    }
+    rows.retain(|(row, _)| {
+        let before = covered[..covered.partition_point(|(first, _)| *first <= row.key)].last();
+        let is_covered = before.is_some_and(|(first, end)| first.stream == row.key.stream && row.end_seq_num <= *end);
+        row.records_count > 0 || !is_covered
+    });
 }

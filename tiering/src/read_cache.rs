@@ -34,6 +34,7 @@ use crate::lookup::{
 use crate::progress::{self, Progress};
 use crate::readahead::{PrefetchRequest, PrefetchRun, RUN_BYTES, ReaderHandle, ReaderTracker};
 use crate::scatter::{ReadPattern, TierRead, gather, locate_runs};
+use crate::survey::{Coverage, survey};
 use crate::units::Unit;
 
 /// The tier's read cache, shared by all shards of a process.
@@ -133,6 +134,16 @@ impl ReadCache {
     ) -> Result<(Vec<StreamRange>, bool), TierError> {
         let source = MetadataSource::for_scans(self);
         list_streams(&source, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
+    }
+
+    /// Searches the chunks of `shard` for the row with a record, or else for the next row of its stream. Beyond those
+    /// that cover the record's arrival time, it searches `distant_max` chunks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the bucket is unavailable.
+    pub async fn survey(&self, shard: ShardId, query: TierQuery, distant_max: usize) -> Result<Coverage, TierError> {
+        survey(&MetadataSource::for_lookups(self), &self.chunks(shard, query.group), query, distant_max).await
     }
 
     /// Reads frames of a stream for `shard`. Returns the output of `verify` for each run of them, in order. `verify`

@@ -15,8 +15,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::footer::{
-    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, Footer, KEY_BYTES, TableDecodeError, TableId, VERSION, key_at, put_key,
-    put_u32, put_u64, tail_bytes, u32_at, u64_at,
+    BLOCK_BYTES, BLOCKS_MAX, FILES_MAX, FOOTER_BYTES, Footer, KEY_BYTES, TableDecodeError, TableId, VERSION, key_at,
+    put_key, put_u32, put_u64, tail_bytes, u32_at, u64_at,
 };
 use crate::row::{FileId, Key};
 
@@ -71,6 +71,20 @@ impl TableInfo {
     #[must_use]
     pub const fn image_bytes(&self) -> u64 {
         self.tail_offset() + tail_bytes(self.blocks_count, self.files_count)
+    }
+
+    /// Verifies the tail in consecutive pieces of whole blocks, starting with a `crc` of 0. `offset` is that of the
+    /// piece in the table. Only the last piece can yield false.
+    #[must_use]
+    pub fn verify_tail_piece(&self, offset: u64, piece: &[u8], crc: &mut u32) -> bool {
+        if offset + (piece.len() as u64) < self.image_bytes() {
+            *crc = crc32c::crc32c_append(*crc, piece);
+            return true;
+        }
+        Footer::decode(piece).is_ok_and(|(footer, footer_crc)| {
+            let index_crc = crc32c::crc32c_append(*crc, &piece[..piece.len() - FOOTER_BYTES]);
+            (footer_crc, footer.index_crc) == (self.footer_crc, index_crc)
+        })
     }
 
     /// Returns the range of files that the table may reference.

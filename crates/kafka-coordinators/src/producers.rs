@@ -183,6 +183,12 @@ impl Producers {
         self.transactions().aborted.overlapping(&offsets)
     }
 
+    /// Returns all pages of aborted transactions, including those that are not released, ordered by offset.
+    #[must_use]
+    pub fn aborted_pages(&self) -> &[AbortedPage] {
+        &self.transactions().aborted.pages
+    }
+
     /// Returns the offset after the newest aborted transaction, or 0 if there is none.
     #[must_use]
     pub fn aborted_end_offset(&self) -> u64 {

@@ -29,6 +29,10 @@ pub enum Feature {
     LocalErasure,
     /// A large group uploads only the rows that have changed since its base catalog.
     CatalogDeltas,
+    /// A follower reports how many bytes of each group it has space for, which bounds what its leader has in flight.
+    ReceiveWindows,
+    /// A stream's row lists the records that were marked as lost, and a replica reports the extent of its corruption.
+    LostRecords,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -76,8 +80,15 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 5] =
-        [Self::SkipTimes, Self::LocateInOneRound, Self::UploadPositions, Self::CatalogDeltas, Self::LocalErasure];
+    pub const ALL: [Self; 7] = [
+        Self::SkipTimes,
+        Self::LocateInOneRound,
+        Self::UploadPositions,
+        Self::CatalogDeltas,
+        Self::ReceiveWindows,
+        Self::LostRecords,
+        Self::LocalErasure,
+    ];
 
     /// Returns the first level that has the feature.
     #[must_use]
@@ -87,7 +98,9 @@ impl Feature {
             | Self::LocateInOneRound
             | Self::UploadPositions
             | Self::LocalErasure
-            | Self::CatalogDeltas => FeatureLevel(4),
+            | Self::CatalogDeltas
+            | Self::ReceiveWindows
+            | Self::LostRecords => FeatureLevel(4),
         }
     }
 
@@ -103,6 +116,8 @@ impl Feature {
                  unless erasure-deadline-days is set"
             }
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
+            Self::ReceiveWindows => "protection of nearly full logs against bursts of appends",
+            Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
         }
     }
 }

@@ -58,6 +58,7 @@ use crate::violation::ScenarioViolation;
 
 mod agent;
 mod backups;
+mod bit_rot;
 pub(crate) mod classes;
 mod clients;
 mod connections;
@@ -168,6 +169,8 @@ enum Actor {
     Writer(usize),
     LeaseClient(usize),
     Reader(usize),
+    /// Corrupts old records.
+    BitRot,
     /// Issues and revokes access tokens.
     TokenIssuer,
     /// Creates and deletes streams.
@@ -248,6 +251,7 @@ struct Cluster {
     zone_outage: Option<ZoneOutage>,
     /// The node whose log has corruption that may still be undetected.
     corrupt_node: Option<usize>,
+    bit_rot: Option<bit_rot::BitRot>,
     /// The earliest time at which another node may lose its state.
     next_loss_us: u64,
     step_trigger: StepTrigger,
@@ -313,6 +317,7 @@ impl Cluster {
             outages: BTreeMap::new(),
             zone_outage: None,
             corrupt_node: None,
+            bit_rot: None,
             next_loss_us: 0,
             step_trigger: StepTrigger::new(&mut rng),
             backup: BackupStep::Idle,
@@ -351,6 +356,7 @@ impl Cluster {
 
     /// Runs all clients under random faults.
     fn run(&mut self, seed: u64) -> Result<(), ScenarioViolation> {
+        self.start_bit_rot(seed);
         self.start_initial_members()?;
         self.start_kafka()?;
         if self.scenario.has_consumers {
@@ -426,6 +432,7 @@ impl Cluster {
             Actor::Writer(at) => self.drive_writer(at),
             Actor::LeaseClient(at) => self.drive_lease_client(at),
             Actor::Reader(at) => self.drive_reader(at),
+            Actor::BitRot => self.drive_bit_rot(),
             Actor::TokenIssuer => self.drive_tokens(),
             Actor::StreamChurner => self.drive_churner(),
             Actor::LogFiller => self.drive_log_filler(),

@@ -117,6 +117,10 @@ impl Disk {
                     if fails { rejected() } else { VerifiedFrames::find(&tier.chunks, &self.known_chunks, &wanted) },
                 )
             }
+            TierJob::Survey(job) => TierDone::Surveyed(
+                job.id,
+                fail_if(fails, tier.chunks.survey(&self.known_chunks, job.query, job.distant_max)),
+            ),
             TierJob::ListStreams(group, chunk, after) => {
                 TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, group, &chunk, after)))
             }

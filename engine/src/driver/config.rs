@@ -133,6 +133,8 @@ pub struct NodeConfig {
     pub journals: Option<JournalHandle>,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
+    /// See [`ShardConfig::scrub_interval_s`].
+    pub scrub_interval_s: u32,
     /// See [`ShardConfig::erasure_deadline`].
     pub erasure_deadline: Option<ErasureDeadline>,
     /// See [`ShardConfig::default_class`].
@@ -176,6 +178,7 @@ impl NodeConfig {
             tier: None,
             journals: None,
             tier_flush_us: 60_000_000,
+            scrub_interval_s: 0,
             erasure_deadline: None,
             default_class: MeteredClass::Native,
             default_retention: RetentionPolicy::DEFAULT,
@@ -275,6 +278,7 @@ impl NodeConfig {
             writers_bytes_max: (self.limits.writers_bytes_max - self.class_writers_bytes())
                 / usize::from(superblock.placement.shards_count),
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
+            scrub_interval_s: self.scrub_interval_s,
             has_tier: self.tier.is_some(),
             tier_flush_us: self.tier_flush_us,
             erasure_deadline: self.erasure_deadline,
@@ -307,6 +311,8 @@ impl NodeConfig {
             checkpoint_log_bytes: 4 * SEGMENT_BYTES_MIN,
             tier_flush_us: self.tier_flush_us.min(CLASS_FLUSH_US_MAX),
             accept_data_loss: false,
+            // The local files only cache the journal.
+            scrub_interval_s: 0,
             ..self.shard_config(ShardId(0), Routes::for_class(group), &superblock, CLASS_SEGMENTS_MAX)
         }
     }

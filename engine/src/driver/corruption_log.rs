@@ -1,31 +1,68 @@
-//! The log lines for corrupt records and their repair.
+//! The log lines for corrupt records, their repair and the scrubber's passes.
 
+use std::collections::HashMap;
 use std::sync::PoisonError;
 
 use super::context::ShardContext;
-use crate::shard::{CorruptRange, Replacement};
+use crate::shard::{CorruptRange, RepairState, ScrubStatus};
 
-/// Publishes the corrupt ranges of a shard, and logs those that are new or have been replaced.
+/// Publishes the corrupt ranges of a shard, and logs those that are new or have changed.
 pub(super) fn publish_corrupt_ranges(context: &ShardContext, ranges: Vec<CorruptRange>) {
     let mut published = context.published_stats().corrupt_ranges.lock().unwrap_or_else(PoisonError::into_inner);
-    for range in ranges.iter().filter(|range| !published.contains(range)) {
-        let shard = context.shard.0;
-        let basin = context.shared.basins.get_by_id(range.basin);
-        let basin = basin.as_ref().map_or("(deleted)", |basin| basin.name.as_str());
-        let stream = range.stream.as_str();
-        let first_seq_num = range.seq_nums.start;
-        let last_seq_num = range.seq_nums.end - 1;
-        let is_same = |it: &CorruptRange| CorruptRange { replacement: range.replacement, ..it.clone() } == *range;
-        if !published.iter().any(is_same) {
-            let file = format!("{:016x}.seg", range.segment.0);
-            tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, file, "found corrupt records");
+    let known: HashMap<_, _> = published.iter().map(|it| ((it.basin, &it.stream, it.seq_nums.start), it)).collect();
+    for range in &ranges {
+        let before = known.get(&(range.basin, &range.stream, range.seq_nums.start)).copied();
+        if before != Some(range) {
+            log_change(context, before, range);
         }
-        let source = match range.replacement {
-            Some(Replacement::Replica) => "another replica",
-            Some(Replacement::Tier) => "the tier",
-            None => continue,
-        };
-        tracing::info!(shard, basin, stream, first_seq_num, last_seq_num, source, "replaced corrupt records");
     }
     *published = ranges;
+}
+
+/// Logs the start and the end of a pass.
+pub(super) fn log_scrub_progress(context: &ShardContext, before: ScrubStatus, status: ScrubStatus) {
+    let shard = context.shard.0;
+    if before.started_ms != 0 && status.verified_ms == before.started_ms {
+        let seconds = status.completed_ms.saturating_sub(status.verified_ms) / 1000;
+        tracing::info!(shard, seconds, "the scrubber has completed a pass");
+    } else if status.started_ms != 0 && status.started_ms != before.started_ms {
+        tracing::info!(shard, "the scrubber is verifying the log");
+    }
+}
+
+fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &CorruptRange) {
+    let shard = context.shard.0;
+    let basin = context.shared.basins.get_by_id(range.basin);
+    let basin = basin.as_ref().map_or("(deleted)", |basin| basin.name.as_str());
+    let stream = range.stream.as_str();
+    let first_seq_num = range.seq_nums.start;
+    let last_seq_num = range.seq_nums.end - 1;
+    if before.is_none_or(|before| before.state == RepairState::Repaired) {
+        let file = range.segment.map_or_else(|| "(tier)".to_owned(), |segment| format!("{:016x}.seg", segment.0));
+        tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, file, "found corrupt records");
+    }
+    match range.state {
+        RepairState::Pending | RepairState::InTier => {}
+        RepairState::Repaired => {
+            tracing::info!(shard, basin, stream, first_seq_num, last_seq_num, "repaired corrupt records");
+        }
+        RepairState::MissingFromTier => {
+            tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, "the tier lacks records of a replica");
+        }
+        RepairState::Unanswered | RepairState::NoCopy => {
+            let has_silent_replica = range.state == RepairState::Unanswered;
+            for hole in &range.holes {
+                let (first_seq_num, last_seq_num) = (hole.start, hole.end - 1);
+                tracing::error!(
+                    shard,
+                    basin,
+                    stream,
+                    first_seq_num,
+                    last_seq_num,
+                    has_silent_replica,
+                    "found no intact copy of corrupt records"
+                );
+            }
+        }
+    }
 }

@@ -6,18 +6,16 @@
 //! affected worker and shard once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId, Halt, NodeId, ShardId};
-use replication::control::ShardReplicas;
 
 use super::clock::Stopwatch;
 use super::context::ShardContext;
-use super::corruption_log::publish_corrupt_ranges;
+use super::corruption_log::{log_scrub_progress, publish_corrupt_ranges};
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
 use super::heartbeats::{HeartbeatSender, carrying_worker};
@@ -29,6 +27,7 @@ use super::io::segment_files::ReadSource;
 use super::mailbox::ShardResponse;
 use super::shard_files::{FileForRead, ReadRange, ShardFiles};
 use super::snapshot_events::SnapshotEvent;
+use super::state_machine::StateMachine;
 use super::tier::TierRequest;
 use crate::allowances::ShardUsage;
 use crate::event::{
@@ -37,81 +36,7 @@ use crate::event::{
 };
 use crate::format::peer::SnapshotMessage;
 use crate::log::Lsn;
-use crate::shard::{CorruptRange, LongestSteps, ReplicationStatus, Shard, ShardStats, SnapshotProgress, StepKind};
-
-/// A state machine that a driver can run: a [`Shard`], or a test double that exercises the I/O without a log format.
-pub(super) trait StateMachine: Debug {
-    /// See [`Shard::start`].
-    fn start(&mut self, now: Now, effects: &mut Effects);
-    /// See [`Shard::step`].
-    fn step(&mut self, now: Now, event: Event, effects: &mut Effects);
-    /// See [`Shard::last_step`].
-    fn last_step(&self) -> (StepKind, u64);
-    /// See [`Shard::is_idle`].
-    fn is_idle(&self) -> bool;
-    /// See [`Shard::stats`].
-    fn stats(&self) -> ShardStats;
-    /// See [`Shard::replicas`].
-    fn replicas(&self, now: Now) -> ShardReplicas;
-    /// See [`Shard::usage`].
-    fn usage(&self) -> ShardUsage {
-        ShardUsage::default()
-    }
-    /// See [`Shard::replication_status`].
-    fn replication_status(&self) -> ReplicationStatus {
-        ReplicationStatus::default()
-    }
-    /// See [`Shard::corrupt_ranges`].
-    fn corrupt_ranges(&self) -> Vec<CorruptRange> {
-        Vec::new()
-    }
-    /// See [`Shard::snapshot_progress`].
-    fn snapshot_progress(&self) -> SnapshotProgress {
-        SnapshotProgress::default()
-    }
-}
-
-impl StateMachine for Shard {
-    fn start(&mut self, now: Now, effects: &mut Effects) {
-        Self::start(self, now, effects);
-    }
-
-    fn step(&mut self, now: Now, event: Event, effects: &mut Effects) {
-        Self::step(self, now, event, effects);
-    }
-
-    fn last_step(&self) -> (StepKind, u64) {
-        Self::last_step(self)
-    }
-
-    fn is_idle(&self) -> bool {
-        Self::is_idle(self)
-    }
-
-    fn stats(&self) -> ShardStats {
-        Self::stats(self)
-    }
-
-    fn replicas(&self, now: Now) -> ShardReplicas {
-        Self::replicas(self, now)
-    }
-
-    fn usage(&self) -> ShardUsage {
-        Self::usage(self)
-    }
-
-    fn replication_status(&self) -> ReplicationStatus {
-        Self::replication_status(self)
-    }
-
-    fn corrupt_ranges(&self) -> Vec<CorruptRange> {
-        Self::corrupt_ranges(self)
-    }
-
-    fn snapshot_progress(&self) -> SnapshotProgress {
-        Self::snapshot_progress(self)
-    }
-}
+use crate::shard::{LongestSteps, ShardStats, SnapshotProgress, StepKind};
 
 /// The action that a driver takes after a burst with no more work.
 #[derive(Debug, PartialEq, Eq)]
@@ -176,6 +101,8 @@ pub(super) struct EventLoop<M, D> {
     delivered_halt: Option<Halt>,
     delivered_level: FeatureLevel,
     stats_published_us: u64,
+    /// The last published value of [`ShardStats::scrub_state_version`].
+    scrub_state_version: u64,
     /// True if nothing has happened since the statistics were last published.
     are_stats_current: bool,
     /// The usage at the last renewal of the allowance, or `None` if the allowance is outdated.
@@ -246,6 +173,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             delivered_halt: None,
             delivered_level: FeatureLevel::BASE,
             stats_published_us: 0,
+            scrub_state_version: 0,
             are_stats_current: false,
             renewed_usage: None,
             replicas_published_us: 0,
@@ -389,13 +317,22 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
         self.invalid_messages.report(self.context.shard, stats.invalid_peer_messages_total, now_us);
+        self.publish_scrub_state(&stats);
         self.context.published_stats().publish(stats, drained);
-        publish_corrupt_ranges(&self.context, self.machine.corrupt_ranges());
         if self.context.shared.peers.is_some() {
             self.context.shared.leaders.publish_status(self.context.shard, self.machine.replication_status());
             if now_us >= self.replicas_published_us + REPLICAS_INTERVAL_US {
                 self.publish_replicas();
             }
+        }
+    }
+
+    /// Publishes the corrupt ranges and saves the scrubber's state, if they have changed.
+    fn publish_scrub_state(&mut self, stats: &ShardStats) {
+        if std::mem::replace(&mut self.scrub_state_version, stats.scrub_state_version) != stats.scrub_state_version {
+            log_scrub_progress(&self.context, self.context.published_stats().stats().scrub, stats.scrub);
+            publish_corrupt_ranges(&self.context, self.machine.corrupt_ranges());
+            self.housekeeper.save_scrub_state(self.machine.scrub_state());
         }
     }
 

@@ -24,10 +24,11 @@ use rustix::fd::{AsFd, OwnedFd};
 
 use super::context::ShardContext;
 use super::doorbell::Doorbell;
-use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::event_loop::{EventLoop, IdleAction};
 use super::io::limit::IoLimit;
 use super::io::probe::DurabilityOp;
 use super::io::uring::LogRing;
+use super::state_machine::StateMachine;
 
 /// Creates an executor for a shard.
 pub(super) fn executor() -> Result<LocalExecutor, GlommioError<()>> {

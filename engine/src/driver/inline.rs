@@ -16,13 +16,14 @@ use model::ShardId;
 
 use super::abort::ExitOnPanic;
 use super::context::{ShardContext, ShardSetup};
-use super::event_loop::{EventLoop, IdleAction, StateMachine};
+use super::event_loop::{EventLoop, IdleAction};
 use super::helper_threads::HelperThreads;
 use super::housekeeper::Housekeeper;
 use super::io::request::Device;
 use super::io::segment_files::SegmentFiles;
 use super::isolation;
 use super::start_error::StartError;
+use super::state_machine::StateMachine;
 
 /// The action that a worker takes after a hosted shard has run out of work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

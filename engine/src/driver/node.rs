@@ -25,7 +25,7 @@ use super::datadir::directory::DataDirectory;
 use super::datadir::label_writers::LabelWriters;
 use super::doorbell::Doorbell;
 use super::drives::Drives;
-use super::event_loop::{EventLoop, StateMachine};
+use super::event_loop::EventLoop;
 use super::glommio;
 use super::housekeeper::Housekeeper;
 use super::inline::HostedShard;
@@ -39,6 +39,7 @@ use super::mailbox::{Inbox, Lane};
 use super::peers::PeerLanes;
 use super::start_error::StartError;
 use super::startup_report::{DriverKind, NodeReport};
+use super::state_machine::StateMachine;
 use super::tokens::TokenDirectory;
 use super::watchdog;
 use super::worker_port::WorkerPort;
@@ -623,7 +624,8 @@ fn recover_log<M: StateMachine>(
     if let Some(unreadable) = image.into_read_error(recovered.is_err()) {
         return Err(unreadable);
     }
-    let (machine, report) = recovered?;
+    let (mut machine, report) = recovered?;
+    machine.restore_scrub_state(&fs::read(setup.log.scrub_state()).unwrap_or_default());
     make_durable(&setup.log, &report.replayed)?;
     if let Some(used) = report.checkpoint_repair_source {
         let path = setup.log.checkpoint(used.other());

@@ -134,6 +134,13 @@ impl fmt::Display for NodeReport {
     }
 }
 
+/// Names records for a message, such as `record 7` or `records 7-9`.
+#[must_use]
+pub fn name_records(seq_nums: std::ops::RangeInclusive<u64>) -> String {
+    let (first, last) = seq_nums.into_inner();
+    if first == last { format!("record {first}") } else { format!("records {first}-{last}") }
+}
+
 /// Formats a count with a singular or plural noun, such as `1 shard` or `2 shards`.
 #[must_use]
 pub fn pluralize(n: u64, noun: &str) -> String {

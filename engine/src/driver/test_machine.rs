@@ -8,7 +8,7 @@ use model::{BasinId, Failure, GroupId, NodeId, Position, Unavailable};
 use replication::control::{ReplicaPhase, ReplicaState, ReplicaStatus, ShardReplicas};
 use replication::membership::{Configuration, MemberId};
 
-use super::event_loop::StateMachine;
+use super::state_machine::StateMachine;
 use crate::event::{
     BasinChange, BasinInfo, CheckpointPart, Effect, Effects, Event, GroupMessage, LogReadId, Now, Op, Provision, Reply,
     ReplyTo,
@@ -43,7 +43,7 @@ impl TestMachine {
     pub(super) fn recover(config: ShardConfig, image: &dyn LogImage) -> Result<(Self, RecoverySummary), RecoveryError> {
         if image.checkpoint(CheckpointCopy::First) == Some(b"corrupt") {
             let text = format!("shard {}: the checkpoint is corrupt", config.shard.0);
-            return Err(RecoveryError { text, is_skippable: false, is_tier_missing: false });
+            return Err(RecoveryError { text, is_skippable: false, is_tier_missing: false, is_index_corrupt: false });
         }
         let machine = Self {
             config,

@@ -162,6 +162,10 @@ pub enum Op {
         /// The first sequence number to keep, or `None` to keep no record.
         up_to: Option<u64>,
     },
+    /// Gives up records that have no intact copy. Replies with `Reply::Done`, also if they are already marked.
+    MarkLost(Box<MarkLost>),
+    /// Starts a pass of this shard's scrubber. Replies with `Reply::Done`.
+    StartScrub,
     /// Operates on a stream's lease. Replies with `Reply::Lease`, `Reply::LeaseHeld`, `Reply::LeaseLost` or
     /// `Reply::Done`.
     Lease {
@@ -380,6 +384,7 @@ macro_rules! target_of {
             Op::Produce(produce) => Some(& $($mutable)? produce.target),
             Op::Producers(request) => Some(& $($mutable)? request.target),
             Op::Restore(request) => Some(& $($mutable)? request.target),
+            Op::MarkLost(request) => Some(& $($mutable)? request.target),
             Op::Append(Append { target, .. })
             | Op::Read(Read { target, .. })
             | Op::Follow(Follow { target, .. })
@@ -398,6 +403,7 @@ macro_rules! target_of {
             | Op::Lease { target, .. }
             | Op::MeterStorage(UsageScope::Stream(target)) => Some(target),
             Op::EndSession(_)
+            | Op::StartScrub
             | Op::Compaction(_)
             | Op::Backup(_)
             | Op::Consumer(_)
@@ -515,6 +521,7 @@ impl Op {
             Self::Backup(request) => Some(request.group),
             Self::Consumer(request) => Some(request.group),
             Self::Restore(request) => Some(request.target.group),
+            Self::MarkLost(request) => Some(request.target.group),
             Self::Append(Append { target, .. })
             | Self::Read(Read { target, .. })
             | Self::Follow(Follow { target, .. })
@@ -546,6 +553,7 @@ impl Op {
             | Self::Coordinator { group, .. }
             | Self::Class { group, .. } => Some(*group),
             Self::EndSession(_)
+            | Self::StartScrub
             | Self::Compaction(_)
             | Self::Watch(_)
             | Self::CancelFollow(_)
@@ -604,6 +612,7 @@ impl Op {
             // Every request to the controller is idempotent, so its sender can repeat it.
             Self::Cluster(_)
             | Self::Replica(_)
+            | Self::StartScrub
             | Self::Read(_)
             | Self::Backup(_)
             | Self::Follow(_)
@@ -630,6 +639,7 @@ impl Op {
             Self::Append(_)
             | Self::Produce(_)
             | Self::Restore(_)
+            | Self::MarkLost(_)
             | Self::CreateStream { .. }
             | Self::EnsureStream { .. }
             | Self::ReconfigureStream { .. }
@@ -666,6 +676,17 @@ impl Op {
                 | Self::Locate { create: Some(_), .. }
         )
     }
+}
+
+/// An administrator's request to mark records as lost.
+#[derive(Debug, Clone)]
+pub struct MarkLost {
+    /// The stream.
+    pub target: Target,
+    /// The records. The request fails if any of them has an intact copy.
+    pub seq_nums: std::ops::Range<u64>,
+    /// The members that need not confirm that they lack the records.
+    pub gone: Vec<NodeId>,
 }
 
 /// An operation on a stream's lease.

@@ -74,8 +74,8 @@ pub const FLAG_FIRST_COPY: u16 = 1;
 /// In a [`FrameKind::Relocated`] frame: the copy completes its relocation, whose copies now replace their originals.
 pub const FLAG_LAST_COPY: u16 = 2;
 
-/// The payload kind of a frame whose records were corrupt on all replicas. It has no records, and occurs only in
-/// chunks.
+/// The payload kind of a frame that stands for records without an intact copy. It has no records, and occurs only in
+/// chunks and in responses to `FetchRecords`.
 pub const LOST: u8 = u8::MAX;
 
 /// The payload kind of a placeholder: a moved frame without records, in the log of a replica that has those records
@@ -206,6 +206,12 @@ impl FrameHeader {
     #[must_use]
     pub const fn is_tiered(&self) -> bool {
         matches!(self.kind, FrameKind::Moved) && self.payload_kind == TIERED && self.payload_bytes == 0
+    }
+
+    /// Returns whether the frame stands for records without an intact copy.
+    #[must_use]
+    pub const fn is_lost(&self) -> bool {
+        self.payload_kind == LOST
     }
 
     /// Returns the size of the header and payload in bytes.

@@ -18,7 +18,8 @@ use crate::format::health::HealthReport;
 /// Everything that a shard sends to one node at a tick, and for which no request waits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardHeartbeat {
-    /// The disk pressure of the shard's log, as in [`replication::Message::commit_term`].
+    /// The disk pressure of the shard's log, with its receive window in the upper six bits, as in
+    /// [`replication::Message::commit_term`].
     pub disk_pressure: u8,
     /// The renewals of the shard's replicas.
     pub renewals: Vec<(GroupId, Renewal)>,

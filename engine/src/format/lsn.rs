@@ -13,7 +13,7 @@ impl Lsn {
 }
 
 /// The sequence number of a segment. Numbers start at 1 and are never reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentNo(pub u64);
 
 /// The mapping between LSNs and segment offsets.

@@ -365,6 +365,12 @@ impl SegmentManager {
         self.contains(segment) || self.ready.contains(&segment)
     }
 
+    /// Returns whether an in-memory index entry, or a relocated row without a table, points into a segment.
+    #[must_use]
+    pub fn is_referenced(&self, segment: SegmentNo) -> bool {
+        self.live.get(&segment).is_some_and(|references_count| *references_count > 0)
+    }
+
     /// Returns whether table rows may point into the file of a segment.
     #[must_use]
     pub fn has_rows(&self, segment: SegmentNo) -> bool {
@@ -386,6 +392,11 @@ impl SegmentManager {
     /// Returns the written segments that exist, oldest first.
     pub fn written(&self) -> impl DoubleEndedIterator<Item = SegmentNo> + '_ {
         self.live.keys().copied()
+    }
+
+    /// Returns the written segments that exist from `first` on, oldest first.
+    pub fn written_from(&self, first: SegmentNo) -> impl Iterator<Item = SegmentNo> + '_ {
+        self.live.range(first..).map(|(segment, _)| *segment)
     }
 
     /// Returns the segment whose preparation is in progress or will be retried.

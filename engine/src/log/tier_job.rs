@@ -10,8 +10,8 @@ use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Holder, StreamId, StreamN
 use table::{Key, Row, Table};
 use tiering::catalogs::{CatalogKind, CatalogObject};
 use tiering::{
-    Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, MemoryChunkStore, PurgeMark, StreamRange, TierError,
-    TierRead,
+    Chunk, ChunkId, ChunkList, ChunkListUpdate, ChunkRegistry, Coverage, MemoryChunkStore, PurgeMark, StreamRange,
+    TierError, TierQuery, TierRead,
 };
 
 use crate::format::extent::verify_frames_from;
@@ -28,6 +28,8 @@ pub enum TierJob {
     Upload(UploadJob),
     /// Read frames of a stream. The number identifies the read.
     Read(u64, TierRead),
+    /// Find the row with a record that a read has failed to get, or else the next row of its stream.
+    Survey(SurveyJob),
     /// Update the tier reader's list of a group's chunks, in which reads look for records.
     UpdateChunks(GroupId, ChunkListUpdate),
     /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
@@ -64,6 +66,7 @@ impl TierJob {
         Some(match self {
             Self::Upload(job) => TierDone::Uploaded(job.group, Err(error)),
             Self::Read(id, _) => TierDone::Read(*id, Err(error)),
+            Self::Survey(job) => TierDone::Surveyed(job.id, Err(error)),
             Self::ListStreams(..) => TierDone::StreamsListed(Err(error)),
             Self::ReadHeader(..) => TierDone::HeaderRead(Err(error)),
             Self::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error)),
@@ -102,6 +105,8 @@ pub enum TierDone {
     Uploaded(GroupId, Result<Vec<UploadedChunk>, TierError>),
     /// The result of [`TierJob::Read`], with the read's number.
     Read(u64, Result<VerifiedFrames, TierError>),
+    /// The result of [`TierJob::Survey`], with the survey's number.
+    Surveyed(u64, Result<Coverage, TierError>),
     /// The result of [`TierJob::ListStreams`].
     StreamsListed(Result<ChunkStreams, TierError>),
     /// The result of [`TierJob::ReadHeader`].
@@ -161,6 +166,17 @@ impl VerifiedFrames {
     }
 }
 
+/// A search of the indexes of a group's chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SurveyJob {
+    /// The number that identifies the job.
+    pub id: u64,
+    /// The record.
+    pub query: TierQuery,
+    /// The number of chunks to search beyond those that cover the record's arrival time.
+    pub distant_max: usize,
+}
+
 /// A range of a segment that is read to build a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentRange {
@@ -187,6 +203,17 @@ pub struct ChunkMergeJob {
     pub chunks: Vec<Chunk>,
     /// If set, the job drops the dead records. Otherwise it keeps all.
     pub purge: Option<Purge>,
+    /// If set, the job puts these records in place of the marker for their absence.
+    pub patch: Option<ChunkPatch>,
+}
+
+/// Records that an upload had to leave out, and of which a copy has been found since.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChunkPatch {
+    /// The row of the `LOST` frame.
+    pub(crate) marker: Row,
+    /// The frames for all sequence numbers of that row.
+    pub(crate) frames: RepairFrames,
 }
 
 /// The live records of a chunk, which its rewrite keeps.
@@ -413,7 +440,7 @@ pub struct UploadJob {
     pub index: SegmentIndex,
     /// The positions of frames, which the jobs of all groups for this segment share.
     pub directory: Arc<FrameDirectory>,
-    /// Another replica's copy of a row that is corrupt here, with the row's key.
+    /// The replacement for a row that is corrupt here, with the row's key.
     pub repair: Option<(Key, RepairFrames)>,
 }
 
@@ -426,7 +453,7 @@ pub enum SegmentIndex {
     Rows(Arc<[Vec<Row>]>),
 }
 
-/// Frames from another replica, each with its index row. Empty if no replica has them.
+/// Encoded frames from other copies, each with its index row. `LOST` frames stand for the records that no copy has.
 pub type RepairFrames = Arc<Vec<(Row, Bytes)>>;
 
 /// The result of building one chunk of an [`UploadJob`].
@@ -438,8 +465,6 @@ pub struct UploadedChunk {
     pub next: Option<Key>,
     /// The locally corrupt row before which the chunk ends, if any.
     pub corrupt_row: Option<Row>,
-    /// True if the chunk omits corrupt records that no replica has.
-    pub has_lost_records: bool,
 }
 
 impl UploadedChunk {

@@ -12,11 +12,13 @@ use tiering::{Chunk, ChunkBuilder, ChunkId, ChunkOptions, Compression, PurgeMark
 use crate::format::batch::records_count;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::log::tier_job::{ChunkMergeJob, Purge, SegmentIndex, SegmentRange, UploadJob, UploadedChunk};
+use crate::log::tier_job::{
+    ChunkMergeJob, ChunkPatch, Purge, RepairFrames, SegmentIndex, SegmentRange, UploadJob, UploadedChunk,
+};
 use crate::log::{BLOCK_BYTES, Lsn};
 use crate::read::chunk_writer::plan::ChunkPlanner;
 use crate::read::chunk_writer::sort::{SortedFrames, is_sparse, span_of};
-use crate::read::raw_frames::{read_row_frames, salvage_row};
+use crate::read::raw_frames::read_row_frames;
 
 impl ChunkMergeJob {
     /// Builds the merged chunk from the complete objects of the input chunks.
@@ -29,12 +31,20 @@ impl ChunkMergeJob {
         compression: Compression,
         objects: impl IntoIterator<Item = Bytes>,
     ) -> Result<(Chunk, Vec<u8>), TierError> {
-        let parts: Vec<_> = self.chunks.iter().copied().zip(objects).collect();
+        let mut parts: Vec<_> = self.chunks.iter().copied().zip(objects).collect();
         // A merge keeps the deleted records of its inputs, so it must not postpone their purge.
         let times_s = parts.iter().map(|(chunk, object)| PurgeMark::of(chunk, object).at_s);
         let at_s = planted!(times_s.min(), MergePostponesPurge => times_s.max()).unwrap_or(0);
         let mark = self.purge.as_ref().map_or(PurgeMark { at_s, live_records: 0 }, |purge| purge.mark);
+        if let Some(ChunkPatch { frames, .. }) = &self.patch {
+            let mut patch = ChunkBuilder::new(self.group, self.id, compression);
+            frames.iter().try_for_each(|(row, frame)| patch.push(row, &[frame]))?;
+            parts.extend(patch.finish()?.map(|(chunk, object)| (chunk, object.into())));
+        }
         let wanted = |row: Row, frames: &[u8]| {
+            if self.patch.as_ref().is_some_and(|patch| patch.marker == row) {
+                return None;
+            }
             let Some(Purge { live_starts, .. }) = &self.purge else { return Some(row) };
             let (_, first_live_seq_num) =
                 live_starts[live_starts.binary_search_by_key(&row.key.stream, |(stream, _)| *stream).ok()?];
@@ -65,7 +75,6 @@ impl UploadJob {
         let mut chunk = ChunkBuilder::of_leader(self.group, self.id, self.applied_index, packing.compression);
         let mut last = self.after;
         let mut corrupt_row = None;
-        let mut has_lost_records = false;
         'rows: while let Some(batch) = Some(rows.take(SORTED_BYTES)?).filter(|batch| !batch.is_empty()) {
             if rows.is_large_stream() && last == self.after {
                 chunk.reserve(packing.chunk_bytes + packing.dedicated_chunk_threshold_bytes());
@@ -78,13 +87,9 @@ impl UploadJob {
                 SortedFrames::gather(self, &batch, &mut log)?
             };
             for row in batch {
-                match self.append_row(&mut chunk, &row, &sorted, &mut log)? {
-                    RowOutcome::Complete => {}
-                    RowOutcome::Salvaged => has_lost_records = true,
-                    RowOutcome::Corrupt => {
-                        corrupt_row = Some(row);
-                        break 'rows;
-                    }
+                if !self.append_row(&mut chunk, &row, &sorted, &mut log)? {
+                    corrupt_row = Some(row);
+                    break 'rows;
                 }
                 last = Some(row.key);
             }
@@ -92,7 +97,7 @@ impl UploadJob {
         let next = last.filter(|_| corrupt_row.is_some() || rows.has_more());
         let built: Option<(Chunk, Vec<u8>)> = chunk.finish()?;
         let (chunk, object) = built.map_or((None, Vec::new()), |(chunk, object)| (Some(chunk), object));
-        Ok((UploadedChunk { chunk, next, corrupt_row, has_lost_records }, object))
+        Ok((UploadedChunk { chunk, next, corrupt_row }, object))
     }
 
     /// Returns the job for the next chunk, assuming that this chunk meets no corruption, so that both can be built
@@ -146,39 +151,31 @@ impl UploadJob {
         Ok(all)
     }
 
+    /// Adds the frames of a row to a chunk. Returns false, and adds nothing, if any is corrupt.
     fn append_row(
         &self,
         chunk: &mut ChunkBuilder,
         row: &Row,
         sorted: &SortedFrames,
         log: &mut impl FnMut(SegmentRange) -> Result<Option<Bytes>, TierError>,
-    ) -> Result<RowOutcome, TierError> {
-        let repair = self.repair.as_ref().filter(|(key, _)| *key == row.key).map(|(_, frames)| frames);
-        // If no replica has the frames, try the local copy once more.
-        if let Some(frames) = repair.filter(|frames| !frames.is_empty()) {
-            let pushed = frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]));
-            return pushed.map(|()| RowOutcome::Complete).map_err(TierError::from);
+    ) -> Result<bool, TierError> {
+        if let Some((_, frames)) = self.repair.as_ref().filter(|(key, _)| *key == row.key) {
+            frames.iter().try_for_each(|(row, frame)| chunk.push(row, &[frame]))?;
+            return Ok(true);
         }
-        let (frames, outcome) = match sorted.frames_of(row) {
-            Some(frames) => (frames, RowOutcome::Complete),
-            None => {
-                let piece = self.read_row(row, log)?;
-                match piece
-                    .clone()
-                    .and_then(|(base, piece)| read_row_frames(row, base, piece, self.geometry, &mut u32::MAX.clone()))
-                {
-                    Some(frames) => (frames, RowOutcome::Complete),
-                    None if repair.is_some() => (salvage_row(row, piece, self.geometry), RowOutcome::Salvaged),
-                    None => return Ok(RowOutcome::Corrupt),
-                }
-            }
+        let frames = match sorted.frames_of(row) {
+            Some(frames) => Some(frames),
+            None => self
+                .read_row(row, log)?
+                .and_then(|(base, piece)| read_row_frames(row, base, piece, self.geometry, &mut u32::MAX.clone())),
         };
+        let Some(frames) = frames else { return Ok(false) };
         // Skip placeholders, whose records are already in the tier.
         let frames = planted!(frames.iter(), ChunkOmitsFrame => frames[usize::from(frames.len() > 1)..].iter());
         for (header, payload) in frames.filter(|(header, _)| !header.is_tiered()) {
             chunk.push(&row_for_frame(header, payload), &[&header.encode(), payload])?;
         }
-        Ok(outcome)
+        Ok(true)
     }
 
     /// Returns the LSN of the start of the segment.
@@ -233,13 +230,12 @@ const fn is_exclusive_range(row: &Row) -> bool {
     row.frames_bytes >= EXCLUSIVE_RANGE_BYTES_MIN && row.frames_bytes >= row.span_bytes - row.span_bytes / 8
 }
 
-/// The part of a row that was added to a chunk.
-enum RowOutcome {
-    Complete,
-    /// Some records are corrupt on all replicas. The intact frames were added, with markers for the lost ones.
-    Salvaged,
-    /// Some records are corrupt, and another replica may have them. Nothing was added.
-    Corrupt,
+/// Encodes frames for a chunk.
+pub(crate) fn repair_frames<'a>(frames: impl IntoIterator<Item = &'a (FrameHeader, Bytes)>) -> RepairFrames {
+    let encode = |(header, payload): &(FrameHeader, Bytes)| {
+        (row_for_frame(header, payload), Bytes::from([&header.encode()[..], payload].concat()))
+    };
+    RepairFrames::new(frames.into_iter().map(encode).collect())
 }
 
 /// Returns the index row of the frame at the start of `bytes`, or `None` if it is corrupt.

@@ -7,7 +7,7 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{GroupId, StreamId};
+use model::{GroupId, Position, StreamId};
 
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameDecodeError, FrameHeader, FrameKind};
@@ -36,6 +36,8 @@ pub struct FrameIter {
     at: usize,
     /// The offset at which iteration stops, at most the length of `bytes`.
     end: usize,
+    /// The end of the requested range.
+    until: Lsn,
     /// True if payload checksums are verified, as they are for data from the device.
     verifies: bool,
     group: GroupId,
@@ -59,7 +61,7 @@ impl FrameIter {
         let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - base.0).unwrap_or(usize::MAX);
         let at = offset_of(from);
         let end = offset_of(until).min(bytes.len());
-        Self { bytes, base, at, end, verifies, group, streams: stream..=stream, from_seq_num: 0 }
+        Self { bytes, base, at, end, until, verifies, group, streams: stream..=stream, from_seq_num: 0 }
     }
 
     /// Skips the frames that end before the record `from_seq_num`, so that their payloads need not be intact.
@@ -81,11 +83,17 @@ impl FrameIter {
     }
 
     /// Returns the next frame of the stream, or the reason why there is none. Charges `budget` one unit per frame
-    /// examined.
+    /// examined. Iteration can continue after a corrupt payload.
     pub fn step(&mut self, budget: &mut u32) -> FrameStep {
         loop {
             let (frame_lsn, frame) = match self.next_header(budget) {
                 Ok(found) => found,
+                Err(FrameStep::Corrupt(lsn) | FrameStep::End(lsn)) if self.verifies && self.at < self.end => {
+                    match self.resynchronize(lsn) {
+                        Ok(()) => continue,
+                        Err(stop) => return stop,
+                    }
+                }
                 Err(stop) => return stop,
             };
             if !matches!(frame.kind, FrameKind::Batch | FrameKind::Moved)
@@ -133,6 +141,41 @@ impl FrameIter {
             }
             self.at += frame.frame_bytes();
             return Ok((frame_lsn, frame));
+        }
+    }
+
+    /// Continues at the next extent after the corrupt header at `corrupt`. The sequence numbers show the caller whether
+    /// frames of its stream were skipped.
+    ///
+    /// A frame header alone is no safe place to continue, because a record can contain one.
+    fn resynchronize(&mut self, corrupt: Lsn) -> Result<(), FrameStep> {
+        let first = (corrupt.0 + 1).next_multiple_of(BLOCK_BYTES as u64) - self.base.0;
+        let starts_extent = |at: &usize| {
+            let header = ExtentHeader::decode(&self.bytes[*at..]);
+            header.is_some_and(|(header, _)| header.lsn == self.base.plus(*at as u64))
+        };
+        let mut blocks = (usize::try_from(first).unwrap_or(usize::MAX)..self.end).step_by(BLOCK_BYTES);
+        if let Some(at) = blocks.find(starts_extent) {
+            self.at = at + EXTENT_HEADER_BYTES;
+            return Ok(());
+        }
+        if self.base.plus(self.end as u64) < self.until {
+            return Err(FrameStep::Truncated(corrupt, usize::try_from(self.until.0 - corrupt.0).unwrap_or(usize::MAX)));
+        }
+        self.at = self.end;
+        Err(FrameStep::Corrupt(corrupt))
+    }
+
+    /// Returns the position of the first intact frame that starts after the record `seq_num`.
+    pub fn next_intact_after(mut self, seq_num: u64) -> Option<Position> {
+        loop {
+            match self.step(&mut u32::MAX.clone()) {
+                FrameStep::Frame(frame, _) if frame.first_seq_num > seq_num => {
+                    return Some(Position { seq_num: frame.first_seq_num, timestamp: frame.first_timestamp });
+                }
+                FrameStep::Frame(..) | FrameStep::Corrupt(_) => {}
+                FrameStep::Truncated(..) | FrameStep::End(_) | FrameStep::Paused(_) => return None,
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use model::{GroupId, Position, StreamId};
 use table::Row;
 
 use crate::event::ReadBatch;
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind, LOST};
+use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
@@ -55,41 +55,6 @@ pub(crate) fn select_row_frames(
         frames.push((header, payload));
     }
     (next == row.end_seq_num).then_some(frames)
-}
-
-/// Returns the intact frames of a corrupt row, with [`LOST`] frames in place of the missing records so that readers get
-/// an error for those.
-pub(crate) fn salvage_row(row: &Row, piece: Option<(Lsn, Bytes)>, geometry: Geometry) -> Vec<(FrameHeader, Bytes)> {
-    let group = row.key.group;
-    let stream = row.key.stream;
-    let gap = |from, to| {
-        let header = FrameHeader::new(FrameKind::Batch, group).without_records(LOST, stream, from, to);
-        (FrameHeader { arrived_s: row.arrived_s, ..header }, Bytes::new())
-    };
-    let entry = IndexEntry::from_row(row, geometry);
-    let mut iter = piece.map(|(base, piece)| FrameIter::new(piece, base, entry.lsn..entry.end(), true, group, stream));
-    let mut frames = Vec::new();
-    let mut next = Position { seq_num: row.key.first_seq_num, timestamp: row.first_timestamp };
-    while let Some(iter) = &mut iter {
-        match iter.step(&mut u32::MAX.clone()) {
-            FrameStep::Frame(header, payload) if (next.seq_num..row.end_seq_num).contains(&header.first_seq_num) => {
-                let first = Position { seq_num: header.first_seq_num, timestamp: header.first_timestamp };
-                if first.seq_num > next.seq_num {
-                    frames.push(gap(next, first));
-                }
-                next = Position { seq_num: header.end_seq_num(), timestamp: header.last_timestamp };
-                frames.push((header, payload));
-            }
-            FrameStep::Frame(..) => {}
-            // Only the payload is corrupt, so the header still locates the next frame.
-            FrameStep::Corrupt(lsn) if lsn < iter.position() => {}
-            FrameStep::Corrupt(_) | FrameStep::Truncated(..) | FrameStep::End(_) | FrameStep::Paused(_) => break,
-        }
-    }
-    if next.seq_num < row.end_seq_num {
-        frames.push(gap(next, Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp }));
-    }
-    frames
 }
 
 /// Converts the result of a read with `split_by_age`, from sequence number `from` up to `end`, into frames for another

@@ -3,6 +3,8 @@
 //! Nothing outside the spans is read. A frame is therefore trusted only if an index entry of its stream covers it, and
 //! the cost of a step depends on the stream and not on its neighbours.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use model::{GroupId, StreamId};
 
@@ -141,6 +143,14 @@ impl LogSource<'_> {
             Self::Memory(cache) => cache.covers(position),
             Self::Disk(buffers) => buffers.iter().any(|(start, bytes)| contains(*start, bytes, position)),
         }
+    }
+
+    /// Returns the frames of a stream in a range of the log that the device has returned, as far as it is contiguous.
+    #[must_use]
+    pub fn frames_on_disk(&self, range: Range<Lsn>, (group, stream): (GroupId, StreamId)) -> Option<FrameIter> {
+        let Self::Disk(buffers) = self else { return None };
+        let (start, bytes) = buffers.iter().find(|(start, bytes)| contains(*start, bytes, range.start))?;
+        Some(FrameIter::new(bytes.clone(), *start, range, true, group, stream))
     }
 
     /// Returns the window that contains `position`. With the right `hint`, consecutive extents are found without a

@@ -19,7 +19,7 @@ mod to_tier;
 
 pub use coordinators::transactions::CommitStatus;
 
-pub use self::copy::{Backup, back_up};
+pub use self::copy::{Backup, BackupHole, back_up};
 pub use self::log_writer::{LogFile, RestoreIo};
 pub use self::objects::{BackupChunk, BackupGroup};
 pub use self::reader::{GroupContents, RecordReader, RestoreError};

@@ -185,6 +185,13 @@ impl Checkpointer {
         }
     }
 
+    /// Makes the next periodic checkpoint due now, even if nothing has changed. See [`Self::schedule_periodic`].
+    pub(crate) fn request_periodic(&mut self, step: &Step<'_>) {
+        if !step.groups.iter().any(|group| group.replica.is_silent()) {
+            self.periodic_at_us = Some(step.now.mono_us + 1);
+        }
+    }
+
     /// Returns the time of the next periodic checkpoint, unless that has passed.
     pub(crate) fn periodic_at_us(&self, now: Now) -> Option<u64> {
         self.periodic_at_us.filter(|at_us| now.mono_us < *at_us)

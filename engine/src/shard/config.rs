@@ -69,6 +69,8 @@ pub struct ShardConfig {
     pub writers_bytes_max: usize,
     /// The amount of log written between two checkpoints. Large checkpoints are further apart.
     pub checkpoint_log_bytes: u64,
+    /// The seconds between the starts of two passes of the scrubber, or 0 if only an operator starts them.
+    pub scrub_interval_s: u32,
     /// True if a tier is configured. Records are then uploaded, after which the log may evict their segments.
     pub has_tier: bool,
     /// The age in microseconds at which records are uploaded to the tier, however few there are.
@@ -122,6 +124,7 @@ impl ShardConfig {
             writer_idle_s: Self::WRITER_IDLE_S,
             writers_bytes_max: usize::MAX,
             checkpoint_log_bytes: 1 << 20,
+            scrub_interval_s: 0,
             has_tier: false,
             tier_flush_us: 5_000_000,
             erasure_deadline: None,
@@ -161,7 +164,7 @@ impl ShardConfig {
              --tier as before",
             self.shard.0
         );
-        RecoveryError { text, is_skippable: false, is_tier_missing: true }
+        RecoveryError { text, is_skippable: false, is_tier_missing: true, is_index_corrupt: false }
     }
 
     /// Builds a recovery error. `advice` applies only to a single node: in a cluster, a backup or a truncated log would
@@ -169,7 +172,7 @@ impl ShardConfig {
     fn recovery_error(&self, is_skippable: bool, problem: impl Display, advice: &str) -> RecoveryError {
         let advice = if self.membership.has_peers { CLUSTER_RECOVERY_ADVICE } else { advice };
         let text = format!("shard {}: {problem}. Nothing was changed. {advice}", self.shard.0);
-        RecoveryError { text, is_skippable, is_tier_missing: false }
+        RecoveryError { text, is_skippable, is_tier_missing: false, is_index_corrupt: false }
     }
 }
 
@@ -183,6 +186,8 @@ pub struct RecoveryError {
     pub is_skippable: bool,
     /// True if nothing is corrupt, but some records are in a tier that is not configured.
     pub is_tier_missing: bool,
+    /// True if an index table or the table list is corrupt. A cluster node can then start with an empty log.
+    pub is_index_corrupt: bool,
 }
 
 impl Display for RecoveryError {

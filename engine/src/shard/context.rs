@@ -18,6 +18,8 @@ pub(crate) struct Context {
     pub(crate) streams_max: u64,
     /// The allowed memory for the keyed rows of all data groups, in bytes.
     pub(crate) data_rows_bytes_max: usize,
+    /// The number of segments that only cache the tier, as of the tier's last poll.
+    pub(crate) evictable_segments_count: u64,
     pub(crate) stats: ShardStats,
     pub(crate) work: StepBudget,
     /// True once the shard has started to shut down.
@@ -38,6 +40,7 @@ impl Context {
             feature_level: config.feature_level,
             config,
             map: None,
+            evictable_segments_count: 0,
             stats: ShardStats::default(),
             work: StepBudget::default(),
             is_draining: false,

@@ -16,6 +16,7 @@ pub(crate) mod keyed_rows;
 mod lineage;
 pub(crate) mod lineage_work;
 pub(crate) mod lookup;
+mod lost;
 mod passes;
 mod pending_consumers;
 pub(crate) mod pending_records;
@@ -120,6 +121,8 @@ pub(crate) struct ApplyEffects {
     pub(crate) unread_count: u64,
     /// The sequence numbers that clients can no longer read. Unlike `trim`, they include expiry and bases.
     pub(crate) trimmed: Option<(StreamId, Range<u64>)>,
+    /// The records that were marked as lost.
+    pub(crate) lost: Vec<(StreamId, Range<u64>)>,
     /// A basin change to publish to the workers.
     pub(crate) published: Option<BasinChange>,
     /// An access token change to publish to the workers.
@@ -220,6 +223,7 @@ impl Group {
                 change.unread_count = self.drop_positions(id);
             }
             ControlOp::TrimStream { up_to, .. } => self.trim_with(id, &mut change, |stream| stream.trim(*up_to)),
+            ControlOp::MarkLost { ranges, .. } => change.lost = self.mark_lost(id, ranges),
             ControlOp::SwitchBase { link, .. } => self.trim_with(id, &mut change, |stream| stream.switch_base(link)),
             ControlOp::PutLease { held, generation, .. } => {
                 if let Some(stream) = streams.get_mut(id) {
@@ -596,6 +600,7 @@ impl Groups {
             | ControlOp::DeleteStream { id, .. }
             | ControlOp::PurgeStream { id }
             | ControlOp::TrimStream { id, .. }
+            | ControlOp::MarkLost { id, .. }
             | ControlOp::CreateBase(NewBase { id, .. })
             | ControlOp::SwitchBase { id, .. }
             | ControlOp::PutLease { id, .. } => self.groups[slot].apply_to_stream(*id, op, index),

@@ -6,6 +6,7 @@ mod entries;
 pub(crate) mod locate;
 mod packing;
 mod retention;
+pub(crate) mod row_search;
 mod size_retention;
 pub(crate) mod tables;
 mod unsaved;
@@ -22,6 +23,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::Cleaner;
 use crate::shard::index::locate::LayoutSearch;
 use crate::shard::index::retention::ExpirySearch;
+use crate::shard::index::row_search::RowSearch;
 use crate::shard::index::size_retention::SizeSearch;
 use crate::shard::index::tables::Tables;
 use crate::shard::index::unsaved::UnsavedSegments;
@@ -33,6 +35,7 @@ use crate::stream::index::ENTRY_BYTES;
 pub(crate) struct Indexer {
     tables: Tables,
     cleaner: Cleaner,
+    row_search: Option<RowSearch>,
     /// Bytes of memory used by the index entries of all streams.
     index_bytes: usize,
     trim_grace: TrimGrace,
@@ -64,6 +67,7 @@ impl Indexer {
         Self {
             tables,
             cleaner,
+            row_search: None,
             index_bytes,
             trim_grace: TrimGrace::default(),
             unsaved: UnsavedSegments::default(),

@@ -2,6 +2,7 @@
 
 mod catch_up;
 pub(crate) mod disk_pressure;
+mod flow_control;
 pub(crate) mod forwarded_appends;
 mod health;
 mod heartbeats;
@@ -33,6 +34,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::log::Log;
 use crate::shard::raft::catch_up::CatchUp;
 use crate::shard::raft::disk_pressure::GroupDiskPressure;
+use crate::shard::raft::flow_control::GroupWindows;
 use crate::shard::raft::forwarded_appends::ForwardedAppends;
 use crate::shard::raft::health::{GroupHealth, Health};
 use crate::shard::raft::leader_transfer::LeaderTransfer;
@@ -57,6 +59,7 @@ struct GroupReplication {
     read_index: GroupReadIndex,
     health: GroupHealth,
     disk_pressure: GroupDiskPressure,
+    windows: GroupWindows,
     /// The applied term at which the queries for the outcomes of forwarded appends were last examined.
     queries_checked_term: Option<u64>,
     /// The time until which the operator has pinned the group's leadership to this node.

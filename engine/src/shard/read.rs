@@ -6,8 +6,10 @@
 
 mod base;
 pub(crate) mod disk;
+mod lost;
 pub(crate) mod reply;
 mod scan;
+pub(crate) mod search;
 pub(crate) mod subscriptions;
 mod tailing;
 pub(super) mod tier;
@@ -18,10 +20,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use model::planted_bugs::planted;
 use model::pool::Usage;
-use model::{Failure, GroupId, Holder, Position, StreamId};
+use model::{BasinName, Failure, GroupId, Holder, Position, StreamId};
 use table::{Block, BlockId, CursorStep, Lookup, Row, Seek, SeekGoal};
 
-use crate::event::{Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, Reply, ReplyTo, Target};
+use crate::event::{Effects, LogReadId, Read, ReadFailure, ReadLimits, ReadReply, ReadStart, Reply, ReplyTo, Target};
 use crate::format::frame::FrameHeader;
 use crate::log::{Lsn, SegmentNo};
 use crate::read::collect::Collector;
@@ -38,8 +40,10 @@ use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::log::Log;
 use crate::shard::read::base::{fetched_stream, owner_reply, route_read};
 use crate::shard::read::disk::{DiskRequests, LogRanges, RANGES_MAX, ReadQueue};
+use crate::shard::read::lost::{lost_gap, pass_lost_records, readable_end};
 use crate::shard::read::reply::{busy_reply, empty_read_reply, read_reply, reply_at_tail, with_trim_point};
 use crate::shard::read::scan::{ReadProgress, scan_log, trim_grace_for};
+use crate::shard::read::search::{CopySearch, ReadMode};
 use crate::shard::step_budget::READ_COST;
 use crate::stream::index::IndexEntry;
 use crate::stream::pending::{PendingStatus, StreamView};
@@ -68,6 +72,8 @@ pub(crate) struct Reader {
 pub(crate) enum ReadStall {
     /// The records are corrupt or unreadable, in this segment if it is known. The string describes the problem.
     Corrupt(PendingRead, Option<SegmentNo>, String),
+    /// The next record is in the tier.
+    Tiered(PendingRead),
     /// The records are in these ranges, which are not in memory. The first one is in this segment.
     Fetch(PendingRead, SegmentNo, LogRanges),
 }
@@ -99,6 +105,20 @@ pub(crate) struct PendingRead {
     is_cancelled: bool,
     /// The rows that were found in the tables.
     table_rows: Option<Box<TableRows>>,
+    mode: ReadMode,
+    /// True if the read fetches only one index entry at a time, so that the corruption of later ones cannot fail it.
+    is_narrow: bool,
+    search: Option<Box<CopySearch>>,
+}
+
+/// The state of a read after it was offered frames that are not from the local log.
+#[must_use]
+pub(crate) enum Resumption {
+    Replied,
+    /// The read has no reply yet, and continues in the local log.
+    Local(PendingRead),
+    /// The frames lack the next record.
+    Unreadable(PendingRead),
 }
 
 /// Consecutive table rows that a read is working through.
@@ -140,6 +160,68 @@ pub(crate) enum ReadConsumer {
 }
 
 impl PendingRead {
+    /// Returns a read that continues at `next_seq_num` of a resolved stream, and may follow it.
+    const fn continuation(to: ReplyTo, target: Target, next_seq_num: u64, limits: ReadLimits) -> Self {
+        Self {
+            to,
+            target,
+            base: None,
+            next_seq_num,
+            seek: None,
+            limits,
+            may_follow: true,
+            is_continuation: true,
+            resume_at: Lsn(0),
+            entry_seq_num: 0,
+            arrived_s: 0,
+            bytes_min: 0,
+            is_cancelled: false,
+            table_rows: None,
+            mode: ReadMode::Records,
+            is_narrow: false,
+            search: None,
+        }
+    }
+
+    pub(crate) fn with_mode(self, mode: ReadMode) -> Self {
+        Self { mode, is_narrow: mode != ReadMode::Records, ..self }
+    }
+
+    pub(crate) const fn mode(&self) -> ReadMode {
+        self.mode
+    }
+
+    /// Makes the read fetch only one index entry at a time. Returns false if it already does.
+    pub(crate) const fn narrow(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_narrow, true)
+    }
+
+    /// Makes a read that reports holes fetch its span in small pieces. Returns false if it already does, or cannot.
+    fn split(&mut self) -> bool {
+        self.mode != ReadMode::Records && !std::mem::replace(&mut self.search().is_piecewise, true)
+    }
+
+    /// Returns true after [`Self::split`], so that an unreadable sector costs only the records near it.
+    fn is_piecewise(&self) -> bool {
+        self.search.as_ref().is_some_and(|search| search.is_piecewise)
+    }
+
+    /// Returns the search for an intact copy of the next record, which starts with the first call.
+    pub(crate) fn search(&mut self) -> &mut CopySearch {
+        let seq_num = self.next_seq_num;
+        self.search.take_if(|search| search.seq_num != seq_num);
+        self.search.get_or_insert_with(|| Box::new(CopySearch { seq_num, ..CopySearch::default() }))
+    }
+
+    /// Returns the approximate arrival time of the next record, in Unix seconds.
+    pub(crate) const fn arrived_s(&self) -> u32 {
+        self.arrived_s
+    }
+
+    pub(crate) const fn set_arrived_s(&mut self, arrived_s: u32) {
+        self.arrived_s = arrived_s;
+    }
+
     /// Returns the holder towards whose places in the queues for the disk and the tier the read counts.
     fn holder(&self) -> Holder {
         self.target.holder.or_basin(self.target.basin_id)
@@ -163,6 +245,7 @@ impl PendingRead {
         self.resume_at = Lsn(0);
         self.bytes_min = 0;
         self.table_rows = None;
+        self.search = None;
     }
 
     /// Returns the next sequence number to read.
@@ -180,15 +263,17 @@ impl PendingRead {
         })
     }
 
-    /// Returns the index entry of `stream` or the table row that has the next record, with its end sequence number.
-    pub(crate) fn next_entry<'a>(&'a self, stream: &'a Stream) -> Option<(&'a IndexEntry, u64)> {
+    /// Returns the index entry of `stream` or the table row that has the next record, with its end sequence number and
+    /// a bound on its last timestamp.
+    pub(crate) fn next_entry<'a>(&'a self, stream: &'a Stream) -> Option<(&'a IndexEntry, Position)> {
         let (entries, end) = match &self.table_rows {
-            Some(found) => (&found.entries[..], found.end),
-            None => (stream.index.entries(), stream.tail.seq_num),
+            Some(found) => (&found.entries[..], Position { seq_num: found.end, timestamp: found.last_timestamp }),
+            None => (stream.index.entries(), stream.tail),
         };
         let after = entries.partition_point(|entry| entry.first_seq_num <= self.next_seq_num);
-        let end = entries.get(after).map_or(end, |next| next.first_seq_num);
-        Some((entries[..after].last()?, end)).filter(|_| self.next_seq_num < end)
+        let start = |next: &IndexEntry| Position { seq_num: next.first_seq_num, timestamp: next.first_timestamp };
+        let end = entries.get(after).map_or(end, start);
+        Some((entries[..after].last()?, end)).filter(|_| self.next_seq_num < end.seq_num)
     }
 
     /// Makes the read stop before `end_seq_num`.
@@ -205,17 +290,12 @@ impl PendingRead {
     /// Returns true if one read from the tier may cover several chunks. A search by timestamp often wants one record,
     /// and a consumer reads a chunk for all its streams before the next one (ADR 0106).
     const fn may_span_chunks(&self) -> bool {
-        self.seek.is_none() && !self.limits.is_turn()
+        self.seek.is_none() && !self.limits.is_turn() && !self.is_narrow
     }
 
     /// Returns the limits of the reply.
     pub(crate) const fn limits(&self) -> ReadLimits {
         self.limits
-    }
-
-    /// Returns true if the client no longer waits for the reply.
-    pub(crate) const fn is_cancelled(&self) -> bool {
-        self.is_cancelled
     }
 }
 
@@ -253,7 +333,7 @@ impl Reader {
     ) -> Option<ReadStall> {
         let first_id = *self.reads.range(..=id).next_back().expect("only requested reads complete").0;
         let (read, segment, input) = match self.reads.remove(&first_id).expect("the ID was just found") {
-            ReadConsumer::Log(read, mut requests) => {
+            ReadConsumer::Log(mut read, mut requests) => {
                 requests.complete(id.0 - first_id.0, result);
                 if requests.in_flight_count() > 0 {
                     self.reads.insert(first_id, ReadConsumer::Log(read, requests));
@@ -261,7 +341,12 @@ impl Reader {
                 }
                 self.charged_bytes -= requests.charged_bytes();
                 let segment = step.log.geometry().segment(requests.start());
-                (read, Some(segment), requests.into_buffers().map(ReadInput::LogRanges))
+                let input = match requests.into_buffers() {
+                    // The unreadable sector may belong to a later record.
+                    Err(ReadFailure::Device(_)) if read.narrow() || read.split() => Ok(ReadInput::Nothing),
+                    buffers => buffers.map(ReadInput::LogRanges),
+                };
+                (read, Some(segment), input)
             }
             ReadConsumer::Block(mut read, at) => {
                 let corrupt = |reason| ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0));
@@ -340,7 +425,12 @@ impl Reader {
             let geometry = step.log.geometry();
             let is_relocated = |entry: &IndexEntry| !segments.is_local_or_evicted(geometry.segment(entry.lsn));
             read.table_rows.take_if(|found| found.entries.iter().any(is_relocated));
-            if let Some(query) = table_query_for(indexer, &mut read, stream.applied) {
+            let query = table_query_for(indexer, &mut read, stream.applied);
+            if let Some(gap) = lost_gap(step.groups, &read, stream.applied) {
+                read = pass_lost_records(step, indexer, read, gap)?;
+                continue;
+            }
+            if let Some(query) = query {
                 match search_tables(step.log, indexer, &mut read, query, fetched.as_ref()) {
                     SearchOutcome::Located => {}
                     SearchOutcome::Nothing => {
@@ -380,7 +470,7 @@ impl Reader {
                 }
                 ReadProgress::Tiered => {
                     record_frames_scanned(step.cx, scan_budget);
-                    read = self.read_tier(step, indexer, read)?;
+                    return Some(ReadStall::Tiered(read));
                 }
                 ReadProgress::Retry => {}
                 ReadProgress::Fetch(ranges) => {
@@ -422,9 +512,24 @@ impl Reader {
     }
 }
 
-/// Returns true if a reply belongs to a read on behalf of another replica.
+/// Returns true if a reply belongs to a read that copies stored records: for another replica, a backup or a repair.
 pub(crate) const fn is_peer_read(to: ReplyTo) -> bool {
-    to.worker == SNAPSHOT_WORKER
+    matches!(to.worker, SNAPSHOT_WORKER | SALVAGE_WORKER)
+}
+
+/// Returns the read with which a replica copies the stored records of a stream from `from_seq_num` on.
+pub(crate) fn copying_read(group: GroupId, stream: &Stream, from_seq_num: u64, limits: ReadLimits) -> Read {
+    let target = Target {
+        group,
+        basin_id: stream.basin,
+        // The name appears only in error messages, which are discarded.
+        basin: BasinName::try_from("of-another-replica").expect("a valid name"),
+        stream: stream.name.clone(),
+        stream_id: Some(stream.id),
+        create_token: model::claim::CreateToken::default(),
+        holder: Holder::ANONYMOUS,
+    };
+    Read { may_follow: false, ..Read::new(target, ReadStart::SeqNum(from_seq_num), limits) }
 }
 
 /// Resolves the start position of a read. Returns the read unless it could be replied to without any records.
@@ -459,23 +564,7 @@ pub(crate) fn position_read(
         return None;
     }
     let target = Target { stream_id: Some(stream_ref.id), ..target };
-    let read = PendingRead {
-        base: None,
-        to,
-        target,
-        next_seq_num: next,
-        seek,
-        limits,
-        may_follow,
-        is_continuation,
-        resume_at: Lsn(0),
-        entry_seq_num: 0,
-        arrived_s: 0,
-        bytes_min: 0,
-        is_cancelled: false,
-        table_rows: None,
-    };
-    Some(read)
+    Some(PendingRead { seek, may_follow, is_continuation, ..PendingRead::continuation(to, target, next, limits) })
 }
 
 fn send_read_reply(cx: &mut Context, to: ReplyTo, reply: Reply, effects: &mut Effects) {
@@ -487,18 +576,14 @@ fn send_read_reply(cx: &mut Context, to: ReplyTo, reply: Reply, effects: &mut Ef
     effects.reply(to, reply);
 }
 
-/// Continues a read with frames from another replica or the tier. The frames pin `memory_bytes` of buffers, and
-/// `problem` describes why the local read failed.
-///
-/// Returns the read if it has no reply yet and must continue locally.
+/// Continues a read with frames from another replica or the tier. The frames pin `memory_bytes` of buffers.
 pub(crate) fn continue_read_with(
     step: &mut Step<'_>,
     indexer: &Indexer,
     mut read: PendingRead,
     frames: &[(FrameHeader, Bytes)],
     memory_bytes: usize,
-    problem: String,
-) -> Option<PendingRead> {
+) -> Resumption {
     let stream_ref = step.groups.find_stream(step.cx, &read.target).ok().flatten();
     let is_available =
         |stream: &&Stream| stream.trim_point <= read.next_seq_num || trim_grace_for(indexer, &read, stream).is_some();
@@ -507,17 +592,24 @@ pub(crate) fn continue_read_with(
         Some((owner, fetched_stream(&step.groups[stream_ref.slot].applied.streams, &read, owner).filter(is_available)?))
     });
     if let Some((owner, stream)) = streams {
-        let mut collector = Collector::new(read.next_seq_num, read.seek, stream.tail.seq_num, read.limits);
+        let lost = lost_gap(step.groups, &read, stream);
+        if lost.is_some() && frames.first().map(|(frame, _)| *frame) != lost {
+            read.forget_location();
+            return Resumption::Local(read);
+        }
+        let end_seq_num = lost.map_or_else(|| readable_end(step.groups, &read, stream), |gap| gap.end_seq_num());
+        let mut collector = Collector::new(read.next_seq_num, read.seek, end_seq_num, read.limits);
         collector.begin_buffer(memory_bytes);
         let gap = missing_gap(stream, &read, frames);
-        let is_readable = collector.offer_all(gap.as_ref().map_or(frames, std::slice::from_ref));
+        // A frame that cannot be read leaves the read at its first record.
+        collector.offer_all(gap.as_ref().map_or(frames, std::slice::from_ref));
         let collected = collector.finish();
         if collected.has_reply() {
             let reply = with_trim_point(read_reply(owner, collected), owner, read.limits);
             send_read_reply(step.cx, read.to, reply, step.effects);
-            return None;
+            return Resumption::Replied;
         }
-        if is_readable && collected.next_seq_num != read.next_seq_num {
+        if collected.next_seq_num != read.next_seq_num {
             read.next_seq_num = collected.next_seq_num;
             read.seek = read.seek.filter(|_| collected.seeking);
         } else if read.next_seq_num < stream.trim_point {
@@ -525,12 +617,11 @@ pub(crate) fn continue_read_with(
             // them. The read sees the trim, like a new one.
             read.is_continuation = false;
         } else {
-            step.effects.reply(read.to, Reply::Failed(Failure::Corrupt(problem)));
-            return None;
+            return Resumption::Unreadable(read);
         }
     }
     read.forget_location();
-    Some(read)
+    Resumption::Local(read)
 }
 
 /// Returns a gap to serve in place of the fetched `frames`, if the read is at a skipped number and they lack its gap.
@@ -670,6 +761,8 @@ fn may_hide_row(step: &CursorStep, seek: &Seek) -> bool {
 
 /// The pseudo worker ID that marks reads on behalf of other replicas.
 pub(crate) const SNAPSHOT_WORKER: u16 = u16::MAX;
+/// The same for the reads of repairs.
+pub(crate) const SALVAGE_WORKER: u16 = u16::MAX - 1;
 /// The number of frames of any stream that a read scans in one step, which takes about a millisecond. A read that needs
 /// more replies with the records so far, or continues in another step.
 const FRAMES_SCANNED_MAX: u32 = 8192;

@@ -1,6 +1,7 @@
 //! The counters and gauges that a shard reports.
 
 use crate::event::Conditions;
+use crate::shard::repair::scrubber::ScrubStatus;
 use crate::shard::step_budget::LongestSteps;
 
 /// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
@@ -106,11 +107,19 @@ pub struct ShardStats {
     pub corrupt_reads_total: u64,
     /// Reads of the log cleaner and of uploads to the tier that found corrupt records.
     pub corrupt_rewrites_total: u64,
-    /// The listed ranges of corrupt records that neither another replica nor the tier has replaced.
+    /// Reads and merges that found a chunk of the tier corrupt or missing.
+    pub tier_corrupt_reads_total: u64,
+    /// The listed ranges of corrupt records that are not repaired.
     pub unrepaired_ranges_count: u64,
+    /// Bytes of segments and tables that the scrubber has read.
+    pub scrubbed_bytes_total: u64,
+    /// The progress of the scrubber.
+    pub scrub: ScrubStatus,
+    /// Changes whenever `Shard::corrupt_ranges` does, or `Shard::scrub_state` is worth saving.
+    pub scrub_state_version: u64,
     /// Reads of corrupt records that another replica served.
     pub peer_served_reads_total: u64,
-    /// Corrupt index rows whose records were rewritten from another replica.
+    /// Corrupt index rows whose records were rewritten from another copy.
     pub repaired_rows_total: u64,
     /// Chunks that this node uploaded to the tier.
     pub tier_chunks_total: u64,
@@ -122,7 +131,7 @@ pub struct ShardStats {
     pub tier_notes_total: u64,
     /// Objects that this node deleted from the tier.
     pub tier_deleted_total: u64,
-    /// Index rows missing from the tier because their records were corrupt on all replicas.
+    /// Index rows of which an upload left out records, because it found no intact copy.
     pub tier_lost_rows_total: u64,
     /// Appends whose acknowledgement was delayed because tier uploads were falling behind.
     pub tier_throttled_appends_total: u64,

@@ -85,6 +85,8 @@ impl StepKind {
                 | Op::NoteClaim { .. }
                 | Op::SyncPartition { .. }
                 | Op::TrimStream { .. }
+                | Op::MarkLost(_)
+                | Op::StartScrub
                 | Op::Lease { .. }
                 | Op::CreateBasin { .. }
                 | Op::EnsureBasin { .. }

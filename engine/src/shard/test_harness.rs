@@ -135,8 +135,8 @@ pub(crate) struct Rig {
     pub(crate) no_checkpoints: bool,
     /// If true, table reads fail for lack of file descriptors.
     pub(crate) no_descriptors: bool,
-    /// A segment whose reads fail with a device error.
-    pub(crate) unreadable_segment: Option<SegmentNo>,
+    /// The bytes of a segment whose reads fail with a device error.
+    pub(crate) unreadable: Option<(SegmentNo, std::ops::Range<usize>)>,
     /// If true, a table list is persisted but its write is reported as failed.
     pub(crate) no_list_syncs: bool,
     /// If true, steps skip the check of the invariants, which visits the shard's whole state.
@@ -293,7 +293,7 @@ impl Rig {
             no_removals: false,
             no_checkpoints: false,
             no_descriptors: false,
-            unreadable_segment: None,
+            unreadable: None,
             no_list_syncs: false,
             no_invariant_checks: false,
             held_jobs: None,
@@ -393,7 +393,7 @@ impl Rig {
                 Effect::ReadLog { .. } | Effect::Tier(TierJob::Read(..)) if self.held_log_reads.is_some() => {
                     self.held_log_reads.as_mut().expect("checked by the guard").push(effect);
                 }
-                Effect::ReadLog { id, segment, .. } if self.unreadable_segment == Some(segment) => {
+                Effect::ReadLog { id, segment, offset, len } if self.is_unreadable(segment, offset as usize, len) => {
                     self.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
                 }
                 Effect::ReadLog { id, segment, offset, len } => {
@@ -556,10 +556,23 @@ impl Rig {
                     None => self.step(Event::Tier(done)),
                 }
             }
+            TierJob::Survey(job) => {
+                let coverage = self.disk.tier.survey(&self.known, job.query, job.distant_max);
+                let down = TierError::Unavailable("the tier is down".to_owned());
+                self.step(Event::Tier(TierDone::Surveyed(
+                    job.id,
+                    if self.is_tier_down { Err(down) } else { coverage },
+                )));
+            }
             TierJob::Read(id, wanted) => {
                 self.step(Event::Tier(TierDone::Read(id, VerifiedFrames::find(&self.disk.tier, &self.known, &wanted))));
             }
         }
+    }
+
+    fn is_unreadable(&self, segment: SegmentNo, offset: usize, len: u32) -> bool {
+        let unreadable = self.unreadable.as_ref().filter(|(bad, _)| *bad == segment);
+        unreadable.is_some_and(|(_, bytes)| bytes.start < offset + len as usize && offset < bytes.end)
     }
 
     /// Completes the write at this position of `writes`.

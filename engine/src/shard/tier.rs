@@ -29,7 +29,6 @@ mod unsaved;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use model::GroupId;
 use model::planted_bugs::planted;
 use smallvec::SmallVec;
@@ -37,11 +36,9 @@ use table::{Key, Row};
 use tiering::{Chunk, ChunkId, ChunkListUpdate, TierError};
 
 use crate::event::{Effect, Effects, Now, ReplyTo};
-use crate::format::frame::FrameHeader;
 use crate::log::SegmentNo;
 use crate::log::frame_directory::FrameDirectory;
 use crate::log::tier_job::{RepairFrames, SegmentIndex, TierJob, UploadJob, UploadedChunk};
-use crate::read::chunk_writer::row_for_frame;
 use crate::shard::config::ShardConfig;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::{GroupSlot, PerGroup};
@@ -52,7 +49,7 @@ use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::raft::Replicator;
 use crate::shard::step_budget::StepKind;
-use crate::shard::tier::backpressure::{TierBackpressure, is_overdue};
+use crate::shard::tier::backpressure::TierBackpressure;
 use crate::shard::tier::catalog::{BaseCatalog, CatalogChanges, CatalogRenewal, CatalogUploads, LastCatalog};
 use crate::shard::tier::claim_notes::ClaimNotes;
 use crate::shard::tier::eviction::Eviction;
@@ -107,8 +104,6 @@ pub(crate) struct Tier {
     segment_to_close: Option<SegmentNo>,
     /// The directory of the segment that is being uploaded.
     directory: Option<(SegmentNo, Arc<FrameDirectory>)>,
-    /// The time at which blocked uploads are retried.
-    retry_blocked_us: Option<u64>,
     /// The time at which idle groups next record that the tier has all of their records.
     idle_check_us: Option<u64>,
     /// True if there may be something to upload.
@@ -133,11 +128,8 @@ enum UploadState {
     Uploaded(UploadInfo, VecDeque<UploadedChunk>),
     /// The entry with this index records the first of these chunks.
     Committing(UploadInfo, VecDeque<UploadedChunk>, u64),
-    /// The row after this key is corrupt locally and is being fetched from another replica.
+    /// The row after this key is corrupt locally, and its records are being collected from other copies.
     Repairing(UploadInfo, Option<Key>),
-    /// No replica supplied the corrupt row. The upload is retried while the log has space, in case it returns. The last
-    /// field is the row's key if all replicas confirmed that they lack it.
-    Blocked(UploadInfo, Option<Key>, Option<Key>),
 }
 
 impl UploadState {
@@ -146,8 +138,7 @@ impl UploadState {
         | Self::Uploading(info)
         | Self::Uploaded(info, _)
         | Self::Committing(info, ..)
-        | Self::Repairing(info, _)
-        | Self::Blocked(info, ..)) = self;
+        | Self::Repairing(info, _)) = self;
         info
     }
 
@@ -171,7 +162,7 @@ struct UploadInfo {
 pub(crate) enum UploadStep {
     /// Space in the open extent for this operation, which records a chunk.
     Record(ControlOp),
-    /// The frames of this corrupt row, from another replica.
+    /// The frames of this corrupt row, from other copies.
     Repair(Row),
 }
 
@@ -186,7 +177,6 @@ impl Tier {
             flush_at_us: None,
             segment_to_close: None,
             directory: None,
-            retry_blocked_us: None,
             idle_check_us: None,
             needs_check: true,
             garbage: GarbageCollector::default(),
@@ -221,7 +211,6 @@ impl Tier {
             flush_at_us: _,
             segment_to_close: _,
             directory: _,
-            retry_blocked_us: _,
             idle_check_us: _,
             needs_check: _,
             journal_erasure: _,
@@ -258,16 +247,12 @@ impl Tier {
         })
     }
 
-    /// Returns the number of groups with an active upload. Those that are blocked, or wait for a group that does not
-    /// commit, do not count.
+    /// Returns the number of groups with an active upload. Those that wait for other replicas do not count.
     fn busy_count(&self, step: &Step<'_>) -> usize {
         let is_busy = |upload: &&UploadState| match upload {
-            UploadState::Blocked(..) => false,
+            UploadState::Repairing(..) => false,
             UploadState::Committing(info, ..) => !step.groups[info.slot].is_commit_stalled(step.now.mono_us),
-            UploadState::Collecting(..)
-            | UploadState::Uploading(_)
-            | UploadState::Uploaded(..)
-            | UploadState::Repairing(..) => true,
+            UploadState::Collecting(..) | UploadState::Uploading(_) | UploadState::Uploaded(..) => true,
         };
         self.uploads.values().filter(is_busy).count()
     }
@@ -277,7 +262,6 @@ impl Tier {
         earliest(&[
             self.retry_at_us,
             self.flush_at_us,
-            self.retry_blocked_us,
             self.idle_check_us,
             self.garbage.next_us(),
             self.catalogs.next_us(),
@@ -374,7 +358,6 @@ impl Tier {
         self.catalogs = CatalogUploads::default();
         self.flush_at_us = None;
         self.uploads.retain(|_, upload| !matches!(upload, UploadState::Collecting(..)));
-        self.retry_blocked_us = None;
         self.idle_check_us = None;
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.merger.stop();
@@ -425,8 +408,7 @@ impl Tier {
         self.uploaded_through = slowest.unwrap_or(indexed_through);
     }
 
-    /// Starts uploading a group's rows of a slice that follow `after`. `repair` replaces a corrupt row with frames from
-    /// another replica.
+    /// Starts uploading a group's rows of a slice that follow `after`. `repair` replaces a corrupt row.
     fn start_upload(
         &mut self,
         step: &mut Step<'_>,
@@ -499,7 +481,6 @@ impl Tier {
             Ok(_) if step.cx.is_draining => {}
             Ok(all) => {
                 for stored in &all {
-                    step.cx.stats.tier_lost_rows_total += u64::from(stored.has_lost_records);
                     step.cx.stats.tier_chunks_total += u64::from(stored.chunk.is_some());
                     step.cx.stats.tier_bytes_total += stored.chunk.map_or(0, |chunk| chunk.bytes);
                 }
@@ -526,13 +507,7 @@ impl Tier {
         let (info, mut all, entry_index) = match self.uploads.remove(&group_id) {
             Some(UploadState::Uploaded(info, all)) => (info, all, None),
             Some(UploadState::Committing(info, all, index)) => (info, all, Some(index)),
-            None
-            | Some(
-                UploadState::Collecting(..)
-                | UploadState::Uploading(_)
-                | UploadState::Repairing(..)
-                | UploadState::Blocked(..),
-            ) => {
+            None | Some(UploadState::Collecting(..) | UploadState::Uploading(_) | UploadState::Repairing(..)) => {
                 unreachable!("the group has no uploaded chunks to record")
             }
         };
@@ -602,68 +577,16 @@ impl Tier {
         self.uploads.insert(group_id, UploadState::Committing(info, all, index));
     }
 
-    /// Receives a corrupt row's frames from another replica. `frames` is empty if all replicas confirmed that they lack
-    /// them, and `None` if one may have them.
-    pub(crate) fn on_tier_row_fetched(
-        &mut self,
-        step: &mut Step<'_>,
-        indexer: &Indexer,
-        row: &Row,
-        frames: Option<Vec<(FrameHeader, Bytes)>>,
-    ) {
-        let group_id = row.key.group;
-        let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&group_id) else {
+    /// Continues an upload with the frames that replace its corrupt row.
+    pub(crate) fn on_row_salvaged(&mut self, step: &mut Step<'_>, indexer: &Indexer, row: &Row, frames: RepairFrames) {
+        let Some(UploadState::Repairing(info, after)) = self.uploads.remove(&row.key.group) else {
             unreachable!("the upload is not waiting for a row")
         };
         let UploadInfo { slot, slice, id, .. } = info;
-        if !step.groups.leads_in(step.cx, slot, id.term) {
+        if step.groups.leads_in(step.cx, slot, id.term) && !step.cx.is_draining {
+            self.start_upload(step, indexer, slot, slice, after, Some((row.key, frames)));
+        } else {
             self.needs_check = true;
-            return;
-        }
-        let is_lost = frames.as_ref().is_some_and(Vec::is_empty);
-        let Some(frames) = frames.filter(|_| !is_lost) else {
-            self.uploads.insert(group_id, UploadState::Blocked(info, after, is_lost.then_some(row.key)));
-            return;
-        };
-        step.cx.stats.repaired_rows_total += 1;
-        let frames = frames.iter().map(|(header, payload)| {
-            let frame = [&header.encode()[..], payload].concat();
-            (row_for_frame(header, payload), frame.into())
-        });
-        self.start_upload(step, indexer, slot, slice, after, Some((row.key, Arc::new(frames.collect()))));
-    }
-
-    /// Retries blocked uploads. When space is low, an upload continues without the row that is lost on all replicas.
-    pub(crate) fn retry_blocked_uploads(&mut self, step: &mut Step<'_>, indexer: &Indexer) {
-        if !self.uploads.values().any(|upload| matches!(upload, UploadState::Blocked(..))) {
-            self.retry_blocked_us = None;
-            return;
-        }
-        let is_due = step.now.mono_us >= *self.retry_blocked_us.get_or_insert(step.now.mono_us + BLOCKED_RETRY_US);
-        // A rewind waits for all uploads of its group.
-        let is_short = |info: &UploadInfo| {
-            is_overdue(&step.cx.config, step.log, info.slice.segment)
-                || step.groups[info.slot].applied.lineage.is_unsettled()
-        };
-        let should_retry = |upload: &UploadState| {
-            let UploadState::Blocked(info, _, lost) = upload else { return false };
-            is_due || (lost.is_some() && is_short(info))
-        };
-        if is_due {
-            self.retry_blocked_us = None;
-        }
-        let retries = self.uploads.extract_if(.., |_, upload| should_retry(upload));
-        let retries: Vec<_> = retries.map(|(_, upload)| (is_short(upload.info()), upload)).collect();
-        for (is_short, upload) in retries {
-            let UploadState::Blocked(UploadInfo { slot, slice, id, .. }, after, lost) = upload else {
-                unreachable!("only blocked uploads were selected")
-            };
-            if step.groups.leads_in(step.cx, slot, id.term) {
-                let skipped_row = lost.filter(|_| is_short).map(|lost| (lost, RepairFrames::default()));
-                self.start_upload(step, indexer, slot, slice, after, skipped_row);
-            } else {
-                self.needs_check = true;
-            }
         }
     }
 
@@ -731,8 +654,6 @@ const UPLOADS_MAX: usize = 4;
 /// The number of chunks that one job may upload concurrently. With one at a time, a busy stream would outpace its
 /// uploads.
 const CHUNK_IDS_PER_JOB: u32 = 16;
-/// The interval at which a blocked upload checks whether its corrupt row has become available.
-const BLOCKED_RETRY_US: u64 = 10_000_000;
 /// More segments than this waiting for the tier, including the current one, are a backlog.
 const BACKLOG_SEGMENTS: u64 = 3;
 /// A step collects rows for a flush only while its work is below this.

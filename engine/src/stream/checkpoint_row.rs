@@ -3,7 +3,7 @@
 //! ```text
 //! row    id u64 | basin u64 | name bytes | created_ms u64 | request_key opt | deleted_ms u64 (0: not deleted)
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
-//!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes]
+//!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes] | [d8 lost ranges]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
 //!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
 //!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
@@ -22,6 +22,7 @@ use crate::stream::base::BaseLink;
 use crate::stream::config_codec::{get_resolved_config, put_resolved_config};
 use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
+use crate::stream::lost::{LostRanges, get_lost, put_lost};
 use crate::stream::op::{get_cipher, get_holder, get_original_id, put_cipher, put_holder, put_original_id};
 use crate::stream::positions::Positions;
 use crate::stream::skipped::SkippedRanges;
@@ -48,6 +49,9 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex, level: Fea
     w.bytes(token.map_or("", FencingToken::as_str).as_bytes());
     w.u32(planted!(stream.written_s, AgeNotInCheckpoint => 0));
     put_skipped(w, &stream.skipped, level);
+    if !stream.lost.ranges().is_empty() {
+        put_lost(w.u8(HAS_LOST), stream.lost.ranges());
+    }
     if let Some(positions) = planted!(&stream.positions, PositionsNotInCheckpoint => &None) {
         positions.encode(w.u8(HAS_POSITIONS));
     }
@@ -96,6 +100,11 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     let token = (!token.as_str().is_empty()).then_some(token);
     let written_s = r.u32()?;
     let skipped = get_skipped(r)?;
+    let mut lost = LostRanges::default();
+    if r.rest().first() == Some(&HAS_LOST) {
+        r.u8()?;
+        lost = get_lost(r)?.into();
+    }
     let positions = get_positions(r, created_ms)?.below(tail.seq_num, &skipped).map(Box::new);
     let mut base = None;
     if matches!(r.rest().first(), Some(&(HAS_BASE | HAS_DIVIDED_BASE))) {
@@ -151,6 +160,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     stream.tail = tail;
     stream.trim_point = trim_point;
     stream.skipped = skipped;
+    stream.lost = lost;
     stream.token = token;
     stream.written_s = written_s;
     stream.positions = positions;
@@ -200,6 +210,8 @@ fn get_positions(r: &mut Reader<'_>, created_ms: u64) -> Result<Positions, Malfo
 const HAS_SKIPPED: u8 = 0xc8;
 /// The marker byte that precedes the times of the skipped ranges, which directly follow the ranges.
 const HAS_SKIP_TIMES: u8 = 0xd0;
+/// The marker byte that precedes the lost ranges, at the position of the cipher. Only level 4 creates any.
+const HAS_LOST: u8 = 0xd8;
 /// The marker byte that precedes the positions of consumers, at the position of the cipher.
 const HAS_POSITIONS: u8 = 0xc0;
 /// The same for the positions of version 0.5.0.

@@ -19,6 +19,7 @@ use crate::format::lineage::LineageOp;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
 use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
+use crate::stream::lost::{LostRange, get_lost, put_lost};
 use crate::stream::positions::ConsumerOp;
 use crate::stream::token_codec::{get_token, put_token};
 
@@ -96,6 +97,13 @@ pub enum ControlOp {
         id: StreamId,
         /// The first sequence number to keep.
         up_to: u64,
+    },
+    /// Gives up records that have no intact copy.
+    MarkLost {
+        /// The stream. The records may be in its base.
+        id: StreamId,
+        /// The records, in order.
+        ranges: Vec<LostRange>,
     },
     /// Creates a part of a base, to which a compaction pass appends the surviving records.
     CreateBase(NewBase),
@@ -176,6 +184,7 @@ impl ControlOp {
             | Self::DeleteStream { id, .. }
             | Self::PurgeStream { id }
             | Self::TrimStream { id, .. }
+            | Self::MarkLost { id, .. }
             | Self::CreateBase(NewBase { id, .. })
             | Self::SwitchBase { id, .. }
             | Self::PutLease { id, .. } => Some(*id),
@@ -207,6 +216,7 @@ impl ControlOp {
             Self::ChangeRows(changes) => changes.iter().any(|(_, value)| value.is_none()),
             Self::CreateStream { .. }
             | Self::ConfigureStream { .. }
+            | Self::MarkLost { .. }
             | Self::CreateBase(_)
             | Self::PutLease { .. }
             | Self::PutBasin { .. }
@@ -276,6 +286,7 @@ impl ControlOp {
                 }
             }
             Self::ChangeLineage(change) => change.encode(w.u8(60)),
+            Self::MarkLost { id, ranges } => put_lost(w.u8(70).u64(id.0), ranges),
             Self::CreateBase(new) => new.encode(w.u8(30)),
             Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
             Self::ChangeRows(changes) => put_row_changes(w.u8(20), changes),
@@ -341,6 +352,7 @@ impl ControlOp {
             50 => ConsumerOp::decode(&mut r).map(|(consumer, change)| Self::ChangeConsumer(consumer, change))?,
             40 => Self::Reconfigure(Configuration::decode(r.bytes()?).map_err(|_| Malformed)?),
             60 => Self::ChangeLineage(LineageOp::decode(&mut r)?),
+            70 => Self::MarkLost { id: StreamId(r.u64()?), ranges: get_lost(&mut r)? },
             _ => return Err(Malformed),
         };
         if r.is_empty() { Ok(op) } else { Err(Malformed) }
@@ -545,6 +557,10 @@ mod tests {
                 link: BaseLink { parts: largest_link().parts.split_off(47), unfinished: None, ..largest_link() }.into(),
             },
             ControlOp::TrimStream { id, up_to: 12 },
+            ControlOp::MarkLost {
+                id,
+                ranges: vec![LostRange { seq_nums: 3..5, timestamp: 6, arrived_s: 7, aborted: None }],
+            },
             ControlOp::ChangeLineage(LineageOp::NoteTrim(id)),
             ControlOp::PutLease {
                 id,

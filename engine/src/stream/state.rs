@@ -14,6 +14,7 @@ use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
+use crate::stream::lost::LostRanges;
 use crate::stream::op::BatchOp;
 use crate::stream::positions::{ConsumerPosition, Positions};
 use crate::stream::retention_pace::RetentionPace;
@@ -57,6 +58,8 @@ pub struct Stream {
     pub trim_point: u64,
     /// The sequence numbers that were skipped. A base has none, because the row of its owner lists them.
     pub skipped: SkippedRanges,
+    /// The records that were marked as lost. A base has none, because the row of its owner lists them.
+    pub lost: LostRanges,
     /// The fencing token. `None` is the empty token.
     pub token: Option<FencingToken>,
     /// The state already includes the entries up to this index, although the group may still replay them. A checkpoint
@@ -117,6 +120,7 @@ impl Stream {
             tail: Position::ZERO,
             trim_point: 0,
             skipped: SkippedRanges::default(),
+            lost: LostRanges::default(),
             token: None,
             as_of: 0,
             written_s: seconds(created_ms),
@@ -245,7 +249,9 @@ impl Stream {
     /// Returns the aborted transactions that overlap `offsets`. Those that end below the trim point are forgotten.
     #[must_use]
     pub fn aborted_in(&self, offsets: Range<u64>) -> AbortedList {
-        self.producers().aborted_in(offsets)
+        let mut list = self.producers().aborted_in(offsets.clone());
+        self.lost.replace_pages(&mut list, &offsets);
+        list
     }
 
     /// Trims the records below `up_to`, including those in the base. The caller must trim the index.

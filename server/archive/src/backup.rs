@@ -78,6 +78,13 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
     drop(transfer);
     let manifest = Manifest::new(&backup, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()), bytes);
     location.commit(&name, &manifest).await?;
+    if !manifest.holes.is_empty() {
+        let holes = manifest.describe_holes();
+        let error = format!("backup {name} has everything except these records, which have no intact copy:\n{holes}");
+        let hint = "keep your earlier backups, which may have the records. A restore uses this one only if you name it. \
+                    See docs/guides/restore.md#repair-corrupt-records";
+        return Err(CommandError::new(error).hint(hint).into());
+    }
     report_completion(&endpoint, started_ms).await;
     args.output.print(&manifest.summary(&name), || {
         let streams = format_count(manifest.streams_count(), "stream");
@@ -105,7 +112,8 @@ async fn list(args: &BackupArgs) -> anyhow::Result<()> {
                 let copied = format_bytes(manifest.copied_bytes);
                 let summary = manifest.summary(&name);
                 let streams = manifest.streams_count().to_string();
-                (summary, vec!["complete".to_owned(), streams, size, copied, manifest.source])
+                let state = if manifest.holes.is_empty() { "complete" } else { "has holes" };
+                (summary, vec![state.to_owned(), streams, size, copied, manifest.source])
             }
             Ok(State::Complete(_)) => {
                 warn(&format!("backup {name} needs the folder of an earlier backup, which is missing"));

@@ -211,7 +211,11 @@ async fn on_each<T, F: Future<Output = T>>(nodes: Vec<NodeId>, request: impl Fn(
     stream::iter(requests).buffer_unordered(CONCURRENCY_MAX).collect().await
 }
 
-async fn call_member<C: Call<PeerRequest>>(peers: &Peers, node: NodeId, request: C) -> anyhow::Result<C::Reply> {
+pub(crate) async fn call_member<C: Call<PeerRequest>>(
+    peers: &Peers,
+    node: NodeId,
+    request: C,
+) -> anyhow::Result<C::Reply> {
     let map = peers.map();
     let member = map.node(node).context("it has left the cluster")?;
     let exchange = async { call(&mut peers.connect_to(&member.facts).await?, request).await };

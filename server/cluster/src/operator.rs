@@ -11,7 +11,7 @@ use node::audit::Change;
 use node::auth::Access;
 use node::service::Services;
 use node::worker::Worker;
-use peers::call::{Call as _, CallError, CallResult, Done, Drain, EncodedResponse, TransferLeadership};
+use peers::call::{Call as _, CallError, CallResult, Done, Drain, EncodedResponse, ScrubProgress, TransferLeadership};
 use peers::exchange::call;
 use peers::identity::Fingerprint;
 use peers::initial_cluster::ClusterId;
@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 
 use crate::finalization::{self, FinalizationPlan, Finalized};
 use crate::peer_port::client::fetch_member_status;
+use crate::repair;
 
 peers::calls! {
     /// One step of a command.
@@ -33,6 +34,8 @@ peers::calls! {
         ChangeLeadership -> Done,
         PlanFinalization -> FinalizationPlan,
         Finalize -> Finalized,
+        ScrubNode -> ScrubProgress,
+        MarkRecordsLost -> Done,
     }
 }
 
@@ -104,12 +107,38 @@ pub struct Finalize {
     pub level: FeatureLevel,
 }
 
+/// Requests the progress of a node's scrubber.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ScrubNode {
+    /// The member, or `None` for the receiving node, which may be a single server.
+    pub node: Option<NodeId>,
+    /// If true, the node first starts a pass.
+    pub starts: bool,
+}
+
+/// Gives up records that have no intact copy. A single server accepts it too.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MarkRecordsLost {
+    /// The name of the basin.
+    pub basin: String,
+    /// The name of the stream.
+    pub stream: String,
+    /// The first record.
+    pub first_seq_num: u64,
+    /// The last record.
+    pub last_seq_num: u64,
+    /// The members that need not confirm that they lack the records.
+    pub gone: Vec<NodeId>,
+}
+
 /// Executes a request. The caller must have checked that `access` is that of an administrator.
 pub async fn execute(worker: &Worker, access: &Access, request: OperatorRequest) -> EncodedResponse {
     let services = &worker.services;
     match (request, services.shard_client.peers()) {
         (OperatorRequest::PlanFinalization(call), _) => call.reply(finalization::plan(worker).await),
         (OperatorRequest::Finalize(call), _) => call.reply(finalization::finalize(worker, access, call.level).await),
+        (OperatorRequest::ScrubNode(call), _) => call.reply(repair::scrub(worker, access, &call).await),
+        (OperatorRequest::MarkRecordsLost(call), _) => call.reply(repair::mark_lost(worker, access, &call).await),
         (_, None) => CallError::Rejected("the server does not belong to a cluster".to_owned()).into(),
         (OperatorRequest::GetMap(call), Some(peers)) => {
             let map = Some(peers.map()).filter(|map| map.digest() != call.digest);

@@ -207,6 +207,7 @@ impl Health {
             page.single(&catalog::FEATURE_LEVEL_MAX, u64::from(supported_level().0))?;
             page.single(&catalog::ROLLBACK_POSSIBLE, directory.required_level() < supported_level())?;
         }
+        self.node.upgrade().map_or(Ok(()), |node| corruption::collect(page, &node))?;
         drives::collect(page, &self.sample_drives())?;
         self.certificates.collect(page)
     }

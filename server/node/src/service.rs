@@ -18,6 +18,7 @@ mod listing;
 mod network_policies;
 mod rate_limits;
 mod registry;
+mod repair;
 pub mod restore;
 pub(crate) mod streams;
 pub mod token_activity;

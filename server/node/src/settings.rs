@@ -264,6 +264,9 @@ settings! {
     /// in days, from 3 to 3650. A shorter time rewrites more data. 0 means 28. Until an upgrade from 0.7.0 is
     /// finalized, 0 means 3, and the local disks are not erased. Use the same value on all nodes
     erasure_deadline_days: u32 = 0, "erasure-deadline-days", "MILLRACE_ERASURE_DEADLINE_DAYS";
+    /// Days between the starts of two passes of the scrubber, which verifies the checksums on the local disks and
+    /// repairs what is corrupt. With 0, only `millrace cluster scrub` starts a pass
+    scrub_interval_days: u16 = 7, "scrub-interval-days", "MILLRACE_SCRUB_INTERVAL_DAYS";
     /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
     /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and
     /// can be raised but not lowered

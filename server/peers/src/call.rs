@@ -71,6 +71,7 @@ calls! {
         GetRewindReport -> RewindReport,
         GetTrimmedStreams -> Option<TrimmedStreams>,
         StoreLevel -> Done,
+        Scrub -> ScrubProgress,
     }
 }
 
@@ -116,6 +117,28 @@ pub struct Control {
 pub struct Drain {
     /// False to undo a drain.
     pub is_drained: bool,
+}
+
+/// Requests the progress of the node's scrubber. Members only. Version 0.7.0 does not know the request.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Scrub {
+    /// If true, the node first starts a pass.
+    pub starts: bool,
+}
+
+/// The reply to [`Scrub`]. Times are in Unix milliseconds, on the node's clock.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ScrubProgress {
+    /// The latest start of a pass on any shard before the request, or 0.
+    pub last_started_ms: u64,
+    /// Every shard has completed a pass that started at this time or later. 0 if some shard has completed none.
+    pub verified_ms: u64,
+    /// True if some shard has a pass in progress.
+    pub is_running: bool,
+    /// The approximate bytes that those passes have yet to read.
+    pub remaining_bytes: u64,
+    /// The ranges of corrupt records and the corrupt index tables that are not repaired.
+    pub unrepaired_count: u64,
 }
 
 /// Transfers the leadership of a group that the node leads. Members only.

@@ -137,6 +137,12 @@ impl SharedClusterFile {
         Self { data: data.to_owned(), contents: Mutex::new(contents) }
     }
 
+    /// Returns the data directory that has the file.
+    #[must_use]
+    pub fn data_dir(&self) -> &Path {
+        &self.data
+    }
+
     /// Returns the durable contents.
     #[must_use]
     pub fn contents(&self) -> ClusterFile {

@@ -124,13 +124,22 @@ pub struct LedGroup {
     /// The target of a leadership transfer in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transferring_to: Option<NodeId>,
+    /// A voter whose log is full and lags, if the group can commit nothing without it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked_by: Option<NodeId>,
 }
 
 impl From<&LedGroupStatus> for LedGroup {
-    fn from(
-        &LedGroupStatus { id, term, lag_entries, lag_us, in_sync_count, transferring_to }: &LedGroupStatus,
-    ) -> Self {
-        Self { group: id.0, term, lag_entries, lag_ms: lag_us / 1000, in_sync_replicas: in_sync_count, transferring_to }
+    fn from(led: &LedGroupStatus) -> Self {
+        Self {
+            group: led.id.0,
+            term: led.term,
+            lag_entries: led.lag_entries,
+            lag_ms: led.lag_us / 1000,
+            in_sync_replicas: led.in_sync_count,
+            transferring_to: led.transferring_to,
+            blocked_by: led.blocked_by,
+        }
     }
 }
 

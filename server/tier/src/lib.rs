@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use engine::driver::{JournalHandle, TierHandle, TierRequest};
-use engine::event::{CatalogNote, ChunkMergeJob, ChunkStreams, Listing, TierDone, TierJob, VerifiedFrames};
+use engine::event::{CatalogNote, ChunkMergeJob, ChunkStreams, Listing, SurveyJob, TierDone, TierJob, VerifiedFrames};
 use model::{GroupId, StreamId};
 use node::settings::Settings;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -250,6 +250,7 @@ impl Tier {
                 TierJob::Probe => threads.spawn(context.probe_health(request)),
                 TierJob::Upload(upload) => threads.spawn(context.upload_segment(upload, request)),
                 TierJob::Read(id, wanted) => threads.spawn(context.read(id, wanted, request)),
+                TierJob::Survey(job) => threads.spawn(context.survey(job, request)),
                 TierJob::ListStreams(group, chunk, after) => {
                     threads.spawn(context.list_chunk_streams(group, chunk, after, request))
                 }
@@ -335,6 +336,9 @@ impl TierContext {
         let _memory = self.chunk_memory.acquire_for_merge().await;
         // Do not record the result in the tier's health: an unreadable chunk must not block uploads.
         let merged = self.guarded(self.merge_chunks(merge, &request)).await;
+        if let Err(error @ TierError::Lost(_)) = &merged {
+            tracing::error!(%error, "cannot merge chunks of the tier; run `millrace tier verify`");
+        }
         request.complete(TierDone::Merged(merged));
     }
 
@@ -375,6 +379,15 @@ impl TierContext {
             tracing::info!(error = %failure, "tier read failed");
         }
         request.complete(TierDone::Read(id, read));
+    }
+
+    async fn survey(self: Arc<Self>, SurveyJob { id, query, distant_max }: SurveyJob, request: TierRequest) {
+        let mut coverage = self.read_cache.survey(request.shard, query, distant_max).await;
+        // A survey takes missing objects for lost ones, which holds only in the real tier.
+        if self.claim.is_wrong_bucket(self.read_cache.bucket()).await.unwrap_or(true) {
+            coverage = Err(TierError::Unavailable("the bucket is not the tier of this deployment".to_owned()));
+        }
+        request.complete(TierDone::Surveyed(id, coverage));
     }
 
     async fn list_chunk_streams(

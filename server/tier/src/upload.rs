@@ -94,15 +94,6 @@ impl TierContext {
         object: Vec<u8>,
         io_limit: IoLimit,
     ) -> Result<UploadedChunk, TierError> {
-        if let Some((key, _)) = job.repair.filter(|_| stored.has_lost_records) {
-            tracing::error!(
-                raft_group = key.group.0,
-                stream = key.stream.0,
-                first_seq_num = key.first_seq_num,
-                segment = %format_args!("{:016x}.seg", job.segment.0),
-                "corrupt records have no intact copy on any replica; the tier upload continues without them"
-            );
-        }
         if stored.chunk.is_some() {
             let name = chunk_name(job.group, job.id);
             let uploaded =

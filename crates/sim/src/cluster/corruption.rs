@@ -2,7 +2,7 @@
 //!
 //! The next recovery detects the corrupt extent. The node moves to a new epoch, and its groups replace its replicas.
 
-use engine::log::Geometry;
+use engine::log::{Geometry, SegmentNo};
 use engine::shard::{Shard, ShardConfig};
 
 use super::node::ShardFiles;
@@ -39,6 +39,25 @@ impl ShardFiles {
         self.bit_flips
             .extend(self.disk.bytes_mut(segment).and_then(|bytes| Some((segment, offset, *bytes.get(offset)?))));
         Some(affects_recovery)
+    }
+
+    /// Flips a bit, unless recovery would read it. Returns true if it has.
+    pub(super) fn flip_before_replay(&mut self, config: &ShardConfig, segment: SegmentNo, offset: usize) -> bool {
+        let recover = |files: &Self| Shard::recover(config.clone(), &files.disk).map(|(_, recovered)| recovered).ok();
+        let flip = |files: &mut Self| {
+            let byte = &mut files.disk.bytes_mut(segment).expect("the segment exists")[offset];
+            *byte ^= 1;
+            *byte
+        };
+        let Some(before) = recover(self).filter(|before| before.discarded_corruption.is_none()) else { return false };
+        let flipped = flip(self);
+        let is_latent = recover(self) == Some(before);
+        if is_latent {
+            self.bit_flips.push((segment, offset, flipped));
+        } else {
+            flip(self);
+        }
+        is_latent
     }
 
     /// Reverts all bit flips, so that any later failed read is the node's own fault.

@@ -38,6 +38,7 @@ impl Cluster {
         // Leave time for requests that wait for the tier to get their replies.
         self.run_for(if self.scenario.has_tier { 3 * HEAL_US } else { HEAL_US })?;
         self.verify_cluster()?;
+        self.verify_repairs()?;
         self.verify_levels()?;
         self.verify_leases_expire()?;
         self.running_nodes().into_iter().for_each(|node| self.kill(node));
@@ -80,7 +81,7 @@ impl Cluster {
         }
     }
 
-    fn failed_reads(&self) -> Vec<u64> {
+    pub(super) fn failed_reads(&self) -> Vec<u64> {
         let of_node = |node| self.machines(node).map(|shard| shard.stats().corrupt_reads_total).sum::<u64>();
         (0..self.nodes.len()).map(of_node).collect()
     }

@@ -69,6 +69,8 @@ pub(super) struct ShardFiles {
     pub(super) durable_log: DurableLog,
     /// Segment, offset and resulting byte of each bit flip.
     pub(super) bit_flips: Vec<(SegmentNo, usize, u8)>,
+    /// The scrubber's state, as the shard has last saved it.
+    pub(super) scrub_state: Vec<u8>,
     /// The end of the log when each replica was created, except for the initial replicas.
     pub(super) created_at: BTreeMap<GroupId, Lsn>,
 }
@@ -174,7 +176,13 @@ impl Directory {
 impl ShardFiles {
     pub(super) fn empty() -> Self {
         let durable_log = DurableLog::new(Geometry { segment_bytes: SEGMENT_BYTES });
-        Self { disk: Disk::new(SEGMENT_BYTES), durable_log, bit_flips: Vec::new(), created_at: BTreeMap::new() }
+        Self {
+            disk: Disk::new(SEGMENT_BYTES),
+            durable_log,
+            bit_flips: Vec::new(),
+            scrub_state: Vec::new(),
+            created_at: BTreeMap::new(),
+        }
     }
 
     /// Ends the I/O in flight.
@@ -297,7 +305,8 @@ impl Cluster {
         self.counts.kills += 1;
         self.nodes[node].incarnation += 1;
         for (files, shard) in self.nodes[node].directory.shards.iter_mut().zip(process.shards) {
-            if shard.machine.is_some() {
+            if let Some(machine) = shard.machine {
+                files.scrub_state = machine.scrub_state();
                 files.crash(tear, &mut self.rng);
             }
         }
@@ -363,10 +372,11 @@ impl Cluster {
         let ClusterNode { config, directory, .. } = &mut self.nodes[node];
         for (log, files) in recovered?.into_iter().zip(&mut directory.shards) {
             let drive = directory.drives.describe(config, shards.len());
-            let Some((machine, summary)) = log else {
+            let Some((mut machine, summary)) = log else {
                 shards.push(RunningShard::new(None, drive));
                 continue;
             };
+            machine.restore_scrub_state(&files.scrub_state);
             summary.replayed.iter().for_each(|segment| files.disk.sync(*segment));
             summary.checkpoint_repair_source.into_iter().for_each(|used| files.disk.repair_checkpoint(used));
             files.disk.keep_tables(summary.new_table_list, &summary.tables);

@@ -227,7 +227,7 @@ impl Cluster {
     }
 
     /// Runs until a condition holds, or for `us_max`. Returns whether it holds.
-    fn run_until(&mut self, us_max: u64, holds: impl Fn(&Self) -> bool) -> Result<bool, ScenarioViolation> {
+    pub(super) fn run_until(&mut self, us_max: u64, holds: impl Fn(&Self) -> bool) -> Result<bool, ScenarioViolation> {
         let until_us = self.now_us + us_max;
         while self.now_us < until_us && !holds(self) {
             self.run_for(POLL_US)?;

@@ -160,7 +160,10 @@ impl Cluster {
         let is_corrupt_copy = self.readers[at].uses_followers && matches!(reply, Reply::Failed(Failure::Corrupt(_)));
         // Old copies of the directories list chunks that the abandoned history has deleted.
         let may_lack_chunk = !self.are_copies_settled() && matches!(reply, Reply::Failed(Failure::Corrupt(_)));
-        if is_corrupt_copy || may_lack_chunk || matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
+        // The replicas with intact copies may be unreachable.
+        let has_rotted =
+            matches!(reply, Reply::Failed(Failure::Corrupt(_))) && self.has_rotted(self.target(stream).group, next);
+        if is_corrupt_copy || has_rotted || may_lack_chunk || matches!(reply, Reply::Failed(Failure::Unavailable(_))) {
             self.reconnect_reader(at);
             return Ok(());
         }

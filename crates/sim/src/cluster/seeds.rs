@@ -150,6 +150,8 @@ counts! {
     drives_replaced,
     backups_restored,
     corruptions,
+    /// Bits that have flipped in old records.
+    rotted_bits,
     /// Chunks stored in the tier.
     chunks,
     tier_reads,
@@ -368,7 +370,9 @@ impl ClusterCounts {
         let Self { kills, partitions, pauses, zone_outages, disks_lost, backups_restored, corruptions, .. } = self;
         println!(
             "faults: {kills} kills, {partitions} partitions, {pauses} pauses, {zone_outages} zone outages, \
-             {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted"
+             {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted, {} old records \
+             corrupted",
+            self.rotted_bits
         );
         if self.drives_failed > 0 {
             println!("{} drives failed, {} replaced", self.drives_failed, self.drives_replaced);

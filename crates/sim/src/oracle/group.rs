@@ -378,6 +378,7 @@ impl GroupOracle {
                 self.observed.expired = true;
                 self.existing(id, "trimmed")?.expire(up_to, context)
             }
+            ControlOp::MarkLost { id, .. } => self.existing(id, "marked").map(drop),
             ControlOp::PutLease { id, held, generation } => self.put_lease(id, held, generation, context, attempts),
             ControlOp::DropBasin { basin } => {
                 let ids: Vec<_> = self.streams.iter().filter(|(_, s)| s.basin == basin).map(|(id, _)| *id).collect();

@@ -541,6 +541,11 @@ impl SingleNodeSim {
                 let result = self.nodes[node].shards[at].disk.read_tier(&wanted);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::Read(id, result)));
             }
+            DiskJob::Tier(TierJob::Survey(job)) => {
+                let disk = &self.nodes[node].shards[at].disk;
+                let coverage = disk.tier.chunks.survey(&disk.known_chunks, job.query, job.distant_max);
+                self.enqueue_event(node, shard, Event::Tier(TierDone::Surveyed(job.id, coverage)));
+            }
             DiskJob::Tier(TierJob::ListStreams(group, chunk, after)) => {
                 let listing = list_chunk_streams(&self.nodes[node].shards[at].disk.tier.chunks, group, &chunk, after);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::StreamsListed(listing)));

@@ -8,6 +8,7 @@
 //! DIR/log/<shard>/<segment>.seg        a log segment (shard: two decimal digits; segment: sixteen hexadecimal digits)
 //! DIR/log/<shard>/checkpoint           the current checkpoint
 //! DIR/log/<shard>/checkpoint.2         its second copy
+//! DIR/log/<shard>/scrub                the progress of the scrubber
 //! DIR/log/<shard>/*.tmp                incomplete files; removed at startup
 //! ```
 //!

@@ -165,6 +165,21 @@ impl LogDir {
         Ok(tmp)
     }
 
+    /// Returns the path of the scrubber's state. Earlier versions ignore the file.
+    pub(crate) fn scrub_state(&self) -> PathBuf {
+        self.path.join("scrub")
+    }
+
+    /// Atomically replaces the scrubber's state.
+    pub(crate) fn replace_scrub_state(&self, state: &[u8]) -> io::Result<()> {
+        let tmp = self.path.join("scrub.tmp");
+        let file = create_private_file(&tmp)?;
+        file.write_all_at(state, 0)?;
+        file.sync_all()?;
+        fs::rename(tmp, self.scrub_state())?;
+        self.sync()
+    }
+
     /// Syncs the directory, which makes its entries durable.
     pub(crate) fn sync(&self) -> io::Result<()> {
         File::open(&self.path)?.sync_all()

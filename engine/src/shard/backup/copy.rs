@@ -8,9 +8,10 @@
 //! less time than the previous one, as in the pre-copy migration of a virtual machine.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
-use model::{FeatureLevel, GroupId, StreamId};
+use model::{BasinId, BasinName, Feature, FeatureLevel, GroupId, StreamId};
 use registry::RegistryView;
 use tiering::{ChunkOptions, compress_object};
 
@@ -22,8 +23,10 @@ use crate::shard::backup::cut::{CutRange, CutStream, GroupCut, is_live, take_cut
 use crate::shard::backup::index::{Index, StoredRange, covered_bytes, encode_index};
 use crate::shard::backup::objects::{BackupChunk, BackupGroup, build_chunk, chunk_id};
 use crate::shard::backup::reuse::{ParentBackup, keep_continued, keep_needed_chunks};
-use crate::shard::backup::source::{ATTEMPTS_MAX, BackupError, BackupIo, Page, WantedRanges, for_each};
+use crate::shard::backup::source::{ATTEMPTS_MAX, BackupError, BackupIo, Page, WantedRanges, fetch_hole, for_each};
 use crate::shard::recovery::restore::RowEncoder;
+use crate::shard::repair::merged;
+use crate::stream::lost::LostRange;
 use crate::stream::state::{Lifecycle, Stream};
 
 /// The description of a backup whose objects have all been passed to [`BackupIo::store`].
@@ -37,6 +40,19 @@ pub struct Backup {
     pub bytes: u64,
     /// The metadata group and all data groups, in order.
     pub groups: Vec<BackupGroup>,
+    /// The records that the backup lacks, in the order of their streams.
+    pub holes: Vec<BackupHole>,
+}
+
+/// Consecutive records of which the server had no intact copy. A restored stream has a gap in their place.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackupHole {
+    /// The name of the basin.
+    pub basin: String,
+    /// The name of the stream.
+    pub stream: String,
+    /// The sequence numbers of the records.
+    pub seq_nums: Range<u64>,
 }
 
 /// Copies all groups, except for the records that it can reuse from `parent`. Each of `ios` serves one group at a time.
@@ -75,9 +91,12 @@ pub async fn back_up<I: BackupIo>(
     let feature_level = copies.iter().map(|copy| copy.cut.feature_level).max().unwrap_or_default();
     let deployment = Deployment { groups_count: groups_count as usize, segment_bytes, feature_level };
     let server = Server { registry, deployment };
+    let basins = std::mem::take(&mut copies[0].cut.basins);
+    let holes = copies.iter_mut().flat_map(|copy| copy.mark_holes(&basins, feature_level)).collect();
     for_each(ios, &mut copies, async |io: &mut I, copy: &mut GroupCopy| copy.finish(io, &server).await).await?;
     let bytes = copies.iter().map(|copy| copy.bytes).sum();
-    Ok(Backup { segment_bytes, feature_level, bytes, groups: copies.into_iter().map(|copy| copy.group).collect() })
+    let groups = copies.into_iter().map(|copy| copy.group).collect();
+    Ok(Backup { segment_bytes, feature_level, bytes, groups, holes })
 }
 
 /// Copies the records of the current cut. Returns the name of a stream that has left the cut, if there is one.
@@ -106,6 +125,8 @@ struct GroupCopy {
     overtaken: Option<String>,
     group: BackupGroup,
     index: Index,
+    /// The records that are stored as gaps, by the ID of their stream in the backup.
+    holes: BTreeMap<StreamId, Vec<LostRange>>,
     /// The frames of the next chunk, and their size in bytes.
     frames: Vec<(FrameHeader, Bytes)>,
     frames_bytes: usize,
@@ -122,6 +143,7 @@ impl GroupCopy {
             overtaken: None,
             group: BackupGroup { id, catalogs_count: 0, chunks: Vec::new(), streams_count: 0, records_bytes: 0 },
             index: Index::new(),
+            holes: BTreeMap::new(),
             frames: Vec::new(),
             frames_bytes: 0,
             own_chunks_count: 0,
@@ -160,6 +182,12 @@ impl GroupCopy {
         let mut attempts = 1;
         while let Some(missing) = self.first_missing(stream) {
             let current = stream.fetch_current(io).await?;
+            let seq_num = missing.numbers.start;
+            let is_same = |range: CutRange| (range.id, range.numbers.start) == (missing.id, seq_num);
+            if current.as_ref().is_some_and(|current| self.missing_ranges(current).any(is_same)) {
+                self.skip_hole(io, stream, missing).await?;
+                continue;
+            }
             if stream.is_transactional() || current.as_ref().is_some_and(CutStream::is_transactional) {
                 self.overtaken = Some(stream.row.name.to_string());
             }
@@ -167,12 +195,6 @@ impl GroupCopy {
                 stream.row.lifecycle = Lifecycle::Deleting;
                 break;
             };
-            let seq_num = missing.numbers.start;
-            if self.missing_ranges(&current).any(|range| (range.id, range.numbers.start) == (missing.id, seq_num)) {
-                let group = stream.source;
-                let stream = stream.row.name.to_string();
-                return Err(BackupError::Unreadable { group, stream, seq_num }.into());
-            }
             // A pass switches once for each part. Its further progress does not count as an attempt.
             let progress_of = |row: &Stream| Some(row.base.as_ref()?.unfinished?.next_seq_num);
             let is_same_pass = progress_of(&current.row) > progress_of(&stream.row);
@@ -188,6 +210,49 @@ impl GroupCopy {
             self.copy_records(io, std::iter::once(&*stream)).await?;
         }
         Ok(())
+    }
+
+    /// Stores a gap for the first records of `missing`, which still exist but are unreadable, and copies the others.
+    async fn skip_hole<I: BackupIo>(
+        &mut self,
+        io: &mut I,
+        stream: &CutStream,
+        missing: CutRange,
+    ) -> Result<(), I::Error> {
+        let Range { start, end } = missing.numbers;
+        let hole = fetch_hole(io, stream.source, missing.source_id, start).await;
+        if let Some(hole) = hole {
+            let timestamp = hole.last_timestamp.min(stream.row.tail.timestamp);
+            let seq_nums = start..hole.end_seq_num().min(end);
+            let lost = LostRange { seq_nums: seq_nums.clone(), timestamp, arrived_s: hole.arrived_s, aborted: None };
+            lost.gap_frames(self.group.id, missing.id, seq_nums)
+                .for_each(|gap| self.add_frame(stream, gap, Bytes::new()));
+            self.holes.entry(stream.id).or_default().push(lost);
+        }
+        self.copy_records(io, std::iter::once(stream)).await?;
+        if self.stored_end(missing.id) > start {
+            return Ok(());
+        }
+        Err(BackupError::Unreadable { group: stream.source, stream: stream.row.name.to_string(), seq_num: start }
+            .into())
+    }
+
+    /// Returns the holes in the streams of the final cut. Their rows list them too, if `level` allows that.
+    fn mark_holes(&mut self, basins: &BTreeMap<BasinId, BasinName>, level: FeatureLevel) -> Vec<BackupHole> {
+        let mut all = Vec::new();
+        for CutStream { id, row, .. } in &mut self.cut.streams {
+            let mut holes = self.holes.remove(id).unwrap_or_default();
+            let first_seq_num = row.first_seq_num();
+            holes.retain(|hole| hole.seq_nums.end > first_seq_num);
+            for seq_nums in merged(holes.iter().map(|hole| hole.seq_nums.clone())) {
+                let basin = basins.get(&row.basin).map(BasinName::to_string).unwrap_or_default();
+                all.push(BackupHole { basin, stream: row.name.to_string(), seq_nums });
+            }
+            for hole in holes.iter().filter(|_| level.enables(Feature::LostRecords)) {
+                row.lost.insert(hole, first_seq_num);
+            }
+        }
+        all
     }
 
     /// Copies the records that `streams` lack, as far as they are available.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use coordinators::transactions::CommitStatus;
 use coordinators::transactions::limits::COMMIT_PAUSE_MS_MAX;
 use model::consumer::{ConsumerId, ConsumerKey};
-use model::{FeatureLevel, GroupId, StreamId};
+use model::{BasinId, BasinName, FeatureLevel, GroupId, StreamId};
 use registry::RegistryView;
 
 use crate::consumers::Installations;
@@ -33,6 +33,8 @@ pub(super) struct GroupCut {
     pub(super) id: GroupId,
     /// The pieces of everything except the streams, page by page.
     pub(super) head: Vec<Bytes>,
+    /// The basins in those pages.
+    pub(super) basins: BTreeMap<BasinId, BasinName>,
     /// The highest level of those pages.
     pub(super) feature_level: FeatureLevel,
     /// The streams without their bases, in the order of their slots.
@@ -57,7 +59,7 @@ pub(super) struct CutStream {
     /// The Raft term of `source`.
     pub(super) term: u64,
     /// The ID in the backup. A Standard or Express stream has that of its claim.
-    id: StreamId,
+    pub(super) id: StreamId,
     /// The consumers that the group of the claim has, but that the class had not installed or scanned yet. They start
     /// at the first record, because the restored group will not scan the stream again.
     rewound: Vec<ConsumerId>,
@@ -172,6 +174,7 @@ impl GroupCut {
         Self {
             id,
             head: Vec::new(),
+            basins: BTreeMap::new(),
             feature_level: FeatureLevel::BASE,
             streams: Vec::new(),
             applied_index: 0,
@@ -207,6 +210,7 @@ impl GroupCut {
                 self.consumers.apply(key, value.as_deref());
                 on_keyed_row(key, value.as_deref());
             }
+            self.basins.extend(page.contents.basins.into_iter().map(|(basin, _)| (basin.id, basin.name)));
             self.head.push(page.pieces);
             self.feature_level = self.feature_level.max(page.feature_level);
             next = page.next;

@@ -51,9 +51,8 @@ pub enum BackupError {
     UnsupportedLevel(UnsupportedLevel),
     /// The leader cannot read records that it should have.
     #[error(
-        "the leader of Raft group {} cannot read stream `{stream}` from sequence number {seq_num}, because the \
-         records are corrupt or missing from the tier. Replace that node, repair the tier, or trim the stream past \
-         these records",
+        "the leader of Raft group {} cannot read stream `{stream}` from sequence number {seq_num}, and cannot tell \
+         which records are affected. Check `millrace cluster status`, and run the command again",
         .group.0
     )]
     Unreadable {
@@ -178,6 +177,20 @@ impl WantedRanges {
         }
         (!frames.is_empty() || self.0.len() < ranges_count).then_some(frames)
     }
+}
+
+/// Returns the `LOST` frame for the records from `seq_num` on of which the server finds no intact copy. Returns `None`
+/// if it can read the first one after all, or cannot tell, like version 0.7.0.
+pub(super) async fn fetch_hole<I: BackupIo>(
+    io: &mut I,
+    group: GroupId,
+    stream: StreamId,
+    seq_num: u64,
+) -> Option<FrameHeader> {
+    let message = SnapshotMessage::FetchRecords(stream, seq_num);
+    let response = io.fetch(BackupMessage { group, message, frames: Vec::new() }).await.ok()?;
+    let frame = FrameHeader::decode(response.frames.first()?).ok()?;
+    (frame.is_lost() && frame.first_seq_num == seq_num && frame.numbers_count > 0).then_some(frame)
 }
 
 /// Calls `work` for every item. Each of `ios` works on one item at a time.

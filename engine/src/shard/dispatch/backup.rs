@@ -7,10 +7,11 @@ use model::{Failure, Rejected, Unavailable};
 
 use crate::event::{BackupMessage, Reply, ReplyTo};
 use crate::format::catalog;
-use crate::format::peer::{SnapshotCursor, SnapshotMessage};
+use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::shard::Dispatcher;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::step::Step;
+use crate::shard::raft::snapshot::response::RequestKind;
 use crate::shard::read::reply::busy_reply;
 
 impl Dispatcher {
@@ -25,13 +26,20 @@ impl Dispatcher {
                 .backup_page(step, slot, from)
                 .unwrap_or_else(|| invalid_reply("the backup request has an invalid cursor")),
             SnapshotMessage::FetchRanges(ranges) if ranges.iter().all(|range| range.from < range.end) => {
-                if self.replicator.begin_backup_response(step.groups, step.now, to, slot, ranges) {
+                if self.replicator.begin_backup_response(step.groups, step.now, to, slot, RequestKind::Ranges, ranges) {
+                    return;
+                }
+                busy_reply()
+            }
+            SnapshotMessage::FetchRecords(stream, from) => {
+                let ranges = vec![RecordRange { stream, from, end: u64::MAX }];
+                if self.replicator.begin_backup_response(step.groups, step.now, to, slot, RequestKind::Records, ranges)
+                {
                     return;
                 }
                 busy_reply()
             }
             SnapshotMessage::FetchRanges(_)
-            | SnapshotMessage::FetchRecords(..)
             | SnapshotMessage::Rows { .. }
             | SnapshotMessage::Records(..)
             | SnapshotMessage::Ranges { .. } => invalid_reply("the message is not a valid backup request"),

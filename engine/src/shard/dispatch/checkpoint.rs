@@ -8,6 +8,9 @@ impl Dispatcher {
     /// Starts a checkpoint if enough log has been written since the last one or a change is old enough, if it would
     /// free as much space or urgently needed segments, or if another component is waiting for one.
     pub(super) fn consider_checkpoint(&mut self, step: &mut Step<'_>) {
+        if self.keeps_log(step) {
+            return;
+        }
         self.checkpointer.schedule_periodic(step);
         let snapshots = self.replicator.snapshots();
         let is_wanted = snapshots.wants_checkpoint() || self.changes.wants_checkpoint(step.groups);
@@ -23,7 +26,16 @@ impl Dispatcher {
     /// Starts draining for shutdown: the shard rejects new requests and ends with a checkpoint.
     pub(super) fn drain(&mut self, step: &mut Step<'_>) {
         step.cx.is_draining = true;
-        self.checkpointer.request_final_checkpoint(step.now);
+        if !self.keeps_log(step) {
+            self.checkpointer.request_final_checkpoint(step.now);
+        }
+    }
+
+    /// Returns true while all replicas are silent, and none is being replaced or forced. Recovery may have skipped a
+    /// corrupt extent then, and a checkpoint would free the intact records after it, of which no other copy may exist.
+    fn keeps_log(&self, step: &Step<'_>) -> bool {
+        let mut groups = step.groups.iter().peekable();
+        groups.peek().is_some() && groups.all(|group| group.replica.is_silent()) && self.changes.pending.is_empty()
     }
 
     /// Starts the final checkpoint of a draining shard once no requests are pending. Skips the checkpoint if it is

@@ -199,6 +199,9 @@ impl Dispatcher {
                         step.cx.stats.unread_records_deleted_total += change.unread_count;
                     }
                     self.count_trimmed(step, slot, &change);
+                    if !change.lost.is_empty() {
+                        self.repairs.retry(step.groups[slot].id);
+                    }
                     self.propagate_change(step, group_id, change);
                     if let ControlOp::CreateStream { id, .. } = &op {
                         // Readers that arrived during the creation will continue, so count the stream as actively read.

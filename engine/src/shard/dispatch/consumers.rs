@@ -147,12 +147,11 @@ impl Dispatcher {
 
     /// Counts the records that the consumers of a group have lost by an applied operation.
     pub(super) fn count_trimmed(&mut self, step: &mut Step<'_>, slot: GroupSlot, change: &ApplyEffects) {
-        let Some((stream, numbers)) = change.trimmed.as_ref().filter(|(_, numbers)| !numbers.is_empty()) else {
-            return;
-        };
-        let received_end = |consumer| self.subscriptions.received_end(slot, consumer, *stream);
-        step.groups[slot].count_trimmed(step.now.mono_us, *stream, numbers, received_end);
-        self.timer.note_consumers(&step.groups[slot], step.now);
+        for (stream, numbers) in change.trimmed.iter().chain(&change.lost).filter(|(_, numbers)| !numbers.is_empty()) {
+            let received_end = |consumer| self.subscriptions.received_end(slot, consumer, *stream);
+            step.groups[slot].count_trimmed(step.now.mono_us, *stream, numbers, received_end);
+            self.timer.note_consumers(&step.groups[slot], step.now);
+        }
     }
 
     /// Removes the temporary consumers that have lost their sessions or are too far behind, if a search is due.

@@ -115,11 +115,14 @@ impl Dispatcher {
         }
         if is_part_of_burst {
             self.replicator.collect_snapshot_reads(step.effects);
+            self.salvages.collect_replies(step.now, step.effects);
             self.replicator.poll_read_index(step);
         } else {
             self.poll_lineages(step);
             let has_transfer_ended = self.replicator.rebalance_leaders(step, &self.indexer);
-            if std::mem::take(&mut self.lineage.has_released) || has_transfer_ended {
+            let opened = self.full_windows.extract_if(.., |slot| !self.replicator.is_window_full(step, *slot));
+            let has_window_opened = opened.count() > 0;
+            if std::mem::take(&mut self.lineage.has_released) || has_transfer_ended || has_window_opened {
                 self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
                 self.redirect_deferred(step);
                 self.retry_deferred(step);
@@ -136,6 +139,7 @@ impl Dispatcher {
             self.indexer.end_trim_grace(step.cx, step.log);
         }
         self.replicator.poll_log_retention(step);
+        self.poll_repairs(step);
         self.track_deletions(step);
         self.consider_checkpoint(step);
         self.begin_final_checkpoint(step);
@@ -211,13 +215,16 @@ impl Dispatcher {
         }
     }
 
-    /// Returns true if a write must wait for the end of a leadership transfer, or for its leader's first look at the
-    /// tier. An operation that names no group, such as the end of a session, waits for any group.
+    /// Returns true if a write must wait for the end of a leadership transfer, for its leader's first look at the
+    /// tier, or for space in its group's window. An operation that names no group, such as the end of a session, waits
+    /// for any group.
     pub(super) fn must_pause(&self, step: &Step<'_>, op: &Op) -> bool {
         let transfer = self.replicator.leader_transfer();
         let holds = &self.lineage.holds;
-        let waits = |slot| transfer.transferee_of(slot).is_some() || holds.contains_key(&slot);
-        (transfer.is_in_progress() || !holds.is_empty())
+        let waits = |slot| {
+            transfer.transferee_of(slot).is_some() || holds.contains_key(&slot) || self.full_windows.contains(&slot)
+        };
+        (transfer.is_in_progress() || !holds.is_empty() || !self.full_windows.is_empty())
             && op.group().is_none_or(|group| step.groups.slot(group).is_some_and(waits))
     }
 
@@ -230,9 +237,9 @@ impl Dispatcher {
 
     pub(super) fn dispatch_request(&mut self, step: &mut Step<'_>, request: Request) {
         let Request { reply_to: to, arrived_us, forwarded_by: _, op } = request;
-        // An append is rejected later, which also ends its session.
+        // An append is rejected later, which also ends its session. A rewind may wait for a snapshot that needs a mark.
         let is_hidden = |group| step.groups.slot(group).is_some_and(|it| step.groups[it].hides_streams(step.cx.halt));
-        if !matches!(op, Op::Append(_) | Op::Probe { .. }) && op.group().is_some_and(is_hidden) {
+        if !matches!(op, Op::Append(_) | Op::Probe { .. } | Op::MarkLost(_)) && op.group().is_some_and(is_hidden) {
             return step.effects.reply(to, Reply::Failed(Unavailable::Rewinding.into()));
         }
         match op {
@@ -275,6 +282,11 @@ impl Dispatcher {
             Op::Consumer(request) => self.serve_consumer(step, to, *request),
             Op::SyncPartition { target, action } => self.sync_partition(step, to, &target, *action),
             Op::TrimStream { target, topic_id, up_to } => self.trim_partition(step, to, &target, *topic_id, up_to),
+            Op::MarkLost(request) => self.mark_lost(step, to, *request),
+            Op::StartScrub => {
+                self.scrubber.start_pass(step, &mut self.inspector);
+                step.effects.reply(to, Reply::Done);
+            }
             Op::Lease { target, request } => self.handle_lease(step, to, &target, request),
             Op::ListStreams { basin_id, prefix, start_after, limit } => {
                 let lists = step.groups.iter().map(|g| g.applied.streams.list(basin_id, &prefix, &start_after));
@@ -394,6 +406,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         Op::IssueToken { .. } => 3 * CONTROL_BYTES_MAX,
         Op::EndSession(_)
         | Op::Backup(_)
+        | Op::StartScrub
         | Op::Follow(_)
         | Op::Watch(_)
         | Op::CancelFollow(_)
@@ -411,7 +424,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::Class { .. }
         | Op::ListGroupStreams { .. }
         | Op::ListStreams { .. } => 0,
-        // The writes of coordinators have their own queue.
-        Op::Coordinator { .. } | Op::Cluster(_) => 0,
+        // These writes have their own queues.
+        Op::Coordinator { .. } | Op::Cluster(_) | Op::MarkLost(_) => 0,
     }
 }

@@ -3,13 +3,13 @@
 
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::read_repair::RowRewriter;
+use crate::shard::repair::salvage::Purpose;
 
 impl Dispatcher {
     /// Lets the cleaner add frames to the open extent.
     pub(super) fn relocate_frames(&mut self, step: &mut Step<'_>) {
         if let Some(row) = self.indexer.move_frames(step) {
-            self.fetch_row_from_peer(step, row, RowRewriter::Cleaner);
+            self.salvage_row(step, row, Purpose::Relocation);
         }
     }
 

@@ -11,9 +11,10 @@ use crate::shard::groups::group::{ApplyPoint, not_leader_reply};
 use crate::shard::groups::lookup::{PendingFailure, StreamRef, not_found, stream_deleting};
 use crate::shard::groups::step::Step;
 use crate::shard::index::IndexRead;
-use crate::shard::raft::read_repair::RowRewriter;
 use crate::shard::read::disk::LogRanges;
+use crate::shard::read::search::ReadMode;
 use crate::shard::read::{PendingRead, ReadInput, ReadStall, is_peer_read, position_read};
+use crate::shard::repair::salvage::Purpose;
 use crate::stream::pending::PendingStatus;
 
 impl Dispatcher {
@@ -57,13 +58,17 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn read(&mut self, step: &mut Step<'_>, to: ReplyTo, mut read: Read) {
+    pub(crate) fn read(&mut self, step: &mut Step<'_>, to: ReplyTo, read: Read) {
+        self.read_in_mode(step, to, read, ReadMode::Records);
+    }
+
+    pub(super) fn read_in_mode(&mut self, step: &mut Step<'_>, to: ReplyTo, mut read: Read, mode: ReadMode) {
         let stream_ref = match self.resolve_to_read(step, to, &read.target, read.create.take()) {
             Ok(stream_ref) => stream_ref,
             Err(failure) => return step.fail(to, failure),
         };
         if let Some(read) = position_read(step, to, stream_ref, read) {
-            self.run_read(step, read);
+            self.run_read(step, read.with_mode(mode));
         }
     }
 
@@ -77,6 +82,7 @@ impl Dispatcher {
         match stall {
             Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, segment, problem),
             Some(ReadStall::Fetch(read, segment, ranges)) => self.start_log_read(step, read, segment, ranges),
+            Some(ReadStall::Tiered(read)) => self.read_tier(step, read),
             None => {}
         }
     }
@@ -95,7 +101,7 @@ impl Dispatcher {
         if let Some(read) = self.indexer.take_index_read(id) {
             let may_unblock_writes = !matches!(read, IndexRead::LivenessScan(_));
             if let Some(row) = self.indexer.on_index_read(step, read, result) {
-                self.fetch_row_from_peer(step, row, RowRewriter::Cleaner);
+                self.salvage_row(step, row, Purpose::Relocation);
             }
             if may_unblock_writes {
                 self.retry_deferred(step);
@@ -104,6 +110,8 @@ impl Dispatcher {
             self.replicator.on_catch_up_read(to, base, result);
         } else if let Some(search) = self.subscriptions.take_search(id) {
             self.subscriptions.on_block_read(step, &mut self.indexer, search, result);
+        } else if self.scrubber.is_reading(id) {
+            self.on_scrub_read(step, result);
         } else if self.replicator.is_relocation_read(id) {
             self.replicator.on_relocation_read(step.now.mono_us, result);
         } else {
@@ -135,13 +143,6 @@ impl Dispatcher {
             return self.read_tier(step, read);
         }
         self.reader.read_log(step, read, ranges);
-    }
-
-    /// Continues a read whose next frames are in the tier.
-    pub(super) fn read_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
-        if let Some(read) = self.reader.read_tier(step, &self.indexer, read) {
-            self.run_read(step, read);
-        }
     }
 
     /// Serves woken readers within the step's budget.

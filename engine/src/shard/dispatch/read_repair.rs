@@ -1,118 +1,199 @@
-//! The repair path for records that are corrupt or unreadable in the local log.
+//! The search for an intact copy, which all reads share: those of clients, snapshots, backups, compaction and repairs.
 //!
-//! A read tries the other replicas and then the tier, whether it is for a client, a backup or key compaction. The log
-//! cleaner and uploads try the other replicas. A read for another replica tries only the tier, because that replica
-//! queries the others itself.
+//! ```text
+//! local copy -> other replicas -> tier -> survey of the tier, if the read reports holes -> error, or hole
+//! ```
 //!
-//! The corrupt range is listed for the operator. In a cluster without a tier, the cleaner then rewrites its segment.
+//! A read of evicted records starts with the tier, and then tries the other replicas, which may still have them. A read
+//! for another replica never queries further replicas, because the requester does that itself.
+//!
+//! Each copy that fails is listed, which schedules its repair (`crate::shard::repair`).
 
 use bytes::Bytes;
-use model::Failure;
-use table::Row;
+use model::{Failure, Position, Unavailable};
+use tiering::{Coverage, TierError};
 
-use crate::event::Reply;
+use crate::event::{Reply, VerifiedFrames};
 use crate::format::extent::verify_frames_from;
 use crate::log::SegmentNo;
 use crate::shard::Dispatcher;
-use crate::shard::corrupt_ranges::{CorruptLocation, RepairState};
 use crate::shard::groups::lookup::StreamRef;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::read_repair::{FailedRead, FetchedRow, RepairOutcome, RowRewriter, WantedRecords};
+use crate::shard::raft::read_repair::{RepairFetch, WantedRecords};
 use crate::shard::read::reply::busy_reply;
-use crate::shard::read::{PendingRead, continue_read_with};
-use crate::stream::index::IndexEntry;
+use crate::shard::read::search::{Copies, ReadMode};
+use crate::shard::read::tier::is_at_timed_skip;
+use crate::shard::read::{PendingRead, Resumption, SALVAGE_WORKER, continue_read_with};
+use crate::shard::repair::{LocalCopy, RecordLocation, RecordSpan};
 
 impl Dispatcher {
-    /// Continues a read whose records are unreadable locally, from another replica or the tier. `segment` is the
-    /// affected segment if known, and `problem` describes the failure.
+    /// Continues a read whose next record is corrupt or unreadable in the local log. `segment` is the affected segment
+    /// if known, and `problem` describes the failure.
     pub(super) fn start_read_repair(
         &mut self,
         step: &mut Step<'_>,
-        read: PendingRead,
+        mut read: PendingRead,
         segment: Option<SegmentNo>,
         problem: String,
     ) {
         step.cx.stats.corrupt_reads_total += 1;
-        let location = segment.map(|segment| location_of_read(step, &read, segment));
-        location.iter().for_each(|location| self.on_corruption(step, location));
-        let is_uploaded = step.cx.config.has_tier && location.is_some_and(|it| it.is_uploaded(step.groups));
-        let stream_ref = step.groups.find_stream(step.cx, read.target()).ok().flatten();
-        let slot = stream_ref.map(|it| it.slot).filter(|slot| step.groups[*slot].other_voters().next().is_some());
-        let failed = FailedRead { read, problem, is_uploaded };
-        match slot.filter(|_| !self.replicator.is_read_for_replica(failed.read.to())) {
-            Some(slot) if self.replicator.has_room_for_fetch() => {
-                let stream = StreamRef { slot, id: failed.read.stored_in() };
-                let outcome = self.replicator.fetch_for_read(step, failed, stream);
-                self.deliver_outcome(step, outcome);
+        read.search().problem = problem;
+        // Without a segment, it is the index that is corrupt.
+        if let Some(location) = segment.and_then(|_| locate_next_record(step, &mut read)) {
+            self.repairs.list(step, location);
+        }
+        self.try_next_copy(step, read);
+    }
+
+    /// Continues a read whose next frames are in the tier. A skip whose time is in the stream's row needs no fetch.
+    pub(super) fn read_tier(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
+        if is_at_timed_skip(step, &read) {
+            let resumption = continue_read_with(step, &self.indexer, read, &[], 0);
+            return self.resume_read(step, resumption, Self::try_next_copy);
+        }
+        match read.mode() {
+            ReadMode::Records | ReadMode::Holes(Copies::All) => self.reader.fetch_from_tier(step, read),
+            ReadMode::Holes(Copies::Local | Copies::Disk | Copies::Tier) => {
+                locate_next_record(step, &mut read);
+                self.try_next_copy(step, read);
             }
-            Some(_) if !is_uploaded => step.effects.reply(failed.read.to(), busy_reply()),
-            Some(_) | None => self.read_last_copy(step, failed),
         }
     }
 
-    /// Fetches the records of an index row that cannot be rewritten because they are corrupt locally.
-    pub(super) fn fetch_row_from_peer(&mut self, step: &mut Step<'_>, row: Row, writer: RowRewriter) {
-        step.cx.stats.corrupt_rewrites_total += 1;
-        self.on_corruption(step, &location_of_row(step, &row));
-        let outcome = self.replicator.fetch_row(step, row, writer);
-        self.deliver_outcome(step, outcome);
+    /// Handles a completed read from the tier.
+    pub(super) fn on_tier_read(&mut self, step: &mut Step<'_>, id: u64, result: Result<VerifiedFrames, TierError>) {
+        let Some(read) = self.reader.end_tier_job(step, id) else { return };
+        let (resumption, reason) = match result {
+            Ok(VerifiedFrames { frames, bytes }) => {
+                step.cx.work.add(frames.len() as u64);
+                (continue_read_with(step, &self.indexer, read, &frames, bytes), None)
+            }
+            // A trim or a compaction may have removed the chunk since the read started, which is not a loss.
+            Err(TierError::Lost(reason)) => (continue_read_with(step, &self.indexer, read, &[], 0), Some(reason)),
+            Err(TierError::Unavailable(_)) => {
+                return step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()));
+            }
+        };
+        self.resume_read(step, resumption, |this, step, read| this.on_missing_from_tier(step, read, reason));
     }
 
-    /// Lists a corrupt range, and schedules its repair. With a tier, the upload repairs it.
-    fn on_corruption(&mut self, step: &Step<'_>, location: &CorruptLocation) {
-        self.corrupt_ranges.record(step, location);
-        let group = step.groups.slot(location.group).map(|slot| &step.groups[slot]);
-        if !step.cx.config.has_tier && group.is_some_and(|group| group.other_voters().next().is_some()) {
-            self.indexer.mark_corrupt(location.segment);
+    /// Continues a read whose next record the tier has not returned. `reason` is absent if its chunk is intact.
+    fn on_missing_from_tier(&mut self, step: &mut Step<'_>, mut read: PendingRead, reason: Option<String>) {
+        if reason.is_some() && read.narrow() {
+            return self.reader.fetch_from_tier(step, read);
         }
-    }
-
-    /// Continues a read that no other replica has served.
-    fn read_last_copy(&mut self, step: &mut Step<'_>, FailedRead { read, problem, is_uploaded }: FailedRead) {
-        if is_uploaded {
-            self.read_tier(step, read);
-        } else {
-            step.effects.reply(read.to(), Reply::Failed(Failure::Corrupt(problem)));
+        step.cx.stats.tier_corrupt_reads_total += u64::from(reason.is_some());
+        let problem = format!(
+            "shard {}: the records from sequence number {} are corrupt or missing in the tier: {}",
+            step.cx.config.shard.0,
+            read.next_seq_num(),
+            reason.as_deref().unwrap_or("no replica had an intact copy for their upload"),
+        );
+        if let Some(location) = locate_next_record(step, &mut read).filter(|it| it.is_uploaded(step)) {
+            self.repairs.list(step, location);
         }
+        let search = read.search();
+        search.problem = problem;
+        search.has_read_tier = true;
+        self.try_next_copy(step, read);
     }
 
-    /// Delivers the result of a fetch, if it has ended, to the component that requested it.
-    fn deliver_outcome(&mut self, step: &mut Step<'_>, outcome: Option<RepairOutcome>) {
-        match outcome {
-            Some(RepairOutcome::Served { failed: FailedRead { read, problem, .. }, frames, memory_bytes }) => {
-                if let Some(read) = continue_read_with(step, &self.indexer, read, &frames, memory_bytes, problem) {
-                    self.run_read(step, read);
+    /// Handles the result of a survey of the tier.
+    pub(super) fn on_tier_surveyed(&mut self, step: &mut Step<'_>, id: u64, result: Result<Coverage, TierError>) {
+        let Some(mut read) = self.reader.end_tier_job(step, id) else { return };
+        match result {
+            Ok(Coverage::Covered(chunk, row)) => {
+                // The index of the log knows the arrival time only roughly, so an earlier read may have missed the row.
+                let may_be_intact = !read.search().has_read_tier || read.arrived_s() != row.arrived_s;
+                read.set_arrived_s(row.arrived_s);
+                let search = read.search();
+                search.limit_hole(Position { seq_num: row.end_seq_num, timestamp: row.last_timestamp });
+                search.marker = (row.records_count == 0).then_some((chunk, row));
+                if may_be_intact {
+                    return self.reader.fetch_from_tier(step, read);
                 }
             }
-            Some(RepairOutcome::Unserved(failed)) => self.read_last_copy(step, failed),
-            Some(RepairOutcome::Row(fetched)) => self.deliver_fetched_row(step, fetched),
-            None => {}
+            Ok(Coverage::Missing(next)) => next.into_iter().for_each(|next| read.search().limit_hole(next)),
+            Err(_) => return step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into())),
         }
+        self.try_next_copy(step, read);
     }
 
-    fn deliver_fetched_row(&mut self, step: &mut Step<'_>, FetchedRow { writer, row, frames }: FetchedRow) {
-        let state = match (frames.as_deref(), writer) {
-            (Some([]), _) => RepairState::Failed,
-            (Some(_), RowRewriter::Cleaner) => RepairState::Rewritten,
-            (Some(_), RowRewriter::Tier) | (None, _) => RepairState::Pending,
+    /// Sends a read to the next copy that it has not tried, or ends it.
+    fn try_next_copy(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
+        let (uses_replicas, uses_tier) = match read.mode() {
+            ReadMode::Records => (!self.replicator.is_read_for_replica(read.to()), true),
+            ReadMode::Holes(Copies::All) => (true, true),
+            ReadMode::Holes(Copies::Tier) => (false, read.search().is_uploaded),
+            ReadMode::Holes(Copies::Local | Copies::Disk) => (false, false),
         };
-        self.corrupt_ranges.set_state(&location_of_row(step, &row), state);
-        match writer {
-            RowRewriter::Cleaner => self.indexer.on_row_fetched(step.now, row, frames),
-            RowRewriter::Tier => self.tier.on_tier_row_fetched(step, &self.indexer, &row, frames),
+        let uses_tier = uses_tier && step.cx.config.has_tier;
+        let reports_holes = read.mode() != ReadMode::Records;
+        let search = read.search();
+        let may_read_tier = uses_tier && search.is_uploaded && !search.has_read_tier;
+        if uses_replicas && !std::mem::replace(&mut search.has_asked_replicas, true) {
+            self.ask_replicas(step, read, may_read_tier);
+        } else if may_read_tier {
+            self.reader.fetch_from_tier(step, read);
+        } else if uses_tier && reports_holes && !std::mem::replace(&mut search.has_surveyed_tier, true) {
+            self.reader.survey_tier(step, read);
+        } else {
+            self.end_search(step, read);
         }
     }
 
-    /// Retries timed-out fetches with the next replica, and the repairs for which no replica had responded.
+    fn ask_replicas(&mut self, step: &mut Step<'_>, read: PendingRead, may_read_tier: bool) {
+        let Some(slot) = step.groups.slot(read.target().group) else { return self.try_next_copy(step, read) };
+        let stream = StreamRef { slot, id: read.stored_in() };
+        if read.mode() != ReadMode::Records || self.replicator.has_room_for_fetch() {
+            let fetch = self.replicator.new_fetch(step, read, stream, may_read_tier);
+            self.ask_next_replica(step, fetch);
+        } else if may_read_tier {
+            self.try_next_copy(step, read);
+        } else {
+            step.effects.reply(read.to(), busy_reply());
+        }
+    }
+
+    fn ask_next_replica(&mut self, step: &mut Step<'_>, fetch: RepairFetch) {
+        if let Some(read) = self.replicator.fetch_from_next_peer(step, fetch) {
+            self.try_next_copy(step, read);
+        }
+    }
+
+    /// Ends a read that has found no intact copy of its next record.
+    fn end_search(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
+        let to = read.to();
+        let mut search = std::mem::take(read.search());
+        let failure = Failure::Corrupt(std::mem::take(&mut search.problem));
+        match search.into_hole(read.arrived_s()).filter(|_| read.mode() != ReadMode::Records) {
+            Some(hole) if to.worker == SALVAGE_WORKER => self.salvages.on_hole(step.now, to.token, hole),
+            Some(hole) => self.replicator.respond_with_hole(to, &hole),
+            None => step.effects.reply(to, Reply::Failed(failure)),
+        }
+    }
+
+    fn resume_read(
+        &mut self,
+        step: &mut Step<'_>,
+        resumption: Resumption,
+        on_unreadable: impl FnOnce(&mut Self, &mut Step<'_>, PendingRead),
+    ) {
+        match resumption {
+            Resumption::Replied => {}
+            Resumption::Local(read) => self.run_read(step, read),
+            Resumption::Unreadable(read) => on_unreadable(self, step, read),
+        }
+    }
+
+    /// Retries timed-out fetches with the next replica.
     pub(super) fn poll_repair_fetches(&mut self, step: &mut Step<'_>) {
-        self.indexer.retry_unanswered_repairs(step.now);
         for fetch in self.replicator.take_late_fetches(step.now) {
-            let outcome = self.replicator.fetch_from_next_peer(step, fetch);
-            self.deliver_outcome(step, outcome);
+            self.ask_next_replica(step, fetch);
         }
     }
 
-    /// Handles a replica's response. `frames` is empty if that replica lacks the records too.
+    /// Handles a replica's response. If it lacks the records too, `frames` is empty, or a `LOST` frame with their range.
     pub(super) fn on_repair_response(&mut self, step: &mut Step<'_>, wanted: WantedRecords, frames: &Bytes) {
         let matching = self.replicator.take_matching_fetches(wanted);
         if matching.is_empty() {
@@ -120,30 +201,35 @@ impl Dispatcher {
         }
         let verified = verify_frames_from(frames, 0).map(|(verified, _)| verified).unwrap_or_default();
         let found: Vec<_> = verified.iter().map(|(frame, payload, _)| (*frame, frames.slice_ref(payload))).collect();
-        for fetch in matching {
-            let outcome = self.replicator.advance_fetch(step, fetch, &found, frames.len());
-            self.deliver_outcome(step, outcome);
+        for mut fetch in matching {
+            if let Some((hole, _)) = found.first().filter(|(frame, _)| frame.is_lost()) {
+                let seq_num = hole.first_seq_num.saturating_add(hole.numbers_count.into());
+                fetch.read.search().limit_hole(Position { seq_num, timestamp: hole.last_timestamp });
+            }
+            let RepairFetch { read, progress } = fetch;
+            let is_repair = read.to().worker == SALVAGE_WORKER;
+            let resumption = continue_read_with(step, &self.indexer, read, &found, frames.len());
+            step.cx.stats.peer_served_reads_total += u64::from(matches!(resumption, Resumption::Replied) && !is_repair);
+            self.resume_read(step, resumption, |this, step, read| {
+                this.ask_next_replica(step, RepairFetch { read, progress });
+            });
         }
     }
 }
 
-/// Returns the location of the index entry that has the next record of a read, which is in `segment`.
-fn location_of_read(step: &Step<'_>, read: &PendingRead, segment: SegmentNo) -> CorruptLocation {
+/// Returns the location of a read's next record, and passes what the index knows to the read's search.
+///
+/// An evicted row can stand for hours of records, so the location then has only the next one.
+fn locate_next_record(step: &Step<'_>, read: &mut PendingRead) -> Option<RecordLocation> {
     let group = read.target().group;
-    let stream = read.stored_in();
-    let (seq_nums, end) = match step.groups.applied_stream(group, stream).and_then(|it| read.next_entry(it)) {
-        Some((entry, end_seq_num)) => (entry.first_seq_num..end_seq_num, entry.end()),
-        None => (read.next_seq_num()..read.next_seq_num() + 1, step.log.geometry().end(segment)),
-    };
-    CorruptLocation { group, stream, seq_nums, segment, end }
-}
-
-fn location_of_row(step: &Step<'_>, row: &Row) -> CorruptLocation {
-    CorruptLocation {
-        group: row.key.group,
-        stream: row.key.stream,
-        seq_nums: row.key.first_seq_num..row.end_seq_num,
-        segment: SegmentNo(row.location.file.0),
-        end: IndexEntry::from_row(row, step.log.geometry()).end(),
-    }
+    let stream = step.groups.applied_stream(group, read.stored_in())?;
+    let (entry, end) = read.next_entry(stream)?;
+    let local = LocalCopy::of(step.log, entry);
+    let seq_num = read.next_seq_num();
+    let seq_nums = if local.is_some() { entry.first_seq_num..end.seq_num } else { seq_num..seq_num + 1 };
+    let location = RecordLocation { records: RecordSpan { group, stream: stream.id, seq_nums }, local };
+    let search = read.search();
+    search.is_uploaded = location.is_uploaded(step);
+    search.limit_hole(end);
+    Some(location)
 }

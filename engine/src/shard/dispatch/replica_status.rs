@@ -7,6 +7,7 @@ use replication::membership::Role;
 use crate::event::Now;
 use crate::shard::Shard;
 use crate::shard::groups::group::Group;
+use crate::shard::raft::disk_pressure::BLOCKED_AFTER_US;
 use crate::shard::replica_changes::Change;
 
 impl Shard {
@@ -22,12 +23,15 @@ impl Shard {
         let bytes_per_count = pending_bytes / self.groups.iter().map(pending_count).sum::<u64>().max(1);
         let status = |group: &Group| {
             let bytes_max = if config.has_tier { pending_count(group) * bytes_per_count } else { u64::MAX };
+            // A leader that cannot commit reports like a survivor, so that `cluster recover` can choose it.
+            let is_blocked =
+                dispatcher.replicator.blocking_voter(config, now.mono_us, group, BLOCKED_AFTER_US).is_some();
             ReplicaStatus {
                 state: self.replica_state(group),
-                has_leader: group.replica.leader().is_some(),
+                has_leader: group.replica.leader().is_some() && !is_blocked,
                 bytes: group.retained_bytes().min(bytes_max),
                 written_bytes: group.sizes.written_bytes,
-                in_sync: dispatcher.replicator.in_sync_nodes(&self.cx, group, now),
+                in_sync: dispatcher.replicator.in_sync_nodes(&self.cx, group, now).filter(|_| !is_blocked),
                 learner_lag_entries: learner_lag_entries(group),
             }
         };

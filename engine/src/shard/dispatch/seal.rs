@@ -57,6 +57,8 @@ impl Dispatcher {
         if step.cx.config.membership.has_peers {
             // Replicate in parallel with the local write.
             proposed.iter().for_each(|persist| self.replicator.handle_ready(step, persist.slot, &mut Vec::new()));
+            let slots = proposed.iter().map(|persist| persist.slot);
+            self.full_windows.extend(slots.filter(|slot| self.replicator.is_window_full(step, *slot)));
         }
         persists.extend(proposed);
         let bytes = step.log.seal_extent(step.now, lsn, persists);

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use model::{NodeId, Position};
 
+use crate::event::{Effect, PeerMessage};
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::log::Lsn;
 use crate::shard::Dispatcher;
@@ -16,6 +17,7 @@ use crate::shard::raft::read_repair::WantedRecords;
 use crate::shard::raft::snapshot::fetcher::MissingRecords;
 use crate::shard::raft::snapshot::response::RequestKind;
 use crate::shard::raft::snapshot::{InstallStep, SnapshotResponse};
+use crate::shard::repair::RecordSpan;
 use crate::shard::step_budget::StepKind;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
@@ -218,13 +220,14 @@ impl Dispatcher {
             SnapshotMessage::FetchRanges(ranges) if may_serve => {
                 self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Ranges, ranges)
             }
-            SnapshotMessage::FetchRecords(stream, first) if may_serve => {
-                let ranges = vec![RecordRange { stream, from: first, end: u64::MAX }];
-                self.replicator.begin_response(step.groups, step.now, from, slot, RequestKind::Records, ranges);
+            SnapshotMessage::FetchRows(_) | SnapshotMessage::FetchRanges(_) => {}
+            SnapshotMessage::FetchRecords(id, from_seq_num) => {
+                let wanted = WantedRecords { peer: from, stream: StreamRef { slot, id }, from_seq_num };
+                self.on_records_request(step, wanted, may_serve);
             }
-            SnapshotMessage::FetchRows(_) | SnapshotMessage::FetchRanges(_) | SnapshotMessage::FetchRecords(..) => {}
             SnapshotMessage::Records(id, from_seq_num) => {
-                self.on_repair_response(step, WantedRecords { stream: StreamRef { slot, id }, from_seq_num }, frames)
+                let wanted = WantedRecords { peer: from, stream: StreamRef { slot, id }, from_seq_num };
+                self.on_repair_response(step, wanted, frames);
             }
             SnapshotMessage::Rows { .. } | SnapshotMessage::Ranges { .. } => {
                 // Late and duplicate responses are ignored.
@@ -232,6 +235,30 @@ impl Dispatcher {
                     self.on_snapshot_response(step, from, message, frames);
                 }
             }
+        }
+    }
+
+    /// Handles the request of a replica whose own copy is corrupt. This replica denies having the record only if that
+    /// is certain, because an administrator may then give it up.
+    fn on_records_request(&mut self, step: &mut Step<'_>, wanted: WantedRecords, may_serve: bool) {
+        let WantedRecords { peer, stream: StreamRef { slot, id }, from_seq_num } = wanted;
+        let group = &step.groups[slot];
+        if group.applied.streams.get(id).is_some_and(|stream| from_seq_num < stream.tail.seq_num) {
+            if step.cx.config.has_tier {
+                // If the tier lacks the record too, this copy must not be evicted, and a leader uploads it.
+                self.inspector.check_tier(RecordSpan {
+                    group: group.id,
+                    stream: id,
+                    seq_nums: from_seq_num..from_seq_num + 1,
+                });
+            }
+            if may_serve {
+                let ranges = vec![RecordRange { stream: id, from: from_seq_num, end: u64::MAX }];
+                self.replicator.begin_response(step.groups, step.now, peer, slot, RequestKind::Records, ranges);
+            }
+        } else if (group.log.is_empty() || !group.is_complete()) && !group.replica.is_silent() {
+            let message = PeerMessage::Snapshot(SnapshotMessage::Records(id, from_seq_num));
+            step.effects.push(Effect::SendPeer { to: peer, group: group.id, message, frames: Vec::new() });
         }
     }
 
@@ -247,8 +274,8 @@ impl Dispatcher {
             && step.cx.work.units() < READING_WORK_MAX
             && let Some(id) = self.replicator.next_snapshot_read(step.now)
         {
-            if let Some((to, read)) = self.replicator.start_snapshot_read(step.cx, step.groups, id) {
-                self.read(step, to, read);
+            if let Some((to, read, mode)) = self.replicator.start_snapshot_read(step.cx, step.groups, id) {
+                self.read_in_mode(step, to, read, mode);
             }
             self.replicator.collect_snapshot_reads(step.effects);
         }

@@ -1,9 +1,11 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
-use crate::shard::corrupt_ranges::CorruptRange;
+use crate::format::codec::{Reader, Writer};
 use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
 use crate::shard::raft::status::{ReplicationStatus, SnapshotProgress};
+use crate::shard::repair::scrubber::Scrubber;
+use crate::shard::repair::{CorruptRange, Repairs};
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::LongestSteps;
 use crate::shard::tier::pending_since_us;
@@ -24,8 +26,11 @@ impl Shard {
         reader.check_invariants();
         replicator.check_invariants(&self.log, &self.groups);
         tier.check_invariants(&self.groups);
-        let reads_count =
-            reader.reads_count() + indexer.reads_count() + replicator.reads_count() + subscriptions.reads_count();
+        let reads_count = reader.reads_count()
+            + indexer.reads_count()
+            + replicator.reads_count()
+            + subscriptions.reads_count()
+            + self.dispatcher.scrubber.reads_count();
         assert_eq!(self.log.reads_count(), reads_count as u64, "every read in flight must belong to one component");
     }
 
@@ -67,7 +72,9 @@ impl Shard {
             table_cache_bytes: indexer.tables().cache.bytes() as u64,
             tables_count: indexer.tables().tables_count() as u64,
             tables_corrupt_count: indexer.tables().corrupt_count() as u64,
-            unrepaired_ranges_count: self.corrupt_ranges().iter().filter(|it| it.replacement.is_none()).count() as u64,
+            unrepaired_ranges_count: self.dispatcher.repairs.unrepaired_count(),
+            scrub: self.dispatcher.scrubber.status(&self.cx.config),
+            scrub_state_version: self.dispatcher.scrubber.version() + self.dispatcher.repairs.version(),
             table_merges_total: indexer.tables().merges_total(),
             index_bytes_max: self.cx.config.index_bytes_max as u64,
             // The header of an empty open extent is not waiting to be written.
@@ -94,10 +101,33 @@ impl Shard {
         }
     }
 
-    /// Returns the corrupt ranges that the shard has found since its start, while their segments are in use.
+    /// Returns the corrupt ranges that are not repaired, and those that have just been repaired.
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
-        self.dispatcher.corrupt_ranges.describe(&self.cx.config, &self.log, &self.groups)
+        self.dispatcher.repairs.describe(&self.groups)
+    }
+
+    /// Encodes the progress of the scrubber and the unrepaired ranges. The driver saves them whenever
+    /// [`ShardStats::scrub_state_version`] has changed.
+    #[must_use]
+    pub fn scrub_state(&self) -> Vec<u8> {
+        let mut w = Writer::new();
+        self.dispatcher.scrubber.encode(&self.log, &self.dispatcher.inspector, w.raw(SCRUB_STATE_MAGIC));
+        self.dispatcher.repairs.encode(&mut w);
+        let bytes = w.finish();
+        [&bytes[..], &crc32c::crc32c(&bytes).to_le_bytes()].concat()
+    }
+
+    /// Continues with the result of [`Self::scrub_state`], before [`Self::start`]. Ignores corrupt bytes, because a new
+    /// pass finds the ranges again.
+    pub fn restore_scrub_state(&mut self, saved: &[u8]) {
+        let verified = saved.split_last_chunk().filter(|(bytes, crc)| crc32c::crc32c(bytes).to_le_bytes() == **crc);
+        let Some(bytes) = verified.and_then(|(bytes, _)| bytes.strip_prefix(SCRUB_STATE_MAGIC)) else { return };
+        let mut r = Reader::new(bytes);
+        if let (Ok(scrubber), Ok(repairs)) = (Scrubber::decode(&mut r), Repairs::decode(&mut r)) {
+            self.dispatcher.scrubber = scrubber;
+            self.dispatcher.repairs = repairs;
+        }
     }
 
     /// Describes the shard's background work for the simulator's diagnostics.
@@ -142,3 +172,5 @@ impl Shard {
         }
     }
 }
+
+const SCRUB_STATE_MAGIC: &[u8] = b"MRSCRUB1";

@@ -12,7 +12,7 @@ use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::lineage_work::AdoptionStep;
 use crate::shard::groups::step::Step;
-use crate::shard::raft::read_repair::RowRewriter;
+use crate::shard::repair::salvage::Purpose;
 use crate::shard::tier::UploadStep;
 use crate::shard::tier::gc::Orphans;
 use crate::stream::op::ControlOp;
@@ -44,8 +44,8 @@ impl Dispatcher {
         self.tier.merge_chunks(step);
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
         self.tier.evict_uploaded_segments(&step.cx.config, step.log, checkpoint_interval_bytes);
+        step.cx.evictable_segments_count = self.tier.cached_segments_count(&step.cx.config, step.log);
         self.erase_journal(step);
-        self.tier.retry_blocked_uploads(step, &self.indexer);
         self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(step, slot));
         let idle_groups = self.tier.poll_idle_groups(step, &self.indexer);
         self.mark_fully_tiered(step, idle_groups);
@@ -94,19 +94,8 @@ impl Dispatcher {
                 }
             }
             TierDone::Probed(access) => return self.replicator.record_probe(access),
-            TierDone::Read(id, result) => {
-                if let (Err(TierError::Lost(_)), Some(read)) = (&result, self.reader.tier_read(id)) {
-                    self.corrupt_ranges.on_missing_from_tier(
-                        read.target().group,
-                        read.stored_in(),
-                        read.next_seq_num(),
-                    );
-                }
-                if let Some(read) = self.reader.on_tier_read(step, &self.indexer, id, result) {
-                    self.run_read(step, read);
-                }
-                return;
-            }
+            TierDone::Read(id, result) => return self.on_tier_read(step, id, result),
+            TierDone::Surveyed(id, result) => return self.on_tier_surveyed(step, id, result),
             TierDone::StreamsListed(result) => {
                 if let Some((slot, chunk)) = self.tier.on_chunk_index_page(step, &self.indexer, result)
                     && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
@@ -127,6 +116,7 @@ impl Dispatcher {
                 self.lineage.wake();
             }
             TierDone::Merged(result) => {
+                step.cx.stats.tier_corrupt_reads_total += u64::from(matches!(result, Err(TierError::Lost(_))));
                 let chunk = result.ok().filter(|_| {
                     self.tier.leads_merge(step.cx, step.groups) && self.ensure_extent_space(step, CONTROL_BYTES_MAX)
                 });
@@ -161,7 +151,7 @@ impl Dispatcher {
                 self.tier.stage_uploaded_chunk(step, slot, op);
                 self.flush(step);
             }
-            Some(UploadStep::Repair(row)) => self.fetch_row_from_peer(step, row, RowRewriter::Tier),
+            Some(UploadStep::Repair(row)) => self.salvage_row(step, row, Purpose::Upload),
             Some(UploadStep::Record(_)) | None => {}
         }
     }

@@ -238,6 +238,7 @@ impl Dispatcher {
             self.tier.next_tier_poll_us(step),
             self.indexer.next_liveness_scan_us(step.log),
             self.indexer.next_move_us(step),
+            self.next_repair_us(step),
             step.log.segments().retry_at_us(),
             self.indexer.trim_grace().next_us(),
             self.replicator.next_tick_us(step.cx),

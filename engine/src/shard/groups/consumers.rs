@@ -123,7 +123,7 @@ impl Group {
         total
     }
 
-    /// Counts the records that the named consumers have lost by a trim of `numbers`, if this replica leads.
+    /// Counts the records that the named consumers have lost by a trim or a mark of `numbers`, if this replica leads.
     ///
     /// `received_end` returns the sequence number below which a consumer's members have received the records. Those are
     /// not lost, although a handler may trim them before it commits.
@@ -144,7 +144,10 @@ impl Group {
             if start < numbers.end && installed.state_of(consumer) == Some(InstallState::Active) {
                 let first = Losses { due_us: now_us + TRIM_COUNT_DELAY_US, ..Losses::default() };
                 let losses = leader_state.pending.consumers.losses.entry(consumer).or_insert(first);
-                losses.trimmed_records += stream.skipped.records_in(start..numbers.end);
+                // Records that were marked as lost have been counted then.
+                let is_trim = numbers.end <= stream.first_seq_num();
+                let lost_count = if is_trim { stream.lost.count_in(&(start..numbers.end)) } else { 0 };
+                losses.trimmed_records += stream.skipped.records_in(start..numbers.end).saturating_sub(lost_count);
             }
         }
     }

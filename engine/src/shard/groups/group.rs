@@ -421,6 +421,12 @@ impl Group {
         self.replica.configuration().voters().filter(move |node| *node != local)
     }
 
+    /// Returns the members on other nodes, including learners.
+    pub(crate) fn other_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let local = self.replica.member_state().store.node;
+        self.replica.configuration().members.iter().map(|member| member.store.node).filter(move |node| *node != local)
+    }
+
     /// Returns the ID from which a cursor over all groups continues after this one.
     pub(crate) const fn next_id(&self) -> GroupId {
         GroupId(self.id.0 + 1)

@@ -13,6 +13,7 @@
 //!             -> rows in the new segment's table -> scan finds the victim empty -> checkpoint -> free
 //! ```
 
+mod destination;
 mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +124,8 @@ pub(crate) struct Cleaner {
     next_batch: RelocationBatch,
     /// The rows to relocate, in reverse log order.
     queue: Vec<Row>,
+    /// The size of the frames that the queue had for its oldest segment, whose rows are relocated first.
+    first_victim_bytes: u64,
     /// The most recently read range of the log, with its start LSN.
     buffer: Option<(Lsn, Bytes)>,
     is_reading: bool,
@@ -142,8 +145,6 @@ pub(crate) struct Cleaner {
     moved_us: u64,
     /// Segments that contain rows that cannot be relocated. They are left as they are.
     stuck: BTreeSet<SegmentNo>,
-    /// The stuck segments for whose rows some replica has not responded, and the time of the next attempt for each.
-    unanswered: BTreeMap<SegmentNo, u64>,
     /// Segments that are skipped until the next scan. See [`SegmentLiveness::is_pinned`].
     pinned: BTreeSet<SegmentNo>,
     /// Segments with corruption. They are cleaned regardless of free space, and their corrupt records are fetched from
@@ -318,6 +319,8 @@ impl Cleaner {
             }
         };
         rows.sort_unstable_by_key(|row| std::cmp::Reverse(row.location));
+        let of_first = rows.chunk_by(|a, b| a.location.file == b.location.file).next_back().unwrap_or_default();
+        self.first_victim_bytes = of_first.iter().map(|row| u64::from(row.frames_bytes)).sum();
         self.queue = rows;
     }
 
@@ -409,6 +412,9 @@ impl Indexer {
             self.cleaner.retry_at_us = Some(step.now.mono_us + PAUSE_US);
             return None;
         }
+        if self.needs_fresh_destination(step.log) {
+            return None;
+        }
         let mut bytes_budget = BYTES_PER_EXTENT;
         let mut frames_budget = FRAMES_SCANNED_MAX;
         while let Some(row) = self.cleaner.queue.last().copied() {
@@ -446,7 +452,6 @@ impl Indexer {
                     self.skip_unmovable_row(step.cx, &row);
                 } else {
                     self.cleaner.queue.pop();
-                    step.cx.stats.repaired_rows_total += 1;
                     bytes_budget = bytes_budget.saturating_sub(bytes);
                     self.move_row(step, row, frames);
                 }
@@ -514,66 +519,6 @@ impl Indexer {
         if self.cleaner.plan_packing(live, log) {
             self.cleaner.choose_victims(live, segment_bytes, free_space, rows_max, reserve_bytes);
         }
-    }
-
-    /// Returns the time at which to close the destination segment early.
-    ///
-    /// The victims stay in use until the destination has a table. Without this, that would never happen in a full log,
-    /// and only slowly in a quiet one. The rest of the destination is wasted until it is cleaned itself, so closing it
-    /// must free several victims.
-    ///
-    /// A corrupt segment is closed early too, because only rows in a table can be rewritten.
-    pub(crate) fn close_segment_at_us(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> Option<u64> {
-        let current = log.segments().current()?;
-        let is_corrupt = self.cleaner.newest_corrupt == Some(current);
-        let moved = self.cleaner.moved.get(&current);
-        if moved.is_none() && !is_corrupt {
-            return None;
-        }
-        let has_further_batch = self.cleaner.next_batch.after.is_some() || self.cleaner.packing.is_running();
-        if !self.cleaner.queue.is_empty() || has_further_batch || !log.segments().has_ready() {
-            return None;
-        }
-        if is_indexing_blocked_on_commit(config, log, groups) {
-            return None;
-        }
-        let free_bytes = log.free_bytes();
-        if !self.has_space(config, log, free_bytes, WritePurpose::Data) {
-            return moved.map(|_| self.next_idle_write_us(log));
-        }
-        let sources = || moved.into_iter().flat_map(|moved| &moved.sources);
-        let emptied = sources().filter(|source| !self.cleaner.stuck.contains(source)).count();
-        let is_forced =
-            is_corrupt || sources().any(|it| self.cleaner.corrupt.contains(it) || self.cleaner.due.contains(it));
-        let can_spare =
-            self.has_space(config, log, free_bytes.saturating_sub(log.geometry().segment_bytes), WritePurpose::Data);
-        ((emptied >= SOURCES_MIN || is_forced) && can_spare).then_some(self.cleaner.moved_us + CLOSE_IDLE_US)
-    }
-
-    /// Returns true if the cleaner lacks the log space to relocate rows or to make relocated rows take effect.
-    ///
-    /// The cleaner's reserve suffices for one run of the process. Relocations that a crash interrupts waste space,
-    /// however, and several crashes in a row can exhaust the reserve.
-    pub(crate) fn cleaner_lacks_space(&self, config: &ShardConfig, log: &Log) -> bool {
-        if self.cleaner.queue.is_empty() && self.cleaner.moved.is_empty() {
-            return false;
-        }
-        let free_bytes = log.free_bytes();
-        match self.cleaner.queue.last() {
-            Some(row) => {
-                !self.has_space(config, log, free_bytes.saturating_sub(row.frames_bytes.into()), WritePurpose::Cleaner)
-            }
-            None => !log.segments().has_ready() && !self.has_space(config, log, free_bytes, WritePurpose::Data),
-        }
-    }
-
-    /// Returns true if rows were relocated to a closed segment, whose table will free their sources without more space.
-    ///
-    /// The cleaner must not take a spare segment meanwhile. A crash loses all relocations that have no table, so it
-    /// could otherwise waste the reserve and the spare segments at once.
-    pub(crate) fn cleaner_awaits_table(&self, config: &ShardConfig, log: &Log, groups: &Groups) -> bool {
-        self.cleaner.moved.keys().any(|segment| Some(*segment) != log.segments().current())
-            && !is_indexing_blocked_on_commit(config, log, groups)
     }
 
     /// Returns true if the records of a row are still live.
@@ -780,10 +725,6 @@ const READ_BYTES: u64 = 256 << 10;
 /// The idle time after which a cleaner-only extent is written, so that occasional appends rarely wait behind one.
 const PAUSE_US: u64 = 50_000;
 const LOW_SPACE_PAUSE_US: u64 = 2_000;
-/// The number of victims that must become free to justify closing the destination segment early.
-const SOURCES_MIN: usize = 3;
-/// The time without relocations after which the destination segment may be closed early.
-const CLOSE_IDLE_US: u64 = 5_000_000;
 /// The delay after a failed read.
 pub(super) const RETRY_US: u64 = 1_000_000;
 

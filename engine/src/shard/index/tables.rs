@@ -12,6 +12,8 @@
 //! One job runs at a time. Long work is split into batches, and the shard yields between them. See ADR 0010.
 
 mod liveness;
+mod merge;
+mod repair;
 mod rewrite;
 mod stream_list;
 
@@ -26,12 +28,12 @@ use table::{
     TableInfo, TableSet,
 };
 
-use crate::event::{Effect, Effects, MergeJob, TableDone, TableJob};
-use crate::log::index_job::{DeadRows, FirstSegments, TieredRows};
+use crate::event::{Effect, Effects, TableDone, TableJob};
+use crate::log::index_job::{DeadRows, FirstSegments};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
+use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
-use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
@@ -91,6 +93,8 @@ pub(crate) struct Tables {
     /// The tables with an unreadable block. The liveness of their segments is unknown, so those are kept until the
     /// tables can be read.
     corrupt: BTreeSet<TableId>,
+    /// The tables whose tail is intact only in memory. A merge rewrites them.
+    corrupt_tails: BTreeSet<TableId>,
     /// True if the next scan skips the corrupt tables, because the last scan failed on one.
     skips_corrupt: bool,
     /// The streams with an expiry search in progress.
@@ -151,6 +155,7 @@ impl Tables {
             is_scan_blocked: false,
             is_pausing: false,
             corrupt: BTreeSet::new(),
+            corrupt_tails: BTreeSet::new(),
             skips_corrupt: false,
             expiries: BTreeSet::new(),
             merges_total: 0,
@@ -686,43 +691,6 @@ impl Indexer {
         true
     }
 
-    fn begin_merge(&mut self, step: &mut Step<'_>) -> bool {
-        let rewrite = self.tables.next_rewrite();
-        let manifest = self.tables.set.manifest();
-        let files = live_files(step.log);
-        // Rewrite a table whose rows mostly refer to freed segments.
-        let mostly_dead = || {
-            manifest.tables().iter().filter(|info| !self.tables.corrupt.contains(&info.id)).find(|info| {
-                let table = self.tables.set.table(info.id).expect("listed tables are open");
-                let live = table.files().iter().filter(|tally| files.binary_search(&tally.file).is_ok());
-                let live: u64 = live.map(|tally| tally.rows_count).sum();
-                info.rows_count >= REWRITE_ROWS_MIN && live < info.rows_count / 2
-            })
-        };
-        let (inputs, level, dead) = if let Some((tables, dead)) = rewrite {
-            // Levels never increase from older to newer tables.
-            (tables.iter().map(|info| info.id).collect(), tables[0].level, Some(dead))
-        } else if let Some(plan) = manifest.next_merge(|table| self.tables.corrupt.contains(&table)) {
-            (plan.inputs, plan.level, None)
-        } else if let Some(info) = mostly_dead() {
-            (vec![info.id], info.level, None)
-        } else {
-            return false;
-        };
-        let open = |id: &TableId| self.tables.set.table(*id).cloned().expect("listed tables are open");
-        let tables: Vec<_> = inputs.iter().map(open).collect();
-        let tiered = tiered_rows(step, &tables);
-        let first_segments = self.tables.first_segments.clone();
-        let job = MergeJob { id: manifest.next_id(), level, inputs: tables, files, first_segments, dead, tiered };
-        self.tables.anchor = job.tiered.as_ref().map(|tiered| SegmentNo(tiered.anchor().0));
-        if let Some((scan, anchor)) = self.tables.scan.as_mut().zip(self.tables.anchor) {
-            scan.skip_recount(anchor);
-        }
-        step.effects.push(Effect::Table(TableJob::Merge(job)));
-        self.tables.job = TableJobState::Merging(inputs);
-        true
-    }
-
     fn yield_step(&mut self, effects: &mut Effects) {
         if !std::mem::replace(&mut self.tables.is_pausing, true) {
             effects.push(Effect::Pause);
@@ -767,16 +735,6 @@ fn live_files(log: &Log) -> Vec<FileId> {
     log.segments().files().into_iter().map(|segment| FileId(segment.0)).collect()
 }
 
-/// Returns the rows that a merge of these neighbouring tables can coalesce.
-fn tiered_rows(step: &Step<'_>, tables: &[Arc<Table>]) -> Option<TieredRows> {
-    let range = SegmentNo(tables.first()?.info().first_file.0)..=SegmentNo(tables.last()?.info().last_file.0);
-    let evicted = step.log.segments().evicted().range(range).map(|(segment, _)| *segment);
-    let tiered = evicted.filter(|segment| step.log.segments().is_only_in_tier(*segment));
-    let segments: Vec<_> = tiered.map(|segment| FileId(segment.0)).collect();
-    let chunks = || step.groups.iter().map(|group| (group.id, group.applied.tiered.chunks.snapshot())).collect();
-    (!segments.is_empty()).then(|| TieredRows { segments, chunks: chunks(), now_s: now_s(step.now) })
-}
-
 /// The size of a table block, the unit of table reads.
 pub(crate) const TABLE_BLOCK_BYTES: u32 = 4096;
 const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table::BLOCK_BYTES == BLOCK_BYTES);
@@ -790,5 +748,3 @@ const RETRY_US: u64 = 1_000_000;
 const NEEDED_RETRY_US: u64 = 10_000_000;
 /// The normal maximum of unflushed segments: the one being written, the one being flushed, and one waiting.
 const UNFLUSHED_SEGMENTS_MAX: usize = 3;
-/// The minimum number of rows that makes a table worth rewriting.
-const REWRITE_ROWS_MIN: u64 = 1024;

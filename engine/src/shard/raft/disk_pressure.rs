@@ -6,6 +6,7 @@
 //! - A follower reports its disk pressure in every response to its leader.
 //! - A leader rejects writes that no quorum of their group has space for, which leaves space for the trim. Learners
 //!   are no part of a quorum, so a full one throttles no writes.
+//! - A leader has no more in flight than a quorum can store (see `flow_control`).
 //! - A follower keeps the last of its log for votes. It accepts frames there only if no quorum can commit them without
 //!   it.
 //! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
@@ -25,11 +26,12 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::WritePurpose;
+use crate::shard::raft::flow_control::Window;
 use crate::shard::raft::leader_transfer::LAG_MAX;
 use crate::shard::raft::{PERSIST_QUEUE_BYTES_MAX, PERSIST_QUEUE_RESERVE_BYTES, Replicator};
 
-/// The kinds of write that a log has no space for. Each level includes the lower ones. Sent in
-/// [`Message::commit_term`].
+/// The kinds of write that a log has no space for. Each level includes the lower ones. See
+/// [`Replicator::space_report`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskPressure {
     #[default]
@@ -83,6 +85,23 @@ impl Replicator {
         }
     }
 
+    /// Returns a voter that has been too full to catch up for `for_us`, if this node leads the group and cannot commit
+    /// without it. No deletion can free its space then, so an operator must act.
+    pub(crate) fn blocking_voter(
+        &self,
+        config: &ShardConfig,
+        now_us: u64,
+        group: &Group,
+        for_us: u64,
+    ) -> Option<NodeId> {
+        let GroupDiskPressure { reported, lagging, .. } = &self.per_group[group.slot].disk_pressure;
+        let is_stuck = |id: &NodeId| lagging.get(id).is_some_and(|since_us| now_us >= since_us + for_us);
+        let is_reachable = |id: &NodeId| self.is_reachable(config, now_us, *id);
+        let full = reported.keys().copied().filter(is_reachable).find(is_stuck)?;
+        let has_quorum = group.replica.configuration().has_quorum(|id| is_reachable(&id) && !is_stuck(&id));
+        (group.replica.is_leader() && !has_quorum).then_some(full)
+    }
+
     /// Drops a leader's entries from the first one that does not fit, as if the message had ended there.
     /// No frames fit while the persist queue is full. The leader resends them when this node responds again.
     pub(super) fn truncate_to_free_space(&self, log: &Log, slot: GroupSlot, message: &mut Message) {
@@ -110,7 +129,7 @@ impl Replicator {
         mut message: Message,
     ) -> Option<Message> {
         if is_response(&message) {
-            message.commit_term = self.local_disk_pressure(step.log) as u64;
+            message.commit_term = self.space_report(step).into();
         } else if self.per_group[slot].disk_pressure.of(to) == DiskPressure::Frames
             && let Some(first) = message.entries.iter().position(needs_space)
         {
@@ -127,6 +146,11 @@ impl Replicator {
         Some(message)
     }
 
+    /// Returns the byte that responses and heartbeats carry: the disk pressure, and the window in its upper bits.
+    pub(super) fn space_report(&self, step: &Step<'_>) -> u8 {
+        self.local_disk_pressure(step.log) as u8 | self.local_window_bits(step) << PRESSURE_BITS
+    }
+
     pub(super) fn local_disk_pressure(&self, log: &Log) -> DiskPressure {
         let free_bytes = log.free_bytes().saturating_sub(self.persist_queue_bytes);
         if !has_space_to_replicate(log, self.persist_queue_bytes) {
@@ -140,9 +164,12 @@ impl Replicator {
         }
     }
 
-    /// Records the disk pressure that a follower's response reports.
-    pub(crate) fn record_peer_pressure(&mut self, step: &Step<'_>, slot: GroupSlot, from: NodeId, level: u64) {
-        let pressure = match level {
+    /// Records a follower's [`Self::space_report`].
+    pub(crate) fn record_peer_pressure(&mut self, step: &Step<'_>, slot: GroupSlot, from: NodeId, report: u64) {
+        if let Some(window) = u8::try_from(report >> PRESSURE_BITS).ok().and_then(Window::decode) {
+            self.record_peer_window(step, slot, from, window);
+        }
+        let pressure = match report % (1 << PRESSURE_BITS) {
             0 => DiskPressure::None,
             1 => DiskPressure::Data,
             2 => DiskPressure::Changes,
@@ -157,6 +184,7 @@ impl Replicator {
     /// Switches followers that have had no space for a while to a snapshot.
     pub(super) fn poll_disk_pressure(&mut self, step: &mut Step<'_>) {
         step.groups.iter().for_each(|group| self.update_quorum_pressure(&step.cx.config, step.now, group));
+        step.groups.iter().for_each(|group| self.update_quorum_window(step, group));
         for (slot, state) in &self.per_group {
             for (from, (pressure, since_us)) in &state.disk_pressure.reported {
                 if *pressure == DiskPressure::Frames && step.now.mono_us >= *since_us + SNAPSHOT_AFTER_US {
@@ -225,11 +253,17 @@ pub(super) const fn is_response(message: &Message) -> bool {
     matches!(message.kind, MessageKind::AppendEntriesResponse | MessageKind::HeartbeatResponse)
 }
 
+/// The number of low bits of a report that hold its [`DiskPressure`].
+const PRESSURE_BITS: u32 = 2;
 /// The value of [`Message::commit_term`] that marks a message's entries as `WritePurpose::QuorumCritical`.
 const QUORUM_CRITICAL: u64 = 1;
 /// The age at which an unacknowledged entry no longer counts as in flight.
 const STALE_ENTRY_US: u64 = 1_000_000;
 /// The time without space after which a follower is sent a snapshot. A shorter shortage may resolve itself.
 const SNAPSHOT_AFTER_US: u64 = 2_000_000;
+/// The time for which a full voter must have lagged before its leader stops reporting to the controller as a leader.
+pub(crate) const BLOCKED_AFTER_US: u64 = 5_000_000;
+/// The same time for the status. It advises a recovery, for which the controller must have noticed those 5 s later.
+pub(super) const SHOWN_BLOCKED_AFTER_US: u64 = BLOCKED_AFTER_US + 7_000_000;
 /// The grace period for lagging replicas. To a new leader, every follower appears far behind until it responds.
 const LAG_GRACE_US: u64 = 300_000;

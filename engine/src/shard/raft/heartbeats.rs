@@ -11,7 +11,7 @@ impl Replicator {
     /// Sends the heartbeats that this step has collected.
     pub(crate) fn flush_heartbeats(&mut self, step: &mut Step<'_>) {
         while let Some((to, heartbeat)) = self.heartbeats.pop_first() {
-            let heartbeat = ShardHeartbeat { disk_pressure: self.local_disk_pressure(step.log) as u8, ..heartbeat };
+            let heartbeat = ShardHeartbeat { disk_pressure: self.space_report(step), ..heartbeat };
             step.effects.push(Effect::SendHeartbeat { to, heartbeat });
         }
     }

@@ -12,6 +12,7 @@ use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::raft::Replicator;
+use crate::shard::raft::disk_pressure::SHOWN_BLOCKED_AFTER_US;
 use crate::shard::stats::GroupsStatus;
 
 /// The replication status of one shard.
@@ -51,6 +52,8 @@ pub struct LedGroupStatus {
     pub in_sync_count: u64,
     /// The transferee, if a leadership transfer is in progress.
     pub transferring_to: Option<NodeId>,
+    /// A voter whose log is full and lags, if the group can commit nothing without it.
+    pub blocked_by: Option<NodeId>,
 }
 
 /// The latencies of the replication stages that a leader waits for.
@@ -105,6 +108,7 @@ impl Replicator {
             lag_us: 0,
             in_sync_count: 0,
             transferring_to,
+            blocked_by: self.blocking_voter(config, now_us, &groups[slot], SHOWN_BLOCKED_AFTER_US),
         };
         let reachable = replica.configuration().voters().filter(|node| self.is_reachable(config, now_us, *node));
         for lag_entries in reachable.filter_map(|node| replica.lag(node)) {

@@ -20,6 +20,7 @@ use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::read::reply::busy_reply;
+use crate::shard::read::search::ReadMode;
 use crate::shard::read::{PendingRead, ReadConsumer, Reader, is_peer_read};
 use crate::stream::index::IndexEntry;
 
@@ -36,6 +37,8 @@ pub(crate) struct DiskRequests {
     charged_bytes: usize,
     /// The failure of the first range. Any other failure only shortens the reply, and the next read starts with it.
     failure: Option<ReadFailure>,
+    /// The end of the ranges, if they are the pieces of one. See [`PendingRead::is_piecewise`].
+    pieces_end: Option<Lsn>,
 }
 
 /// The reads that wait for the budget. The workers' limit on open requests bounds their number.
@@ -93,14 +96,25 @@ impl DiskRequests {
         self.in_flight_count -= 1;
         match result {
             Ok(bytes) => self.buffers[usize::try_from(position).expect("a read has few requests")].1 = bytes,
-            Err(failure) if position == 0 => self.failure = Some(failure),
+            Err(ReadFailure::Device(_)) if self.pieces_end.is_some() => {}
+            Err(failure) if position == 0 || self.pieces_end.is_some() => self.failure = Some(failure),
             Err(_) => {}
         }
     }
 
     /// Returns the start and the bytes of each range, or the failure of the first one.
+    ///
+    /// Pieces are joined, with zeros in place of the unreadable ones. The checksums then show which frames are affected.
     pub(super) fn into_buffers(self) -> Result<Vec<(Lsn, Bytes)>, ReadFailure> {
-        self.failure.map_or(Ok(self.buffers), Err)
+        let start = self.start();
+        let buffers = self.failure.map_or(Ok(self.buffers), Err)?;
+        let Some(end) = self.pieces_end else { return Ok(buffers) };
+        let offset_of = |lsn: Lsn| usize::try_from(lsn.0 - start.0).expect("a read is at most a few MiB");
+        let mut joined = vec![0; offset_of(end)];
+        for (lsn, piece) in buffers {
+            joined[offset_of(lsn)..][..piece.len()].copy_from_slice(&piece);
+        }
+        Ok(vec![(start, joined.into())])
     }
 }
 
@@ -129,7 +143,9 @@ impl Reader {
         step.cx.work.add(ranges.len() as u64);
         self.charged_bytes += charged_bytes;
         let buffers = ranges.iter().map(|range| (range.start, Bytes::new())).collect();
-        let requests = DiskRequests { buffers, in_flight_count: ranges.len(), charged_bytes, failure: None };
+        let pieces_end = ranges.last().map(|last| last.end).filter(|_| read.is_piecewise());
+        let requests =
+            DiskRequests { buffers, in_flight_count: ranges.len(), charged_bytes, failure: None, pieces_end };
         self.reads.insert(first_id.expect("a read has a range"), ReadConsumer::Log(read, requests));
     }
 
@@ -180,7 +196,7 @@ pub(super) fn plan_log_read<'a>(
     let mut ranges = Vec::new();
     let mut open = from..from.plus(bytes);
     let mut segments_count = 1;
-    for entry in spans.take_while(|entry| entry.first_seq_num < unwanted) {
+    for entry in spans.take_while(|entry| entry.first_seq_num < unwanted && !read.is_narrow) {
         let segment = geometry.segment(entry.lsn);
         let is_same_segment = segment == geometry.segment(open.start);
         // Relocated spans can be in any order.
@@ -207,7 +223,14 @@ pub(super) fn plan_log_read<'a>(
         *start = Lsn(start.0 - start.0 % BLOCK_BYTES as u64);
     }
     ranges.truncate(fitting_ranges_count(&ranges));
-    ranges
+    if read.is_piecewise() { pieces_of(&ranges[0]) } else { ranges }
+}
+
+/// Splits a range of whole blocks into as many pieces as one read may request.
+fn pieces_of(range: &Range<Lsn>) -> LogRanges {
+    let bytes = (range.end.0 - range.start.0).div_ceil(RANGES_MAX as u64).next_multiple_of(BLOCK_BYTES as u64);
+    let starts = std::iter::successors(Some(range.start), |start| Some(start.plus(bytes)));
+    starts.take_while(|start| *start < range.end).map(|start| start..start.plus(bytes).min(range.end)).collect()
 }
 
 /// Returns how many of `ranges` fit into the memory of one read, and at least 1. Each large one takes whole huge pages.
@@ -223,6 +246,10 @@ fn fitting_ranges_count(ranges: &[Range<Lsn>]) -> usize {
 /// `first_bytes` is the rest of the first span.
 fn read_size(read: &PendingRead, first_bytes: u64) -> (u64, u64) {
     let ReadLimits { batches, bytes, whole_frames, split_by_age, end_seq_num, keeps_fetched, .. } = read.limits;
+    if read.mode != ReadMode::Records {
+        // Only the whole span shows where a hole ends.
+        return (first_bytes, read.next_seq_num);
+    }
     let batches = batches.max(1);
     let records_left = read.records_left();
     let few = batches == 1 && records_left <= FEW_RECORDS;

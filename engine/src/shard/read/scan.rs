@@ -13,8 +13,10 @@ use crate::read::trim_grace::RetainedTrims;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::read::disk::{LogRanges, plan_log_read};
+use crate::shard::read::lost::readable_end;
 use crate::shard::read::reply::{read_reply, reply_at_tail};
-use crate::shard::read::{PendingRead, TableRows, is_peer_read};
+use crate::shard::read::search::{Copies, ReadMode};
+use crate::shard::read::{PendingRead, SNAPSHOT_WORKER, TableRows};
 use crate::stream::state::Stream;
 
 pub(crate) enum ReadProgress {
@@ -83,6 +85,13 @@ fn scan_entries(
     // Frames cover every sequence number, so only a timestamp search may skip any before the entry.
     read.next_seq_num = read.next_seq_num.max(entry.first_seq_num);
     read.arrived_s = entry.last_arrived_s;
+    let end_seq_num = readable_end(step.groups, read, stream);
+    if end_seq_num <= read.next_seq_num {
+        return ReadProgress::Retry;
+    }
+    if read.mode == ReadMode::Holes(Copies::Tier) {
+        return ReadProgress::Tiered;
+    }
     let seen_to = if read.entry_seq_num == entry.first_seq_num { read.resume_at } else { Lsn(0) };
     let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
     if from >= entry.end() {
@@ -94,7 +103,9 @@ fn scan_entries(
     let is_coalesced = || step.log.geometry().is_coalesced(from);
     // A snapshot sends placeholders for tiered records, which it would copy if it found them in the cache.
     let is_tiered = || step.log.geometry().segment(from) <= step.groups.uploaded_through(read.target.group);
-    let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !(is_peer_read(read.to) && is_tiered());
+    let skips_cache =
+        || read.mode == ReadMode::Holes(Copies::Disk) || (read.to.worker == SNAPSHOT_WORKER && is_tiered());
+    let may_be_cached = || *scan_budget > 0 && !is_coalesced() && !skips_cache();
     let memory = || Some(LogSource::Memory(step.log.cache())).filter(|memory| may_be_cached() && memory.contains(from));
     let Some(source) = disk.or_else(memory) else {
         read.entry_seq_num = entry.first_seq_num;
@@ -105,7 +116,7 @@ fn scan_entries(
     if limits.keeps_fetched && matches!(source, LogSource::Disk(_)) {
         limits.batches = usize::MAX;
     }
-    let end_seq_num = planted!(stream.tail.seq_num, ReadUncommitted | ReadBeforeQuorum => u64::MAX);
+    let end_seq_num = planted!(end_seq_num, ReadUncommitted | ReadBeforeQuorum => u64::MAX);
     let mut collector = Collector::new(read.next_seq_num, read.seek, end_seq_num, limits);
     let stream_key = (read.target.group, stream.id);
     let started_in = entry.first_seq_num;
@@ -118,12 +129,19 @@ fn scan_entries(
             from, &source, stream_key, scan_budget, &mut collector,
         )
     );
-    if matches!(ended, ScanOutcome::Unsupported(..))
-        && let Some(placeholder) = spans.find(|entry| entry.first_seq_num == ended_in)
+    let has_failed = matches!(ended, ScanOutcome::Unsupported(..) | ScanOutcome::Corrupt(_));
+    let last = has_failed.then(|| spans.find(|entry| entry.first_seq_num == ended_in)).flatten();
+    read.arrived_s = last.map_or(read.arrived_s, |last| last.last_arrived_s);
+    let progress =
+        finish_scan(step, indexer, read, stream, collector, FinishedScan { from, started_in, ended, ended_in });
+    if let ReadProgress::Corrupt(..) = progress
+        && read.mode != ReadMode::Records
+        && let Some(frames) = last.and_then(|last| source.frames_on_disk(from.max(last.lsn)..last.end(), stream_key))
+        && let Some(intact) = frames.next_intact_after(read.next_seq_num)
     {
-        read.arrived_s = placeholder.last_arrived_s;
+        read.search().limit_hole(intact);
     }
-    finish_scan(step, indexer, read, stream, collector, FinishedScan { from, started_in, ended, ended_in })
+    progress
 }
 
 /// Returns the trimmed entries that are retained for a read that started before the trim.
@@ -191,7 +209,8 @@ fn finish_scan(
             );
         }
         ScanOutcome::Paused(lsn) => read.resume_at = lsn,
-        ScanOutcome::Full => unreachable!("a full collector has records to reply with"),
+        // The scan has reached lost records.
+        ScanOutcome::Full => {}
     }
     ReadProgress::Retry
 }

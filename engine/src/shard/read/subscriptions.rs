@@ -256,10 +256,11 @@ impl Subscriptions {
     pub(crate) fn on_control_applied(&mut self, group: &Group, op: &ControlOp, now_us: u64, effects: &mut Effects) {
         if let ControlOp::DeleteStream { id, .. }
         | ControlOp::ConfigureStream { id, .. }
+        | ControlOp::MarkLost { id, .. }
         | ControlOp::TrimStream { id, .. } = op
             && let Some(stream) = group.applied.streams.get(*id)
         {
-            // The end of a stream's restore is a change of its configuration. A trim can end a delay.
+            // The end of a stream's restore is a change of its configuration. A trim or a mark can end a delay.
             self.on_stream_changed(group, stream);
         } else if let ControlOp::DropBasin { basin } = *op {
             let first = ConsumerKey { basin, ..ConsumerKey::MIN };

@@ -6,7 +6,6 @@ use model::pool::Occupancy;
 use model::{BasinId, GroupId, Holder, Pool, StreamId, Unavailable};
 
 use crate::event::{Effects, Follow, Reply, ReplyTo};
-use crate::log::Lsn;
 use crate::read::trim_grace::GRACE_US;
 use crate::read::waiters::Waiter;
 use crate::shard::context::Context;
@@ -45,23 +44,7 @@ impl Reader {
             return None;
         }
         if *from_seq_num < stream.tail.seq_num {
-            let read = PendingRead {
-                base: None,
-                to,
-                target: target.clone(),
-                next_seq_num: *from_seq_num,
-                seek: None,
-                limits: *limits,
-                may_follow: true,
-                is_continuation: true,
-                resume_at: Lsn(0),
-                entry_seq_num: 0,
-                arrived_s: 0,
-                bytes_min: 0,
-                is_cancelled: false,
-                table_rows: None,
-            };
-            return Some(read);
+            return Some(PendingRead::continuation(to, target.clone(), *from_seq_num, *limits));
         }
         if let Some(halt) = step.cx.halt {
             step.effects.reply(to, Reply::Failed(Unavailable::Halted(halt).into()));

@@ -1,37 +1,18 @@
 //! Reads of evicted records from the tier. Each request fetches as much as one reply can hold, from as many chunks as
 //! that takes (ADR 0105).
 
-use model::Unavailable;
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
-use tiering::{ReadPattern, TierQuery, TierRead};
+use tiering::{DISTANT_CHUNKS_MAX, ReadPattern, TierQuery, TierRead};
 
-use crate::event::{Effect, LogReadId, Reply, TierJob, VerifiedFrames};
+use crate::event::{Effect, LogReadId, SurveyJob, TierJob};
 use crate::shard::groups::step::Step;
-use crate::shard::index::Indexer;
 use crate::shard::read::disk::RANGES_MAX;
 use crate::shard::read::reply::busy_reply;
-use crate::shard::read::{PendingRead, ReadConsumer, Reader, continue_read_with};
+use crate::shard::read::{PendingRead, ReadConsumer, Reader};
 
 impl Reader {
     /// Starts fetching a read's records from the tier.
-    ///
-    /// A skip whose time is in the stream's row needs no fetch. Returns the read if it must then continue locally.
-    #[must_use]
-    pub(crate) fn read_tier(
-        &mut self,
-        step: &mut Step<'_>,
-        indexer: &Indexer,
-        read: PendingRead,
-    ) -> Option<PendingRead> {
-        if is_at_timed_skip(step, &read) {
-            let problem = format!("shard {}: cannot rebuild the gap of a skip", step.cx.config.shard.0);
-            return continue_read_with(step, indexer, read, &[], 0, problem);
-        }
-        self.fetch_from_tier(step, read);
-        None
-    }
-
-    fn fetch_from_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
+    pub(crate) fn fetch_from_tier(&mut self, step: &mut Step<'_>, read: PendingRead) {
         if self.cancelled_fetches.held(read.holder()) >= CANCELLED_FETCHES_MAX {
             return step.effects.reply(read.to, busy_reply());
         }
@@ -46,6 +27,7 @@ impl Reader {
         let records_per_batch = if limits.whole_frames { BATCH_METERED_BYTES_MAX } else { BATCH_RECORDS_MAX as u64 };
         // A search by timestamp skips up to a whole coalesced row before its first record counts.
         let (bytes_left, records_left) = match read.seek {
+            _ if read.is_narrow => (0, 1),
             Some(_) => (u64::MAX, u64::MAX),
             None => (limits.bytes.unwrap_or(u64::MAX), read.records_left()),
         };
@@ -64,48 +46,24 @@ impl Reader {
         step.effects.push(Effect::Tier(TierJob::Read(id.0, wanted)));
     }
 
-    /// Returns the read that waits for the fetch with this ID.
-    pub(crate) fn tier_read(&self, id: u64) -> Option<&PendingRead> {
-        if let ReadConsumer::Tier(read) = self.reads.get(&LogReadId(id))? { Some(read) } else { None }
+    /// Starts to search the indexes of the chunks for a read's next record.
+    pub(crate) fn survey_tier(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
+        let id = step.log.begin_read();
+        let query = TierQuery::single_record(read.target.group, read.stored_in(), read.next_seq_num);
+        let query = TierQuery { arrived_s: read.arrived_s, ..query };
+        let distant_max = if read.search().is_uploaded { DISTANT_CHUNKS_MAX } else { RECENT_CHUNKS_MAX };
+        self.reads.insert(id, ReadConsumer::Tier(read));
+        step.effects.push(Effect::Tier(TierJob::Survey(SurveyJob { id: id.0, query, distant_max })));
     }
 
-    /// Handles a completed read from the tier.
-    ///
-    /// Returns the read if it must continue locally.
-    pub(crate) fn on_tier_read(
-        &mut self,
-        step: &mut Step<'_>,
-        indexer: &Indexer,
-        id: u64,
-        result: Result<VerifiedFrames, tiering::TierError>,
-    ) -> Option<PendingRead> {
+    /// Returns the read whose fetch or survey has completed, unless it has been cancelled.
+    pub(crate) fn end_tier_job(&mut self, step: &mut Step<'_>, id: u64) -> Option<PendingRead> {
         step.log.end_read();
         let Some(ReadConsumer::Tier(read)) = self.reads.remove(&LogReadId(id)) else {
             unreachable!("only requested reads complete")
         };
         self.cancelled_fetches.release(read.holder(), read.is_cancelled.into());
-        let shard = step.cx.config.shard.0;
-        match result {
-            _ if read.is_cancelled() => {}
-            Ok(VerifiedFrames { frames, bytes }) => {
-                step.cx.work.add(frames.len() as u64);
-                let problem = format!("shard {shard}: the requested records are missing from the tier or corrupt");
-                return continue_read_with(step, indexer, read, &frames, bytes, problem);
-            }
-            Err(tiering::TierError::Unavailable(_)) => {
-                step.effects.reply(read.to(), Reply::Failed(Unavailable::TierUnreachable.into()))
-            }
-            Err(tiering::TierError::Lost(problem)) => {
-                let problem = format!(
-                    "shard {shard}: the records from sequence number {} are corrupt or missing in the tier: \
-                     {problem}",
-                    read.next_seq_num()
-                );
-                // A trim or a compaction may have removed the chunk since the read started, which is not a loss.
-                return continue_read_with(step, indexer, read, &[], 0, problem);
-            }
-        }
-        None
+        Some(read).filter(|read| !read.is_cancelled)
     }
 }
 
@@ -144,7 +102,7 @@ fn pattern_of(step: &Step<'_>, read: &PendingRead, bytes_max: u32) -> ReadPatter
 }
 
 /// Returns true if the read is at a retained skip of its stream, and the row has the time of that skip.
-fn is_at_timed_skip(step: &Step<'_>, read: &PendingRead) -> bool {
+pub(crate) fn is_at_timed_skip(step: &Step<'_>, read: &PendingRead) -> bool {
     let Ok(Some(stream_ref)) = step.groups.find_stream(step.cx, &read.target) else { return false };
     let stream = step.groups.stream(stream_ref).applied;
     read.base.is_none() && stream.trim_point <= read.next_seq_num && stream.skipped.time_at(read.next_seq_num).is_some()
@@ -153,6 +111,8 @@ fn is_at_timed_skip(step: &Step<'_>, read: &PendingRead) -> bool {
 /// The maximum number of batches per tier read. Their frames, with the rows at both ends, fit a step's scan
 /// budget.
 const BATCHES_MAX: usize = 4;
+/// The chunks that a survey searches for a record that is not known to be uploaded. Its arrival time is accurate.
+const RECENT_CHUNKS_MAX: usize = 32;
 /// While a holder has this many cancelled fetches in flight, its further reads from the tier fail with
 /// `Unavailable::Busy`. The worker has released the memory of a cancelled follow, so nothing else limits them.
 pub(crate) const CANCELLED_FETCHES_MAX: usize = 128;

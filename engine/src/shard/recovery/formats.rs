@@ -48,9 +48,12 @@ impl FormatReport {
     fn add_row(&mut self, stream: &Stream) {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
-            Feature::LocateInOneRound | Feature::UploadPositions | Feature::LocalErasure | Feature::CatalogDeltas => {
-                false
-            }
+            Feature::LostRecords => !stream.lost.ranges().is_empty(),
+            Feature::LocateInOneRound
+            | Feature::UploadPositions
+            | Feature::LocalErasure
+            | Feature::CatalogDeltas
+            | Feature::ReceiveWindows => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
         self.rows_with_skips += u64::from(!stream.skipped.is_empty());

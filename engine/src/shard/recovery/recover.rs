@@ -17,7 +17,6 @@ use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::load::{LoadedCheckpoint, load, replay_end};
 use crate::shard::config::{GROUPS_MAX, RecoveryError, ShardConfig, segment_header};
 use crate::shard::context::Context;
-use crate::shard::corrupt_ranges::CorruptRanges;
 use crate::shard::erasure::ErasureState;
 use crate::shard::groups::Groups;
 use crate::shard::log::deleted_bytes::DeletedBytes;
@@ -33,6 +32,10 @@ use crate::shard::raft::Replicator;
 use crate::shard::read::Reader;
 use crate::shard::read::subscriptions::Subscriptions;
 use crate::shard::recovery::replay::{EPOCHS_SKIPPED_AT_TRUNCATION, Replayer};
+use crate::shard::repair::Repairs;
+use crate::shard::repair::inspector::Inspector;
+use crate::shard::repair::salvage::Salvages;
+use crate::shard::repair::scrubber::Scrubber;
 use crate::shard::replica_changes::ReplicaChanges;
 use crate::shard::tier::Tier;
 use crate::stream::index::ENTRY_BYTES;
@@ -118,8 +121,10 @@ impl Shard {
         let (listed_to, listed) = loaded
             .as_mut()
             .map_or_else(|| (SegmentNo(0), BTreeMap::new()), |l| (l.cold.last, std::mem::take(&mut l.cold.rows)));
-        let manifest = manifest_override.map_or_else(|| listed_tables(&config, image), Ok)?;
-        let set = open_tables(&config, image, manifest, &listed)?;
+        let set = manifest_override
+            .map_or_else(|| listed_tables(&config, image), Ok)
+            .and_then(|manifest| open_tables(&config, image, manifest, &listed))
+            .map_err(|error| RecoveryError { is_index_corrupt: true, ..error })?;
         let last_file = set.manifest().tables().last().map_or(SegmentNo(0), |table| SegmentNo(table.last_file.0));
         let indexed_through = listed_to.max(last_file);
         // A table that was built during the checkpoint has the index entries that the later stream rows lack.
@@ -283,11 +288,16 @@ impl Shard {
 
                 deferred: VecDeque::new(),
                 paused: VecDeque::new(),
+                full_windows: BTreeSet::new(),
                 poisoned: BTreeSet::new(),
                 changes: ReplicaChanges::default(),
                 lineage: LineageSchedule::new(&state),
                 erasure: ErasureState::default(),
-                corrupt_ranges: CorruptRanges::default(),
+                repairs: Repairs::default(),
+                salvages: Salvages::default(),
+                inspector: Inspector::default(),
+                scrubber: Scrubber::default(),
+                verified_losses: VecDeque::new(),
                 unchecked_writer_batches: 0,
                 are_targets_due: false,
                 timer: Timer::default(),

@@ -259,6 +259,7 @@ pub fn restore(
             let candidates = found.remove(&stream.id).unwrap_or_default();
             let AdoptedRows { rows: kept, lost_count: lost, abandoned } = adopt(id, &mut stream, candidates, &losses);
             recent.restore_skips(&mut stream, &kept);
+            stream.lost.truncate(stream.tail.seq_num);
             stream.forget_writers(catalog_tail);
             stream.remove_lease_token();
             restore_positions(&mut stream, &consumers, catalog_tail);

@@ -154,6 +154,10 @@ impl Stored {
     }
 }
 
+pub(super) fn holes(stored: &Stored) -> Vec<(&str, std::ops::Range<u64>)> {
+    stored.backup.holes.iter().map(|hole| (hole.stream.as_str(), hole.seq_nums.clone())).collect()
+}
+
 pub(super) fn stream<'a>(rig: &'a Rig, name: &str) -> Option<&'a Stream> {
     let target = target(name);
     let streams = &rig.shard.groups[rig.shard.groups.slot(target.group)?].applied.streams;
@@ -430,14 +434,18 @@ fn a_stream_that_is_deleted_during_its_copy_is_omitted() {
 }
 
 #[test]
-fn corrupt_records_fail_the_backup() {
+fn a_backup_lists_a_hole_and_has_all_other_records() {
     let mut rig = Rig::new();
-    appended(rig.append("s", &[b"a body that the disk corrupts"]));
+    for body in [&b"before"[..], b"a body that the disk corrupts", b"after"] {
+        appended(rig.append("s", &[body]));
+    }
     rig.fill_segment();
     let (segment, offset) = find_body(&rig.disk, b"a body that the disk corrupts");
     rig.disk.segments.get_mut(&segment).unwrap()[offset] ^= 1;
-    let error = back_up_while(&mut rig, |_, _| {}).unwrap_err();
-    assert_eq!(error, BackupError::Unreadable { group: target("s").group, stream: "s".to_owned(), seq_num: 0 });
+    let stored = back_up_while(&mut rig, |_, _| {}).unwrap();
+    assert_eq!(holes(&stored), [("s", 1..2)]);
+    let bodies: Vec<_> = stored.restore().read_all("s", 0).into_iter().map(|(at, body)| (at.seq_num, body)).collect();
+    assert_eq!(bodies, [(0, b"before".to_vec()), (2, b"after".to_vec())]);
 }
 
 #[test]

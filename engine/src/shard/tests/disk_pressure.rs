@@ -4,7 +4,7 @@ use model::{Failure, Unavailable};
 
 use crate::event::{Op, ReadStart, Reply};
 use crate::log::SegmentNo;
-use crate::shard::test_harness::{Rig, append_op, command};
+use crate::shard::test_harness::{Rig, append_op, command, target};
 
 const MB: usize = 1_000_000;
 
@@ -128,4 +128,31 @@ fn failed_table_list_write_is_retried_before_any_other() {
     rig.advance_time(2_000);
     assert!(rig.shard.dispatcher.indexer.tables().indexed_through() >= SegmentNo(1));
     Rig::recover(rig.disk).expect("the log is intact");
+}
+
+#[test]
+#[ignore = "very slow"]
+fn crashes_during_cleaning_do_not_use_up_the_reserve() {
+    for moved_bytes in [8_000_000, 3_000_000, 1_000_000] {
+        let mut rig = Rig::new();
+        rig.no_invariant_checks = true;
+        let mut appends = [("kept", 140_000), ("deleted", 200_000)].into_iter().cycle();
+        appends.find(|(stream, bytes)| !matches!(rig.append(stream, &[&vec![b'x'; *bytes]]), Reply::Appended(_)));
+        rig.request(Op::DeleteStream { target: target("deleted") });
+        for _ in 0..12 {
+            let has_moved = |rig: &mut Rig| {
+                rig.advance_time(1);
+                rig.shard.stats().cleaner_moved_bytes_total > moved_bytes
+            };
+            if (0..10_000).any(|_| has_moved(&mut rig)) {
+                rig = Rig::recover(rig.disk).expect("intact").0;
+            }
+        }
+        rig.advance_time(30_000);
+        assert!(
+            matches!(rig.append("kept", &[b"x"]), Reply::Appended(_)),
+            "{moved_bytes}: {}",
+            rig.shard.debug_state()
+        );
+    }
 }

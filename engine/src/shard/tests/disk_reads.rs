@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use model::{Failure, Holder, Unavailable};
 
-use crate::event::{Effect, Effects, Event, Follow, Op, Read, ReadFailure, ReadLimits, ReadStart, Reply};
+use crate::event::{Effect, Effects, Event, Follow, Op, Read, ReadLimits, ReadStart, Reply};
 use crate::shard::ShardConfig;
 use crate::shard::read::disk::{QUEUED_READS_MAX, RANGES_MAX};
 use crate::shard::test_harness::*;
@@ -93,14 +93,11 @@ fn corrupt_frame_fails_only_its_own_records() {
 #[test]
 fn device_error_ends_the_reply_before_its_range() {
     let mut rig = interleaved(10, 300_000);
-    let mut read_with_bad_sector = |from: u64| {
-        let (token, mut requests) = start(&mut rig, read(from, limits()));
-        let Effect::ReadLog { id, .. } = requests.remove(4 - from as usize) else { unreachable!("a log read") };
-        rig.step(Event::LogRead { id, result: Err(ReadFailure::Device("no such sector".into())) });
-        finish(&mut rig, token, requests)
-    };
-    assert_eq!(numbers(read_with_bad_sector(0)), 0..4);
-    assert!(matches!(read_with_bad_sector(4), Reply::Failed(Failure::Corrupt(problem)) if problem == "no such sector"));
+    let (segment, at) = find_body(&rig.disk, &body(4));
+    rig.unreadable = Some((segment, at..at + 1));
+    assert_eq!(numbers(rig.request(read(0, limits()))), 0..4);
+    let reply = rig.request(read(4, limits()));
+    assert!(matches!(&reply, Reply::Failed(Failure::Corrupt(problem)) if problem == "no such sector"), "{reply:?}");
 }
 
 #[test]

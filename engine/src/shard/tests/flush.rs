@@ -110,20 +110,6 @@ fn a_new_leader_continues_after_the_last_flush_of_its_predecessor() {
 }
 
 #[test]
-fn a_group_that_cannot_upload_causes_no_flushes_of_the_others() {
-    let mut rig = rig();
-    rig.append("bulk", &[b"about to be corrupt"]);
-    let (segment, at) = find_body(&rig.disk, b"about to be corrupt");
-    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
-    for _ in 0..60 {
-        rig.append("bulk", &[b"x"]);
-        rig.append("s", &[b"x"]);
-        rig.advance_time(500);
-    }
-    assert!((5..=7).contains(&rig.shard.stats().tier_chunks_total), "{}", rig.shard.stats().tier_chunks_total);
-}
-
-#[test]
 fn a_corrupt_record_in_the_open_segment_is_read_from_the_tier() {
     let mut rig = rig();
     rig.append("s", &[b"about to be corrupt"]);

@@ -71,54 +71,16 @@ fn corrupt_records_are_repaired_from_another_replica() {
     assert_eq!(pair.0[0].shard.cx.stats.peer_served_reads_total, 0, "all records are readable locally again");
 }
 
-#[test]
-#[ignore = "slow"]
-fn corrupt_row_is_not_declared_lost_while_a_replica_is_unreachable() {
-    let mut pair = Pair::with_config(&ShardConfig { has_tier: true, ..config() });
-    pair.0[0].is_tier_down = true;
-    for n in 0..33u8 {
-        let body = [&[n; 16][..], &[b'x'; 1_000_000]].concat();
-        assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[&body])))), Some(Reply::Appended(_))), "{n}");
-    }
-    let flip = |rig: &mut Rig, (segment, at): (SegmentNo, usize)| {
-        rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
-    };
-    let locations = [0, 1].map(|at| find_body(&pair.0[at].disk, &[3; 16]));
-    pair.0.iter_mut().zip(locations).for_each(|(rig, location)| flip(rig, location));
-    pair.0[0].is_tier_down = false;
-    // The log is low on space, the record is corrupt on the second node too, and the third node is down.
-    pair.advance_time(300);
-    let stats = pair.0[0].shard.stats();
-    assert!((stats.tier_lost_rows_total, stats.repaired_rows_total) == (0, 0), "{}", pair.0[0].shard.debug_state());
-    assert!(stats.tier_pending_upload_bytes > 0);
-    flip(&mut pair.0[1], locations[1]);
-    pair.advance_time(300);
-    // The record is now in the tier, whichever node leads.
-    let stats = pair.0.each_ref().map(|rig| rig.shard.stats());
-    assert_eq!(
-        (stats[0].tier_lost_rows_total + stats[1].tier_lost_rows_total, stats[0].tier_pending_upload_bytes),
-        (0, 0)
-    );
-    let group = target("s").group;
-    let is_stored = |rig: &Rig| {
-        let chunks = rig.disk.tier.load_chunks(group).expect("the chunks are intact");
-        let mut frames =
-            chunks.iter().map(|(chunk, _)| rig.disk.tier.read_frames(group, chunk).expect("the chunk is intact"));
-        frames.any(|frames| frames.windows(16).any(|part| part == [3; 16]))
-    };
-    assert!(pair.0.iter().any(is_stored));
-}
-
-const BODY: &[u8] = b"a body that the disk corrupts";
+pub(super) const BODY: &[u8] = b"a body that the disk corrupts";
 
 /// Flips a bit of [`BODY`] in the log.
-fn corrupt_body(rig: &mut Rig) {
+pub(super) fn corrupt_body(rig: &mut Rig) {
     let (segment, at) = find_body(&rig.disk, BODY);
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
 }
 
 /// Returns a pair whose leader has a corrupt copy of the first record of `s`, in its current segment.
-fn pair_with_a_corrupt_record(config: &ShardConfig) -> Pair {
+pub(super) fn pair_with_a_corrupt_record(config: &ShardConfig) -> Pair {
     let mut pair = Pair::with_config(&ShardConfig { cache_bytes_max: 0, ..config.clone() });
     pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
     for (stream, body) in [("s", BODY), ("other", &[7; 100_000])] {
@@ -129,8 +91,8 @@ fn pair_with_a_corrupt_record(config: &ShardConfig) -> Pair {
     pair
 }
 
-fn replacements(rig: &Rig) -> Vec<Option<Replacement>> {
-    rig.shard.corrupt_ranges().iter().map(|range| range.replacement).collect()
+pub(super) fn states(rig: &Rig) -> Vec<RepairState> {
+    rig.shard.corrupt_ranges().iter().map(|range| range.state).collect()
 }
 
 #[test]
@@ -142,11 +104,13 @@ fn a_corrupt_range_is_listed_once_until_it_is_trimmed() {
     for _ in 0..2 {
         assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
     }
+    rig.advance_time(2000);
     let ranges = rig.shard.corrupt_ranges();
     let [range] = &ranges[..] else { panic!("{ranges:?}") };
-    assert_eq!((range.stream.as_str(), range.seq_nums.clone(), range.replacement), ("s", 0..2, None));
+    assert_eq!((range.stream.as_str(), range.seq_nums.clone(), range.state), ("s", 0..2, RepairState::NoCopy));
     assert_eq!(rig.shard.stats().unrepaired_ranges_count, 1);
     rig.request(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
+    rig.advance_time(2000);
     assert_eq!(rig.shard.corrupt_ranges(), []);
 }
 
@@ -158,8 +122,8 @@ fn a_backup_reads_from_another_replica_and_the_quiet_leader_repairs_its_copy() {
     let reply = pair.request(Op::Backup(Box::new(BackupMessage { group: target("s").group, message, frames: vec![] })));
     let Some(Reply::Backup(response)) = reply else { panic!("{reply:?}") };
     assert!(response.frames.concat().windows(BODY.len()).any(|bytes| bytes == BODY));
-    assert_eq!(replacements(&pair.0[0]), [None]);
-    pair.advance_time(200);
+    assert_eq!(states(&pair.0[0]), [RepairState::Pending]);
+    pair.advance_time(300);
     assert_eq!(pair.0[0].shard.stats().repaired_rows_total, 1);
     assert_eq!(pair.0[0].shard.stats().unrepaired_ranges_count, 0);
 }
@@ -172,8 +136,8 @@ fn a_repair_is_repeated_if_a_replica_has_not_responded() {
     flip(&mut pair.0[1]);
     assert!(pair.read(0).is_none(), "the third replica may have the record");
     pair.advance_time(200);
-    assert_eq!(replacements(&pair.0[0]), [None]);
-    assert_eq!(replacements(&pair.0[1]), [None], "a read for another replica reveals corruption too");
+    assert_eq!(states(&pair.0[0]), [RepairState::Unanswered]);
+    assert_eq!(states(&pair.0[1]), [RepairState::Unanswered], "a read for another replica reveals corruption too");
     flip(&mut pair.0[1]);
     pair.advance_time(700);
     assert_eq!(pair.0[0].shard.stats().repaired_rows_total, 1);
@@ -184,7 +148,10 @@ fn another_replica_serves_uploaded_records_without_the_tier() {
     let mut pair = pair_with_a_corrupt_record(&ShardConfig { has_tier: true, ..config() });
     pair.0[0].is_tier_down = true;
     assert_eq!(pair.read_to(1), [BODY[0]]);
-    assert_eq!(replacements(&pair.0[0]), [Some(Replacement::Tier)]);
+    assert_eq!(pair.0[0].shard.stats().peer_served_reads_total, 1);
+    pair.0[0].is_tier_down = false;
+    pair.advance_time(300);
+    assert_eq!(states(&pair.0[0]), [RepairState::Repaired]);
 }
 
 #[test]
@@ -197,5 +164,36 @@ fn uploaded_records_count_as_unrepaired_if_the_tier_has_lost_them() {
     corrupt_body(&mut rig);
     rig.disk.tier = Rig::new().disk.tier;
     assert!(matches!(rig.read("s", ReadStart::SeqNum(0)), Reply::Failed(Failure::Corrupt(_))));
-    assert_eq!(replacements(&rig), [None]);
+    rig.advance_time(30_000);
+    assert_eq!(states(&rig), [RepairState::NoCopy]);
+    assert!(rig.shard.log.segments().is_local(SegmentNo(1)), "the corrupt bytes are kept");
+}
+
+#[test]
+#[ignore = "slow"]
+fn uploads_pass_a_hole_which_is_filled_when_a_replica_has_the_records() {
+    let mut pair = Pair::with_config(&ShardConfig { has_tier: true, cache_bytes_max: 0, ..config() });
+    pair.0[0].request(Op::Leadership(LeadershipCommand::Transfer(target("s").group, NodeId(1))));
+    pair.0[0].is_tier_down = true;
+    for body in [BODY, &[7; 900_000], b"later"] {
+        assert!(matches!(pair.request(Op::Append(append_op("s", batch(&[body])))), Some(Reply::Appended(_))));
+    }
+    pair.advance_time(1);
+    let (segment, at) = find_body(&pair.0[1].disk, BODY);
+    pair.0.iter_mut().for_each(corrupt_body);
+    pair.0[0].is_tier_down = false;
+    pair.advance_time(600);
+    let has = |pair: &Pair, body: &[u8]| {
+        let group = target("s").group;
+        let tier = &pair.0[0].disk.tier;
+        let chunks = tier.load_chunks(group).expect("the chunks are intact");
+        let mut frames = chunks.iter().map(|(chunk, _)| tier.read_frames(group, chunk).expect("the chunk is intact"));
+        frames.any(|frames| frames.windows(body.len()).any(|part| part == body))
+    };
+    assert!(has(&pair, b"later") && !has(&pair, BODY), "{}", pair.0[0].shard.debug_state());
+    assert_eq!(states(&pair.0[0]), [RepairState::Unanswered]);
+    pair.0[1].disk.segments.get_mut(&segment).expect("the corrupt bytes are kept")[at] ^= 1;
+    pair.advance_time(900);
+    assert!(has(&pair, BODY), "{}", pair.0[0].shard.debug_state());
+    assert_eq!(pair.0[0].shard.stats().unrepaired_ranges_count, 0);
 }

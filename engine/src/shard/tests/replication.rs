@@ -658,7 +658,7 @@ fn snapshots_after(count: u64, lost: Option<SegmentNo>) -> u64 {
         pair.0[0].to_peers.clear();
         pair.0[0].advance_time(100);
     }
-    pair.0[0].unreadable_segment = lost;
+    pair.0[0].unreadable = lost.map(|segment| (segment, 0..usize::MAX));
     for _ in 0..100 {
         advance_time(&mut pair);
     }

@@ -14,7 +14,6 @@ use crate::event::{Op, Read, ReadLimits, ReadStart, Reply, StreamSpec};
 use crate::read::raw_frames::skip_frames;
 use crate::read::view;
 use crate::shard::RestoredStream;
-use crate::shard::backup::BackupError;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, records_of, target};
 
 pub(super) const SKIP: u64 = SKIPPED_DEFAULT as u64;
@@ -155,7 +154,7 @@ fn with_lost_gap(level: FeatureLevel) -> (Rig, Rig) {
 #[test]
 fn a_backup_needs_the_chunk_of_a_skip_only_if_the_row_lacks_its_time() {
     let (_, mut untimed) = with_lost_gap(FeatureLevel::BASE);
-    assert!(matches!(back_up_while(&mut untimed, |_, _| {}), Err(BackupError::Unreadable { seq_num: 1, .. })));
+    assert_eq!(super::backup::holes(&back_up_while(&mut untimed, |_, _| {}).unwrap()), [("s", 1..1 + SKIP)]);
     let (mut rig, mut timed) = with_lost_gap(FeatureLevel::LATEST);
     let mut copy = back_up_while(&mut timed, |_, _| {}).unwrap().restore();
     assert_eq!(records(&mut copy, "s"), records(&mut rig, "s"));

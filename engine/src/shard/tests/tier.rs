@@ -610,7 +610,7 @@ fn corrupt_and_check(body: &[u8], corrupt_seq_num: u64) {
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
     rig.is_tier_down = false;
     rig.advance_time(60_000);
-    assert_eq!(rig.shard.stats().tier_lost_rows_total, 0, "the row is not given up while the log has space");
+    assert_eq!(rig.shard.stats().tier_pending_upload_bytes, 0, "the upload continues after the corrupt record");
     fill(&mut rig, 80);
     assert!(!rig.shard.log.segments().evicted().is_empty(), "{}", rig.shard.debug_state());
     assert_eq!(rig.shard.stats().tier_lost_rows_total, 1);

@@ -111,11 +111,6 @@ impl Tier {
     }
 }
 
-/// Returns true if so much has been written since a segment that its upload cannot wait any longer.
-pub(super) fn is_overdue(config: &ShardConfig, log: &Log, segment: SegmentNo) -> bool {
-    backlog_percent(config, log, SegmentNo(segment.0 - 1), 0) >= URGENT_PERCENT
-}
-
 /// Returns the number of occupied segments up to `uploaded`, without the `held_count` that cannot be evicted.
 fn cached_count(log: &Log, uploaded: SegmentNo, held_count: u64) -> u64 {
     let Some(current) = log.segments().current() else { return 0 };

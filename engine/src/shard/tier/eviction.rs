@@ -11,7 +11,7 @@ use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
 use crate::shard::log::Log;
-use crate::shard::log::space::full_threshold_bytes;
+use crate::shard::log::space::{WritePurpose, full_threshold_bytes};
 use crate::shard::tier::Tier;
 
 /// The upload state of the shard's segments, as of the last check.
@@ -27,6 +27,8 @@ pub(super) struct Eviction {
     evicted_through: SegmentNo,
     /// The number of pending segments before `last_uploaded`.
     held_count: u64,
+    /// The segments with corrupt records that are not repaired, or with records that are corrupt in the tier.
+    damaged: BTreeSet<SegmentNo>,
 }
 
 impl Eviction {
@@ -37,6 +39,7 @@ impl Eviction {
             last_uploaded: uploaded_through,
             evicted_through: SegmentNo(0),
             held_count: 0,
+            damaged: BTreeSet::new(),
         }
     }
 
@@ -76,11 +79,18 @@ impl Eviction {
         self.held_count = self.pending.len() as u64 - backlog_count;
     }
 
+    fn set_damaged(&mut self, damaged: BTreeSet<SegmentNo>) {
+        if let Some(oldest) = self.damaged.difference(&damaged).next() {
+            self.evicted_through = self.evicted_through.min(SegmentNo(oldest.0 - 1));
+        }
+        self.damaged = damaged;
+    }
+
     /// Evicts the oldest local segment up to `last` that is in the tier. Returns false if none was evicted.
     pub(super) fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
         assert!(last <= self.checked_through, "only segments that are in the tier are evicted");
         while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
-            if self.pending.contains(&next) {
+            if self.pending.contains(&next) || self.damaged.contains(&next) {
                 self.evicted_through = next;
                 continue;
             }
@@ -95,11 +105,24 @@ impl Eviction {
 }
 
 impl Tier {
-    /// Evicts a segment that rows point into, if the tier has its records.
+    /// Evicts a segment that rows point into, if the tier has its records and it is not kept as damaged.
     pub(crate) fn evict_if_uploaded(&self, log: &mut Log, segment: SegmentNo) {
-        if planted!(!self.eviction.may_be_pending(segment), ErasureEvictsPending => true) {
+        if planted!(self.has_uploaded(segment), ErasureEvictsPending => true)
+            && !self.eviction.damaged.contains(&segment)
+        {
             log.evict_segment(segment);
         }
+    }
+
+    /// Returns true if all groups have uploaded their records in a segment.
+    pub(crate) fn has_uploaded(&self, segment: SegmentNo) -> bool {
+        !self.eviction.may_be_pending(segment)
+    }
+
+    /// Keeps the newest of these segments on the disk, up to a quarter of the log.
+    pub(crate) fn keep_damaged(&mut self, log: &Log, damaged: &BTreeSet<SegmentNo>) {
+        let count_max = usize::try_from(log.segments().segments_max() / DAMAGED_SHARE_DIVISOR).unwrap_or(usize::MAX);
+        self.eviction.set_damaged(damaged.iter().rev().take(count_max).copied().collect());
     }
 
     /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
@@ -115,6 +138,9 @@ impl Tier {
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
         let free_bytes = log.free_bytes();
         let last = self.eviction.last_uploaded;
+        if !self.eviction.damaged.is_empty() && self.has_only_damage_to_evict(log) {
+            self.eviction.set_damaged(self.eviction.damaged.iter().skip(1).copied().collect());
+        }
         if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
             || self.eviction.evicted_through >= last
         {
@@ -126,8 +152,18 @@ impl Tier {
             && self.eviction.evict_next(log, last)
         {}
     }
+
+    /// Returns true if the log is full, and stays so unless it gives up a damaged segment.
+    fn has_only_damage_to_evict(&self, log: &Log) -> bool {
+        !log.has_log_space(log.free_bytes(), WritePurpose::Data)
+            && self.eviction.pending.is_empty()
+            && log.segments().next_in_use(self.eviction.evicted_through).is_none()
+            && !log.segments().waits_for_checkpoint()
+    }
 }
 
+/// Damaged segments may occupy one part in this many of the log.
+const DAMAGED_SHARE_DIVISOR: u64 = 4;
 /// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.
 const FREE_SEGMENTS_MIN: u64 = 5;
 /// Half of the log's capacity divided by this is kept free, if that is more.

@@ -11,12 +11,13 @@ use std::ops::Range;
 
 use tiering::{Chunk, ChunkId};
 
-use crate::event::{ChunkMergeJob, Effect, TierJob};
-use crate::log::tier_job::Purge;
+use crate::event::{ChunkMergeJob, Effect, Effects, TierJob};
+use crate::log::tier_job::{ChunkPatch, Purge};
 use crate::shard::context::Context;
 use crate::shard::deadline::earliest;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
+use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::tier::Tier;
 use crate::stream::op::{ControlOp, MERGE_CHUNKS_MAX};
@@ -29,7 +30,8 @@ pub(super) struct ChunkMerger {
     is_due: bool,
     /// A chunk that is waiting to be rewritten without its deleted records.
     pending_rewrite: Option<ChunkRewrite>,
-
+    /// A chunk that is waiting to get the records that its upload has left out.
+    pending_patch: Option<(GroupSlot, Chunk, ChunkPatch)>,
     /// The time at which the earliest backoff ends.
     retry_at_us: Option<u64>,
 }
@@ -75,6 +77,20 @@ impl ChunkMerger {
         self.pending_rewrite.is_some() || self.current.as_ref().is_some_and(|current| current.merge.purge.is_some())
     }
 
+    fn start(
+        &mut self,
+        effects: &mut Effects,
+        group: &mut Group,
+        chunks: Vec<Chunk>,
+        purge: Option<Purge>,
+        patch: Option<ChunkPatch>,
+    ) {
+        let id = group.allocate_chunk_id().expect("this node leads the group");
+        let merge = ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, purge, patch };
+        effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
+        self.current = Some(MergeInProgress { slot: group.slot, merge, entry_index: None });
+    }
+
     /// Starts no further merges.
     pub(super) const fn stop(&mut self) {
         self.is_due = false;
@@ -92,6 +108,13 @@ impl ChunkMerger {
 }
 
 impl Tier {
+    /// Queues a chunk to be rewritten with records that it lacks. The patch may be dropped, so the caller must check
+    /// the tier later.
+    pub(crate) fn queue_patch(&mut self, slot: GroupSlot, chunk: Chunk, patch: ChunkPatch) {
+        self.merger.pending_patch = Some((slot, chunk, patch));
+        self.merger.is_due = true;
+    }
+
     /// Starts a merge if a group that this node leads has enough small chunks, or a chunk to rewrite.
     pub(crate) fn merge_chunks(&mut self, step: &mut Step<'_>) {
         if let Some(MergeInProgress { slot, merge, entry_index: Some(index) }) = &self.merger.current
@@ -107,12 +130,17 @@ impl Tier {
         }
         merger.is_due = true;
         merger.retry_at_us = None;
-        if self.is_upload_urgent(&step.cx.config, step.log) {
+        if self.merger.pending_patch.is_none() && self.is_upload_urgent(&step.cx.config, step.log) {
             // Uploads have priority. Merging resumes when they have caught up.
             return;
         }
         let merger = &mut self.merger;
         merger.is_due = false;
+        if let Some((slot, chunk, patch)) = merger.pending_patch.take()
+            && step.groups.get(slot).is_some_and(|group| may_patch(group, &chunk))
+        {
+            return merger.start(step.effects, &mut step.groups[slot], vec![chunk], None, Some(patch));
+        }
         let mut pending_rewrite = merger.pending_rewrite.take();
         for group in step.groups.iter_mut() {
             let slot = group.slot;
@@ -140,10 +168,7 @@ impl Tier {
                 merger.is_due = true;
                 continue;
             }
-            let id = group.allocate_chunk_id().expect("this node leads the group");
-            let merge = ChunkMergeJob { group: group.id, id, applied_index: group.applied_index, chunks, purge: kept };
-            step.effects.push(Effect::Tier(TierJob::Merge(merge.clone())));
-            merger.current = Some(MergeInProgress { slot, merge, entry_index: None });
+            merger.start(step.effects, group, chunks, kept, None);
             merger.pending_rewrite = pending_rewrite;
             return;
         }
@@ -174,6 +199,12 @@ impl Tier {
     pub(crate) fn leads_merge(&self, cx: &Context, groups: &Groups) -> bool {
         self.merger.current.as_ref().is_some_and(|current| groups.leads_in(cx, current.slot, current.merge.id.term))
     }
+}
+
+fn may_patch(group: &Group, chunk: &Chunk) -> bool {
+    group.may_maintain_tier()
+        && group.applied_term == group.replica.term()
+        && group.applied.tiered.chunks.contains(chunk.id)
 }
 
 /// Returns a run of consecutive small chunks to merge.

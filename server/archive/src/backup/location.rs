@@ -118,6 +118,14 @@ impl BackupLocation {
     /// Returns the backup `wanted`, or else the latest complete one. The location may also be the folder of one backup.
     /// Returns `None` if there is no trace of any backup.
     pub(crate) async fn find(&self, wanted: Option<&str>) -> anyhow::Result<Option<FoundBackup>> {
+        let found = self.select(wanted).await?;
+        if let Some(FoundBackup { name, manifest, .. }) = found.as_ref().filter(|it| !it.manifest.holes.is_empty()) {
+            warn(&format!("backup {name} has gaps in place of these corrupt records:\n{}", manifest.describe_holes()));
+        }
+        Ok(found)
+    }
+
+    async fn select(&self, wanted: Option<&str>) -> anyhow::Result<Option<FoundBackup>> {
         let found = |name: &str, manifest| {
             Ok(Some(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: name.to_owned() }))
         };
@@ -136,7 +144,12 @@ impl BackupLocation {
         }
         for name in names.iter().rev() {
             match self.state(name).await? {
-                State::Complete(manifest) => return found(name, *manifest),
+                State::Complete(manifest) if manifest.holes.is_empty() => return found(name, *manifest),
+                State::Complete(_) => {
+                    warn(&format!(
+                        "skipping backup {name}, which lacks corrupt records. To use it, pass --backup {name}"
+                    ));
+                }
                 State::Incomplete => warn(&format!("skipping backup {name}, which is incomplete")),
                 State::Deleted => {}
             }

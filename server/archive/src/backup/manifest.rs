@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use api::json::parse_rfc3339;
-use engine::shard::backup::{Backup, BackupChunk, BackupGroup};
+use commands::output::escape;
+use engine::driver::name_records;
+use engine::shard::backup::{Backup, BackupChunk, BackupGroup, BackupHole};
 use model::{FeatureLevel, GroupId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -33,6 +35,25 @@ pub(crate) struct Manifest {
     pub(crate) segment_bytes: u64,
     /// The metadata group and the data groups, in order.
     groups: Vec<GroupEntry>,
+    /// The records that the backup lacks, because they were corrupt. Such a backup is restored only by its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) holes: Vec<HoleEntry>,
+}
+
+/// Consecutive records that a backup lacks.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct HoleEntry {
+    basin: String,
+    stream: String,
+    first_seq_num: u64,
+    last_seq_num: u64,
+}
+
+impl fmt::Display for HoleEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { basin, stream, first_seq_num, last_seq_num } = self;
+        write!(f, "{} of {}/{}", name_records(*first_seq_num..=*last_seq_num), escape(basin), escape(stream))
+    }
 }
 
 /// The error for a backup in format 1. Such a backup shares no chunks with others.
@@ -87,7 +108,14 @@ impl Manifest {
         let copied_bytes = copied;
         let segment_bytes = backup.segment_bytes;
         let feature_level = backup.feature_level;
-        let format = if feature_level > FeatureLevel::BASE { FORMAT } else { BASE_FORMAT };
+        let hole = |BackupHole { basin, stream, seq_nums }| HoleEntry {
+            basin,
+            stream,
+            first_seq_num: seq_nums.start,
+            last_seq_num: seq_nums.end - 1,
+        };
+        let holes: Vec<_> = backup.holes.iter().cloned().map(hole).collect();
+        let format = if feature_level > FeatureLevel::BASE || !holes.is_empty() { FORMAT } else { BASE_FORMAT };
         Self {
             format,
             feature_level,
@@ -99,6 +127,7 @@ impl Manifest {
             copied_bytes,
             segment_bytes,
             groups,
+            holes,
         }
     }
 
@@ -152,6 +181,15 @@ impl Manifest {
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_millis(started_ms)).ok()
     }
 
+    /// Lists the first holes, one in each line.
+    pub(crate) fn describe_holes(&self) -> String {
+        let mut lines: Vec<_> = self.holes.iter().take(NAMED_HOLES_MAX).map(|hole| format!("  {hole}")).collect();
+        if self.holes.len() > lines.len() {
+            lines.push(format!("  and {} more, which the manifest lists", self.holes.len() - lines.len()));
+        }
+        lines.join("\n")
+    }
+
     pub(crate) fn streams_count(&self) -> u64 {
         self.groups.iter().fold(0, |sum, group| sum.saturating_add(group.streams))
     }
@@ -159,9 +197,9 @@ impl Manifest {
     /// Returns the description of the backup that `--json` prints.
     pub(crate) fn summary(&self, name: &str) -> Value {
         json!({
-            "name": name, "is_complete": true, "source": self.source, "started_at": self.started_at,
+            "name": name, "is_complete": self.holes.is_empty(), "source": self.source, "started_at": self.started_at,
             "finished_at": self.finished_at, "streams_count": self.streams_count(), "bytes": self.bytes,
-            "copied_bytes": self.copied_bytes,
+            "copied_bytes": self.copied_bytes, "holes": self.holes,
         })
     }
 
@@ -169,7 +207,7 @@ impl Manifest {
     pub(super) fn incomplete_summary(name: &str) -> Value {
         json!({
             "name": name, "is_complete": false, "source": null, "started_at": null, "finished_at": null,
-            "streams_count": null, "bytes": null, "copied_bytes": null,
+            "streams_count": null, "bytes": null, "copied_bytes": null, "holes": null,
         })
     }
 }
@@ -181,6 +219,7 @@ pub(super) fn is_backup_name(name: &str) -> bool {
     name.len() == pattern.len() && name.bytes().zip(pattern).all(matches)
 }
 
-/// The format of a backup above the base level. Version 0.7.0 refuses it, which is its only purpose.
+const NAMED_HOLES_MAX: usize = 20;
+/// The format of a backup above the base level, or with holes. Version 0.7.0 refuses it, which is its only purpose.
 const FORMAT: u32 = 3;
 const BASE_FORMAT: u32 = 2;

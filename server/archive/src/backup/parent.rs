@@ -14,6 +14,8 @@ pub(super) async fn select(location: &BackupLocation, source: &str) -> anyhow::R
     let mut latest = None;
     for name in location.names().await?.into_iter().rev() {
         match location.manifest(&name).await {
+            // The records may have been repaired since, and its gaps would stand for them.
+            Ok(Some(manifest)) if !manifest.holes.is_empty() => {}
             Ok(Some(manifest)) if manifest.source == source => {
                 return Ok(Some((name, manifest)));
             }

@@ -15,9 +15,11 @@ use crate::cluster::dev::{self, DevArgs};
 use crate::cluster::finalize::finalize;
 use crate::cluster::kubernetes;
 use crate::cluster::leadership::{drain, move_leader};
+use crate::cluster::mark_lost::{MarkLostArgs, mark_lost};
 use crate::cluster::placement::{self, Balancing, MoveReplicaArgs, SettingName};
 use crate::cluster::recover::{RecoverArgs, recover};
 use crate::cluster::remove::{self, RemoveArgs};
+use crate::cluster::scrub::{ScrubArgs, scrub};
 use crate::cluster::status::{StatusArgs, status};
 
 /// Arguments of `millrace cluster`.
@@ -156,6 +158,19 @@ enum Command {
         #[arg(short, long)]
         yes: bool,
     },
+    /// Verify the checksums of all records and index tables on the local disks now, and repair what is corrupt
+    ///
+    /// Each node does this by itself every --scrub-interval-days. A pass reads slowly and yields to appends. It
+    /// continues if this command is interrupted or the node restarts. With --wait, the exit status is 1 if something
+    /// could not be repaired. The command works on a single server too.
+    Scrub(ScrubArgs),
+    /// Give up corrupt records that have no intact copy, so that readers, backups and new replicas can pass them
+    ///
+    /// `millrace cluster status` names such records. The command changes nothing if any of them has an intact copy, or
+    /// if a replica or the tier has not responded. Readers then find a gap, and consumers count the records like
+    /// trimmed ones. It cannot be undone, and is recorded in the audit log. It works on a single server too. Safe to
+    /// rerun if interrupted.
+    MarkLost(MarkLostArgs),
     /// Show the health of the cluster, its nodes, and the replicas that are moving
     ///
     /// Without an address, the command requests the status from the server at --endpoint, which may be a single server.
@@ -199,6 +214,10 @@ async fn execute(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         Command::Finalize { connection, yes } => {
             return finalize(connection, *yes, args.output).await.map(|()| ExitCode::SUCCESS);
         }
+        Command::Scrub(scrub_args) => {
+            return Ok(if scrub(scrub_args, args.output).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        }
+        Command::MarkLost(mark_args) => return mark_lost(mark_args, args.output).await.map(|()| ExitCode::SUCCESS),
         Command::Status(status_args) => {
             return Ok(if status(status_args, args.output).await? { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }

@@ -198,8 +198,15 @@ mod tests {
     fn check(count: u64, up_count: u64, in_sync_replicas: u64) -> Result<Option<String>, String> {
         let initial_member = |id| InitialMember { id: NodeId(id), key: [0; 32], address: String::new() };
         let map = ClusterMap::initial(&(1..=count).map(initial_member).collect::<Vec<_>>(), 1);
-        let led =
-            |group| LedGroup { group, term: 1, lag_entries: 0, lag_ms: 0, in_sync_replicas, transferring_to: None };
+        let led = |group| LedGroup {
+            group,
+            term: 1,
+            lag_entries: 0,
+            lag_ms: 0,
+            in_sync_replicas,
+            transferring_to: None,
+            blocked_by: None,
+        };
         let status = |id| NodeStatus {
             led_groups: if id == 2 { vec![led(0), led(1)] } else { Vec::new() },
             ..NodeStatus::new(NodeId(id), Fingerprint([0; 32]), 1)

@@ -14,7 +14,7 @@ use commands::duration::parse_duration;
 use commands::http::{HttpError, Request};
 use commands::output::{CommandError, OutputArgs, escape};
 use model::placement::Placement;
-use model::{BasinName, Routes, Slot, StreamName};
+use model::{BasinName, NodeId, Routes, Slot, StreamName};
 
 use crate::cluster::status_text::{render, render_events, render_groups};
 
@@ -108,10 +108,23 @@ pub(super) async fn request_status(connection: &ConnectionArgs) -> anyhow::Resul
 }
 
 fn parse_stream_slot(text: &str) -> anyhow::Result<Slot> {
+    parse_stream(text).map(|(basin, stream)| Slot::of(&basin, &stream))
+}
+
+/// Parses `BASIN/STREAM`.
+pub(super) fn parse_stream(text: &str) -> anyhow::Result<(BasinName, StreamName)> {
     let names = text.strip_prefix("s2://").unwrap_or(text).split_once('/');
     let (basin, stream) = names.context("expected BASIN/STREAM")?;
-    let basin = BasinName::try_from(basin)?;
-    Ok(Slot::of(&basin, &StreamName::try_from(stream)?))
+    Ok((BasinName::try_from(basin)?, StreamName::try_from(stream)?))
+}
+
+/// Returns the ID of the node with this peer address or ID.
+pub(super) fn find_node(status: &ClusterStatus, name: &str) -> anyhow::Result<NodeId> {
+    let node = status.nodes.iter().find(|node| node.address == name || node.id == name);
+    let node = node.filter(|_| status.cluster.is_some()).with_context(|| {
+        CommandError::new(format!("the cluster has no node {name}")).hint("`millrace cluster status` lists the nodes")
+    })?;
+    Ok(NodeId(u64::from_str_radix(&node.id, 16)?))
 }
 
 /// The pause between two queries with `--wait`.

@@ -38,6 +38,7 @@ use crate::finalization::store_level;
 use crate::operator::call_controller;
 use crate::peer_port::join_policy::JoinPolicy;
 use crate::peer_port::unauthenticated::UnauthenticatedConnections;
+use crate::repair::scrub_locally;
 use crate::status::node_status::member_status;
 
 /// One worker's server for incoming peer connections.
@@ -105,6 +106,7 @@ impl PeerServer {
                 call.reply(Ok(services.trimmed_by_rewinds(groups).await))
             }
             PeerRequest::StoreLevel(call) => call.reply(store_level(&self.worker, call.level).await),
+            PeerRequest::Scrub(call) => call.reply(scrub_locally(&self.worker, call.starts).await),
             PeerRequest::GetHistory(call) => call.reply(Ok(self.history.samples(call.since_ms))),
             PeerRequest::QueryUsage(call) => {
                 send_response(&mut stream, call.reply(Ok(Done {}))).await?;

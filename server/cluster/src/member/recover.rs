@@ -99,7 +99,7 @@ pub async fn survey(
 }
 
 fn metadata_peer(status: &NodeStatus) -> MetadataPeer {
-    let is_leader = status.led_groups.iter().any(|led| led.group == GroupId::METADATA.0);
+    let is_leader = status.led_groups.iter().any(|led| led.group == GroupId::METADATA.0 && led.blocked_by.is_none());
     MetadataPeer { node: status.id, is_leader, position: status.metadata_position }
 }
 

@@ -18,6 +18,7 @@ use crate::checks::same_tier::compare_tiers_periodically;
 use crate::member::agent::{AgentTask, cache_map};
 use crate::member::agent_drives::AgentDrives;
 use crate::member::controller_watch::watch_controller;
+use crate::member::damaged_logs::delete_damaged_logs;
 use crate::member::peer_server::PeerServer;
 use crate::startup::mode::WorkerClusterContext;
 
@@ -63,6 +64,8 @@ fn start_control_plane(worker: &Rc<Worker>, context: &WorkerClusterContext) {
     spawn_essential("cluster map cache", cache_map(peers.clone(), worker.services.router.cluster_changes()));
     spawn_essential("peer handshakes", refresh_handshakes(peers.clone()));
     spawn("metadata refresh", worker, peers, async |worker, _| worker.services.run_metadata_refresh().await);
+    let (worker, peers) = (Rc::clone(worker), peers.clone());
+    telemetry::task::spawn("damaged logs", async move { delete_damaged_logs(&peers, &worker.health).await });
 }
 
 fn start_monitoring(worker: &Rc<Worker>, peers: &Peers) {

@@ -142,6 +142,7 @@ impl Bootstrap {
                 | PeerRequest::TransferLeadership(_)
                 | PeerRequest::GetHistory(_)
                 | PeerRequest::StoreLevel(_)
+                | PeerRequest::Scrub(_)
                 | PeerRequest::QueryUsage(_)
                 | PeerRequest::GetRewindReport(_)
                 | PeerRequest::GetTrimmedStreams(_)

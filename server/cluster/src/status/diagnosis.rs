@@ -1,7 +1,7 @@
 //! Derives the health of a cluster and its conditions from a survey.
 //!
 //! - Healthy: all nodes are up, all replicas are in sync, and there is no condition. Replicas may be moving.
-//! - Unavailable: a group has no leader, or no node is ready.
+//! - Unavailable: a group has no leader or cannot commit, or no node is ready.
 //! - Degraded: anything else.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -200,23 +200,57 @@ impl Findings<'_> {
         if !missing.is_empty() {
             return Some(format!("the restore is missing {}; start each part with --join", missing.join(", ")));
         }
+        if let Some(outage) = self.describe_full_voter() {
+            return Some(outage);
+        }
         if self.leaderless_count == 0 {
             let is_none_ready = self.survey.statuses().all(|node| node.not_ready.is_some());
             return is_none_ready.then(|| "every Raft group has a leader, but no node is ready".to_owned());
         }
         let advice = match self.placement.without_quorum.first() {
-            None => "an election normally completes within a second",
-            Some(_) if self.down_count() > 0 => {
-                "an election needs most of a Raft group's replicas. Start the nodes that are down, or if they are \
-                 lost, see `millrace cluster recover --help`"
-            }
-            Some(_) => "too many replicas have lost data for a quorum. See `millrace cluster recover --help`",
+            None => "an election normally completes within a second".to_owned(),
+            Some(_) if self.down_count() > 0 => "an election needs most of a Raft group's replicas. Start the nodes \
+                                                 that are down, or if they are lost, see `millrace cluster recover \
+                                                 --help`"
+                .to_owned(),
+            Some(first) => format!("too many replicas have lost data for a quorum. {}", self.advise_recovery(*first)),
         };
         Some(format!(
             "{} of {} Raft groups have no leader; {advice}",
             self.leaderless_count,
             self.survey.map.groups_count() + 1
         ))
+    }
+
+    /// Returns a line if groups have a leader, but their only other working voter is too full to catch up.
+    fn describe_full_voter(&self) -> Option<String> {
+        let led = self.survey.statuses().flat_map(|node| &node.led_groups);
+        let blocked: BTreeMap<_, _> = led.filter_map(|led| Some((led.group, led.blocked_by?))).collect();
+        let (first, full) = blocked.first_key_value()?;
+        Some(format!(
+            "{} cannot commit, because the log of node {full} is full and another replica is down or behind. Start \
+             the node that is down, or restart node {full} with a larger log. If neither is possible, keep that node's data. {}",
+            format_count(blocked.len() as u64, "Raft group"),
+            self.advise_recovery(*first)
+        ))
+    }
+
+    /// Returns the first step of a recovery. `first_group` is the lowest group that needs one.
+    fn advise_recovery(&self, first_group: u32) -> String {
+        let candidates = self.survey.statuses().filter(|node| node.metadata_position.is_some());
+        let best = candidates.max_by_key(|node| (node.metadata_position, node.non_voting_count == 0));
+        match best.filter(|_| first_group == 0) {
+            Some(best) => format!(
+                "The best copy of Raft group 0 is on node {}: stop it, and run `millrace cluster recover --metadata` on \
+                 its data directory",
+                best.id
+            ),
+            None => {
+                "Run `millrace cluster recover` with the nodes that are lost, if any. It names the best replica of \
+                     each group, and what that may lack"
+                    .to_owned()
+            }
+        }
     }
 
     fn describe_degradation(&self, has_conditions: bool) -> Option<String> {

@@ -71,6 +71,7 @@ pub(crate) fn standalone_status(health: &Health, router: &Router) -> NodeStatus 
         lag_ms: 0,
         in_sync_replicas: 1,
         transferring_to: None,
+        blocked_by: None,
     });
     // A single server needs no key, because no peer ever receives this status.
     let key = Fingerprint::of(&Vec::new().into());

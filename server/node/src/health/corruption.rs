@@ -1,32 +1,101 @@
-//! The conditions for corrupt records that have not been repaired.
+//! The conditions for corrupt records and index tables that have not been repaired.
 
-use engine::driver::{Node, pluralize};
-use engine::shard::CorruptRange;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
 
-/// Returns one line for each of the first unrepaired ranges, and one for all others.
+use engine::driver::{Node, name_records, pluralize};
+use engine::shard::{RepairState, merged};
+use telemetry::metrics::catalog;
+use telemetry::metrics::page::MetricsPage;
+
+/// The problem of some records, in the order of urgency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Problem {
+    NoCopy,
+    Unanswered,
+    MissingFromTier,
+    Repairing,
+}
+
+/// Consecutive records with the same problem.
+struct NamedRange {
+    problem: Problem,
+    basin: String,
+    stream: String,
+    seq_nums: Range<u64>,
+}
+
+/// Writes a series for each of the first ranges without an intact copy, so that an alert can name them.
+pub(super) fn collect(page: &mut MetricsPage<'_>, node: &Node) -> fmt::Result {
+    let holes = named_ranges(node).into_iter().filter(|range| range.problem <= Problem::Unanswered);
+    let series = holes.take(NAMED_RANGES_MAX).map(|NamedRange { basin, stream, seq_nums, .. }| {
+        ([basin, stream, format!("{}-{}", seq_nums.start, seq_nums.end - 1)], seq_nums.end - seq_nums.start)
+    });
+    page.family(&catalog::RECORDS_WITHOUT_COPY, series)
+}
+
+/// Returns one line for each of the first unrepaired ranges, one for all others, and one for corrupt tables.
 pub(super) fn conditions(node: &Node) -> Vec<String> {
-    let mut ranges = node.corrupt_ranges();
-    ranges.retain(|range| range.replacement.is_none());
-    let mut lines: Vec<_> = ranges.iter().take(NAMED_RANGES_MAX).map(|range| describe(node, range)).collect();
-    if ranges.len() > lines.len() {
-        let others = pluralize((ranges.len() - lines.len()) as u64, "further range");
+    let mut lines: Vec<_> = named_ranges(node).into_iter().map(describe).collect();
+    if lines.len() > NAMED_RANGES_MAX {
+        let others = pluralize(lines.drain(NAMED_RANGES_MAX..).count() as u64, "further range");
         lines.push(format!("the log of this node names {others} of corrupt records"));
+    }
+    let tables_count: u64 = node.stats().iter().map(|stats| stats.tables_corrupt_count).sum();
+    if tables_count > 0 {
+        lines.push(format!(
+            "this node cannot read a block in {}. Reads of the records that it locates need another replica, and their \
+             space is not freed. Replace the node, or restore a single server. See {GUIDE}",
+            pluralize(tables_count, "index table")
+        ));
     }
     lines
 }
 
-fn describe(node: &Node, range: &CorruptRange) -> String {
-    let basin = node.basins().get_by_id(range.basin);
-    let basin = basin.as_ref().map_or("(deleted)", |basin| basin.name.as_str());
-    format!(
-        "stream `{}` in basin `{basin}` has corrupt records in the sequence numbers {} to {}. Unless another replica \
-         has them, they block reads, backups, uploads and new replicas of their Raft group. See \
-         docs/guides/restore.md#repair-corrupt-records",
-        range.stream,
-        range.seq_nums.start,
-        range.seq_nums.end - 1
-    )
+/// Returns the unrepaired ranges, the most urgent ones first.
+fn named_ranges(node: &Node) -> Vec<NamedRange> {
+    let mut by_stream = BTreeMap::<_, Vec<Range<u64>>>::new();
+    for range in node.corrupt_ranges() {
+        let (problem, seq_nums) = match range.state {
+            RepairState::NoCopy => (Problem::NoCopy, range.holes),
+            RepairState::Unanswered => (Problem::Unanswered, range.holes),
+            RepairState::MissingFromTier => (Problem::MissingFromTier, vec![range.seq_nums]),
+            RepairState::Pending | RepairState::InTier => (Problem::Repairing, vec![range.seq_nums]),
+            RepairState::Repaired => continue,
+        };
+        by_stream.entry((problem, range.basin, range.stream)).or_default().extend(seq_nums);
+    }
+    let mut named = Vec::new();
+    for ((problem, basin, stream), mut ranges) in by_stream {
+        let basin = node.basins().get_by_id(basin);
+        let basin = basin.as_ref().map_or("(deleted)", |basin| basin.name.as_str());
+        ranges.sort_by_key(|range| range.start);
+        let name = |seq_nums| NamedRange { problem, basin: basin.to_owned(), stream: stream.to_string(), seq_nums };
+        named.extend(merged(ranges).into_iter().map(name));
+    }
+    named
 }
 
+fn describe(NamedRange { problem, basin, stream, seq_nums }: NamedRange) -> String {
+    let records = name_records(seq_nums.start..=seq_nums.end - 1);
+    let subject = format!("{records} of stream `{stream}` in basin `{basin}`");
+    match problem {
+        Problem::NoCopy => format!("no intact copy exists of corrupt {subject}. {BLOCKED} See {GUIDE}"),
+        Problem::Unanswered => format!(
+            "no intact copy was found of corrupt {subject}, but a replica has not responded. {BLOCKED} Bring that \
+             replica back. See {GUIDE}"
+        ),
+        Problem::MissingFromTier => format!(
+            "the tier has no intact copy of some of {subject}, but a replica has. A restore from the tier would lack \
+             them. See {GUIDE}"
+        ),
+        Problem::Repairing => format!("corrupt data in {subject} is being repaired. If this lasts, see {GUIDE}"),
+    }
+}
+
+const BLOCKED: &str = "Reads, consumers and key compaction stop there, backups have a hole, and new replicas of the \
+                       stream's Raft group may not catch up.";
+const GUIDE: &str = "docs/guides/restore.md#repair-corrupt-records";
 /// The number of ranges that have a condition of their own.
-const NAMED_RANGES_MAX: usize = 5;
+const NAMED_RANGES_MAX: usize = 10;

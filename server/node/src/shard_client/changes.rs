@@ -8,7 +8,7 @@ use api::grant::GrantInfo;
 use api::json::{access_token_info, basin_config, resolved_stream_config};
 use coordinators::consumer_groups::{GroupOp, GroupRequest, GroupResponse};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
-use engine::event::{Op, ProducersAction, Provision, Reply, RestoreAction, StreamSpec, Target};
+use engine::event::{MarkLost, Op, ProducersAction, Provision, Reply, RestoreAction, StreamSpec, Target};
 use model::grant::StoredGrant;
 use model::kafka::ErrorCode;
 use model::{BasinId, Command, Failure, NodeId, Outcome, Principal};
@@ -101,6 +101,13 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         Op::ReconfigureStream { target, .. } => ("reconfigure-stream", stream(target, &Value::Null)),
         Op::DeleteStream { target } => ("delete-stream", stream(target, &Value::Null)),
         Op::TrimStream { target, up_to, .. } => ("delete-records", stream(target, &json!({ "up_to": up_to }))),
+        Op::MarkLost(request) => {
+            let MarkLost { target, seq_nums, gone } = &**request;
+            let gone: Vec<_> = gone.iter().map(NodeId::to_string).collect();
+            let last_seq_num = seq_nums.end.saturating_sub(1);
+            let details = json!({ "first_seq_num": seq_nums.start, "last_seq_num": last_seq_num, "gone": gone });
+            ("mark-records-lost", stream(target, &details))
+        }
         Op::Append(append) if !append.batch.has_commands() => return None,
         Op::Append(append) => {
             let trims =
@@ -130,6 +137,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         Op::Coordinator { request, .. } => return coordinator_change(router, request),
         // The leadership commands of operators do not pass through an authorized client.
         Op::Leadership(_)
+        | Op::StartScrub
         | Op::Produce(_)
         | Op::OpenSession { .. }
         | Op::EndSession(_)

@@ -45,6 +45,7 @@ async fn echo(stream: &mut Channel) -> std::io::Result<()> {
         PeerRequest::QueryUsage(request) => echo_call(stream, request).await,
         PeerRequest::TransferUsage(request) => echo_call(stream, request).await,
         PeerRequest::StoreLevel(request) => echo_call(stream, request).await,
+        PeerRequest::Scrub(request) => echo_call(stream, request).await,
         PeerRequest::GetHistory(request) => echo_call(stream, request).await,
         PeerRequest::GetRewindReport(request) => echo_call(stream, request).await,
         PeerRequest::GetTrimmedStreams(request) => echo_call(stream, request).await,

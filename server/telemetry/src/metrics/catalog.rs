@@ -54,6 +54,8 @@ catalog! {
         "Time that the last start-up took to recover the logs of all shards, in seconds.";
     LAST_BACKUP_TIMESTAMP_SECONDS: Gauge "millrace_last_backup_timestamp_seconds" []
         "Start of the latest complete backup, in Unix seconds. 0 if `millrace backup` has never reported one.";
+    RECORDS_WITHOUT_COPY: Gauge "millrace_records_without_copy" ["basin", "stream", "records"]
+        "Corrupt records of which this node has found no intact copy, for the first ten ranges.";
     PANICS_TOTAL: Counter "millrace_panics_total" []
         "Panics caught in a worker, each of which closed one connection. Should be 0.";
     LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []

@@ -101,6 +101,8 @@ fn label_values(metric: &str, label: &str) -> String {
             format!("For rate limits: {}", code_list(KINDS.map(|kind| kind.as_str())))
         }
         ("kind", _) => format!("For shard steps: {}", code_list(StepKind::ALL.map(|kind| kind.name()))),
+        ("records", _) => "The first and the last sequence number of a range, such as `120-129`".to_owned(),
+        ("stream", _) => "The name of a stream".to_owned(),
         ("node", _) => "The ID of the peer, as `millrace cluster status` shows it".to_owned(),
         ("operation", _) => code_list(Operation::ALL.map(|operation| operation.label())),
         ("phase", _) => "`complete`, `partial` (waits for a snapshot, or installs one) or `removing`".to_owned(),

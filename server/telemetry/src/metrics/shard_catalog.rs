@@ -422,8 +422,36 @@ const REPLICATION: &[ShardMetric] = &[
     metric(
         "millrace_shard_unrepaired_ranges",
         Gauge,
-        "Ranges of corrupt records on the local disk that neither another replica nor the tier has replaced, up to 64.",
+        "Ranges of records that are corrupt on the local disk or in the tier, and are not repaired yet, up to 1,024.",
         |s| s.unrepaired_ranges_count,
+    ),
+    metric(
+        "millrace_shard_tier_corrupt_reads_total",
+        Counter,
+        "Reads and merges that found a chunk of the tier corrupt or missing.",
+        |s| s.tier_corrupt_reads_total,
+    ),
+    metric(
+        "millrace_shard_scrub_age_seconds",
+        Gauge,
+        "Time since the scrubber last completed a pass, or since its first start, in seconds. 0 if it is turned off.",
+        |s| match s.scrub.completed_ms {
+            0 => 0,
+            _ if s.scrub.interval_s == 0 => 0,
+            completed_ms => now_ms().saturating_sub(completed_ms) / 1000,
+        },
+    ),
+    metric(
+        "millrace_shard_scrub_interval_seconds",
+        Gauge,
+        "Configured time between two passes of the scrubber, in seconds, or 0.",
+        |s| s.scrub.interval_s.into(),
+    ),
+    metric(
+        "millrace_shard_scrubbed_bytes_total",
+        Counter,
+        "Bytes of segments and index tables that the scrubber has read.",
+        |s| s.scrubbed_bytes_total,
     ),
     metric(
         "millrace_shard_peer_served_reads_total",
@@ -434,7 +462,7 @@ const REPLICATION: &[ShardMetric] = &[
     metric(
         "millrace_shard_repaired_rows_total",
         Counter,
-        "Corrupt record ranges rewritten with data from another replica (read repair).",
+        "Corrupt record ranges that were rewritten or uploaded from an intact copy.",
         |s| s.repaired_rows_total,
     ),
     metric(

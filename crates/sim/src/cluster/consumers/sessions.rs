@@ -354,7 +354,9 @@ impl ConsumerWorkload {
         match failure {
             Failure::Unavailable(_) => {}
             Failure::Rejected(_) if !is_unreadable && self.history.stream(key_of(turn)).may_be_deleted => {}
-            Failure::Corrupt(_) if cluster.counts.corruptions > 0 => self.close_session(cluster, number),
+            Failure::Corrupt(_) if cluster.counts.corruptions + cluster.counts.rotted_bits > 0 => {
+                self.close_session(cluster, number)
+            }
             Failure::Rejected(_) | Failure::Corrupt(_) | Failure::Redirect(_) => {
                 return Err(violation!("the read of {turn:?} fails: {failure:?}"));
             }

@@ -18,6 +18,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
+use crate::shard::index::row_search::RowSearch;
 use crate::shard::index::tables::rewrite::{RewritePlan, RewritePlanner};
 use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES, is_usable};
 use crate::shard::index::{IndexRead, Indexer};
@@ -95,7 +96,7 @@ impl Indexer {
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.
     pub(crate) fn next_liveness_scan_us(&self, log: &Log) -> Option<u64> {
-        let wants_rows = self.cleaner.needs_scan(log);
+        let wants_rows = self.cleaner.needs_scan(log) || self.row_search.as_ref().is_some_and(RowSearch::needs_scan);
         if self.tables.scan.is_some() || (self.tables.dead_bytes == 0 && !wants_rows) {
             return None;
         }
@@ -144,6 +145,7 @@ impl Indexer {
         let dead_bytes = std::mem::take(&mut self.tables.dead_bytes);
         self.tables.last_scan_us = (now.mono_us, now.mono_us);
         self.tables.is_scan_urgent = false;
+        self.row_search.iter_mut().for_each(RowSearch::on_scan_started);
         let skips_corrupt = std::mem::take(&mut self.tables.skips_corrupt);
         let skipped_tables = if skips_corrupt { self.tables.corrupt.clone() } else { BTreeSet::new() };
         let corrupt_files =
@@ -207,7 +209,7 @@ impl Indexer {
         }
     }
 
-    fn scan_row(&self, config: &ShardConfig, log: &Log, groups: &mut Groups, scan: &mut LivenessScan, row: &Row) {
+    fn scan_row(&mut self, config: &ShardConfig, log: &Log, groups: &mut Groups, scan: &mut LivenessScan, row: &Row) {
         let stream_key = (row.key.group, row.key.stream);
         if scan.current.is_none_or(|current| current.stream_key != stream_key) {
             finish_scanned_stream(groups, scan);
@@ -237,6 +239,7 @@ impl Indexer {
             && is_usable(log, &self.tables.first_segments, row);
         if planted!(is_live, LivenessScanMissesRow => is_live && scan.live.contains_key(&segment)) {
             let live = scan.live.entry(segment).or_default();
+            self.row_search.iter_mut().for_each(|search| search.offer_row(row, log.geometry()));
             live.rows_count += 1;
             live.bytes += u64::from(row.frames_bytes);
             if !row.is_coalesced() && live.oldest_s.is_none_or(|oldest_s| row.arrived_s < oldest_s) {
@@ -276,6 +279,7 @@ impl Indexer {
         };
         let changed: Vec<_> = log.segments().rows().chain(evicted).filter_map(recount).collect();
         changed.into_iter().for_each(|(segment, rows_count)| log.set_segment_rows(segment, rows_count));
+        self.row_search.iter_mut().for_each(RowSearch::on_scan_finished);
         self.tables.coalesced_bytes = scan.coalesced_bytes;
         let local = scan.live.iter().filter(|(segment, _)| log.segments().has_rows(**segment));
         self.tables.oldest_scanned_s = local.filter_map(|(segment, live)| Some((live.oldest_s?, *segment))).collect();

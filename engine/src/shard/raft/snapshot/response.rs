@@ -17,6 +17,7 @@ use crate::format::peer::{RecordRange, SnapshotMessage};
 use crate::log::index_job::join_rows;
 use crate::read::raw_frames::{batches_to_frames, gap_frames};
 use crate::shard::groups::group::Group;
+use crate::shard::read::search::Hole;
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// The kind of request that a response belongs to.
@@ -150,6 +151,16 @@ impl RecordsResponse {
     pub(super) fn add_unavailable(&mut self, at: usize) {
         self.reads_count -= 1;
         self.parts[at].is_unavailable = true;
+    }
+
+    /// Ends a read that has found a hole. The receiver learns where this replica may have records again.
+    pub(super) fn add_hole(&mut self, at: usize, hole: &Hole) {
+        let part = &mut self.parts[at];
+        // A trim may have moved the read.
+        if hole.seq_nums.start == part.encoded_to {
+            part.encoded.push(Bytes::copy_from_slice(&hole.frame(self.group, part.range.stream).encode()));
+        }
+        self.add_unavailable(at);
     }
 
     /// Discards the results of the ranges for which `is_intact` is false, and reports them as unavailable.

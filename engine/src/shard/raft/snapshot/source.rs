@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use model::planted_bugs::planted;
-use model::{BasinName, Holder, NodeId};
+use model::{Feature, NodeId};
 use tiering::{Chunk, ChunkList};
 
-use crate::event::{BackupMessage, Effects, Now, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
+use crate::event::{BackupMessage, Effects, Now, Read, Reply, ReplyTo};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter};
 use crate::format::chunk_list::PAGE_CHUNKS;
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
@@ -25,7 +25,8 @@ use crate::shard::raft::Replicator;
 use crate::shard::raft::snapshot::response::{RecordsResponse, RequestKind};
 use crate::shard::raft::snapshot::send_snapshot_message;
 use crate::shard::read::reply::busy_reply;
-use crate::shard::read::{PendingRead, SNAPSHOT_WORKER, is_peer_read};
+use crate::shard::read::search::{Copies, Hole, ReadMode};
+use crate::shard::read::{PendingRead, SNAPSHOT_WORKER, copying_read};
 use crate::shard::step_budget::{ENCODED_BYTES_PER_UNIT, READ_COST};
 use crate::stream::index::IndexEntry;
 
@@ -202,13 +203,14 @@ impl Replicator {
         now: Now,
         to: ReplyTo,
         slot: GroupSlot,
+        kind: RequestKind,
         ranges: Vec<RecordRange>,
     ) -> bool {
         let source = &mut self.snapshots.source;
         // The other half is reserved for replicas.
         let has_room = source.responses.len() < RESPONSES_MAX / 2;
         if has_room {
-            let response = RecordsResponse::new(RequestKind::Ranges, groups[slot].id, ranges, now.mono_us);
+            let response = RecordsResponse::new(kind, groups[slot].id, ranges, now.mono_us);
             source.add_response(Recipient::Backup(to), slot, response);
         }
         has_room
@@ -218,7 +220,7 @@ impl Replicator {
     pub(crate) fn is_read_for_replica(&self, to: ReplyTo) -> bool {
         let source = &self.snapshots.source;
         let response = source.reads.get(&to.token).and_then(|(id, _)| source.responses.get(id));
-        is_peer_read(to) && !matches!(response, Some(OpenResponse { to: Recipient::Backup(_), .. }))
+        to.worker == SNAPSHOT_WORKER && !matches!(response, Some(OpenResponse { to: Recipient::Backup(_), .. }))
     }
 
     pub(crate) fn has_snapshot_responses(&self) -> bool {
@@ -258,7 +260,7 @@ impl Replicator {
         if source.reads.is_empty() {
             return;
         }
-        for (to, reply) in effects.extract_replies(|to, _| is_peer_read(to)) {
+        for (to, reply) in effects.extract_replies(|to, _| to.worker == SNAPSHOT_WORKER) {
             if let Some((response, part)) = source.end_read(to.token) {
                 response.add_reply(part, reply);
             }
@@ -271,10 +273,10 @@ impl Replicator {
         cx: &mut Context,
         groups: &Groups,
         id: u64,
-    ) -> Option<(ReplyTo, Read)> {
+    ) -> Option<(ReplyTo, Read, ReadMode)> {
         cx.work.add(READ_COST);
         let source = &mut self.snapshots.source;
-        let OpenResponse { slot, response, .. } = source.responses.get_mut(&id)?;
+        let OpenResponse { to, slot, response } = source.responses.get_mut(&id)?;
         let (part, range, mut limits) = response.start_read()?;
         let group = &groups[*slot];
         // Records that were trimmed after the receiver got the row become a gap, and the receiver replays the trim
@@ -292,27 +294,32 @@ impl Replicator {
             limits.end_seq_num = None;
             limits.count = Some(1);
         }
-        let target = Target {
-            group: group.id,
-            basin_id: stream.basin,
-            // The name appears only in error messages, which are discarded.
-            basin: BasinName::try_from("of-another-replica").expect("a valid name"),
-            stream: stream.name.clone(),
-            stream_id: Some(range.stream),
-            create_token: model::claim::CreateToken::default(),
-            holder: Holder::ANONYMOUS,
+        let mode = match (response.kind, to) {
+            (RequestKind::Records, Recipient::Backup(_)) => ReadMode::Holes(Copies::All),
+            (RequestKind::Records, Recipient::Replica(_)) if cx.feature_level.enables(Feature::LostRecords) => {
+                ReadMode::Holes(Copies::Local)
+            }
+            (RequestKind::Records | RequestKind::Ranges, _) => ReadMode::Records,
         };
         source.last_id += 1;
         let token = source.last_id;
         source.reads.insert(token, (id, part));
-        Some((ReplyTo { worker: SNAPSHOT_WORKER, token }, snapshot_read(target, range.from, limits)))
+        Some((ReplyTo { worker: SNAPSHOT_WORKER, token }, copying_read(group.id, stream, range.from, limits), mode))
+    }
+
+    /// Ends a read for another replica or a backup that has found no intact copy of its first record.
+    pub(crate) fn respond_with_hole(&mut self, to: ReplyTo, hole: &Hole) {
+        if let Some((response, part)) = self.snapshots.source.end_read(to.token) {
+            response.add_hole(part, hole);
+        }
     }
 
     /// Completes a snapshot's read of tiered records with placeholders, so that the receiver needs no more disk space
     /// than the sender. Returns false if the read must continue: it is not for a snapshot, or needs only part of a row.
     pub(crate) fn send_placeholders(&mut self, log: &Log, read: &mut PendingRead, uploaded_through: SegmentNo) -> bool {
         let source = &mut self.snapshots.source;
-        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| is_peer_read(read.to())) else {
+        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| read.to().worker == SNAPSHOT_WORKER)
+        else {
             return false;
         };
         // A backup must not depend on the tier.
@@ -347,10 +354,6 @@ fn backup_reply(group: &Group, mut response: RecordsResponse) -> Reply {
     response.discard_unless(|range| streams.get(range.stream).is_some_and(|stream| stream.trim_point <= range.from));
     let reply = |(message, frames)| Reply::Backup(Box::new(BackupMessage { group: group.id, message, frames }));
     response.finish(group).map_or_else(busy_reply, reply)
-}
-
-fn snapshot_read(target: Target, from: u64, limits: ReadLimits) -> Read {
-    Read { may_follow: false, ..Read::new(target, ReadStart::SeqNum(from), limits) }
 }
 
 /// Responses that are assembled at a time. Further requests are dropped, and their senders retry.

@@ -86,6 +86,7 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::ConfigureStream { .. }
         | ControlOp::DeleteStream { .. }
         | ControlOp::TrimStream { .. }
+        | ControlOp::MarkLost { .. }
         | ControlOp::CreateBase(_)
         | ControlOp::SwitchBase { .. }
         | ControlOp::PutLease { .. }

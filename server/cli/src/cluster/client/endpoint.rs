@@ -29,11 +29,17 @@ pub(crate) struct EndpointClient {
     connection: ConnectionArgs,
     /// The URLs that take turns with the current one while [`Self::refresh`] fails.
     fallback_urls: VecDeque<String>,
+    timeout: Duration,
 }
 
 impl EndpointClient {
     pub(crate) fn new(connection: &ConnectionArgs) -> Self {
-        Self { connection: connection.clone(), fallback_urls: VecDeque::new() }
+        Self { connection: connection.clone(), fallback_urls: VecDeque::new(), timeout: TIMEOUT }
+    }
+
+    /// Sets the time to wait for each response.
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Adds the client address (`HOST:PORT`) of another node. It gets the scheme and credentials of `--endpoint`.
@@ -89,7 +95,7 @@ impl EndpointClient {
     /// Sends a request on a connection of its own, so that several can be in flight.
     pub(super) async fn send<C: Call<OperatorRequest>>(&self, request: C) -> anyhow::Result<CallResult<C::Reply>> {
         let body = serde_json::to_vec::<OperatorRequest>(&request.into())?;
-        let request = Request::post(CLUSTER_COMMANDS_PATH).body("application/octet-stream", body).timeout(TIMEOUT);
+        let request = Request::post(CLUSTER_COMMANDS_PATH).body("application/octet-stream", body).timeout(self.timeout);
         Ok(self.connection.client()?.json(&request).await?)
     }
 

@@ -1,0 +1,386 @@
+//! The repair of corrupt records (ADR 0022).
+//!
+//! A read that finds a corrupt copy lists its range here. The shard then makes *attempts*, with growing pauses, until
+//! the range is readable everywhere that it should be, marked as lost, or deleted. An attempt reads the copies in turn:
+//!
+//! ```text
+//! tier, if uploaded -- intact --> disk -- intact --> repaired
+//!   |                              |-- corrupt, but in the tier --> verify the segment's chunks, and evict it
+//!   | corrupt                      | corrupt
+//!   v                              v
+//! all copies -- found --> the cleaner rewrites the segment, or the leader uploads the records
+//!            -- holes --> named for the operator
+//! ```
+//!
+//! With a tier, a segment is not evicted while it has an unrepaired range.
+
+pub(crate) mod inspector;
+pub(crate) mod loss;
+pub(crate) mod salvage;
+pub(crate) mod scrubber;
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use model::{BasinId, GroupId, StreamId, StreamName};
+use table::Row;
+
+use crate::event::Now;
+use crate::format::codec::{Malformed, Reader, Writer};
+use crate::log::{Lsn, SegmentNo};
+use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
+use crate::shard::log::Log;
+use crate::shard::read::search::Hole;
+use crate::stream::index::IndexEntry;
+
+/// Consecutive records of a stream, of which at least one is corrupt or unreadable in the local log or in the tier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CorruptRange {
+    /// The basin of the stream.
+    pub basin: BasinId,
+    /// The name of the stream.
+    pub stream: StreamName,
+    /// The sequence numbers of the records.
+    pub seq_nums: Range<u64>,
+    /// The segment that holds them, or `None` if they are only in the tier.
+    pub segment: Option<SegmentNo>,
+    /// The progress of the repair.
+    pub state: RepairState,
+    /// Exactly the records of which the latest attempt has found no intact copy.
+    pub holes: Vec<Range<u64>>,
+}
+
+/// The progress of the repair of a [`CorruptRange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RepairState {
+    /// No attempt has ended yet, or an intact copy is being written.
+    Pending,
+    /// The tier has the records, and the corrupt segment waits for its eviction.
+    InTier,
+    /// A replica has the records, but the tier lacks them.
+    MissingFromTier,
+    /// Some records have no intact copy, unless a replica that has not responded has one.
+    Unanswered,
+    /// Some records have no intact copy.
+    NoCopy,
+    /// The records are readable again.
+    Repaired,
+}
+
+/// Consecutive sequence numbers of a stream, or of a part of its base.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RecordSpan {
+    pub(crate) group: GroupId,
+    pub(crate) stream: StreamId,
+    pub(crate) seq_nums: Range<u64>,
+}
+
+/// Records, and their place in the local log unless they are only in the tier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RecordLocation {
+    pub(crate) records: RecordSpan,
+    pub(crate) local: Option<LocalCopy>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LocalCopy {
+    pub(crate) segment: SegmentNo,
+    /// The end of the records in the log.
+    end: Lsn,
+}
+
+/// The corrupt ranges that a shard has found, oldest first.
+///
+/// At most [`RANGES_MAX`] are listed. A further one is counted, and its reads use the other copies. It is repaired
+/// with its segment, or when a read or the scrubber finds it again.
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    ranges: Vec<ListedRange>,
+    last_id: u64,
+    /// Grows with every change that the operator can see.
+    version: u64,
+    unrepaired_count: u64,
+    /// The time of the next [`Self::review`]. `None` while nothing is listed.
+    review_at_us: Option<u64>,
+}
+
+#[derive(Debug)]
+struct ListedRange {
+    id: u64,
+    location: RecordLocation,
+    state: RepairState,
+    holes: Vec<Range<u64>>,
+    /// The time of the next attempt. A repaired range leaves the list then.
+    due_us: u64,
+    pause_us: u64,
+}
+
+impl RecordSpan {
+    pub(crate) const fn of_row(row: &Row) -> Self {
+        Self { group: row.key.group, stream: row.key.stream, seq_nums: row.key.first_seq_num..row.end_seq_num }
+    }
+
+    /// Returns true if some of the records are marked as lost.
+    pub(crate) fn has_lost_records(&self, groups: &Groups) -> bool {
+        let stream = groups.applied_stream(self.group, self.stream);
+        stream.is_some_and(|stream| groups.owner_of(self.group, stream).lost.count_in(&self.seq_nums) > 0)
+    }
+
+    fn is_retained(&self, groups: &Groups) -> bool {
+        groups
+            .applied_stream(self.group, self.stream)
+            .is_some_and(|stream| stream.trim_point < self.seq_nums.end && self.seq_nums.start < stream.tail.seq_num)
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        (self.group, self.stream) == (other.group, other.stream)
+            && self.seq_nums.start < other.seq_nums.end
+            && other.seq_nums.start < self.seq_nums.end
+    }
+}
+
+impl RecordLocation {
+    pub(crate) fn of_row(log: &Log, row: &Row) -> Self {
+        Self { records: RecordSpan::of_row(row), local: LocalCopy::of(log, &IndexEntry::from_row(row, log.geometry())) }
+    }
+
+    /// Returns true if the tier has the records, unless they are corrupt there or an upload has left them out.
+    pub(crate) fn is_uploaded(&self, step: &Step<'_>) -> bool {
+        let Some(slot) = step.groups.slot(self.records.group).filter(|_| step.cx.config.has_tier) else { return false };
+        self.local.is_none_or(|local| step.groups[slot].uploads.pending.is_uploaded_to(local.end))
+    }
+
+    /// Returns the segment of the records, unless it has been evicted or freed.
+    pub(crate) fn segment_in(&self, log: &Log) -> Option<SegmentNo> {
+        self.local.map(|local| local.segment).filter(|segment| log.segments().is_local(*segment))
+    }
+}
+
+impl LocalCopy {
+    pub(crate) fn of(log: &Log, entry: &IndexEntry) -> Option<Self> {
+        (!log.is_evicted(entry)).then(|| Self { segment: log.geometry().segment(entry.lsn), end: entry.end() })
+    }
+}
+
+impl Repairs {
+    pub(crate) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub(crate) const fn unrepaired_count(&self) -> u64 {
+        self.unrepaired_count
+    }
+
+    pub(crate) const fn review_at_us(&self) -> Option<u64> {
+        self.review_at_us
+    }
+
+    pub(crate) fn describe(&self, groups: &Groups) -> Vec<CorruptRange> {
+        let describe = |ListedRange { location, state, holes, .. }: &ListedRange| {
+            let RecordSpan { group, stream, seq_nums } = location.records.clone();
+            let owner = groups.owner_of(group, groups.applied_stream(group, stream)?);
+            let segment = location.local.map(|local| local.segment);
+            let holes = holes.clone();
+            Some(CorruptRange {
+                basin: owner.basin,
+                stream: owner.name.clone(),
+                seq_nums,
+                segment,
+                state: *state,
+                holes,
+            })
+        };
+        self.ranges.iter().filter_map(describe).collect()
+    }
+
+    /// Adds a range, unless it is listed.
+    pub(crate) fn list(&mut self, step: &Step<'_>, found: RecordLocation) {
+        if let Some(at) = self.ranges.iter().position(|it| it.location.records.overlaps(&found.records)) {
+            // Reads still use an evicted segment until it is recycled.
+            let is_evicted = found.local.is_some() && found.segment_in(step.log).is_none();
+            if self.ranges[at].state != RepairState::Repaired || is_evicted {
+                return;
+            }
+            self.ranges.remove(at);
+        }
+        self.add(found);
+    }
+
+    fn add(&mut self, location: RecordLocation) {
+        if self.ranges.len() == RANGES_MAX {
+            self.ranges.retain(|range| range.state != RepairState::Repaired);
+        }
+        if self.ranges.len() < RANGES_MAX {
+            self.last_id += 1;
+            let state = RepairState::Pending;
+            self.ranges.push(ListedRange {
+                id: self.last_id,
+                location,
+                state,
+                holes: Vec::new(),
+                due_us: 0,
+                pause_us: 0,
+            });
+            self.on_changed();
+        }
+    }
+
+    /// Returns true if a range waits for its repair and includes some of `records`.
+    pub(crate) fn is_listed(&self, records: &RecordSpan) -> bool {
+        self.unrepaired().any(|range| range.location.records.overlaps(records))
+    }
+
+    /// Drops the ranges that need no more attention, if a review is due. Returns false if none is due.
+    pub(crate) fn review(&mut self, step: &Step<'_>) -> bool {
+        if self.review_at_us.is_none_or(|at_us| step.now.mono_us < at_us) {
+            return false;
+        }
+        let before = self.ranges.len();
+        self.ranges.retain(|range| {
+            range.location.records.is_retained(step.groups)
+                && (range.state != RepairState::Repaired || step.now.mono_us < range.due_us)
+        });
+        if self.ranges.len() < before {
+            self.on_changed();
+        }
+        self.review_at_us = (!self.ranges.is_empty()).then_some(step.now.mono_us + REVIEW_US);
+        true
+    }
+
+    /// Returns the range whose attempt has been due for the longest time, with its ID.
+    pub(crate) fn next_due(&self, now: Now) -> Option<(u64, RecordLocation)> {
+        let range = self.unrepaired().filter(|range| range.due_us <= now.mono_us).min_by_key(|range| range.due_us)?;
+        Some((range.id, range.location.clone()))
+    }
+
+    /// Makes the attempts for the ranges of a group due, because some of its records have been marked as lost.
+    pub(crate) fn retry(&mut self, group: GroupId) {
+        for range in self.ranges.iter_mut().filter(|range| range.state != RepairState::Repaired) {
+            if range.location.records.group == group {
+                range.due_us = 0;
+                self.review_at_us = Some(0);
+            }
+        }
+    }
+
+    /// Extends a range to `seq_nums`, which an attempt has found corrupt, and drops the ranges that it then covers.
+    pub(crate) fn widen(&mut self, id: u64, seq_nums: Range<u64>) {
+        let Some(range) = self.ranges.iter_mut().find(|range| range.id == id) else { return };
+        range.location.records.seq_nums = seq_nums;
+        let wide = range.location.records.clone();
+        let is_covered = |other: &RecordLocation| {
+            let Range { start, end } = other.records.seq_nums;
+            other.local.is_none()
+                && other.records.overlaps(&wide)
+                && wide.seq_nums.start <= start
+                && end <= wide.seq_nums.end
+        };
+        self.ranges.retain(|range| range.id == id || !is_covered(&range.location));
+    }
+
+    /// Records the result of an attempt, and schedules the next one.
+    pub(crate) fn end_attempt(&mut self, step: &Step<'_>, id: u64, state: RepairState, holes: &[Hole]) {
+        let Some(at) = self.ranges.iter().position(|range| range.id == id) else { return };
+        let range = &mut self.ranges[at];
+        let holes = merged(holes.iter().map(|hole| hole.seq_nums.clone()));
+        let has_changed = (range.state, &range.holes) != (state, &holes);
+        range.pause_us = match state {
+            RepairState::Repaired => REPAIRED_US,
+            RepairState::NoCopy => (2 * range.pause_us).clamp(PAUSE_US_MIN, NO_COPY_PAUSE_US_MAX),
+            RepairState::Pending | RepairState::InTier | RepairState::MissingFromTier | RepairState::Unanswered => {
+                if has_changed {
+                    PAUSE_US_MIN
+                } else {
+                    (2 * range.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX)
+                }
+            }
+        };
+        range.due_us = step.now.mono_us + range.pause_us;
+        range.state = state;
+        range.holes = holes;
+        if state == RepairState::Repaired && range.location.records.has_lost_records(step.groups) {
+            self.ranges.remove(at);
+        }
+        if has_changed {
+            self.on_changed();
+        }
+        self.review_at_us = Some(0);
+    }
+
+    /// Returns true if a segment has a range that the tier does not serve.
+    pub(crate) fn needs_segment(&self, segment: SegmentNo) -> bool {
+        let is_in_segment = |range: &&ListedRange| range.location.local.is_some_and(|local| local.segment == segment);
+        self.unrepaired().filter(is_in_segment).any(|range| range.state != RepairState::InTier)
+    }
+
+    /// Records that a segment has been evicted after the verification of its chunks.
+    pub(crate) fn on_segment_evicted(&mut self, now: Now, segment: SegmentNo) {
+        for range in self.ranges.iter_mut().filter(|range| range.state == RepairState::InTier) {
+            if range.location.local.is_some_and(|local| local.segment == segment) {
+                range.state = RepairState::Repaired;
+                range.due_us = now.mono_us + REPAIRED_US;
+            }
+        }
+        self.on_changed();
+    }
+
+    /// Returns the local segments with unrepaired ranges.
+    pub(crate) fn damaged_segments(&self, log: &Log) -> BTreeSet<SegmentNo> {
+        self.unrepaired().filter_map(|range| range.location.segment_in(log)).collect()
+    }
+
+    /// Encodes the unrepaired ranges, for the next start.
+    pub(crate) fn encode(&self, w: &mut Writer) {
+        for RecordLocation { records, local } in self.unrepaired().map(|range| &range.location) {
+            w.u32(records.group.0).u64(records.stream.0).u64(records.seq_nums.start).u64(records.seq_nums.end);
+            w.u64(local.map_or(0, |local| local.segment.0)).u64(local.map_or(0, |local| local.end.0));
+        }
+    }
+
+    /// Decodes the rest of `r`, which is the output of [`Self::encode`].
+    pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
+        let mut repairs = Self::default();
+        while !r.is_empty() {
+            let records =
+                RecordSpan { group: GroupId(r.u32()?), stream: StreamId(r.u64()?), seq_nums: r.u64()?..r.u64()? };
+            let local = LocalCopy { segment: SegmentNo(r.u64()?), end: Lsn(r.u64()?) };
+            repairs.add(RecordLocation { records, local: (local.segment.0 > 0).then_some(local) });
+        }
+        Ok(repairs)
+    }
+
+    fn unrepaired(&self) -> impl Iterator<Item = &ListedRange> {
+        self.ranges.iter().filter(|range| range.state != RepairState::Repaired)
+    }
+
+    fn on_changed(&mut self) {
+        self.version += 1;
+        self.unrepaired_count = self.unrepaired().count() as u64;
+        self.review_at_us = Some(0);
+    }
+}
+
+/// Joins the adjacent and overlapping ones among ranges that are sorted by their starts.
+pub fn merged(ranges: impl IntoIterator<Item = Range<u64>>) -> Vec<Range<u64>> {
+    let mut merged = Vec::<Range<u64>>::new();
+    for range in ranges {
+        match merged.last_mut().filter(|last| range.start <= last.end) {
+            Some(last) => last.end = last.end.max(range.end),
+            None => merged.push(range),
+        }
+    }
+    merged
+}
+
+/// The number of ranges that a shard lists.
+const RANGES_MAX: usize = 1024;
+/// The interval at which the list is checked for deleted records and due attempts.
+const REVIEW_US: u64 = 1_000_000;
+/// The pause between two attempts doubles between these bounds.
+const PAUSE_US_MIN: u64 = 2_000_000;
+const PAUSE_US_MAX: u64 = 10_000_000;
+/// The same bound if every copy has been tried. An operator may still restore an object of the tier.
+const NO_COPY_PAUSE_US_MAX: u64 = 600_000_000;
+/// The time for which a repaired range stays listed.
+const REPAIRED_US: u64 = 60_000_000;

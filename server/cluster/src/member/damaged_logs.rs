@@ -1,0 +1,36 @@
+//! The deletion of logs that this node has set aside at its start, once nothing can depend on them.
+
+use std::time::Duration;
+
+use engine::driver::damaged_logs;
+use node::health::Health;
+use peers::Peers;
+use replication::control::{ClusterMap, Group};
+use tokio::task::spawn_blocking;
+
+/// Deletes the logs when all groups have their full number of replicas again. Returns at once if there are none.
+pub(super) async fn delete_damaged_logs(peers: &Peers, health: &Health) {
+    let data = peers.file.data_dir().to_owned();
+    let paths = spawn_blocking(move || damaged_logs(&data)).await.unwrap_or_default();
+    for path in paths {
+        while health.non_voting_count() > 0 || !are_replicas_replaced(&peers.map(), peers) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let shown = path.display().to_string();
+        match spawn_blocking(move || std::fs::remove_dir_all(path)).await.map_err(Into::into).and_then(|it| it) {
+            Ok(()) => tracing::info!(path = shown, "deleted a damaged log, whose replicas have been replaced"),
+            Err(error) => tracing::warn!(path = shown, %error, "failed to delete a damaged log; delete it yourself"),
+        }
+    }
+}
+
+fn are_replicas_replaced(map: &ClusterMap, peers: &Peers) -> bool {
+    let epoch = peers.file.contents().intact_since_epoch;
+    // An older map would count the lost replicas as in sync.
+    let knows_loss = map.node(peers.me).is_some_and(|node| node.facts.intact_since_epoch >= epoch);
+    let is_complete =
+        |group: &Group| group.is_settled() && map.in_sync_voters(group).count() == group.target().voters.len();
+    knows_loss && map.groups().all(is_complete)
+}
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
