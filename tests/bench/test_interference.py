@@ -10,7 +10,7 @@ import pytest
 from harness.servers.millrace_process import ROOT, binary
 
 SCRIPT = ROOT / "benches/scripts/measure"
-ON_ONE_NODE = "catch-up gzip compaction cleaning tier backup s2-requests grpc-requests kafka-requests".split()
+ON_ONE_NODE = "catch-up gzip compaction cleaning scrub tier backup s2-requests grpc-requests kafka-requests".split()
 
 
 def interference(folder, *arguments):

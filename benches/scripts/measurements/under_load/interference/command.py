@@ -7,6 +7,7 @@ Activities:
   catch-up, gzip   100 readers of records on disk; 12 readers that request gzip
   compaction       key compaction, which rewrites eight streams again and again
   cleaning         the log cleaner, in a log that is three quarters full
+  scrub            a pass of the scrubber
   tier             uploads of the backlog after an outage of the bucket
   backup           one full backup after another
   s2-requests, grpc-requests, kafka-requests
@@ -27,13 +28,13 @@ from measurements.common import Parser, executable, positive, prepare_server
 
 from . import report
 from .activity import Activity
-from .maintenance import Backup, Cleaning, Compaction, TierUploads
+from .maintenance import Backup, Cleaning, Compaction, Scrubbing, TierUploads
 from .measurement import measure
 from .membership import Join, Rebuild
 from .readers import CatchUp, GzipReaders
 from .requests import GrpcRequests, KafkaRequests, S2Requests
 
-ACTIVITIES = [Activity, CatchUp, GzipReaders, Compaction, Cleaning, TierUploads, Backup]
+ACTIVITIES = [Activity, CatchUp, GzipReaders, Compaction, Cleaning, Scrubbing, TierUploads, Backup]
 ACTIVITIES += [S2Requests, GrpcRequests, KafkaRequests, Join, Rebuild]
 
 

@@ -1,11 +1,13 @@
-"""The background work of a log: key compaction, cleaning, tier uploads and backups."""
+"""The background work of a log: key compaction, cleaning, scrubbing, tier uploads and backups."""
 
 import itertools
 import shutil
+import subprocess
 import time
 
 from harness.commands import backups
 from harness.protocols import raw_http
+from harness.servers.millrace_process import binary
 from measurements.common import MIB
 from measurements.under_load.deployment import RECORD_BYTES, batches, text
 
@@ -72,6 +74,29 @@ class Cleaning(Activity):
         """Every replica cleans its own log, so this is the mean of the nodes."""
         moved_bytes = self.deployment.metric("millrace_shard_cleaner_moved_bytes_total")
         return moved_bytes / self.deployment.nodes_count / MIB
+
+    def is_done(self):
+        return True
+
+
+class Scrubbing(Activity):
+    """Each node makes one pass at the default pace."""
+
+    name = "scrub"
+    label = "Scrubbing"
+    unit = "MiB/s"
+
+    def prepare(self):
+        self.deployment.store(self.deployment.create_streams("scrubbed", STREAMS_COUNT), self.stored_bytes)
+
+    def start(self):
+        command = [binary(), "cluster", "scrub", "--endpoint", self.deployment.nodes[0].target]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert result.returncode == 0, result.stderr
+
+    def progress(self):
+        """Returns the mean of the nodes."""
+        return self.deployment.metric("millrace_shard_scrubbed_bytes_total") / self.deployment.nodes_count / MIB
 
     def is_done(self):
         return True
