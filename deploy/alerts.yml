@@ -234,7 +234,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not verified its data for {{ $value | humanizeDuration }}"
           description: >-
-            Corruption may go unnoticed until the other copies are damaged too. Run `millrace cluster scrub --status`,
+            Corruption may go unnoticed until the other copies are corrupt too. Run `millrace cluster scrub --status`,
             and check the disk.
 
       - alert: MillraceBackupOld

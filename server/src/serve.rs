@@ -329,8 +329,8 @@ fn stop_workers(
     Arc::into_inner(node)
 }
 
-/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log whose index is corrupt, because
-/// the other replicas have that data.
+/// Starts the node. A cluster member skips a corrupt part of a log, and sets aside a log whose index is corrupt,
+/// because the other replicas have that data.
 fn start_node(mut config: NodeConfig, cluster: Option<&Cluster>) -> Result<Node, StartError> {
     let io_error = |operation: &str, config: &NodeConfig, source| StartError::Io {
         operation: operation.to_owned(),

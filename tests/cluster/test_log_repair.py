@@ -159,7 +159,7 @@ def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, t
 @pytest.mark.full
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("has_tier", [False, True])
-def test_one_pass_repairs_a_hundred_records_that_nobody_reads(tmp_path, driver, has_tier):
+def test_one_pass_repairs_a_hundred_records_that_no_client_reads(tmp_path, driver, has_tier):
     tier = ["--tier", f"file:{tmp_path / 'tier'}"] if has_tier else []
     with Cluster(tmp_path, driver, [*ARGUMENTS, *tier]) as cluster:
         basin = RetryingBasin.create(cluster.nodes[0].target)
@@ -216,6 +216,8 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
     assert "has an intact copy" in cluster.refusal("mark-lost", "--yes", name, "0-1")
     third.kill()
     cluster.wait([first, second])
+    partial = cluster.try_manage("scrub", "--status")
+    assert f"cannot scrub node {third.peer}" in partial.stderr and second.peer in partial.stdout, partial
     assert "--gone" in cluster.refusal("mark-lost", "--yes", name, "1")
     cluster.manage("mark-lost", "--yes", name, "1", "--gone", third.peer)
     successor = cluster.replace(third, 4)
@@ -257,18 +259,18 @@ def test_a_node_with_a_corrupt_index_keeps_its_log_until_it_has_caught_up(cluste
     wait_until(lambda: "set aside a log with a corrupt index" in corrupted.log(), "the node starts", 60)
     first.spawn()
     wait_until(lambda: cluster.status().get("placement", {}).get("without_quorum"), "the node does not vote", 60)
-    aside = corrupted.data / "log" / "00.damaged"
+    aside = corrupted.data / "log" / "00.corrupt"
     assert {path.name: path.read_bytes() for path in aside.glob("*.seg")} == before
     second.spawn()
     cluster.wait_until_healthy()
-    wait_until(lambda: not aside.exists(), "the damaged log is deleted", 60)
+    wait_until(lambda: not aside.exists(), "the corrupt log is deleted", 60)
     cluster.move_leader(f"{basin.name}/s", corrupted)
     assert [stream.read(seq_num=at, count=1).json()["records"][0]["body"] for at in range(24)] == bodies
 
 
 @pytest.mark.full
-def test_damage_after_the_checkpoint_on_a_majority_is_recovered_from_the_node_that_the_status_names(cluster):
-    *damaged, intact = cluster.nodes
+def test_corruption_after_the_checkpoint_on_a_majority_is_recovered_from_the_node_that_the_status_names(cluster):
+    *corrupted, intact = cluster.nodes
     basin = RetryingBasin.create(intact.target)
     stream = basin.create_stream(name="orders")
     bodies = [f"order-{number:04}" for number in range(200)]
@@ -276,14 +278,14 @@ def test_damage_after_the_checkpoint_on_a_majority_is_recovered_from_the_node_th
     wait_for_replicas(cluster)
     for node in cluster.nodes:
         node.kill()
-    for node, body in zip(damaged, ("order-0050", "order-0150")):
+    for node, body in zip(corrupted, ("order-0050", "order-0150")):
         corrupt(node, body)
     for node in cluster.nodes:
         node.spawn()
     advice = f"The best copy of Raft group 0 is on node {intact.peer}"
     wait_until(lambda: advice in cluster.status()["summary"], "the status names the best node", 60, 0.3)
-    for node in damaged:
-        assert not list(node.data.glob("log/*/checkpoint*")), "a checkpoint would free the rest of the damaged log"
+    for node in corrupted:
+        assert not list(node.data.glob("log/*/checkpoint*")), "a checkpoint would free the rest of the corrupt log"
 
     intact.kill()
     assert cluster.command("recover", "--metadata", "--yes", "--data", intact.data).returncode == 0

@@ -2,7 +2,7 @@
 
 pub(crate) mod attach;
 pub(crate) mod clear;
-pub(crate) mod damaged_logs;
+pub(crate) mod corrupt_logs;
 pub(crate) mod directory;
 pub(crate) mod inspect;
 mod label;

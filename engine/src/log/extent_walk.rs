@@ -43,8 +43,8 @@ impl ExtentWalk {
         Lsn(self.at.0 - self.at.0 % BLOCK_BYTES as u64)
     }
 
-    /// Verifies a piece that starts at [`Self::next_block`], and adds the ranges that are certainly corrupt to `corrupt`.
-    /// Returns the number of frames.
+    /// Verifies a piece that starts at [`Self::next_block`], and adds the ranges that are certainly corrupt to
+    /// `corrupt`. Returns the number of frames.
     pub(crate) fn advance(&mut self, piece: &[u8], corrupt: &mut Vec<Range<Lsn>>) -> u64 {
         let base = self.next_block();
         let mut frames_count = 0;

@@ -326,7 +326,7 @@ impl Repairs {
     }
 
     /// Returns the local segments with unrepaired ranges.
-    pub(crate) fn damaged_segments(&self, log: &Log) -> BTreeSet<SegmentNo> {
+    pub(crate) fn corrupt_segments(&self, log: &Log) -> BTreeSet<SegmentNo> {
         self.unrepaired().filter_map(|range| range.location.segment_in(log)).collect()
     }
 

@@ -15,6 +15,7 @@ mod disk_reads;
 mod encryption;
 mod erasure;
 mod feature_level;
+mod flow_control;
 mod flush;
 mod follower_reads;
 mod format;

@@ -24,7 +24,7 @@ pub struct MetadataPeer {
 /// The reason why a node must not recover group 0.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetadataRecoveryError {
-    /// The node's replica is missing or partial.
+    /// The node's replica is missing, partial or empty.
     #[error("this node has no complete replica")]
     NoReplica,
     /// The node's map has no groups.
@@ -74,7 +74,7 @@ pub fn order_metadata_recovery(
     own: Option<&ReplicaStatus>,
     peers: &[MetadataPeer],
 ) -> Result<Recovery, MetadataRecoveryError> {
-    let own = own.filter(|own| own.state.phase == ReplicaPhase::Complete);
+    let own = own.filter(|own| own.state.phase == ReplicaPhase::Complete && own.state.last_index > 0);
     let ReplicaStatus { state, has_leader, .. } = own.ok_or(MetadataRecoveryError::NoReplica)?;
     if *has_leader {
         return Err(MetadataRecoveryError::HasLeader);

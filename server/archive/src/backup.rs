@@ -81,8 +81,8 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
     if !manifest.holes.is_empty() {
         let holes = manifest.describe_holes();
         let error = format!("backup {name} has everything except these records, which have no intact copy:\n{holes}");
-        let hint = "keep your earlier backups, which may have the records. A restore uses this one only if you name it. \
-                    See docs/guides/restore.md#repair-corrupt-records";
+        let hint = "keep your earlier backups, which may have the records. A restore uses this one only if you name \
+                    it. See docs/guides/restore.md#repair-corrupt-records";
         return Err(CommandError::new(error).hint(hint).into());
     }
     report_completion(&endpoint, started_ms).await;

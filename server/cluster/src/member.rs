@@ -7,13 +7,13 @@
 //! | `agent` | The task that drives the node's agent |
 //! | `agent_drives` | The agent's view of the drives |
 //! | `controller_watch` | Publishing the controller's volatile state |
-//! | `damaged_logs` | The deletion of logs that were set aside |
+//! | `corrupt_logs` | The deletion of logs that were set aside |
 //! | `recover` | The recovery of group 0 from a lost quorum |
 
 mod agent;
 mod agent_drives;
 mod controller_watch;
-mod damaged_logs;
+mod corrupt_logs;
 mod peer_server;
 pub mod recover;
 pub mod tasks;

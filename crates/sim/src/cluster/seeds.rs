@@ -370,8 +370,8 @@ impl ClusterCounts {
         let Self { kills, partitions, pauses, zone_outages, disks_lost, backups_restored, corruptions, .. } = self;
         println!(
             "faults: {kills} kills, {partitions} partitions, {pauses} pauses, {zone_outages} zone outages, \
-             {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted, {} old records \
-             corrupted",
+             {disks_lost} disks lost, {backups_restored} backups restored, {corruptions} logs corrupted, {} old \
+             records corrupted",
             self.rotted_bits
         );
         if self.drives_failed > 0 {

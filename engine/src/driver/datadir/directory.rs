@@ -10,6 +10,7 @@
 //! DIR/log/<shard>/checkpoint.2         its second copy
 //! DIR/log/<shard>/scrub                the progress of the scrubber
 //! DIR/log/<shard>/*.tmp                incomplete files; removed at startup
+//! DIR/log/<shard>.corrupt/             a former log with a corrupt index, until its replicas have been replaced
 //! ```
 //!
 //! A drive has the same `log` tree and markers for its shards, and a label instead of the superblock.

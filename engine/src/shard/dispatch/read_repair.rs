@@ -131,8 +131,8 @@ impl Dispatcher {
         let reports_holes = read.mode() != ReadMode::Records;
         let search = read.search();
         let may_read_tier = uses_tier && search.is_uploaded && !search.has_read_tier;
-        if uses_replicas && !std::mem::replace(&mut search.has_asked_replicas, true) {
-            self.ask_replicas(step, read, may_read_tier);
+        if uses_replicas && !std::mem::replace(&mut search.has_queried_replicas, true) {
+            self.query_replicas(step, read, may_read_tier);
         } else if may_read_tier {
             self.reader.fetch_from_tier(step, read);
         } else if uses_tier && reports_holes && !std::mem::replace(&mut search.has_surveyed_tier, true) {
@@ -142,12 +142,12 @@ impl Dispatcher {
         }
     }
 
-    fn ask_replicas(&mut self, step: &mut Step<'_>, read: PendingRead, may_read_tier: bool) {
+    fn query_replicas(&mut self, step: &mut Step<'_>, read: PendingRead, may_read_tier: bool) {
         let Some(slot) = step.groups.slot(read.target().group) else { return self.try_next_copy(step, read) };
         let stream = StreamRef { slot, id: read.stored_in() };
         if read.mode() != ReadMode::Records || self.replicator.has_room_for_fetch() {
             let fetch = self.replicator.new_fetch(step, read, stream, may_read_tier);
-            self.ask_next_replica(step, fetch);
+            self.query_next_replica(step, fetch);
         } else if may_read_tier {
             self.try_next_copy(step, read);
         } else {
@@ -155,7 +155,7 @@ impl Dispatcher {
         }
     }
 
-    fn ask_next_replica(&mut self, step: &mut Step<'_>, fetch: RepairFetch) {
+    fn query_next_replica(&mut self, step: &mut Step<'_>, fetch: RepairFetch) {
         if let Some(read) = self.replicator.fetch_from_next_peer(step, fetch) {
             self.try_next_copy(step, read);
         }
@@ -189,11 +189,12 @@ impl Dispatcher {
     /// Retries timed-out fetches with the next replica.
     pub(super) fn poll_repair_fetches(&mut self, step: &mut Step<'_>) {
         for fetch in self.replicator.take_late_fetches(step.now) {
-            self.ask_next_replica(step, fetch);
+            self.query_next_replica(step, fetch);
         }
     }
 
-    /// Handles a replica's response. If it lacks the records too, `frames` is empty, or a `LOST` frame with their range.
+    /// Handles a replica's response. If it lacks the records too, `frames` is empty, or a `LOST` frame with their
+    /// range.
     pub(super) fn on_repair_response(&mut self, step: &mut Step<'_>, wanted: WantedRecords, frames: &Bytes) {
         let matching = self.replicator.take_matching_fetches(wanted);
         if matching.is_empty() {
@@ -211,7 +212,7 @@ impl Dispatcher {
             let resumption = continue_read_with(step, &self.indexer, read, &found, frames.len());
             step.cx.stats.peer_served_reads_total += u64::from(matches!(resumption, Resumption::Replied) && !is_repair);
             self.resume_read(step, resumption, |this, step, read| {
-                this.ask_next_replica(step, RepairFetch { read, progress });
+                this.query_next_replica(step, RepairFetch { read, progress });
             });
         }
     }

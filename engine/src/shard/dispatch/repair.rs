@@ -40,7 +40,7 @@ impl Dispatcher {
     pub(super) fn poll_repairs(&mut self, step: &mut Step<'_>) {
         self.salvages.collect_replies(step.now, step.effects);
         if self.repairs.review(step) {
-            self.keep_damaged_segments(step);
+            self.keep_corrupt_segments(step);
             self.start_attempt(step);
         }
         // The budget of a checkpoint step has no room for a read.
@@ -99,10 +99,10 @@ impl Dispatcher {
         }
     }
 
-    fn keep_damaged_segments(&mut self, step: &Step<'_>) {
+    fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
         // The journal of a storage class must stay short, and its bucket has the intact copy.
         if step.cx.config.has_tier && step.cx.config.class_group().is_none() {
-            self.tier.keep_damaged(step.log, &self.repairs.damaged_segments(step.log));
+            self.tier.keep_corrupt(step.log, &self.repairs.corrupt_segments(step.log));
         }
     }
 

@@ -1,7 +1,8 @@
 //! Completes the rewind of a group that this node leads, after a restore, a recovery or an abandonment (ADR 0088).
 //!
 //! ```text
-//! skip sequence numbers -> upload all records -> adopt from the tier -> serve reads -> upload a catalog -> serve writes
+//! skip sequence numbers -> upload all records -> adopt from the tier -> serve reads
+//!   -> upload a catalog -> serve writes
 //! ```
 //!
 //! Each step is an ordinary entry, so a new leader continues where the last one stopped. Reads wait for the skip, or a
@@ -76,7 +77,8 @@ impl Dispatcher {
         }
     }
 
-    /// Appends a gap to each of the next streams, from the table slot `from` on, and fences the holders of their leases.
+    /// Appends a gap to each of the next streams, from the table slot `from` on, and fences the holders of their
+    /// leases.
     fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, count: u64) -> Option<u64> {
         let count = planted!(count, RecoveryReusesSeqNums => 0);
         let group = &step.groups[slot];

@@ -3,9 +3,10 @@
 //! An entry that frees space can commit only after all earlier ones. A leader must therefore never admit more than its
 //! followers can store, even while they do not respond and so cannot report that they are full.
 //!
-//! Each follower divides its free space among the groups of its shard, and reports that *window* with its disk pressure.
-//! The windows of all groups and leaders that share a log thus fit into it. A leader pauses the writes of a group while
-//! its uncommitted entries fill the window of a quorum. A group can exceed its window by one batch. See ADR 0027.
+//! Each follower divides its free space among the groups of its shard, and reports that *window* with its disk
+//! pressure. The windows of all groups and leaders that share a log thus fit into it. A leader pauses the writes of a
+//! group while its uncommitted entries fill the window of a quorum. A group can exceed its window by one extent, for
+//! which the follower keeps room if it can. See ADR 0027.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::Replicator;
 
-/// The bytes that a replica can store for one group, as their binary logarithm. It has six bits.
+/// The bytes that a replica can store for one group, rounded down to a power of two. Holds the exponent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Window(u8);
 
@@ -52,7 +53,8 @@ impl Replicator {
         // The appends in flight may take half of the cleaner's reserve. Eviction needs no entry.
         let segments_count = 1 + step.cx.evictable_segments_count;
         let free_bytes = step.log.appendable_bytes() + segments_count * step.log.geometry().segment_bytes;
-        let window_bytes = free_bytes.saturating_sub(self.persist_queue_bytes) / step.groups.len().max(1) as u64;
+        let share_bytes = free_bytes.saturating_sub(self.persist_queue_bytes) / step.groups.len().max(1) as u64;
+        let window_bytes = share_bytes.saturating_sub(step.cx.config.extent_bytes_max as u64);
         u8::try_from(window_bytes.max(2).ilog2()).expect("the logarithm is below 64")
     }
 

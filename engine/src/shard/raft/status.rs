@@ -124,7 +124,8 @@ impl Replicator {
     /// Returns the nodes whose replicas are in sync, if this node leads the group.
     ///
     /// A new leader knows nothing of a follower until it responds. It therefore keeps the reachable nodes of the last
-    /// report for a moment, as Kafka keeps the ISR across an election. Otherwise every transfer would degrade the group.
+    /// report for a moment, as Kafka keeps the ISR across an election. Otherwise every transfer would degrade the
+    /// group.
     pub(crate) fn in_sync_nodes(&self, cx: &Context, group: &Group, now: Now) -> Option<Vec<NodeId>> {
         let since_us = group.leader_state.as_ref()?.since_us;
         let confirmed: Vec<_> = group.replica.in_sync(now.mono_us).collect();

@@ -104,7 +104,8 @@ impl DiskRequests {
 
     /// Returns the start and the bytes of each range, or the failure of the first one.
     ///
-    /// Pieces are joined, with zeros in place of the unreadable ones. The checksums then show which frames are affected.
+    /// Pieces are joined, with zeros in place of the unreadable ones. The checksums then show which frames are
+    /// affected.
     pub(super) fn into_buffers(self) -> Result<Vec<(Lsn, Bytes)>, ReadFailure> {
         let start = self.start();
         let buffers = self.failure.map_or(Ok(self.buffers), Err)?;

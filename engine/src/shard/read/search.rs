@@ -8,7 +8,7 @@ use tiering::Chunk;
 
 use crate::format::frame::{FrameHeader, FrameKind, LOST};
 
-/// What a read does if its next record is corrupt.
+/// The behaviour of a read whose next record is corrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
     /// It tries all copies, and then fails.
@@ -40,7 +40,7 @@ pub(crate) struct CopySearch {
     pub(crate) is_uploaded: bool,
     /// See `PendingRead::is_piecewise`.
     pub(crate) is_piecewise: bool,
-    pub(crate) has_asked_replicas: bool,
+    pub(crate) has_queried_replicas: bool,
     pub(crate) has_read_tier: bool,
     pub(crate) has_surveyed_tier: bool,
     /// See [`Hole::silent`].

@@ -40,8 +40,8 @@ pub(crate) enum Refusal {
     )]
     Intact(u64),
     #[error(
-        "node {0} has not responded and may have an intact copy, so nothing was marked. Bring it back. If it is gone for \
-         good, add `--gone {0}`"
+        "node {0} has not responded and may have an intact copy, so nothing was marked. Bring it back. If it is gone \
+         for good, add `--gone {0}`"
     )]
     Silent(NodeId),
     #[error("the range has too many separate holes or aborted transactions, so nothing was marked. Mark it in parts")]

@@ -107,7 +107,7 @@ impl Scrubber {
         (!is_off && self.read.is_none() && !step.cx.is_draining).then_some(self.next_us + delay_us)
     }
 
-    /// Starts a pass. One that is in progress starts again, because the operator may know of new damage.
+    /// Starts a pass. One that is in progress starts again, because the operator may know of new corruption.
     pub(crate) fn start_pass(&mut self, step: &Step<'_>, inspector: &mut Inspector) {
         self.status.started_ms = step.now.wall_ms.max(1);
         self.is_read_obsolete = self.read.is_some();
@@ -272,7 +272,7 @@ impl Scrubber {
         if let Phase::Segment(_, Some(walk)) = phase
             && let Some(rest) = walk.finish(end)
         {
-            // Only an index row tells whether the rest of a closed segment is unused.
+            // Only an index row shows whether the rest of a closed segment is unused.
             inspector.suspect(rest);
             indexer.close_if_current(segment);
         }

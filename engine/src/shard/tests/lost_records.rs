@@ -195,7 +195,7 @@ fn the_aborted_transactions_of_a_lost_page_stay_hidden() {
 }
 
 #[test]
-fn a_hole_has_only_the_damaged_records_of_an_index_row() {
+fn a_hole_has_only_the_corrupt_records_of_an_index_row() {
     for is_unreadable in [false, true] {
         let mut rig = Rig::recover_with(uncached(), Rig::new().disk).expect("intact").0;
         let body = |number: u8| vec![b'a' + number; 70_000];

@@ -29,7 +29,7 @@ impl Pair {
     }
 
     /// Returns a pair whose leader has a log twice as large as the follower's.
-    fn unequal(learners: &[u64]) -> Self {
+    pub(super) fn unequal(learners: &[u64]) -> Self {
         Self::with_configs([&ShardConfig { segments_max: 16, ..config() }, &config()], learners)
     }
 

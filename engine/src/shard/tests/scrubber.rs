@@ -41,7 +41,7 @@ fn a_pass_finds_nothing_in_an_intact_log() {
 }
 
 #[test]
-fn a_follower_repairs_a_record_that_nobody_reads() {
+fn a_follower_repairs_a_record_that_no_client_reads() {
     let mut pair = pair_with_a_corrupt_record(&config());
     let (segment, at) = find_body(&pair.0[1].disk, BODY);
     let leader = pair.0[0].disk.segments.get_mut(&segment).expect("the segment exists");

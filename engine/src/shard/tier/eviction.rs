@@ -28,7 +28,7 @@ pub(super) struct Eviction {
     /// The number of pending segments before `last_uploaded`.
     held_count: u64,
     /// The segments with corrupt records that are not repaired, or with records that are corrupt in the tier.
-    damaged: BTreeSet<SegmentNo>,
+    corrupt: BTreeSet<SegmentNo>,
 }
 
 impl Eviction {
@@ -39,7 +39,7 @@ impl Eviction {
             last_uploaded: uploaded_through,
             evicted_through: SegmentNo(0),
             held_count: 0,
-            damaged: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
         }
     }
 
@@ -79,18 +79,18 @@ impl Eviction {
         self.held_count = self.pending.len() as u64 - backlog_count;
     }
 
-    fn set_damaged(&mut self, damaged: BTreeSet<SegmentNo>) {
-        if let Some(oldest) = self.damaged.difference(&damaged).next() {
+    fn set_corrupt(&mut self, corrupt: BTreeSet<SegmentNo>) {
+        if let Some(oldest) = self.corrupt.difference(&corrupt).next() {
             self.evicted_through = self.evicted_through.min(SegmentNo(oldest.0 - 1));
         }
-        self.damaged = damaged;
+        self.corrupt = corrupt;
     }
 
     /// Evicts the oldest local segment up to `last` that is in the tier. Returns false if none was evicted.
     pub(super) fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
         assert!(last <= self.checked_through, "only segments that are in the tier are evicted");
         while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
-            if self.pending.contains(&next) || self.damaged.contains(&next) {
+            if self.pending.contains(&next) || self.corrupt.contains(&next) {
                 self.evicted_through = next;
                 continue;
             }
@@ -105,10 +105,10 @@ impl Eviction {
 }
 
 impl Tier {
-    /// Evicts a segment that rows point into, if the tier has its records and it is not kept as damaged.
+    /// Evicts a segment that rows point into, if the tier has its records and it is not kept as corrupt.
     pub(crate) fn evict_if_uploaded(&self, log: &mut Log, segment: SegmentNo) {
         if planted!(self.has_uploaded(segment), ErasureEvictsPending => true)
-            && !self.eviction.damaged.contains(&segment)
+            && !self.eviction.corrupt.contains(&segment)
         {
             log.evict_segment(segment);
         }
@@ -120,9 +120,9 @@ impl Tier {
     }
 
     /// Keeps the newest of these segments on the disk, up to a quarter of the log.
-    pub(crate) fn keep_damaged(&mut self, log: &Log, damaged: &BTreeSet<SegmentNo>) {
-        let count_max = usize::try_from(log.segments().segments_max() / DAMAGED_SHARE_DIVISOR).unwrap_or(usize::MAX);
-        self.eviction.set_damaged(damaged.iter().rev().take(count_max).copied().collect());
+    pub(crate) fn keep_corrupt(&mut self, log: &Log, corrupt: &BTreeSet<SegmentNo>) {
+        let count_max = usize::try_from(log.segments().segments_max() / CORRUPT_SHARE_DIVISOR).unwrap_or(usize::MAX);
+        self.eviction.set_corrupt(corrupt.iter().rev().take(count_max).copied().collect());
     }
 
     /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
@@ -138,8 +138,8 @@ impl Tier {
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
         let free_bytes = log.free_bytes();
         let last = self.eviction.last_uploaded;
-        if !self.eviction.damaged.is_empty() && self.has_only_damage_to_evict(log) {
-            self.eviction.set_damaged(self.eviction.damaged.iter().skip(1).copied().collect());
+        if !self.eviction.corrupt.is_empty() && self.can_evict_only_corrupt(log) {
+            self.eviction.set_corrupt(self.eviction.corrupt.iter().skip(1).copied().collect());
         }
         if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
             || self.eviction.evicted_through >= last
@@ -153,8 +153,8 @@ impl Tier {
         {}
     }
 
-    /// Returns true if the log is full, and stays so unless it gives up a damaged segment.
-    fn has_only_damage_to_evict(&self, log: &Log) -> bool {
+    /// Returns true if the log is full, and stays so unless it gives up a corrupt segment.
+    fn can_evict_only_corrupt(&self, log: &Log) -> bool {
         !log.has_log_space(log.free_bytes(), WritePurpose::Data)
             && self.eviction.pending.is_empty()
             && log.segments().next_in_use(self.eviction.evicted_through).is_none()
@@ -162,8 +162,8 @@ impl Tier {
     }
 }
 
-/// Damaged segments may occupy one part in this many of the log.
-const DAMAGED_SHARE_DIVISOR: u64 = 4;
+/// Corrupt segments may occupy one part in this many of the log.
+const CORRUPT_SHARE_DIVISOR: u64 = 4;
 /// The number of segments kept free beyond the "log full" threshold, because freeing more takes a checkpoint.
 const FREE_SEGMENTS_MIN: u64 = 5;
 /// Half of the log's capacity divided by this is kept free, if that is more.

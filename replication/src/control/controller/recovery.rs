@@ -122,7 +122,9 @@ fn choose_survivor(state: &State, group: &Group, remains: &Remains<'_>, host: &N
     let is_silent = |node: &Node, replica: &ReplicaState| replica.epoch < node.facts.intact_since_epoch;
     let best =
         complete.max_by_key(|(node, replica)| (replica.last_term, replica.last_index, !is_silent(node, replica)));
-    let survivor = best.map(|(node, replica)| Survivor {
+    // The empty log that replaces a corrupt one has replicas without any of the group's streams.
+    let has_entries = |(node, replica): &&(&Node, &ReplicaState)| replica.last_index > 0 || !is_silent(node, replica);
+    let survivor = best.filter(has_entries).map(|(node, replica)| Survivor {
         node: node.facts.id,
         last_index: replica.last_index,
         was_in_sync: state.has_latest_report(group).then(|| group.report.in_sync.contains(&node.facts.id)),

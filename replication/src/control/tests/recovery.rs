@@ -103,6 +103,19 @@ fn a_group_whose_majority_has_lost_state_recovers_without_losing_a_node() {
 }
 
 #[test]
+fn the_replicas_of_logs_that_were_set_aside_are_no_survivors() {
+    let mut world = World::grown(&[""; 7], 1);
+    for node in world.voters(1) {
+        let node = world.node(node);
+        node.lose_state(1);
+        let replicas = node.shards.iter_mut().filter_map(|shard| shard.replicas.get_mut(&GroupId(1)));
+        replicas.for_each(|replica| replica.state.last_index = 0);
+    }
+    world.run(15);
+    assert_eq!(recover(&mut world, &[], RecoveryMode::Execute), Err(Refusal::NoSurvivor { groups_count: 1 }));
+}
+
+#[test]
 fn all_nodes_agree_again_after_group_0_is_recovered_from_an_old_replica() {
     let mut world = World::new(&["a", "b", "c"], 8);
     let old = world.map.clone();

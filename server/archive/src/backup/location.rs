@@ -146,9 +146,7 @@ impl BackupLocation {
             match self.state(name).await? {
                 State::Complete(manifest) if manifest.holes.is_empty() => return found(name, *manifest),
                 State::Complete(_) => {
-                    warn(&format!(
-                        "skipping backup {name}, which lacks corrupt records. To use it, pass --backup {name}"
-                    ));
+                    warn(&format!("skipping backup {name}, which has holes. To use it, pass --backup {name}"));
                 }
                 State::Incomplete => warn(&format!("skipping backup {name}, which is incomplete")),
                 State::Deleted => {}

@@ -67,5 +67,5 @@ fn parse_records(text: &str) -> anyhow::Result<RangeInclusive<u64>> {
     Ok(records)
 }
 
-/// The leader queries every copy of each damaged index row, and may have to read many Kafka transactions again.
+/// The leader queries every copy of each corrupt index row, and may have to read many Kafka transactions again.
 const TIMEOUT: Duration = Duration::from_secs(3600);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
+use anyhow::ensure;
 use api::json::rfc3339;
 use clap::Args;
 use cluster::operator::ScrubNode;
@@ -37,25 +37,31 @@ struct Scrubbed {
     id: Option<NodeId>,
     /// The command's own pass has started after this time, in Unix milliseconds on the node's clock.
     started_after_ms: Option<u64>,
+    /// The node's latest response, and its time.
     progress: ScrubProgress,
+    responded_at: Instant,
 }
 
 /// Prints the progress of each node. Returns false if it has waited, and some corruption is not repaired.
+///
+/// # Errors
+///
+/// If a node has not responded. The other nodes make their passes nevertheless.
 pub(super) async fn scrub(args: &ScrubArgs, output: OutputArgs) -> anyhow::Result<bool> {
     let client = EndpointClient::new(&args.connection);
     let mut nodes = Vec::new();
+    let mut failures = Vec::new();
     for (name, id) in select_nodes(args).await? {
-        let request = ScrubNode { node: id, starts: !args.status };
-        let progress = client.call(request).await.with_context(|| format!("cannot scrub node {name}"))?;
-        nodes.push(Scrubbed {
-            name,
-            id,
-            started_after_ms: (!args.status).then_some(progress.last_started_ms),
-            progress,
-        });
+        match client.call(ScrubNode { node: id, starts: !args.status }).await {
+            Ok(progress) => {
+                let started_after_ms = (!args.status).then_some(progress.last_started_ms);
+                nodes.push(Scrubbed { name, id, started_after_ms, progress, responded_at: Instant::now() });
+            }
+            Err(error) => failures.push(format!("cannot scrub node {name}: {error:#}")),
+        }
     }
     if args.wait {
-        wait(&client, &mut nodes).await?;
+        wait(&client, &mut nodes, &mut failures).await;
     }
     let unrepaired_count: u64 = nodes.iter().map(|node| node.progress.unrepaired_count).sum();
     output.print(&Value::Array(nodes.iter().map(Scrubbed::to_json).collect()), || {
@@ -64,6 +70,7 @@ pub(super) async fn scrub(args: &ScrubArgs, output: OutputArgs) -> anyhow::Resul
         let advice = if unrepaired_count > 0 { "\n`millrace cluster status` names what is not repaired" } else { "" };
         table.render() + advice
     })?;
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
     Ok(!args.wait || unrepaired_count == 0)
 }
 
@@ -78,8 +85,9 @@ async fn select_nodes(args: &ScrubArgs) -> anyhow::Result<Vec<(String, Option<No
     names.into_iter().map(|name| find_node(&status, &name).map(|id| (name, Some(id)))).collect()
 }
 
-/// Waits for the passes, and then for as long as their repairs make progress.
-async fn wait(client: &EndpointClient, nodes: &mut [Scrubbed]) -> anyhow::Result<()> {
+/// Waits for the passes, and then for as long as their repairs make progress. A node that stops responding moves from
+/// `nodes` to `failures`.
+async fn wait(client: &EndpointClient, nodes: &mut Vec<Scrubbed>, failures: &mut Vec<String>) {
     let spinner = progress::spinner("scrubbing");
     let mut progressed_at = Instant::now();
     let mut previous_count = 0;
@@ -89,14 +97,17 @@ async fn wait(client: &EndpointClient, nodes: &mut [Scrubbed]) -> anyhow::Result
         if nodes.iter().any(Scrubbed::is_running) || unrepaired_count != previous_count {
             progressed_at = Instant::now();
         } else if unrepaired_count == 0 || progressed_at.elapsed() >= REPAIR_WAIT {
-            return Ok(());
+            return;
         }
         previous_count = unrepaired_count;
         spinner.set_message(format!("scrubbing: {} left, {unrepaired_count} to repair", format_bytes(remaining_bytes)));
         tokio::time::sleep(POLL_INTERVAL).await;
-        for node in nodes.iter_mut() {
-            let progress = client.call(ScrubNode { node: node.id, starts: false }).await;
-            node.progress = progress.with_context(|| format!("cannot follow the pass of node {}", node.name))?;
+        for node in std::mem::take(nodes) {
+            match client.call(ScrubNode { node: node.id, starts: false }).await {
+                Ok(progress) => nodes.push(Scrubbed { progress, responded_at: Instant::now(), ..node }),
+                Err(_) if node.responded_at.elapsed() < RESTART_WAIT => nodes.push(node),
+                Err(error) => failures.push(format!("cannot follow the pass of node {}: {error:#}", node.name)),
+            }
         }
     }
 }
@@ -128,4 +139,6 @@ impl Scrubbed {
 
 /// The time without any repair after which the remaining corruption counts as unrepaired.
 const REPAIR_WAIT: Duration = Duration::from_secs(45);
+/// The time for which a node may be silent. Its pass continues after a restart.
+const RESTART_WAIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

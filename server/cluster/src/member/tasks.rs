@@ -18,7 +18,7 @@ use crate::checks::same_tier::compare_tiers_periodically;
 use crate::member::agent::{AgentTask, cache_map};
 use crate::member::agent_drives::AgentDrives;
 use crate::member::controller_watch::watch_controller;
-use crate::member::damaged_logs::delete_damaged_logs;
+use crate::member::corrupt_logs::delete_corrupt_logs;
 use crate::member::peer_server::PeerServer;
 use crate::startup::mode::WorkerClusterContext;
 
@@ -65,7 +65,7 @@ fn start_control_plane(worker: &Rc<Worker>, context: &WorkerClusterContext) {
     spawn_essential("peer handshakes", refresh_handshakes(peers.clone()));
     spawn("metadata refresh", worker, peers, async |worker, _| worker.services.run_metadata_refresh().await);
     let (worker, peers) = (Rc::clone(worker), peers.clone());
-    telemetry::task::spawn("damaged logs", async move { delete_damaged_logs(&peers, &worker.health).await });
+    telemetry::task::spawn("corrupt logs", async move { delete_corrupt_logs(&peers, &worker.health).await });
 }
 
 fn start_monitoring(worker: &Rc<Worker>, peers: &Peers) {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::admin::{ClusterCondition, ClusterHealth, DriveHealth, ReplicaPlacement};
 use commands::output::format_count;
-use model::NodeId;
+use model::{GroupId, NodeId};
 use peers::feature_level::rejection_reason;
 use peers::node_status::NodeStatus;
 use replication::control::Node;
@@ -229,7 +229,8 @@ impl Findings<'_> {
         let (first, full) = blocked.first_key_value()?;
         Some(format!(
             "{} cannot commit, because the log of node {full} is full and another replica is down or behind. Start \
-             the node that is down, or restart node {full} with a larger log. If neither is possible, keep that node's data. {}",
+             the node that is down, or restart node {full} with a larger log. If neither is possible, keep the data of \
+             node {full}. {}",
             format_count(blocked.len() as u64, "Raft group"),
             self.advise_recovery(*first)
         ))
@@ -237,19 +238,22 @@ impl Findings<'_> {
 
     /// Returns the first step of a recovery. `first_group` is the lowest group that needs one.
     fn advise_recovery(&self, first_group: u32) -> String {
-        let candidates = self.survey.statuses().filter(|node| node.metadata_position.is_some());
-        let best = candidates.max_by_key(|node| (node.metadata_position, node.non_voting_count == 0));
-        match best.filter(|_| first_group == 0) {
+        if first_group != GroupId::METADATA.0 {
+            return "Run `millrace cluster recover` with the nodes that are lost, if any. It names the best replica of \
+                    each group, and what that may lack"
+                .to_owned();
+        }
+        let has_entries = |node: &&NodeStatus| node.metadata_position.is_some_and(|(_, index)| index > 0);
+        let candidates = self.survey.statuses().filter(has_entries);
+        match candidates.max_by_key(|node| (node.metadata_position, node.non_voting_count == 0)) {
             Some(best) => format!(
-                "The best copy of Raft group 0 is on node {}: stop it, and run `millrace cluster recover --metadata` on \
-                 its data directory",
+                "The best copy of Raft group 0 is on node {}: stop it, and run `millrace cluster recover --metadata` \
+                 on its data directory",
                 best.id
             ),
-            None => {
-                "Run `millrace cluster recover` with the nodes that are lost, if any. It names the best replica of \
-                     each group, and what that may lack"
-                    .to_owned()
-            }
+            None => "No node has a copy of Raft group 0. Keep the data directories, and restore the cluster from its \
+                     tier or from a backup"
+                .to_owned(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Logs that a cluster node has set aside, because their index is corrupt (ADR 0068).
 //!
 //! The shard starts with an empty log, and its groups replace its replicas. Until they have, the old log may hold the
-//! only copy of some records, so it stays as `DIR/log/<shard>.damaged`.
+//! only copy of some records, so it stays as `DIR/log/<shard>.corrupt`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -36,9 +36,9 @@ pub fn set_log_aside(dir: &Path, shard: ShardId) -> io::Result<PathBuf> {
 
 /// Returns the paths of the logs that have been set aside in the data directory `dir`.
 #[must_use]
-pub fn damaged_logs(dir: &Path) -> Vec<PathBuf> {
+pub fn corrupt_logs(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir.join("log")).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == EXTENSION)).collect()
 }
 
-const EXTENSION: &str = "damaged";
+const EXTENSION: &str = "corrupt";
