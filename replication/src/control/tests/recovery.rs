@@ -104,11 +104,14 @@ fn a_group_whose_majority_has_lost_state_recovers_without_losing_a_node() {
 
 #[test]
 fn the_replicas_of_logs_that_were_set_aside_are_no_survivors() {
-    let mut world = World::grown(&[""; 7], 1);
-    for node in world.voters(1) {
+    let mut world = World::grown(&[""; 7], 7);
+    let spares_group_0 = |group: &usize| !world.voters(*group).iter().all(|node| world.voters(0).contains(node));
+    let group = (1..=7).find(spares_group_0).unwrap();
+    let id = GroupId(u32::try_from(group).unwrap());
+    for node in world.voters(group) {
         let node = world.node(node);
         node.lose_state(1);
-        let replicas = node.shards.iter_mut().filter_map(|shard| shard.replicas.get_mut(&GroupId(1)));
+        let replicas = node.shards.iter_mut().filter_map(|shard| shard.replicas.get_mut(&id));
         replicas.for_each(|replica| replica.state.last_index = 0);
     }
     world.run(15);
