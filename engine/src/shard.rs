@@ -93,11 +93,10 @@ pub use crate::shard::recovery::restore::{
 use crate::shard::repair::Repairs;
 use crate::shard::repair::inspector::Inspector;
 use crate::shard::repair::salvage::Salvages;
-pub use crate::shard::repair::scrubber::ScrubStatus;
 use crate::shard::repair::scrubber::Scrubber;
 pub use crate::shard::repair::{CorruptRange, RepairState, merged};
 use crate::shard::replica_changes::ReplicaChanges;
-pub use crate::shard::stats::{GroupsStatus, ShardStats};
+pub use crate::shard::stats::{GroupsStatus, ScrubStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
 

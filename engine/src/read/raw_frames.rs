@@ -1,6 +1,8 @@
 //! Extraction of raw frames for copying to another location, such as the cleaner, the tier or another replica. Also
 //! converts read results back into frames.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use model::stored::{PayloadKind, StoredRecords};
 use model::{GroupId, Position, StreamId};
@@ -11,6 +13,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
+use crate::stream::lost::LostRange;
 
 /// Returns all frames of an index row after verifying them, or `None` if any is missing or corrupt.
 pub(crate) fn read_row_frames(
@@ -113,6 +116,18 @@ pub(crate) fn gap_frames(
             Position { seq_num: to, ..end },
         )
     })
+}
+
+/// Returns the gap frames for `seq_nums`, which are a part of a lost range.
+pub(crate) fn lost_frames(
+    group: GroupId,
+    stream: StreamId,
+    lost: &LostRange,
+    seq_nums: Range<u64>,
+) -> impl Iterator<Item = FrameHeader> {
+    let at = |seq_num| Position { seq_num, timestamp: lost.timestamp };
+    let gaps = gap_frames(group, stream, at(seq_nums.start), at(seq_nums.end));
+    gaps.map(|gap| FrameHeader { arrived_s: lost.arrived_s, ..gap })
 }
 
 /// Returns the gap frames of a log entry that makes a stream skip `count` sequence numbers after its `tail`.

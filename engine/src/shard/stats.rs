@@ -1,7 +1,6 @@
 //! The counters and gauges that a shard reports.
 
 use crate::event::Conditions;
-use crate::shard::repair::scrubber::ScrubStatus;
 use crate::shard::step_budget::LongestSteps;
 
 /// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
@@ -182,6 +181,21 @@ pub struct ShardStats {
     pub steps_total: u64,
     /// The longest step of each kind.
     pub longest_steps: LongestSteps,
+}
+
+/// The progress of a shard's scrubber. Times are in Unix milliseconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ScrubStatus {
+    /// The end of the last complete pass, or the first start with a scrubber if there is none.
+    pub completed_ms: u64,
+    /// The start of the last complete pass, or 0.
+    pub verified_ms: u64,
+    /// The start of the pass in progress, or 0.
+    pub started_ms: u64,
+    /// The approximate bytes of log that the pass in progress has yet to read.
+    pub remaining_bytes: u64,
+    /// The time between the starts of two passes in seconds, or 0 if only an operator starts them.
+    pub interval_s: u32,
 }
 
 /// A summary of the replication state of a shard's groups.

@@ -7,11 +7,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use coordinators::producers::{AbortedList, AbortedRange};
-use model::{GroupId, Position, StreamId};
 
 use crate::format::codec::{Malformed, Reader, Writer};
-use crate::format::frame::FrameHeader;
-use crate::read::raw_frames::gap_frames;
 
 /// The lost ranges of one stream, in order and disjoint. A clone shares them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -89,20 +86,6 @@ impl LostRanges {
 impl From<Vec<LostRange>> for LostRanges {
     fn from(ranges: Vec<LostRange>) -> Self {
         Self((!ranges.is_empty()).then(|| Arc::new(ranges)))
-    }
-}
-
-impl LostRange {
-    /// Returns the gap frames for `seq_nums`, which are a part of this range.
-    pub(crate) fn gap_frames(
-        &self,
-        group: GroupId,
-        stream: StreamId,
-        seq_nums: Range<u64>,
-    ) -> impl Iterator<Item = FrameHeader> {
-        let at = |seq_num| Position { seq_num, timestamp: self.timestamp };
-        let gaps = gap_frames(group, stream, at(seq_nums.start), at(seq_nums.end));
-        gaps.map(|gap| FrameHeader { arrived_s: self.arrived_s, ..gap })
     }
 }
 

@@ -19,7 +19,7 @@ pub mod finalization;
 pub mod member;
 pub mod operator;
 pub mod peer_port;
-mod repair;
+pub mod repair;
 pub mod startup;
 pub mod status;
 

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use crate::finalization::{self, FinalizationPlan, Finalized};
 use crate::peer_port::client::fetch_member_status;
-use crate::repair;
+use crate::repair::{self, MarkRecordsLost, ScrubNode};
 
 peers::calls! {
     /// One step of a command.
@@ -105,30 +105,6 @@ pub struct PlanFinalization {}
 pub struct Finalize {
     /// The level that the operator has confirmed.
     pub level: FeatureLevel,
-}
-
-/// Requests the progress of a node's scrubber.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ScrubNode {
-    /// The member, or `None` for the receiving node, which may be a single server.
-    pub node: Option<NodeId>,
-    /// If true, the node first starts a pass.
-    pub starts: bool,
-}
-
-/// Gives up records that have no intact copy. A single server accepts it too.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct MarkRecordsLost {
-    /// The name of the basin.
-    pub basin: String,
-    /// The name of the stream.
-    pub stream: String,
-    /// The first record.
-    pub first_seq_num: u64,
-    /// The last record.
-    pub last_seq_num: u64,
-    /// The members that need not confirm that they lack the records.
-    pub gone: Vec<NodeId>,
 }
 
 /// Executes a request. The caller must have checked that `access` is that of an administrator.

@@ -1,14 +1,38 @@
 //! The server's half of `millrace cluster scrub` and `millrace cluster mark-lost`. A single server accepts both.
 
-use model::{BasinName, Failure, Principal, StreamName};
+use model::{BasinName, Failure, NodeId, Principal, StreamName};
 use node::audit::Change;
 use node::auth::Access;
 use node::worker::Worker;
 use peers::call::{CallError, CallResult, Done, Scrub, ScrubProgress};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::finalization::call_member;
-use crate::operator::{MarkRecordsLost, ScrubNode};
+
+/// Requests the progress of a node's scrubber.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ScrubNode {
+    /// The member, or `None` for the receiving node, which may be a single server.
+    pub node: Option<NodeId>,
+    /// If true, the node first starts a pass.
+    pub starts: bool,
+}
+
+/// Gives up records that have no intact copy. A single server accepts it too.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct MarkRecordsLost {
+    /// The name of the basin.
+    pub basin: String,
+    /// The name of the stream.
+    pub stream: String,
+    /// The first record.
+    pub first_seq_num: u64,
+    /// The last record.
+    pub last_seq_num: u64,
+    /// The members that need not confirm that they lack the records.
+    pub gone: Vec<NodeId>,
+}
 
 /// Passes the request to its node, and records the start of a pass in the audit log.
 pub(crate) async fn scrub(worker: &Worker, access: &Access, request: &ScrubNode) -> CallResult<ScrubProgress> {

@@ -19,6 +19,7 @@ use crate::format::catalog::{self, Deployment};
 use crate::format::checkpoint::PieceWriter;
 use crate::format::frame::FrameHeader;
 use crate::format::peer::{RecordRange, SnapshotCursor};
+use crate::read::raw_frames::lost_frames;
 use crate::shard::backup::cut::{CutRange, CutStream, GroupCut, is_live, take_cut};
 use crate::shard::backup::index::{Index, StoredRange, covered_bytes, encode_index};
 use crate::shard::backup::objects::{BackupChunk, BackupGroup, build_chunk, chunk_id};
@@ -225,7 +226,7 @@ impl GroupCopy {
             let timestamp = hole.last_timestamp.min(stream.row.tail.timestamp);
             let seq_nums = start..hole.end_seq_num().min(end);
             let lost = LostRange { seq_nums: seq_nums.clone(), timestamp, arrived_s: hole.arrived_s, aborted: None };
-            lost.gap_frames(self.group.id, missing.id, seq_nums)
+            lost_frames(self.group.id, missing.id, &lost, seq_nums)
                 .for_each(|gap| self.add_frame(stream, gap, Bytes::new()));
             self.holes.entry(stream.id).or_default().push(lost);
         }

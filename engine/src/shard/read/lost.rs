@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::event::{ReadReply, Reply};
 use crate::format::frame::FrameHeader;
+use crate::read::raw_frames::lost_frames;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
@@ -18,7 +19,7 @@ use crate::stream::state::Stream;
 pub(super) fn lost_gap(groups: &Groups, read: &PendingRead, stored: &Stream) -> Option<FrameHeader> {
     let lost = next_lost(groups, read, stored).filter(|lost| lost.seq_nums.start <= read.next_seq_num)?;
     let seq_nums = read.next_seq_num..lost.seq_nums.end.min(stored.tail.seq_num);
-    lost.gap_frames(read.target.group, stored.id, seq_nums).next()
+    lost_frames(read.target.group, stored.id, lost, seq_nums).next()
 }
 
 /// Returns the sequence number at which the reply to a read must end: the tail, or the next lost record.

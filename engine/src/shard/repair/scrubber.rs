@@ -23,21 +23,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::log::Log;
 use crate::shard::repair::inspector::Inspector;
-
-/// The progress of a shard's scrubber. Times are in Unix milliseconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ScrubStatus {
-    /// The end of the last complete pass, or the first start with a scrubber if there is none.
-    pub completed_ms: u64,
-    /// The start of the last complete pass, or 0.
-    pub verified_ms: u64,
-    /// The start of the pass in progress, or 0.
-    pub started_ms: u64,
-    /// The approximate bytes of log that the pass in progress has yet to read.
-    pub remaining_bytes: u64,
-    /// The time between the starts of two passes in seconds, or 0 if only an operator starts them.
-    pub interval_s: u32,
-}
+use crate::shard::stats::ScrubStatus;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scrubber {

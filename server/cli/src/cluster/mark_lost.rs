@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use cluster::operator::MarkRecordsLost;
+use cluster::repair::MarkRecordsLost;
 use commands::output::{OutputArgs, confirm, escape};
 use commands::{ConnectionArgs, progress};
 use engine::driver::name_records;

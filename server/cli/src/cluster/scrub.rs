@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use api::json::rfc3339;
 use clap::Args;
-use cluster::operator::ScrubNode;
+use cluster::repair::ScrubNode;
 use commands::output::{OutputArgs, Table, format_bytes};
 use commands::{ConnectionArgs, progress};
 use model::NodeId;
