@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from harness.commands import backups
+from harness.commands import backups, guides
 from harness.protocols import raw_http
 from harness.protocols.raw_subscription import Subscription, create_consumer, lag
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
@@ -177,7 +177,8 @@ def test_one_pass_repairs_a_hundred_records_that_no_client_reads(tmp_path, drive
         print("ranges found:", found, "repaired:", [node.log().count("repaired corrupt") for node in cluster.nodes])
         corrupt_reads = lambda: [node.metric("millrace_shard_corrupt_reads_total") for node in cluster.nodes]
         before = corrupt_reads()
-        assert all(count >= 33 for count in before), before
+        # With a tier, one eviction repairs all records of its segment.
+        assert min(before) >= (1 if has_tier else 33), before
         cluster.manage("scrub", "--wait")
         # Each node serves all records without another replica.
         for node in cluster.nodes:
@@ -190,8 +191,10 @@ def test_one_pass_repairs_a_hundred_records_that_no_client_reads(tmp_path, drive
 
 @pytest.mark.full
 @pytest.mark.timeout(600)
-def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp_path, driver):
+@pytest.mark.guide("guides/restore.md", "Repair corrupt records", "Give up records without an intact copy")
+def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp_path, driver, guide):
     first, second, third = cluster.nodes
+    environment = {"S2_ACCOUNT_ENDPOINT": first.target}
     basin = RetryingBasin.create(first.target)
     orders, filler = basin.create_stream(name='or"ders'), basin.create_stream(name="filler")
     name, location = f"{basin.name}/{orders.name}", tmp_path / "backups"
@@ -204,7 +207,8 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
     wait_for_replicas(cluster)
     for node in cluster.nodes:
         corrupt(node, "the second order")
-    cluster.manage("scrub")
+    scrub = guide.script("Repair corrupt records")
+    guides.shell(f"{scrub.strip()} || status=$?; test $status = 1", tmp_path, environment=environment)
     is_named = lambda each: f"no intact copy exists of corrupt record 1 of stream `{orders.name}`" in each
     wait_until(lambda: sum(map(is_named, corruption_conditions(cluster))) == 3, "every node names the record", 120)
     assert b'stream="or\\"ders",records="1-1"} 1' in raw_http.request(first.target, "GET", "/metrics").body
@@ -219,7 +223,8 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
     partial = cluster.try_manage("scrub", "--status")
     assert f"cannot scrub node {third.peer}" in partial.stderr and second.peer in partial.stdout, partial
     assert "--gone" in cluster.refusal("mark-lost", "--yes", name, "1")
-    cluster.manage("mark-lost", "--yes", name, "1", "--gone", third.peer)
+    arguments = {"my-basin/orders 120-129": f"'{name}' 1 --yes --gone {third.peer}"}
+    guides.shell(guide.script("Give up records without an intact copy"), tmp_path, arguments, environment)
     successor = cluster.replace(third, 4)
     cluster.move_leader(name, successor)
     survivors = {0: "the first order", 2: "the third order"}
