@@ -1,13 +1,13 @@
 //! A node of the single-node simulation: its clocks, and its shards with their disks, inboxes and oracles.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use engine::allowances::{Ledger, Resources};
 use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig, segments_min};
-use model::{AccessToken, BasinName, ShardId, TokenId};
+use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
 use tiering::TierError;
 
 use crate::coverage::{Fault, Phase};
@@ -158,6 +158,10 @@ pub(crate) struct SimShard {
     pub failing_jobs: BTreeMap<DiskJobId, Fault>,
     /// Bits that are currently flipped.
     pub bit_rot: Vec<BitRot>,
+    /// The scrubber's state and the corrupt ranges, as the shard has last saved them.
+    pub scrub_state: Vec<u8>,
+    /// The streams of which an upload may have left out corrupt records. The tier gets them once they are readable.
+    pub incomplete_in_tier: BTreeSet<(GroupId, StreamId)>,
     /// Simulated time of the last read fault or bit rot.
     pub read_fault_us: Option<u64>,
     /// True if a checkpoint failed and none has succeeded since.
@@ -199,6 +203,8 @@ impl SimShard {
             armed_faults: Vec::new(),
             failing_jobs: BTreeMap::new(),
             bit_rot: Vec::new(),
+            scrub_state: Vec::new(),
+            incomplete_in_tier: BTreeSet::new(),
             read_fault_us: None,
             checkpoint_failed: false,
             check_budget: 0,
@@ -207,7 +213,9 @@ impl SimShard {
 
     /// Discards all state held in process memory.
     pub(crate) fn reset_volatile_state(&mut self) {
-        self.shard = None;
+        if let Some(shard) = self.shard.take() {
+            self.scrub_state = shard.scrub_state();
+        }
         self.inbox.clear();
         self.is_burst_scheduled = false;
         self.effects = Effects::default();
@@ -268,9 +276,10 @@ impl SimShard {
         };
     }
 
-    /// Builds and stores chunks. Bit rot is reverted first if the upload would otherwise skip corrupt records.
+    /// Builds and stores chunks. If the upload has found corrupt records, bit rot ends, so that a repair can follow.
     pub(crate) fn store(&mut self, job: &UploadJob) -> Result<Vec<UploadedChunk>, TierError> {
-        if job.repair.is_some() {
+        if let Some((key, _)) = &job.repair {
+            self.incomplete_in_tier.insert((key.group, key.stream));
             self.revert_bit_rot();
         }
         self.disk.store(job)

@@ -11,7 +11,7 @@ use std::ops::Range;
 use engine::format::extent::{ExtentHeader, verify_frames};
 use engine::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use engine::log::{BLOCK_BYTES, SegmentNo};
-use engine::shard::{LogImage, RepairState, Shard};
+use engine::shard::{CorruptRange, LogImage, RepairState, Shard};
 use model::{GroupId, StreamId};
 
 use super::node::ShardFiles;
@@ -61,6 +61,11 @@ impl Cluster {
         frames.any(|(of_group, _, seq_nums)| *of_group == group && seq_nums.contains(&seq_num))
     }
 
+    /// Returns true if a request may fail, because it needs a corrupt record whose other copies are unreachable.
+    pub(super) fn may_fail_for_rot(&self) -> bool {
+        self.has_faults && self.counts.rotted_bits > 0
+    }
+
     /// Waits until the scrubbers have repaired all corruption. The pass after that must find none.
     pub(super) fn verify_repairs(&mut self) -> Result<(), ScenarioViolation> {
         if self.bit_rot.is_none() {
@@ -97,8 +102,10 @@ impl Cluster {
             // A node that an operator has stopped may never return.
             || self.nodes.iter().any(|node| !node.is_powered);
         let shards = (0..self.nodes.len()).flat_map(|node| self.machines(node));
-        let hole = shards.flat_map(Shard::corrupt_ranges).find(|range| {
-            range.state == RepairState::NoCopy || (range.state == RepairState::Unanswered && may_have_lost_copies)
+        let hole = shards.flat_map(Shard::corrupt_ranges).find(|range| match range.state {
+            RepairState::NoCopy => may_have_lost_copies || self.is_retained(range),
+            RepairState::Unanswered => may_have_lost_copies,
+            RepairState::Pending | RepairState::InTier | RepairState::MissingFromTier | RepairState::Repaired => false,
         });
         match hole {
             Some(_) if may_have_lost_copies => {
@@ -110,6 +117,14 @@ impl Cluster {
             Some(range) => drop(self.violation.get_or_insert(violation!("a replica has an intact copy of {range:?}"))),
             None => {}
         }
+    }
+
+    /// Returns true if every replica certainly retains a record of the holes. A replica that is behind correctly finds no
+    /// copy of records that the others have deleted. Only the basic clients record what they have trimmed.
+    fn is_retained(&self, range: &CorruptRange) -> bool {
+        let is_stream = |at: &usize| Some(range.basin) == self.basin && self.target(*at).stream == range.stream;
+        let history = (0..self.streams.len()).find(is_stream).map(|at| &self.streams[at]);
+        history.is_some_and(|history| range.holes.iter().any(|hole| hole.start >= history.trimmed))
     }
 
     fn flip_checkpointed_bit(&mut self) {

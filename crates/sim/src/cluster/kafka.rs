@@ -2,7 +2,7 @@
 
 use engine::event::{HOME_NODE, Op, Reply};
 use model::config::BasinConfig;
-use model::{BasinName, GroupId, Holder, Unavailable};
+use model::{BasinName, Failure, GroupId, Holder, Unavailable};
 
 use super::layout::NODE_SHARDS_MAX;
 use super::worker::{ClientRequest, Destination};
@@ -77,6 +77,11 @@ impl Cluster {
     }
 
     pub(super) fn on_kafka_reply(&mut self, call: Call, reply: Reply) -> Result<(), ScenarioViolation> {
+        if matches!(reply, Reply::Failed(Failure::Corrupt(_))) && self.may_fail_for_rot() {
+            // The client retries, as after any other failure.
+            self.on_kafka_reply_lost(call);
+            return Ok(());
+        }
         self.kafka.as_mut().map_or(Ok(()), |workload| workload.on_reply(call, reply))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use engine::format::frame::FrameHeader;
 use engine::log::Lsn;
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
-use model::stored::StoredRecords;
+use model::stored::{StoredRecord, StoredRecords};
 use model::{BasinId, Command, Position, StreamName};
 
 use crate::attempts::SentAppend;
@@ -231,38 +231,43 @@ impl StreamOracle {
         Ok(LoggedBatch { first, attempt, timestamps, commands, lsn, copies, frame_bytes, arrived_s, metered_bytes })
     }
 
-    /// Checks a moved frame against the batch that it copies.
+    /// Checks a moved frame against the batches that it copies.
+    ///
+    /// The cleaner copies one frame. A repair writes the result of a read, which joins batches and omits trimmed records.
     pub(super) fn apply_moved_frame(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
-        let first = frame.first_seq_num;
-        let Some(batch) = self.batches.iter_mut().find(|batch| batch.first == first) else {
-            // The batch was trimmed while its copy was in flight.
-            return match frame.end_seq_num() <= self.trim_point {
-                true => Ok(()),
-                false => {
-                    violated(Rule::Dense, format!("stream `{}`: the moved frame at {first} has no original", self.name))
-                }
-            };
+        let (first, end) = (frame.first_seq_num, frame.end_seq_num());
+        if end <= self.trim_point {
+            // The records were trimmed while their copy was in flight.
+            return Ok(());
+        }
+        let Some(batch) = self.batch_of(first.max(self.trim_point)).filter(|_| end <= self.tail.seq_num) else {
+            let message = format!("stream `{}`: the moved frame at {first} has no original", self.name);
+            return violated(Rule::Dense, message);
         };
-        let mut is_copy = (frame.arrived_s, frame.metered_bytes) == (batch.arrived_s, batch.metered_bytes)
-            && frame.numbers_count as usize == batch.timestamps.len();
-        for ((record, timestamp), at) in StoredRecords::new(payload).zip(&batch.timestamps).zip(0u32..) {
+        let mut is_copy = (first..end) != (batch.first..batch.end())
+            || (frame.arrived_s, frame.metered_bytes) == (batch.arrived_s, batch.metered_bytes);
+        let mut next = first;
+        for record in StoredRecords::new(payload) {
             let Ok(record) = record else { return violated(Rule::Atomic, "cannot decode a moved record") };
-            let is_whole = record.position == Position { seq_num: first + u64::from(at), timestamp: *timestamp };
-            let origin = payload::identify(&record, self.cipher);
-            let is_theirs =
-                record.command().is_some() || origin.is_some_and(|(origin, _)| Some(origin) == batch.attempt);
-            is_copy &= is_whole && is_theirs;
+            is_copy &= record.position.seq_num == next && (next < self.trim_point || self.has_record(&record));
+            next += 1;
         }
-        match is_copy {
-            true => {
-                batch.copies.push(lsn);
-                Ok(())
-            }
-            false => violated(
-                Rule::Atomic,
-                format!("stream `{}`: the moved frame at {first} differs from its original", self.name),
-            ),
+        if !is_copy || next != end {
+            let message = format!("stream `{}`: the moved frame at {first} differs from its original", self.name);
+            return violated(Rule::Atomic, message);
         }
+        let copied = self.batches.iter_mut().filter(|batch| batch.first < end && first < batch.end());
+        copied.for_each(|batch| batch.copies.push(lsn));
+        Ok(())
+    }
+
+    /// Returns true if the stream has this record, with the same position and from the same attempt.
+    fn has_record(&self, record: &StoredRecord<'_>) -> bool {
+        let Position { seq_num, timestamp } = record.position;
+        let Some(batch) = self.batch_of(seq_num) else { return false };
+        let origin = payload::identify(record, self.cipher);
+        batch.timestamps[usize::try_from(seq_num - batch.first).expect("a batch is small")] == timestamp
+            && (record.command().is_some() || origin.is_some_and(|(origin, _)| Some(origin) == batch.attempt))
     }
 
     /// Returns true if the current or a recent configuration allows future timestamps.

@@ -18,6 +18,7 @@ use super::SingleNodeSim;
 use super::crash::{audit_lease, checkpoint_durable, replay_end, target_of};
 use crate::coverage::{CoveragePoint, Fault, Phase};
 use crate::disk::{Disk, HiddenSegment, SECTOR_BYTES};
+use crate::node::SimShard;
 use crate::oracle::{ShardOracle, StreamOracle};
 use crate::payload;
 use crate::recovered_shard::{RecoveredShard, is_at_end};
@@ -364,7 +365,7 @@ pub(super) fn check_reads(
 /// Restores the log from the tier alone, and checks that it holds a prefix of every stream.
 ///
 /// Returns true if every group had a catalog.
-pub(super) fn check_restore(sim_shard: &crate::node::SimShard, now: Now) -> Result<bool, Violation> {
+pub(super) fn check_restore(sim_shard: &SimShard, now: Now) -> Result<bool, Violation> {
     let ids: Vec<_> = sim_shard.oracle.groups().map(|group| group.id()).collect();
     let has_all_catalogs = ids.iter().all(|id| sim_shard.disk.tier.has_catalog(*id));
     let tier = sim_shard.disk.tier.clone();
@@ -379,13 +380,13 @@ pub(super) fn check_restore(sim_shard: &crate::node::SimShard, now: Now) -> Resu
         Ok(recovered_shard) => recovered_shard,
         Err(error) => return violated(Rule::Recovery, format!("recovery of the restored log failed: {error}")),
     };
-    check_prefixes(&sim_shard.oracle, &mut recovered_shard, &disk)?;
+    check_prefixes(sim_shard, &mut recovered_shard, &disk)?;
     Ok(has_all_catalogs)
 }
 
 /// Checks that each stream of a restored log is a prefix of the original stream.
-fn check_prefixes(oracle: &ShardOracle, recovered_shard: &mut RecoveredShard, disk: &Disk) -> Result<(), Violation> {
-    for (group, id, stream) in oracle.streams().filter(|(_, _, s)| s.deleted_ms.is_none()) {
+fn check_prefixes(sim_shard: &SimShard, recovered_shard: &mut RecoveredShard, disk: &Disk) -> Result<(), Violation> {
+    for (group, id, stream) in sim_shard.oracle.streams().filter(|(_, _, s)| s.deleted_ms.is_none()) {
         // The stream may have been created after the last upload.
         let tail =
             match recovered_shard.execute(disk, Op::CheckTail { target: target_of(group, id, stream), create: None }) {
@@ -401,7 +402,12 @@ fn check_prefixes(oracle: &ShardOracle, recovered_shard: &mut RecoveredShard, di
         }
         let mut next = stream.trim_point;
         while next < tail {
-            let Some(Reply::Read(read)) = recovered_shard.read(disk, target_of(group, id, stream), next) else {
+            let reply = recovered_shard.read(disk, target_of(group, id, stream), next);
+            let is_corrupt = matches!(reply, Some(Reply::Failed(Failure::Corrupt(_))));
+            if is_corrupt && sim_shard.incomplete_in_tier.contains(&(group, id)) {
+                break;
+            }
+            let Some(Reply::Read(read)) = reply else {
                 let message = format!("stream `{}`: cannot read the restored records from {next}", stream.name);
                 return violated(Rule::Recovery, message);
             };

@@ -84,7 +84,7 @@ impl SingleNodeSim {
             let shard = ShardId(u16::try_from(at).expect("few shards"));
             let disk = &self.nodes[node].shards[at].disk;
             let had_checkpoint = CheckpointCopy::ALL.into_iter().any(|copy| disk.checkpoint(copy).is_some());
-            let (machine, mut recovered) = self.recover(node, shard)?;
+            let (mut machine, mut recovered) = self.recover(node, shard)?;
             self.coverage.point(if had_checkpoint {
                 CoveragePoint::RecoveredCheckpoint
             } else {
@@ -107,6 +107,7 @@ impl SingleNodeSim {
                 "recovered",
                 [recovered.end.0, recovered.extents_count, recovered.torn_count],
             );
+            machine.restore_scrub_state(&self.nodes[node].shards[at].scrub_state);
             self.register_usage(node, shard, &machine);
             self.nodes[node].shards[at].shard = Some(machine);
             let now_us = self.now_us;

@@ -117,6 +117,7 @@ impl SingleNodeSim {
                 return violated(Rule::ReadContents, "a read reported corruption after the final shutdown");
             }
             self.trace.absorb(sim_shard.disk.checkpoint(CheckpointCopy::First).unwrap_or(&[]));
+            sim_shard.incomplete_in_tier.clear();
             if sim_shard.config.has_tier && check_restore(sim_shard, now)? {
                 self.coverage.point(CoveragePoint::Restored);
             }
