@@ -12,7 +12,7 @@
 //!            -- holes --> named for the operator
 //! ```
 //!
-//! With a tier, a segment is not evicted while it has an unrepaired range.
+//! With a tier, a range counts as repaired only once the tier has it, and its segment is not evicted before.
 
 pub(crate) mod inspector;
 pub(crate) mod loss;
@@ -114,6 +114,15 @@ struct ListedRange {
     /// The time of the next attempt. A repaired range leaves the list then.
     due_us: u64,
     pause_us: u64,
+}
+
+impl ListedRange {
+    /// Returns true if the range has holes, and a trim has removed them all.
+    fn are_holes_trimmed(&self, groups: &Groups) -> bool {
+        let RecordSpan { group, stream, .. } = self.location.records;
+        let Some(stream) = groups.applied_stream(group, stream) else { return false };
+        self.holes.last().is_some_and(|last| last.end <= stream.trim_point)
+    }
 }
 
 impl RecordSpan {
@@ -241,7 +250,14 @@ impl Repairs {
             range.location.records.is_retained(step.groups)
                 && (range.state != RepairState::Repaired || step.now.mono_us < range.due_us)
         });
-        if self.ranges.len() < before {
+        let mut has_changed = self.ranges.len() < before;
+        for range in self.ranges.iter_mut().filter(|range| range.are_holes_trimmed(step.groups)) {
+            range.state = RepairState::Pending;
+            range.holes.clear();
+            range.due_us = 0;
+            has_changed = true;
+        }
+        if has_changed {
             self.on_changed();
         }
         self.review_at_us = (!self.ranges.is_empty()).then_some(step.now.mono_us + REVIEW_US);

@@ -193,14 +193,17 @@ impl Dispatcher {
     }
 
     fn on_disk_checked(&mut self, step: &Step<'_>, attempt: Attempt, is_intact: bool) {
+        let has_lost_records = attempt.location.records.has_lost_records(step.groups);
         let state = match (is_intact, &attempt.tier_holes) {
+            // The read error was transient, but an upload that is not applied yet may have left the records out.
+            (true, None) if step.cx.config.has_tier && !has_lost_records => RepairState::Pending,
             (true, _) => RepairState::Repaired,
             (false, Some(_)) => RepairState::InTier,
             (false, None) => return self.continue_attempt(attempt, Copies::All),
         };
         // Records that are marked as lost read as intact, but their segment is still corrupt.
         if let Some(segment) = attempt.location.segment_in(step.log)
-            && (!is_intact || attempt.location.records.has_lost_records(step.groups))
+            && (!is_intact || has_lost_records)
         {
             self.replace_segment(step, segment);
         }

@@ -8,7 +8,7 @@ use model::{Failure, FeatureLevel, NodeId, Rejected, Unavailable};
 use super::produce::with_partition;
 use super::read_repair::{BODY, corrupt_body, pair_with_a_corrupt_record, states};
 use super::{markers, restored_transactions, tier};
-use crate::event::{MarkLost, Op, ReadStart, Reply};
+use crate::event::{Event, MarkLost, Op, ReadStart, Reply};
 use crate::format::batch::aborted_page;
 use crate::format::lineage::{Rewind, RewindStage};
 use crate::shard::ShardConfig;
@@ -85,6 +85,36 @@ fn a_restore_from_the_tier_has_the_records_around_the_gap() {
     rig.advance_time(120_000);
     let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 0).0).expect("intact").0;
     assert_eq!(seq_nums(&mut restored), [0, 2]);
+}
+
+#[test]
+fn records_that_become_readable_during_their_upload_reach_the_tier() {
+    let mut rig = rig_with_a_hole(tier::tiered());
+    let corrupt = [&[BODY[0] ^ 1], &BODY[1..]].concat();
+    rig.held_uploads = Some(Vec::new());
+    while rig.shard.stats().tier_lost_rows_total == 0 {
+        let held = rig.held_uploads.replace(Vec::new()).expect("uploads are held");
+        held.into_iter().for_each(|done| rig.step(Event::Tier(done)));
+        rig.advance_time(1000);
+    }
+    let (segment, at) = find_body(&rig.disk, &corrupt);
+    rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
+    rig.advance_time(30_000);
+    rig.held_uploads.take().into_iter().flatten().for_each(|done| rig.step(Event::Tier(done)));
+    rig.advance_time(180_000);
+    let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 0).0).expect("intact").0;
+    assert_eq!(seq_nums(&mut restored), [0, 1, 2]);
+    assert_eq!(rig.shard.stats().unrepaired_ranges_count, 0);
+}
+
+#[test]
+fn a_hole_is_no_longer_named_once_it_is_trimmed() {
+    let mut rig = rig_with_a_hole(uncached());
+    assert!(matches!(rig.read("s", ReadStart::SeqNum(1)), Reply::Failed(Failure::Corrupt(_))));
+    rig.advance_time(300_000);
+    rig.request(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
+    rig.advance_time(3000);
+    assert!(rig.shard.corrupt_ranges().iter().all(|range| range.holes.is_empty()));
 }
 
 #[test]
