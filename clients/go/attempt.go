@@ -193,6 +193,9 @@ func (a *attempt) failed(err error, wasSent bool) *Error {
 	}
 	failure := attemptError(a.explain(err), wasSent)
 	failure.node = a.node.address
+	if failure.Code == ErrConnect && a.conn.hasBadCertificate.Load() {
+		failure.Code = ErrCertificate
+	}
 	a.route.client.nodes.fail(a.node, failure)
 	// A bad certificate at an advertised address implies nothing about the other nodes.
 	if a.conn.isUntrusted.Load() && a.node.isConfigured {

@@ -21,10 +21,10 @@ import (
 )
 
 const (
-	defaultRetryTimeout   = 30 * time.Second
-	defaultSilenceTimeout = time.Second
-	silenceTimeoutMin     = 200 * time.Millisecond
-	connectTimeout        = 5 * time.Second
+	defaultRetryTime   = 30 * time.Second
+	defaultSilenceTime = time.Second
+	silenceTimeMin     = 200 * time.Millisecond
+	connectTimeout     = 5 * time.Second
 	// The HTTP/2 windows. The first bounds the unread bytes of one session.
 	sessionWindowBytes    = 4 << 20
 	connectionWindowBytes = 64 << 20
@@ -51,19 +51,24 @@ type Config struct {
 	TLS *tls.Config
 	// DisableRouting sends all calls to Endpoints, and never to the addresses that nodes advertise.
 	DisableRouting bool
-	// RetryTimeout is the time for which a call or session is retried without progress. The default is 30 seconds. A
+	// RetryTime is the time for which a call or session is retried without progress. The default is 30 seconds. A
 	// negative value disables retries.
-	RetryTimeout time.Duration
-	// SilenceTimeout is the time within which appends, reads and members leave a node that has stopped responding, if
+	RetryTime time.Duration
+	// SilenceTime is the time within which appends, reads and members leave a node that has stopped responding, if
 	// another node responds. A connection that is in use is checked twice in that time. The default is one second, and
 	// the minimum is 200 ms.
-	SilenceTimeout time.Duration
+	SilenceTime time.Duration
 	// Logger receives a warning while retries last longer than an election, and a debug record for each other retry.
 	// The default is [slog.Default].
 	Logger *slog.Logger
 	// DialOptions are added to those of each connection, for example to install interceptors. Small appends share a
 	// streaming call, which has neither the values nor the metadata of their contexts.
 	DialOptions []grpc.DialOption
+
+	// Deprecated: Use RetryTime.
+	RetryTimeout time.Duration
+	// Deprecated: Use SilenceTime.
+	SilenceTimeout time.Duration
 }
 
 // A Client holds the connections to one server or cluster. It is safe for concurrent use.
@@ -88,11 +93,11 @@ func New(config Config) (*Client, error) {
 	if config.TLS != nil && !usesTLS {
 		return nil, localError(ErrInvalid, "Config.TLS needs endpoints that start with https://")
 	}
-	config.SilenceTimeout = cmp.Or(config.SilenceTimeout, defaultSilenceTimeout)
-	if config.SilenceTimeout < silenceTimeoutMin {
-		return nil, localError(ErrInvalid, "Config.SilenceTimeout must be at least %v", silenceTimeoutMin)
+	config.SilenceTime = cmp.Or(config.SilenceTime, config.SilenceTimeout, defaultSilenceTime)
+	if config.SilenceTime < silenceTimeMin {
+		return nil, localError(ErrInvalid, "Config.SilenceTime must be at least %v", silenceTimeMin)
 	}
-	config.RetryTimeout = cmp.Or(config.RetryTimeout, defaultRetryTimeout)
+	config.RetryTime = cmp.Or(config.RetryTime, config.RetryTimeout, defaultRetryTime)
 	config.Logger = cmp.Or(config.Logger, slog.Default().With("component", "millrace"))
 	security := insecure.NewCredentials()
 	if usesTLS {
@@ -134,17 +139,29 @@ func (c *Client) EnsureBasin(ctx context.Context, basin string) error {
 }
 
 // EnsureBasinWith creates a basin with config, unless the basin exists. An existing basin keeps its configuration.
+//
+// If the basin exists, the credentials need only one of the operations create-basin, get-basin-config and list-streams.
 func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *millracepb.BasinConfig) error {
 	request := &millracepb.CreateBasinRequest{Basin: basin, Config: config}
 	_, err := millracepb.NewBasinServiceClient(c.route).CreateBasin(ctx, request)
-	return ignoreAlreadyExists(err)
+	getConfig := func() error {
+		_, err := millracepb.NewBasinServiceClient(c.route).GetBasin(ctx, &millracepb.GetBasinRequest{Basin: basin})
+		return err
+	}
+	listStreams := func() error {
+		request := &millracepb.ListStreamsRequest{Basin: basin, Limit: 1}
+		_, err := millracepb.NewStreamServiceClient(c.route).ListStreams(ctx, request)
+		return err
+	}
+	return ensure(err, getConfig, listStreams)
 }
 
-func ignoreAlreadyExists(err error) error {
-	if failure, ok := err.(*Error); ok && failure.Code == ErrAlreadyExists {
-		return nil
-	}
-	return err
+// DeleteBasin starts deleting a basin with all its streams and consumers. Its name stays in use until that is complete.
+//
+// An attempt with an unknown outcome is not repeated, because it could delete a newer basin of this name.
+func (c *Client) DeleteBasin(ctx context.Context, basin string) error {
+	return c.route.changeOnce(ctx, millracepb.BasinService_DeleteBasin_FullMethodName,
+		&millracepb.DeleteBasinRequest{Basin: basin}, &millracepb.DeleteBasinResponse{})
 }
 
 func parseEndpoints(endpoints []string) (addresses []string, usesTLS bool, err error) {

@@ -21,7 +21,7 @@ func eventWith(streamID uint64, cursor string, session uint64) Event {
 
 func TestCommitContinuesAfterAnUnavailableGroup(t *testing.T) {
 	server := &scriptedServer{}
-	client, err := New(Config{Endpoints: []string{"http://" + server.start(t)}, RetryTimeout: time.Millisecond})
+	client, err := New(Config{Endpoints: []string{"http://" + server.start(t)}, RetryTime: time.Millisecond})
 	must(t, err)
 	defer client.Close()
 	s := unstarted(client)

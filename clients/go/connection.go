@@ -37,6 +37,8 @@ type connection struct {
 	resultAt time.Time
 	// True if the TLS handshake has failed for a reason that a retry does not change.
 	isUntrusted atomic.Bool
+	// True if that reason is the server's certificate.
+	hasBadCertificate atomic.Bool
 	// True if the connection gets no new calls, and closes after its last one.
 	isRetired atomic.Bool
 }
@@ -139,8 +141,9 @@ func (c countingCredentials) ClientHandshake(
 ) (net.Conn, credentials.AuthInfo, error) {
 	limitUnsentBytes(socket)
 	secured, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, countingSocket{socket, c.conn})
-	c.conn.isUntrusted.Store(errors.As(err, new(*tls.CertificateVerificationError)) ||
-		errors.As(err, new(tls.RecordHeaderError)))
+	hasBadCertificate := errors.As(err, new(*tls.CertificateVerificationError))
+	c.conn.hasBadCertificate.Store(hasBadCertificate)
+	c.conn.isUntrusted.Store(hasBadCertificate || errors.As(err, new(tls.RecordHeaderError)))
 	return secured, info, err
 }
 

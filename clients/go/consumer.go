@@ -2,11 +2,66 @@ package millrace
 
 import (
 	"context"
+	"time"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
 
 	"millrace.dev/clients/go/millracepb"
 )
+
+// A seek to a time reads a record of each stream. The server fails it if it stops making progress.
+const seekAllTimeout = time.Hour
+
+// ConsumerInfo has the settings and the lag of a named consumer.
+type ConsumerInfo struct {
+	Name string
+	// Prefix is the prefix of the names of its streams.
+	Prefix string
+	// FromEarliest is true if it has started at the oldest retained records.
+	FromEarliest bool
+	CreatedAt    time.Time
+	Lag          ConsumerLag
+}
+
+// ConsumerLag is the work that a consumer has not committed.
+type ConsumerLag struct {
+	// StreamsBehind is the number of streams with uncommitted records.
+	StreamsBehind uint64
+	// RecordsBehind is the number of sequence numbers between the committed positions and the tails.
+	RecordsBehind uint64
+	// OldestAge is the age of the oldest uncommitted record. It can be too high, but not too low.
+	OldestAge time.Duration
+	// DeletedRecords counts the uncommitted records that were deleted with their streams, since the consumer's creation.
+	DeletedRecords uint64
+	// TrimmedRecords counts the records that were trimmed or expired before a member had received them, since then.
+	TrimmedRecords uint64
+	// FailingStreams is the number of streams whose delivery has failed, and has not succeeded since.
+	FailingStreams uint64
+	MemberCount    int
+	// IsPartial is true if some streams are unavailable or not counted yet. The other fields do not include them.
+	IsPartial bool
+}
+
+func newConsumerInfo(consumer *millracepb.Consumer) ConsumerInfo {
+	lag := consumer.GetLag()
+	return ConsumerInfo{
+		Name:         consumer.GetName(),
+		Prefix:       consumer.GetPrefix(),
+		FromEarliest: consumer.GetStart() == millracepb.ConsumerStart_CONSUMER_START_EARLIEST,
+		CreatedAt:    time.UnixMilli(int64(consumer.GetCreatedAt())),
+		Lag: ConsumerLag{
+			StreamsBehind:  lag.GetStreamsBehind(),
+			RecordsBehind:  lag.GetRecordsBehind(),
+			OldestAge:      time.Duration(lag.GetOldestAgeSecs()) * time.Second,
+			DeletedRecords: lag.GetDeletedRecords(),
+			TrimmedRecords: lag.GetTrimmedRecords(),
+			FailingStreams: lag.GetFailingStreams(),
+			MemberCount:    int(lag.GetMemberCount()),
+			IsPartial:      lag.GetPartial(),
+		},
+	}
+}
 
 // CreateConsumer creates a named consumer of the streams under a prefix, unless it exists with the same settings. It
 // starts at the oldest retained records if fromEarliest is true, and otherwise with the records that are appended next.
@@ -17,6 +72,31 @@ func (c *Client) CreateConsumer(ctx context.Context, basin, consumer, prefix str
 	}
 	_, err := millracepb.NewConsumerServiceClient(c.route).CreateConsumer(ctx, request)
 	return err
+}
+
+// EnsureConsumer is like [Client.CreateConsumer], but accepts any consumer with this name. That one keeps its settings,
+// and the credentials then need only the operation consume.
+func (c *Client) EnsureConsumer(ctx context.Context, basin, consumer, prefix string, fromEarliest bool) error {
+	return ensure(c.CreateConsumer(ctx, basin, consumer, prefix, fromEarliest), func() error {
+		_, err := c.DescribeConsumer(ctx, basin, consumer)
+		return err
+	})
+}
+
+// DescribeConsumer returns a consumer's settings and its lag.
+func (c *Client) DescribeConsumer(ctx context.Context, basin, consumer string) (ConsumerInfo, error) {
+	request := &millracepb.GetConsumerRequest{Basin: basin, Consumer: consumer}
+	response, err := millracepb.NewConsumerServiceClient(c.route).GetConsumer(ctx, request)
+	if err != nil {
+		return ConsumerInfo{}, err
+	}
+	return newConsumerInfo(response.Consumer), nil
+}
+
+// DeleteConsumer deletes a consumer and its positions. An attempt with an unknown outcome is not repeated.
+func (c *Client) DeleteConsumer(ctx context.Context, basin, consumer string) error {
+	return c.route.changeOnce(ctx, millracepb.ConsumerService_DeleteConsumer_FullMethodName,
+		&millracepb.DeleteConsumerRequest{Basin: basin, Consumer: consumer}, &millracepb.DeleteConsumerResponse{})
 }
 
 // SeekConsumer moves a consumer's position in one stream or in all of them, also while its members run.
@@ -37,5 +117,15 @@ func (c *Client) SeekConsumer(
 		request = proto.CloneOf(request)
 		request.Revision = proto.Uint64(current.GetConsumer().GetRevision())
 	}
-	return consumers.SeekConsumer(ctx, request)
+	retries := c.newRetrier(attemptTimeoutMax)
+	if request.Stream == nil {
+		retries.baseTimeout = seekAllTimeout
+	}
+	response := &millracepb.SeekConsumerResponse{}
+	method := millracepb.ConsumerService_SeekConsumer_FullMethodName
+	err := c.route.callAs(ctx, descriptorpb.MethodOptions_IDEMPOTENT, retries, method, request, response)
+	if err != nil {
+		return nil, err
+	}
+	return response, nil
 }

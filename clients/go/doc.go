@@ -10,6 +10,7 @@
 //     [Client.Consume] delivers them event by event instead.
 //   - [Client.Subscribe] follows all streams under a prefix from now on.
 //   - [Stream.AcquireLease] elects one writer.
+//   - [Client.Streams], [Stream.Configure], [Stream.Delete], [Client.IssueToken] and others manage resources.
 //   - [Client.Conn] connects the generated clients in package millracepb, which cover the rest of the API.
 //
 // # Errors

@@ -1,6 +1,7 @@
 package millrace
 
 import (
+	"context"
 	"errors"
 	"fmt"
 
@@ -54,7 +55,20 @@ const (
 	errSessionExpired Code = "session_expired"
 	// ErrSubscriptionLost means that an unnamed subscription cannot continue without skipping records.
 	ErrSubscriptionLost Code = "subscription_lost"
-	// ErrNoResponse means that the connection failed, the server did not respond in time, or the context ended.
+	// ErrConnect means that the client could not establish a connection.
+	ErrConnect Code = "connect"
+	// ErrCertificate means that the client does not trust the server's certificate.
+	ErrCertificate Code = "certificate"
+	// ErrTransport means that the connection failed, or that a proxy returned an error.
+	ErrTransport Code = "transport"
+	// ErrTimeout means that the server did not respond in time, or that the context's deadline passed.
+	ErrTimeout Code = "timeout"
+	// ErrAborted means that the context was cancelled.
+	ErrAborted Code = "aborted"
+	// ErrInvalidResponse means that a response violates the protocol.
+	ErrInvalidResponse Code = "invalid_response"
+	// ErrNoResponse is not the code of any error. With [errors.Is], it matches [ErrConnect], [ErrCertificate],
+	// [ErrTransport], [ErrTimeout] and [ErrAborted].
 	ErrNoResponse Code = "no_response"
 	// ErrClosed means that the client, producer or subscription was closed.
 	ErrClosed Code = "closed"
@@ -100,6 +114,9 @@ func (e *Error) Error() string {
 
 // Is reports whether target is the error's code or its outcome.
 func (e *Error) Is(target error) bool {
+	if target == ErrNoResponse && e.lacksResponse() {
+		return true
+	}
 	if e.NoEffect {
 		return target == e.Code || target == ErrNoEffect
 	}
@@ -112,7 +129,12 @@ func (e *Error) Unwrap() error { return e.cause }
 // attemptError describes the failure of one attempt. If the request was never sent, it had no effect.
 func attemptError(err error, wasSent bool) *Error {
 	grpcStatus := status.Convert(err)
-	result := &Error{Code: ErrNoResponse, Message: grpcStatus.Message(), NoEffect: !wasSent, cause: err}
+	result := &Error{Code: ErrTransport, Message: grpcStatus.Message(), NoEffect: !wasSent, cause: err}
+	if isAbandoned(err) || err == errQueueExpired {
+		result.Code = ErrTimeout
+	} else if !wasSent {
+		result.Code = ErrConnect
+	}
 	for _, detail := range grpcStatus.Details() {
 		if detail, ok := detail.(*millracepb.ErrorDetail); ok {
 			result.Code, result.Retryable, result.Detail = Code(detail.Code), detail.Retryable, detail
@@ -155,6 +177,15 @@ func (e *Error) rulesOutEarlierAttempts(matchSeqNum *uint64) bool {
 	return isPassed || e.Code == ErrFencingTokenMismatch
 }
 
+// lacksResponse reports whether the attempt has ended without a response of the server.
+func (e *Error) lacksResponse() bool {
+	switch e.Code {
+	case ErrConnect, ErrCertificate, ErrTransport, ErrTimeout, ErrAborted:
+		return true
+	}
+	return false
+}
+
 // dependsOnNode reports whether another node might not fail in this way.
 func (e *Error) dependsOnNode() bool { return e.Retryable && e.Code != errRateLimited }
 
@@ -172,5 +203,9 @@ func localError(code Code, format string, arguments ...any) *Error {
 }
 
 func contextError(err error, noEffect bool) *Error {
-	return &Error{Code: ErrNoResponse, Message: err.Error(), NoEffect: noEffect, cause: err}
+	code := ErrAborted
+	if errors.Is(err, context.DeadlineExceeded) {
+		code = ErrTimeout
+	}
+	return &Error{Code: code, Message: err.Error(), NoEffect: noEffect, cause: err}
 }

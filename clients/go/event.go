@@ -34,17 +34,22 @@ type Range struct {
 	Start, End uint64
 }
 
-// A RetryError fails an event, and chooses the delay before its stream is delivered again. After any other error, the
+// A RetryLater fails an event, and chooses the delay before its stream is delivered again. After any other error, the
 // delay starts at one second, and doubles with each attempt up to five minutes.
-type RetryError struct {
+type RetryLater struct {
 	// Delay is the time until the next attempt. A delay of more than one hour is shortened to that.
 	Delay time.Duration
 	// Err is the cause, which operators see.
 	Err error
 }
 
+// RetryError is the name of [RetryLater] in version 0.7.0.
+//
+// Deprecated: Use [RetryLater].
+type RetryError = RetryLater
+
 // Error returns the text of the cause.
-func (e *RetryError) Error() string {
+func (e *RetryLater) Error() string {
 	if e.Err == nil {
 		return fmt.Sprintf("retry after %v", e.Delay)
 	}
@@ -52,7 +57,7 @@ func (e *RetryError) Error() string {
 }
 
 // Unwrap returns the cause.
-func (e *RetryError) Unwrap() error { return e.Err }
+func (e *RetryLater) Unwrap() error { return e.Err }
 
 // A delivery is what a member needs to know about an event. Errors, and the events of an unnamed subscription, have no
 // cursor and no weight.

@@ -93,7 +93,7 @@ func ExampleClient_Run() {
 	defer stop()
 	send := func(_ context.Context, batch millrace.Batch) error {
 		if batch.Attempt == 1 {
-			return &millrace.RetryError{Delay: 10 * time.Millisecond, Err: errors.New("the mail server is busy")}
+			return &millrace.RetryLater{Delay: 10 * time.Millisecond, Err: errors.New("the mail server is busy")}
 		}
 		for _, record := range batch.Records {
 			fmt.Println(batch.Stream, string(record.Body), "at attempt", batch.Attempt)

@@ -98,7 +98,7 @@ func (l *Lease) keep(renewedAt time.Time) {
 	}
 }
 
-// renew retries until the deadline, whatever the client's RetryTimeout is.
+// renew retries until the deadline, whatever the client's RetryTime is.
 func (l *Lease) renew(ctx context.Context, deadline time.Time) error {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()

@@ -43,7 +43,7 @@ func (w *watchers) add(a *attempt) {
 	if w.attempts == nil {
 		w.attempts = map[*attempt]struct{}{}
 		client := a.route.client
-		m := &monitor{nodes: client.nodes, node: a.node, conn: a.conn, silenceTime: client.config.SilenceTimeout}
+		m := &monitor{nodes: client.nodes, node: a.node, conn: a.conn, silenceTime: client.config.SilenceTime}
 		go m.run()
 	}
 	w.attempts[a] = struct{}{}

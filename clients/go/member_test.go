@@ -227,9 +227,9 @@ func TestFailureHasABoundedDelayAndReason(t *testing.T) {
 		return m.commitRequest(m.startCommit()[0], epoch).Failures[0]
 	}
 	expect(t, failureOf(errHandler).DelayMs, nil)
-	expect(t, failureOf(&RetryError{Err: errHandler}).Reason, "scripted failure")
-	expect(t, *failureOf(&RetryError{Delay: -time.Second}).DelayMs, 0)
-	expect(t, *failureOf(fmt.Errorf("wrapped: %w", &RetryError{Delay: 48 * time.Hour})).DelayMs, 3_600_000)
+	expect(t, failureOf(&RetryLater{Err: errHandler}).Reason, "scripted failure")
+	expect(t, *failureOf(&RetryLater{Delay: -time.Second}).DelayMs, 0)
+	expect(t, *failureOf(fmt.Errorf("wrapped: %w", &RetryLater{Delay: 48 * time.Hour})).DelayMs, 3_600_000)
 	reason := failureOf(errors.New("\xff" + strings.Repeat("é", 1000))).Reason
 	expect(t, utf8.ValidString(reason) && len(reason) <= reasonBytesMax, true)
 }

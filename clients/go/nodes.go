@@ -145,12 +145,12 @@ func (s *nodeSet) fail(failed *node, failure *Error) {
 	}
 	failed.avoidUntil = time.Now()
 	failed.probeAt = time.Now().Add(max(failed.probeDelay, probeDelayMin))
-	if failure.Code == ErrNoResponse || failure.Code == errDraining {
+	if failure.lacksResponse() || failure.Code == errDraining {
 		failed.isReachable = false
 		// A new connection can work where the old one is silent, or lead to another node behind a load balancer.
 		failed.pool.retire()
 	}
-	if failure.Code == ErrNoResponse {
+	if failure.lacksResponse() {
 		failed.avoidUntil = failed.avoidUntil.Add(unresponsivePenalty)
 	}
 	for _, address := range s.members {

@@ -76,7 +76,7 @@ func (o outcomes) addFailure(event Event, cause error) {
 		// A request with invalid UTF-8 cannot be encoded.
 		failure.Reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytesMax)], "?")
 	}
-	if retry := (*RetryError)(nil); errors.As(cause, &retry) {
+	if retry := (*RetryLater)(nil); errors.As(cause, &retry) {
 		failure.DelayMs = proto.Uint32(uint32(min(max(retry.Delay, 0), retryDelayMax).Milliseconds()))
 	}
 	o.removeFailure(event.StreamID)

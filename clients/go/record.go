@@ -18,7 +18,7 @@ type Header struct {
 	Name, Value []byte
 }
 
-// A Record is one entry of a stream.
+// A Record is one entry of a stream. One that was read can be appended as it is, with its headers and its timestamp.
 //
 // The records of one response share their memory. Copy the headers and the body to keep a few of them for long.
 type Record struct {

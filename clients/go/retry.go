@@ -50,7 +50,7 @@ type failures struct {
 }
 
 func (c *Client) newRetrier(baseTimeout time.Duration) *retrier {
-	return &retrier{config: &c.config, limit: c.config.RetryTimeout, baseTimeout: baseTimeout}
+	return &retrier{config: &c.config, limit: c.config.RetryTime, baseTimeout: baseTimeout}
 }
 
 // attemptTimeout doubles after each timeout, so that a slow server can still respond.
@@ -60,7 +60,7 @@ func (r *retrier) attemptTimeout() time.Duration {
 
 // mayLeave reports whether an attempt should end when its node is suspected.
 func (r *retrier) mayLeave() bool {
-	return r.leavesSuspects && r.config.RetryTimeout > 0 && r.failures.suspicions < suspicionsMax
+	return r.leavesSuspects && r.config.RetryTime > 0 && r.failures.suspicions < suspicionsMax
 }
 
 // recordProgress records a successful response, which restarts the time for retries.

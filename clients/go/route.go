@@ -55,7 +55,14 @@ func (r *route) Invoke(ctx context.Context, method string, request, response any
 func (r *route) call(
 	ctx context.Context, retries *retrier, method string, request, response any, options ...grpc.CallOption,
 ) error {
-	level := idempotencyLevel(method, request)
+	return r.callAs(ctx, idempotencyLevel(method, request), retries, method, request, response, options...)
+}
+
+// callAs is like call, with another idempotency level than that of the method.
+func (r *route) callAs(
+	ctx context.Context, level descriptorpb.MethodOptions_IdempotencyLevel, retries *retrier, method string,
+	request, response any, options ...grpc.CallOption,
+) error {
 	isRepeatable := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN
 	mayHaveEffect := false
 	for {

@@ -36,7 +36,7 @@ type Batch struct {
 // A Handler processes one batch. If it returns nil, the batch is committed.
 //
 // If it returns an error or panics, the stream is delivered again from that batch, after a growing delay or that of a
-// [*RetryError]. Operators see the error's text. No record is ever skipped: to give up on one, store it elsewhere once
+// [*RetryLater]. Operators see the error's text. No record is ever skipped: to give up on one, store it elsewhere once
 // [Batch.Attempt] is high, and return nil.
 type Handler func(ctx context.Context, batch Batch) error
 

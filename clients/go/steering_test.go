@@ -25,7 +25,7 @@ func TestCustomDialerIsKeptAndItsFailureToSteerHarmsNoAppend(t *testing.T) {
 	})
 	server := &scriptedServer{workerHint: &millracepb.WorkerHint{Worker: 3, WorkersCount: 8}}
 	endpoints := []string{"http://" + server.start(t)}
-	client, err := New(Config{Endpoints: endpoints, RetryTimeout: -1, DialOptions: []grpc.DialOption{dialOnce}})
+	client, err := New(Config{Endpoints: endpoints, RetryTime: -1, DialOptions: []grpc.DialOption{dialOnce}})
 	must(t, err)
 	defer client.Close()
 	stream := client.Stream("a-basin-1", "a-stream")

@@ -66,10 +66,16 @@ func (s *Stream) Ensure(ctx context.Context) error {
 }
 
 // EnsureWith creates the stream with config, unless it exists. An existing stream keeps its configuration.
+//
+// If the stream exists, the credentials need only create-stream or any operation on its records.
 func (s *Stream) EnsureWith(ctx context.Context, config *millracepb.StreamConfig) error {
 	request := &millracepb.CreateStreamRequest{Basin: s.basin, Stream: s.name, Config: config}
 	_, err := millracepb.NewStreamServiceClient(s.route).CreateStream(ctx, request)
-	return ignoreAlreadyExists(err)
+	return ensure(err, func() error {
+		request := &millracepb.LocateRequest{Basin: s.basin, Stream: s.name}
+		_, err := millracepb.NewRecordServiceClient(s.route).Locate(ctx, request)
+		return err
+	})
 }
 
 // CheckTail returns the position after the last record.

@@ -102,7 +102,7 @@ func (s *Subscription) Ack(event Event) {
 }
 
 // Fail reports that an event could not be processed. Its stream is delivered again from the committed position, after
-// a growing delay or that of a [*RetryError]. The other streams continue. Operators see the text of the cause.
+// a growing delay or that of a [*RetryLater]. The other streams continue. Operators see the text of the cause.
 //
 // Fail does nothing in an unnamed subscription, or if the event is acknowledged already.
 func (s *Subscription) Fail(event Event, cause error) {

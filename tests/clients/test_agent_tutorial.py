@@ -5,11 +5,13 @@ import os
 import re
 import signal
 import subprocess
+import sys
 
 import pytest
 
 from harness.clients.browser_page import Page
 from harness.clients.official_clients import OFFLINE
+from harness.commands import guides
 from harness.protocols import raw_http
 from harness.servers.millrace_process import ROOT, binary, free_port, wait_until
 
@@ -49,6 +51,23 @@ def fetch_token(website, run):
         return raw_http.request(website, "POST", f"/runs/{run}/token").body.decode()
 
 
+def assert_only_ada_is_deleted(output):
+    assert re.findall(r"(\S+) has 3 records", output) == ["runs/ada/1", "runs/ada/2", "runs/bob/1"]
+
+
+@pytest.mark.ci
+@pytest.mark.guide("getting-started/agent.md", "List and delete a user's conversations")
+def test_conversations_of_one_user_are_listed_and_deleted(guide, server, tmp_path):
+    basin = raw_http.Account(server.target).create_basin(name="agent-demo")
+    script = f"python worker.py > workers.log & trap 'kill -9 $!' EXIT\n{guide.script()}"
+    replacements = {"python ": f"{sys.executable} {ROOT}/clients/python/examples/agent/"}
+    assert_only_ada_is_deleted(guides.shell(script, tmp_path, replacements, {"S2_ACCOUNT_ENDPOINT": server.target}))
+    remaining = [
+        stream["name"] for stream in basin.send("GET", "/streams").json()["streams"] if not stream["deleted_at"]
+    ]
+    assert remaining == ["runs/bob/1", "summaries/bob/1"]
+
+
 @pytest.mark.full
 @pytest.mark.guide("getting-started/agent.md")
 def test_page_shows_the_input_although_a_node_and_a_worker_are_killed(guide, tmp_path):
@@ -86,6 +105,8 @@ def test_page_shows_the_input_although_a_node_and_a_worker_are_killed(guide, tmp
         wait_until(lambda: page.text("#status") != "running", "the run has ended", 300, 0.5)
         assert (page.text("#status"), page.text("#output")) == ("finished", text)
         assert re.findall(r"(\d+) words", type_commands(summarize)) == [str(len(text.split()))]
+
+        assert_only_ada_is_deleted(type_commands(guide.script("List and delete a user's conversations")))
 
         type_commands(guide.script("Let old runs disappear"))
         page.call("reload")

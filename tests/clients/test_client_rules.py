@@ -259,15 +259,19 @@ def test_run_fails_if_its_last_commit_does(start, scripted, basin, stream):
 
 
 @pytest.mark.rule("Unnamed subscriptions")
-@pytest.mark.parametrize("step", [proxy_error(StatusCode.UNAVAILABLE), refusal("authn")], ids=["lost", "expired"])
-def test_unnamed_subscription_ends_instead_of_skipping_records(start, scripted, tmp_path, step):
+@pytest.mark.parametrize(
+    ("step", "code"),
+    [(proxy_error(StatusCode.UNAVAILABLE), "subscription_lost"), (refusal("authn"), "authn")],
+    ids=["lost", "expired"],
+)
+def test_unnamed_subscription_ends_instead_of_skipping_records(start, scripted, tmp_path, step, code):
     (tmp_path / "token").write_text("any")
     has_started = threading.Event()
     proxy = scripted(Subscribe=[after_first_response(lambda *call: has_started.wait(90) and step(*call))])
     subscriber = start("subscribe", proxy.target, "--token-file", tmp_path / "token")
     subscriber.wait_for_lines(1)
     has_started.set()
-    assert subscriber.error()[0] == "no_effect"
+    assert subscriber.error() == ("no_effect", code)
     assert len(proxy.calls_of("Subscribe")) == 1
 
 
@@ -342,7 +346,6 @@ def test_untrusted_certificate_is_not_retried(program, tmp_path, driver):
     flags = ["--basin", "any-basin", "--stream", "s", "--retry-secs", "600", "--ca", Authority(tmp_path, "other").cert]
     try:
         with Scenario(program, "read", f"https://127.0.0.1:{server.port}", *flags) as reader:
-            assert reader.error()[0] == "no_effect"
-            assert "certificate" in " ".join(reader.lines[-1])
+            assert reader.error() == ("no_effect", "certificate")
     finally:
         server.kill()

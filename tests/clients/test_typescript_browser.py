@@ -214,6 +214,21 @@ def test_page_knows_which_rejections_have_no_effect_and_reaches_a_new_stream(pag
     assert stored_bodies(stream) == ["new handle", "new"]
 
 
+def test_page_configures_lists_and_deletes_a_stream(page, open_run, relay):
+    open_run("managed")
+    connect(page, relay)
+    script = """
+        const managed = basin.stream("runs/managed");
+        await managed.ensure();
+        const { retentionMs } = await managed.configure({ retentionMs: 60_000 });
+        const first = async () => (await basin.streams({ prefix: managed.name }).next()).value?.name ?? null;
+        const before = await first();
+        await managed.delete();
+        return [retentionMs, before, await first()];
+    """
+    assert evaluate(page, script) == [60_000, "runs/managed", None]
+
+
 def test_page_stores_records_once_and_consumes_them(page, open_run, relay):
     stream = open_run("writer")
     connect(page, relay)

@@ -122,9 +122,10 @@ def test_the_python_programs_of_the_manual_and_the_readmes_print_their_records(g
     assert "4 b'4'" in terminal.run(guide.script() + of_s2)
     [chat] = python_commands("../README.md")
     terminal.start(chat, until="rooms/lobby ['hello']")
-    asynchronous, blocking, member = python_commands("../clients/python/README.md")
+    asynchronous, blocking, member, manager = python_commands("../clients/python/README.md")
     assert terminal.run(asynchronous) == "stored from 0\n1001 998\n1002 999\n"
     assert terminal.run(blocking) == "0 ['hello']\n"
+    assert terminal.run(manager) == "604800\n"
     terminal.start(member, until="runs/2 0 hello")
 
 

@@ -96,7 +96,7 @@ def test_chat_tutorial_prints_what_the_page_shows(guide, tmp_path):
 def code_lines(code):
     """Returns code without indentation, comments and empty lines."""
     lines = [line.strip() for line in code.splitlines()]
-    return "".join(f"{line}\n" for line in lines if line and not line.startswith("//"))
+    return "".join(f"{line}\n" for line in lines if line and not line.startswith(("//", "# ")))
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def code_lines(code):
         (CHAT_TUTORIAL, "go", "clients/go/examples/chat/*.go"),
         (AGENT_TUTORIAL, "python", "clients/python/examples/agent/*.py"),
         (AGENT_TUTORIAL, "js", "clients/python/examples/agent/run.html"),
-        (ROOT / "docs/guides/failing-records.md", "go", "clients/go/examples/worker/main.go"),
+        (ROOT / "docs/guides/failing-records.md", "python", "clients/python/examples/jobs.py"),
     ],
     ids=["chat", "agent", "agent-page", "failing-records"],
 )

@@ -1,7 +1,8 @@
-"""Follows the guide on slow and failing records. test_examples.py checks that its Go code is in the example program."""
+"""Follows the guide on slow and failing records. test_examples.py checks that its code is in the example program."""
 
 import re
 import shlex
+import sys
 
 import pytest
 
@@ -15,13 +16,15 @@ from harness.servers.millrace_process import ROOT, Millrace
 
 @pytest.mark.xdist_group("client_faults")
 @pytest.mark.guide("guides/failing-records.md")
-def test_every_job_is_done_except_the_dead_letter_and_the_skipped_one(guide, tmp_path, driver):
-    # This fills Go's cache, so that the page's own build fits into the time limit.
-    run("go", "build", "-o", tmp_path, "./examples/worker", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
+@pytest.mark.parametrize("language", ["python", "go"])
+def test_every_job_is_done_except_the_dead_letter_and_the_skipped_one(guide, tmp_path, driver, language):
+    if language == "go":
+        run("go", "build", "-o", tmp_path, "./examples/worker", cwd=ROOT / "clients/go", environment=GO_ENVIRONMENT)
+    worker = "./worker" if language == "go" else f"{sys.executable} jobs.py"
+    replacements = {"$(mktemp -d)": tmp_path, "python jobs.py": worker}
     script = f"timeout --foreground 150 bash -euo pipefail -c {shlex.quote(guide.script())}"
     with Millrace(tmp_path / "data", driver) as server:
-        environment = GO_ENVIRONMENT | {"S2_ACCOUNT_ENDPOINT": server.target}
-        output = guides.shell(script, ROOT, {"$(mktemp -d)": tmp_path}, environment)
+        output = guides.shell(script, ROOT, replacements, {"S2_ACCOUNT_ENDPOINT": server.target})
         basin = raw_http.Basin(server.target, "jobs-basin")
         assert [record["body"] for record in basin.stream("dead-letters").read(seq_num=0).json()["records"]] == ["soon"]
         assert lag(basin, "worker")["records_behind"] == 0

@@ -3,8 +3,10 @@
 import argparse
 import asyncio
 import contextlib
+import datetime
 import functools
 import logging
+import math
 import os
 import pathlib
 import re
@@ -22,7 +24,7 @@ COMMAND = re.compile(r"(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?")
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=["produce", "append", "calls", "read", "subscribe", "run"])
+    parser.add_argument("mode", choices=["produce", "append", "calls", "read", "subscribe", "run", "manage"])
     for name in ("endpoints", "basin", "stream", "consumer", "token", "ca", "key", "name"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--token-file", type=pathlib.Path)
@@ -140,6 +142,90 @@ class Calls:
         return ack.end - 1
 
 
+EVERY_SETTING = millrace.StreamConfig(
+    storage_class="native",
+    retention=4000,
+    retention_bytes=1 << 30,
+    timestamping="arrival",
+    uncapped_timestamps=True,
+    delete_on_empty=5000,
+    compaction=millrace.Compaction(
+        key_header="id",
+        min_lag=1.5,
+        max_lag=7,
+        tombstone_retention=8,
+        min_dirty_ratio=0.25,
+        min_dirty_bytes=4096,
+        min_dirty_age=9,
+    ),
+)
+
+
+async def manage(client: millrace.Client, basin: millrace.Basin) -> None:
+    """Runs one command for each line. docs/contributors/client-rules.md lists the commands."""
+    async for line in input_lines():
+        try:
+            emit("ok", *await run_command(client, basin, line.split(" ")))
+        except millrace.Error as error:
+            emit("failed", error.outcome, error.code)
+
+
+async def run_command(client: millrace.Client, basin: millrace.Basin, words: list[str]) -> list[object]:
+    match words:
+        case ["basins", prefix]:
+            return [each.name async for each in client.basins(prefix)]
+        case ["streams", prefix]:
+            return [each.name async for each in basin.streams(prefix)]
+        case ["consumers", prefix]:
+            return [each.name async for each in basin.consumers(prefix)]
+        case ["describe", name]:
+            state = await basin.stream(name).describe()
+            return [state.first_seq_num, state.tail, state.storage_class, round(state.created_at.timestamp() * 1000)]
+        case ["describe-consumer", name]:
+            consumer = await basin.consumer(name).describe()
+            return [consumer.prefix, consumer.lag.streams_behind, consumer.lag.records_behind]
+        case ["seek", name, target, *rest]:
+            kind, _, number = target.partition("=")
+            options: dict[str, Any] = {kind: int(number)} if number else {"to": kind}
+            options |= zip(("stream", "if_position"), (*rest[:1], *map(int, rest[1:])))
+            return [await basin.consumer(name).seek(**options)]
+        case ["issue", name, prefix, time_ms]:
+            scope = millrace.Scope(ops=["append", "read"], basins=basin.name, streams=millrace.Prefix(prefix))
+            expires_at = datetime.datetime.fromtimestamp(int(time_ms) / 1000)
+            return [await client.issue_token(name, scope, expires_at=expires_at, auto_prefix_streams=True)]
+        case ["revoke", name]:
+            await client.revoke_token(name)
+        case ["ensure-basin", name]:
+            config = millrace.BasinConfig(
+                default_stream_config=millrace.StreamConfig(retention=4000),
+                stream_cipher="aegis-256",
+                create_stream_on_append=True,
+            )
+            await client.basin(name).ensure(config)
+        case ["delete-basin", name]:
+            await client.basin(name).delete()
+        case ["ensure", name, *model]:
+            await basin.stream(name).ensure(await basin.stream(model[0]).config() if model else None)
+        case ["configure", name]:
+            await basin.stream(name).configure(EVERY_SETTING)
+        case ["reset", name]:
+            forever = millrace.StreamConfig(retention=math.inf)
+            await basin.stream(name).configure(forever, reset=["retention_bytes", "timestamping", "compaction"])
+        case ["trim", name, seq_num]:
+            await basin.stream(name).trim(int(seq_num))
+        case ["copy", source, destination]:
+            await basin.stream(destination).append(*[record async for record in basin.stream(source).read()])
+        case ["delete", name]:
+            await basin.stream(name).delete()
+        case ["ensure-consumer", name, prefix]:
+            await basin.consumer(name).ensure(prefix=prefix, start="earliest")
+        case ["delete-consumer", name]:
+            await basin.consumer(name).delete()
+        case _:
+            raise ValueError(f"invalid command {words}")
+    return []
+
+
 async def read(stream: millrace.Stream) -> None:
     async for record in stream.read(follow=True):
         emit("record", stream.name, record.seq_num, record.text)
@@ -193,7 +279,7 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
         handle if arguments.mode == "run" else print_batch,
         concurrency=arguments.concurrency,
         job_time_max=arguments.job_secs,
-        name=arguments.name,
+        member_name=arguments.name,
         commit_timeout=arguments.commit_timeout_secs,
     )
 
@@ -214,6 +300,8 @@ async def main(arguments: argparse.Namespace) -> None:
             await append(basin.stream(arguments.stream, encryption_key=arguments.key))
         elif arguments.mode == "calls":
             await Calls(basin).run()
+        elif arguments.mode == "manage":
+            await manage(client, basin)
         elif arguments.mode == "read":
             await until_input_ends(read(basin.stream(arguments.stream, encryption_key=arguments.key)))
         elif arguments.consumer:

@@ -2,13 +2,16 @@
 
 use crate::caller::{Caller, Idempotency};
 use crate::error::{Error, Result};
-use crate::error_code::ErrorCode;
 use crate::listing::{Consumer, ConsumerStart, Page, StreamInfo};
+use crate::management::{ensure, is_denied};
+use crate::pager::{FetchedPage, Listing};
+use crate::proto::basin_service_client::BasinServiceClient;
 use crate::proto::consumer_service_client::ConsumerServiceClient;
+use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::stream_service_client::StreamServiceClient;
 use crate::proto::{
-    CreateConsumerRequest, CreateStreamRequest, DeleteConsumerRequest, DeleteStreamRequest, GetConsumerRequest,
-    ListConsumersRequest, ListStreamsRequest,
+    CreateConsumerRequest, CreateStreamRequest, DeleteConsumerRequest, DeleteStreamRequest, GetBasinRequest,
+    GetConsumerRequest, Intent, ListConsumersRequest, ListStreamsRequest, LocateRequest,
 };
 use crate::resource_config::StreamConfig;
 use crate::runtime::random;
@@ -59,22 +62,40 @@ impl BasinClient {
     /// # Errors
     ///
     /// Fails if the name or the configuration is invalid, or if the credentials lack the operation `create-stream`.
+    /// If the stream exists, any operation on its records is sufficient instead.
     pub async fn ensure_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
-        match self.create_stream(name, config).await {
-            Err(error) if error.code() == ErrorCode::ResourceAlreadyExists => Ok(self.stream(name)),
-            created => created,
-        }
+        let created = self.create_stream(name, config).await;
+        let intent = Intent::Unspecified.into();
+        let request = LocateRequest { basin: self.name.clone(), stream: name.to_owned(), intent };
+        let rpc = |channel, request| async move { RecordServiceClient::new(channel).locate(request).await };
+        ensure(created, self.caller.call(Idempotency::ReadOnly, request, rpc)).await?;
+        Ok(self.stream(name))
     }
 
     /// Starts deleting a stream. Its name stays in use until the deletion is complete.
     ///
     /// # Errors
     ///
-    /// Fails with `stream_not_found` if the stream does not exist.
+    /// Fails with `stream_not_found` if the stream does not exist. An attempt with an unknown outcome is not repeated.
     pub async fn delete_stream(&self, name: &str) -> Result<()> {
         let request = DeleteStreamRequest { basin: self.name.clone(), stream: name.to_owned() };
         let rpc = |channel, request| async move { StreamServiceClient::new(channel).delete_stream(request).await };
-        self.caller.call(Idempotency::NotIdempotent, request, rpc).await.map(drop)
+        self.caller.change_once(request, rpc).await.map(drop)
+    }
+
+    /// Lists all streams under `prefix` that the credentials may see.
+    pub fn streams(&self, prefix: &str) -> Listing<StreamInfo> {
+        let basin = self.clone();
+        let prefix = prefix.to_owned();
+        Listing::new(move |start_after| {
+            let basin = basin.clone();
+            let prefix = prefix.clone();
+            async move {
+                let mut page = FetchedPage::new(basin.list_streams(&prefix, &start_after).await?, |each| &each.name)?;
+                page.items.retain(|stream| stream.deleted_at.is_none());
+                Ok(page)
+            }
+        })
     }
 
     /// Lists up to 1,000 streams by name. Pass an empty `start_after` first, and then the last name of each page.
@@ -106,6 +127,15 @@ impl BasinClient {
         response.consumer.map(Consumer::from_proto).ok_or_else(missing_consumer)
     }
 
+    /// Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its settings.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the credentials lack the operation `manage-consumers`. If the consumer exists, `consume` is sufficient.
+    pub async fn ensure_consumer(&self, name: &str, prefix: &str, start: ConsumerStart) -> Result<()> {
+        ensure(self.create_consumer(name, prefix, start).await, self.get_consumer(name)).await
+    }
+
     /// Returns a consumer and its lag.
     ///
     /// # Errors
@@ -116,6 +146,17 @@ impl BasinClient {
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).get_consumer(request).await };
         let response = self.caller.call(Idempotency::ReadOnly, request, rpc).await?;
         response.consumer.map(Consumer::from_proto).ok_or_else(missing_consumer)
+    }
+
+    /// Lists all consumers whose names start with `prefix`, and that the credentials may see.
+    pub fn consumers(&self, prefix: &str) -> Listing<Consumer> {
+        let basin = self.clone();
+        let prefix = prefix.to_owned();
+        Listing::new(move |start_after| {
+            let basin = basin.clone();
+            let prefix = prefix.clone();
+            async move { FetchedPage::new(basin.list_consumers(&prefix, &start_after).await?, |each| &each.name) }
+        })
     }
 
     /// Lists up to 1,000 consumers by name. Pass an empty `start_after` first, and then the last name of each page.
@@ -157,11 +198,12 @@ impl BasinClient {
     ///
     /// # Errors
     ///
-    /// Fails with `consumer_not_found` if the consumer does not exist.
+    /// Fails with `consumer_not_found` if the consumer does not exist. An attempt with an unknown outcome is not
+    /// repeated.
     pub async fn delete_consumer(&self, name: &str) -> Result<()> {
         let request = DeleteConsumerRequest { basin: self.name.clone(), consumer: name.to_owned() };
         let rpc = |channel, request| async move { ConsumerServiceClient::new(channel).delete_consumer(request).await };
-        self.caller.call(Idempotency::NotIdempotent, request, rpc).await.map(drop)
+        self.caller.change_once(request, rpc).await.map(drop)
     }
 
     /// Starts a subscription. It delivers every record that is appended after this method returns.
@@ -206,6 +248,18 @@ impl BasinClient {
         F: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
         Box::pin(run_member(self.caller.clone(), self.name.clone(), options, handler, stop)).await
+    }
+
+    /// Fails unless the basin exists, and the credentials have `get-basin-config` or `list-streams`.
+    pub(crate) async fn look_up(&self) -> Result<()> {
+        let rpc = |channel, request| async move { BasinServiceClient::new(channel).get_basin(request).await };
+        match self.caller.call(Idempotency::ReadOnly, GetBasinRequest { basin: self.name.clone() }, rpc).await {
+            Err(error) if is_denied(&error) => {}
+            result => return result.map(drop),
+        }
+        let request = ListStreamsRequest { basin: self.name.clone(), limit: 1, ..ListStreamsRequest::default() };
+        let rpc = |channel, request| async move { StreamServiceClient::new(channel).list_streams(request).await };
+        self.caller.call(Idempotency::ReadOnly, request, rpc).await.map(drop)
     }
 }
 

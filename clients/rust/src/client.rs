@@ -9,14 +9,20 @@ use http::HeaderMap;
 use http_body_util::Full;
 use tonic::body::Body;
 
+use crate::access_token::{Scope, TokenOptions};
 use crate::basin::BasinClient;
 use crate::caller::{Caller, Idempotency, RetryHook};
 use crate::channel::{Channel, HttpBody};
 use crate::config::{Address, ConfigError, Token};
 use crate::error::{Error, Result};
-use crate::error_code::ErrorCode;
-use crate::proto::CreateBasinRequest;
+use crate::listing::{BasinInfo, Page};
+use crate::management::ensure;
+use crate::pager::{FetchedPage, Listing};
+use crate::proto::access_token_service_client::AccessTokenServiceClient;
 use crate::proto::basin_service_client::BasinServiceClient;
+use crate::proto::{
+    CreateBasinRequest, DeleteBasinRequest, IssueAccessTokenRequest, ListBasinsRequest, RevokeAccessTokenRequest,
+};
 use crate::resource_config::BasinConfig;
 use crate::router::Router;
 use crate::tls::Tls;
@@ -194,15 +200,64 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Fails if the name is invalid, or if the credentials lack the operation `create-basin`.
+    /// Fails if the name is invalid, or if the credentials lack the operation `create-basin`. If the basin exists,
+    /// `get-basin-config` or `list-streams` is sufficient instead.
     pub async fn ensure_basin(&self, name: &str, config: BasinConfig) -> Result<BasinClient> {
         let config = Some(config.into_proto());
         let request = CreateBasinRequest { basin: name.to_owned(), config, ..CreateBasinRequest::default() };
         let rpc = |channel, request| async move { BasinServiceClient::new(channel).create_basin(request).await };
-        match self.caller.call(Idempotency::Idempotent, request, rpc).await {
-            Err(error) if error.code() != ErrorCode::ResourceAlreadyExists => Err(error),
-            Ok(_) | Err(_) => Ok(self.basin(name)),
-        }
+        let basin = self.basin(name);
+        ensure(self.caller.call(Idempotency::Idempotent, request, rpc).await, basin.look_up()).await?;
+        Ok(basin)
+    }
+
+    /// Lists all basins under `prefix` that the credentials may see.
+    pub fn basins(&self, prefix: &str) -> Listing<BasinInfo> {
+        let caller = self.caller.clone();
+        let prefix = prefix.to_owned();
+        Listing::new(move |start_after| {
+            list_basins(caller.clone(), ListBasinsRequest { prefix: prefix.clone(), start_after, limit: 0 })
+        })
+    }
+
+    /// Starts deleting a basin with all its streams and consumers. Its name stays in use until that is complete.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `basin_not_found` if the basin does not exist. An attempt with an unknown outcome is not repeated.
+    pub async fn delete_basin(&self, name: &str) -> Result<()> {
+        let rpc = |channel, request| async move { BasinServiceClient::new(channel).delete_basin(request).await };
+        self.caller.change_once(DeleteBasinRequest { basin: name.to_owned() }, rpc).await.map(drop)
+    }
+
+    /// Issues an access token, and returns its secret, which cannot be retrieved again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ID is taken, or if the token would exceed the client's own permissions. After an unknown outcome,
+    /// revoke the ID and issue it again.
+    pub async fn issue_token(&self, id: &str, scope: Scope, options: TokenOptions) -> Result<String> {
+        let request = IssueAccessTokenRequest {
+            id: id.to_owned(),
+            scope: Some(scope.into_proto()),
+            expires_at: options.expires_at,
+            auto_prefix_streams: options.auto_prefix_streams,
+            ..IssueAccessTokenRequest::default()
+        };
+        let rpc =
+            |channel, request| async move { AccessTokenServiceClient::new(channel).issue_access_token(request).await };
+        Ok(self.caller.change_once(request, rpc).await?.access_token)
+    }
+
+    /// Revokes an access token, and ends its sessions.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `access_token_not_found` if no token has this ID. An attempt with an unknown outcome is not repeated.
+    pub async fn revoke_token(&self, id: &str) -> Result<()> {
+        let rpc =
+            |channel, request| async move { AccessTokenServiceClient::new(channel).revoke_access_token(request).await };
+        self.caller.change_once(RevokeAccessTokenRequest { id: id.to_owned() }, rpc).await.map(drop)
     }
 
     /// Calls any unary method of [`proto`](crate::proto), with retries and failover. `rpc` makes one attempt.
@@ -259,6 +314,15 @@ impl Client {
     }
 }
 
+async fn list_basins(caller: Caller, request: ListBasinsRequest) -> Result<FetchedPage<BasinInfo>> {
+    let rpc = |channel, request| async move { BasinServiceClient::new(channel).list_basins(request).await };
+    let page = caller.call(Idempotency::ReadOnly, request, rpc).await?;
+    let page = Page { items: page.basins, has_more: page.has_more };
+    let FetchedPage { items, next_after } = FetchedPage::new(page, |basin| &basin.name)?;
+    let basins = items.into_iter().filter(|basin| basin.deleted_at.is_none());
+    Ok(FetchedPage { items: basins.map(BasinInfo::from_proto).collect(), next_after })
+}
+
 const RETRY_TIME: Duration = Duration::from_secs(30);
 const SILENCE_TIME: Duration = Duration::from_secs(1);
 const SILENCE_TIME_MIN: Duration = Duration::from_millis(200);
@@ -266,7 +330,7 @@ const SILENCE_TIME_MIN: Duration = Duration::from_millis(200);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ErrorKind, LeaseOptions, Outcome, ProducerOptions, ReadOptions, SubscribeOptions};
+    use crate::{ErrorCode, ErrorKind, LeaseOptions, Outcome, ProducerOptions, ReadOptions, SubscribeOptions};
 
     #[test]
     fn endpoints_must_agree_on_tls() {

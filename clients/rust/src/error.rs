@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::sync::SetOnce;
+use tokio_rustls::rustls;
 use tonic::{Code, Status};
 
 use crate::error_code::ErrorCode;
@@ -240,7 +241,10 @@ impl Error {
     }
 
     pub(crate) fn connect(url: &str, error: &io::Error) -> Self {
-        let cause = Cause::new(ErrorKind::Connect, format!("cannot connect to {url}: {error}"));
+        let mut cause = Cause::new(ErrorKind::Connect, format!("cannot connect to {url}: {error}"));
+        if let Some(rustls::Error::InvalidCertificate(_)) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            cause.code = ErrorCode::Certificate;
+        }
         let is_retryable = !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput);
         Self::new(Cause { io_kind: Some(error.kind()), ..cause }, Outcome::NoEffect, is_retryable)
     }
@@ -291,6 +295,15 @@ impl Error {
     pub(crate) const fn with_retryable(mut self, is_retryable: bool) -> Self {
         self.is_retryable = is_retryable;
         self
+    }
+
+    /// Converts the error that has ended an unnamed subscription. A new session would skip records, so a temporary
+    /// error becomes final.
+    pub(crate) fn into_lost_subscription(mut self) -> Self {
+        if self.is_retryable {
+            Arc::make_mut(&mut self.cause).code = ErrorCode::SubscriptionLost;
+        }
+        self.with_retryable(false)
     }
 
     pub(crate) fn with_retry(mut self, retry: Arc<dyn Retry>) -> Self {

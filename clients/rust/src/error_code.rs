@@ -126,6 +126,8 @@ codes! {
     WriterConflict = "writer_conflict";
     /// The client could not establish a connection.
     Connect = "connect";
+    /// The client does not trust the server's certificate.
+    Certificate = "certificate";
     /// The connection failed, or a proxy returned an error.
     Transport = "transport";
     /// The server did not respond in time.

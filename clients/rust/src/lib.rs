@@ -2,6 +2,7 @@
 //!
 #![doc = include_str!("../README.md")]
 
+mod access_token;
 mod appender;
 mod backoff;
 mod basin;
@@ -17,8 +18,10 @@ mod error_code;
 mod lease;
 mod listing;
 mod liveness;
+mod management;
 mod multiplexer;
 mod node;
+mod pager;
 mod position;
 mod producer;
 mod reader;
@@ -58,6 +61,7 @@ pub use tokio_rustls::rustls;
 #[cfg(feature = "raw")]
 pub use tonic;
 
+pub use self::access_token::{Names, Scope, TokenOptions};
 pub use self::backoff::Backoff;
 pub use self::basin::BasinClient;
 #[cfg(feature = "raw")]
@@ -72,17 +76,19 @@ pub use self::error_code::ErrorCode;
 #[cfg(not(feature = "raw"))]
 use self::generated as proto;
 pub use self::lease::{Lease, LeaseOptions};
-pub use self::listing::{Consumer, ConsumerLag, ConsumerStart, Page, StreamInfo};
+pub use self::listing::{BasinInfo, Consumer, ConsumerLag, ConsumerStart, Page, StreamDescription, StreamInfo};
+pub use self::pager::Listing;
 pub use self::position::{AppendAck, Position};
 pub use self::producer::{Producer, ProducerOptions, RecordAck, Tally, Ticket};
 pub use self::reader::{ReadOptions, Reader, Start};
 pub use self::record::{
     AppendRecord, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Conditions, Header, ReadBatch, SequencedRecord,
 };
-pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, Timestamping};
+pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, StreamConfig, StreamField, Timestamping};
 pub use self::seek::{Seek, SeekTarget};
 pub use self::stream::StreamClient;
 pub use self::subscription::{
-    Batch, Committer, Event, EventKind, HandlerError, RetryAfter, RunOptions, SubscribeOptions, Subscription,
+    Batch, Committer, Event, EventKind, HandlerError, RetryAfter, RetryLater, RunOptions, SubscribeOptions,
+    Subscription,
 };
 pub use self::tls::Tls;

@@ -1,7 +1,8 @@
-//! The descriptions of streams and consumers.
+//! The descriptions of basins, streams and consumers.
 
 use std::time::Duration;
 
+use crate::position::Position;
 use crate::proto;
 
 /// One page of a listing, ordered by name.
@@ -11,6 +12,16 @@ pub struct Page<T> {
     pub items: Vec<T>,
     /// Whether more items follow. Pass the last name as `start_after` to get them.
     pub has_more: bool,
+}
+
+/// A basin in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BasinInfo {
+    /// The name.
+    pub name: String,
+    /// The time of its creation, in milliseconds since the Unix epoch.
+    pub created_at: u64,
 }
 
 /// A stream in a listing.
@@ -23,6 +34,26 @@ pub struct StreamInfo {
     pub created_at: u64,
     /// If it is being deleted, the time at which that started, in milliseconds since the Unix epoch.
     pub deleted_at: Option<u64>,
+}
+
+/// The state of a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StreamDescription {
+    /// The name.
+    pub name: String,
+    /// The time of its creation, in milliseconds since the Unix epoch.
+    pub created_at: u64,
+    /// The storage class: `native`, `express` or `standard`.
+    pub storage_class: String,
+    /// Whether its records are encrypted with a key that the client supplies.
+    pub is_encrypted: bool,
+    /// The first sequence number that is neither trimmed nor expired.
+    pub first_seq_num: u64,
+    /// The position after the last record.
+    pub tail: Position,
+    /// The metered bytes of its records. It can include recently trimmed ones.
+    pub stored_bytes: u64,
 }
 
 /// A named consumer.
@@ -73,6 +104,27 @@ pub struct ConsumerLag {
     pub member_count: u32,
     /// Whether some streams are unavailable, or have not been counted yet. The other fields do not include them.
     pub is_partial: bool,
+}
+
+impl BasinInfo {
+    pub(crate) fn from_proto(info: proto::BasinInfo) -> Self {
+        Self { name: info.name, created_at: info.created_at }
+    }
+}
+
+impl StreamDescription {
+    /// Returns `None` if the tail is missing.
+    pub(crate) fn from_proto(description: proto::StreamDescription) -> Option<Self> {
+        Some(Self {
+            name: description.stream,
+            created_at: description.created_at,
+            storage_class: description.storage_class,
+            is_encrypted: description.encrypted,
+            first_seq_num: description.first_seq_num,
+            tail: Position::from_proto(description.tail?),
+            stored_bytes: description.stored_bytes,
+        })
+    }
 }
 
 impl StreamInfo {

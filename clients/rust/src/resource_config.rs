@@ -45,6 +45,26 @@ pub struct StreamConfig {
     pub compaction: Option<Compaction>,
 }
 
+/// A field of [`StreamConfig`], which [`StreamClient::configure`](crate::StreamClient::configure) can reset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StreamField {
+    /// [`StreamConfig::storage_class`].
+    StorageClass,
+    /// [`StreamConfig::retention`].
+    Retention,
+    /// [`StreamConfig::retention_bytes`].
+    RetentionBytes,
+    /// [`StreamConfig::timestamping`].
+    Timestamping,
+    /// [`StreamConfig::uncapped_timestamps`].
+    UncappedTimestamps,
+    /// [`StreamConfig::delete_on_empty`].
+    DeleteOnEmpty,
+    /// [`StreamConfig::compaction`].
+    Compaction,
+}
+
 /// The time for which a stream retains its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
@@ -101,7 +121,45 @@ impl BasinConfig {
     }
 }
 
+impl StreamField {
+    /// Returns the field's path in the message `StreamConfig`.
+    pub(crate) const fn path(self) -> &'static str {
+        match self {
+            Self::StorageClass => "storage_class",
+            Self::Retention => "retention_policy",
+            Self::RetentionBytes => "retention_bytes",
+            Self::Timestamping => "timestamping.mode",
+            Self::UncappedTimestamps => "timestamping.uncapped",
+            Self::DeleteOnEmpty => "delete_on_empty",
+            Self::Compaction => "compaction",
+        }
+    }
+}
+
 impl StreamConfig {
+    pub(crate) fn from_proto(config: proto::StreamConfig) -> Self {
+        let retention = config.retention_policy.and_then(|retention| retention.policy).map(|policy| match policy {
+            retention_policy::Policy::Age(secs) => Retention::Age(Duration::from_secs(secs)),
+            retention_policy::Policy::Infinite(_) => Retention::Infinite,
+        });
+        let timestamping = config.timestamping.unwrap_or_default();
+        let mode = match timestamping.mode() {
+            proto::TimestampingMode::Unspecified => None,
+            proto::TimestampingMode::ClientPrefer => Some(Timestamping::ClientPrefer),
+            proto::TimestampingMode::ClientRequire => Some(Timestamping::ClientRequire),
+            proto::TimestampingMode::Arrival => Some(Timestamping::Arrival),
+        };
+        Self {
+            storage_class: config.storage_class,
+            retention,
+            retention_bytes: config.retention_bytes,
+            timestamping: mode,
+            uncapped_timestamps: timestamping.uncapped,
+            delete_on_empty: config.delete_on_empty.and_then(|rule| rule.min_age_secs).map(Duration::from_secs),
+            compaction: config.compaction.map(Compaction::from_proto),
+        }
+    }
+
     pub(crate) fn into_proto(self) -> proto::StreamConfig {
         let policy = self.retention.map(|retention| match retention {
             Retention::Age(age) => retention_policy::Policy::Age(age.as_secs()),
@@ -126,6 +184,18 @@ impl StreamConfig {
 }
 
 impl Compaction {
+    fn from_proto(compaction: proto::Compaction) -> Self {
+        Self {
+            key_header: compaction.key_header,
+            min_lag: compaction.min_lag_ms.map(Duration::from_millis),
+            max_lag: compaction.max_lag_ms.map(Duration::from_millis),
+            tombstone_retention: compaction.tombstone_retention_ms.map(Duration::from_millis),
+            min_dirty_ratio: compaction.min_dirty_ratio,
+            min_dirty_bytes: compaction.min_dirty_bytes,
+            min_dirty_age: compaction.min_dirty_age_ms.map(Duration::from_millis),
+        }
+    }
+
     fn into_proto(self) -> proto::Compaction {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         proto::Compaction {

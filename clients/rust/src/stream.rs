@@ -9,15 +9,18 @@ use crate::caller::{Caller, Idempotency};
 use crate::config::{ConfigError, EncryptionKey, STREAM_CONFIG_HEADER};
 use crate::error::{Error, Result};
 use crate::lease::{Lease, LeaseOptions};
+use crate::listing::StreamDescription;
 use crate::position::{AppendAck, Position};
 use crate::producer::{Producer, ProducerOptions};
-use crate::proto::CheckTailRequest;
 use crate::proto::record_service_client::RecordServiceClient;
+use crate::proto::stream_service_client::StreamServiceClient;
+use crate::proto::{CheckTailRequest, DescribeStreamRequest, GetStreamRequest, ReconfigureStreamRequest};
 use crate::reader::{self, ReadOptions, Reader};
 use crate::record::{AppendRecord, Conditions, ReadBatch};
+use crate::resource_config::{StreamConfig, StreamField};
 use crate::target::Target;
 
-/// Appends to and reads one stream.
+/// Appends to, reads and configures one stream.
 ///
 /// Handles are cheap. The client caches what an append needs, so a program may create a handle for each append.
 #[derive(Debug, Clone)]
@@ -127,6 +130,58 @@ impl StreamClient {
         response.tail.map(Position::from_proto).ok_or_else(|| Error::invalid_response("the tail is missing"))
     }
 
+    /// Deletes the records before `seq_num`, by appending a command record. A retry never reaches a newer stream.
+    ///
+    /// # Errors
+    ///
+    /// The errors are those of [`Self::append`]. The credentials need the operation `trim`.
+    pub async fn trim(&self, seq_num: u64) -> Result<AppendAck> {
+        self.append([AppendRecord::trim(seq_num)]).await
+    }
+
+    /// Returns the stream's range of records and its size.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `stream_not_found` if the stream does not exist.
+    pub async fn describe(&self) -> Result<StreamDescription> {
+        let request = DescribeStreamRequest { basin: self.target.basin.clone(), stream: self.target.stream.clone() };
+        let rpc = |channel, request| async move { StreamServiceClient::new(channel).describe_stream(request).await };
+        let response = self.target.caller.call(Idempotency::ReadOnly, request, rpc).await?;
+        let description = response.description.and_then(StreamDescription::from_proto);
+        description.ok_or_else(|| Error::invalid_response("the description is missing"))
+    }
+
+    /// Returns the stream's configuration, with the defaults applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `stream_not_found` if the stream does not exist.
+    pub async fn config(&self) -> Result<StreamConfig> {
+        let request = GetStreamRequest { basin: self.target.basin.clone(), stream: self.target.stream.clone() };
+        let rpc = |channel, request| async move { StreamServiceClient::new(channel).get_stream(request).await };
+        let response = self.target.caller.call(Idempotency::ReadOnly, request, rpc).await?;
+        response.config.map(StreamConfig::from_proto).ok_or_else(missing_config)
+    }
+
+    /// Sets the fields that `config` has, and returns those in `reset` to the basin's defaults. The others keep their
+    /// values. Returns the new configuration. A shorter retention deletes records.
+    ///
+    /// # Errors
+    ///
+    /// Fails with `stream_not_found` if the stream does not exist. An attempt with an unknown outcome is not repeated.
+    pub async fn configure(&self, config: StreamConfig, reset: &[StreamField]) -> Result<StreamConfig> {
+        let request = ReconfigureStreamRequest {
+            basin: self.target.basin.clone(),
+            stream: self.target.stream.clone(),
+            config: Some(config.into_proto()),
+            reset_fields: reset.iter().map(|field| field.path().to_owned()).collect(),
+        };
+        let rpc = |channel, request| async move { StreamServiceClient::new(channel).reconfigure_stream(request).await };
+        let response = self.target.caller.change_once(request, rpc).await?;
+        response.config.map(StreamConfig::from_proto).ok_or_else(missing_config)
+    }
+
     /// Returns the stream's ID, tail and leader. Other methods call this by themselves.
     ///
     /// # Errors
@@ -146,4 +201,8 @@ impl StreamClient {
     pub async fn acquire_lease(&self, options: LeaseOptions) -> Result<Lease> {
         Box::pin(Lease::acquire(self.target.clone(), options)).await
     }
+}
+
+fn missing_config() -> Error {
+    Error::invalid_response("the configuration is missing")
 }

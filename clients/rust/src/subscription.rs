@@ -24,7 +24,7 @@ use tonic::Streaming;
 
 pub use self::committer::Committer;
 pub use self::event::{Event, EventKind};
-pub use self::handler::{Batch, HandlerError, RetryAfter};
+pub use self::handler::{Batch, HandlerError, RetryAfter, RetryLater};
 use self::jobs::Jobs;
 use self::member::Member;
 pub use self::run::RunOptions;
@@ -296,7 +296,7 @@ impl Session {
                     self.committer.member().update(Member::end_session);
                     self.attempts.retry(error).await?;
                 }
-                Some(Err(error)) => return Err(error),
+                Some(Err(error)) => return Err(error.into_lost_subscription()),
                 // The old call stays open until the new one has replaced it, so that the member does not seem to die.
                 None => self.responses = Some(self.replace().await?),
             }

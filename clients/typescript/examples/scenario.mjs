@@ -110,6 +110,88 @@ async function calls() {
   }
 }
 
+const EVERY_SETTING = {
+  storageClass: "native",
+  retentionMs: 4_000_000,
+  retentionBytes: 1 << 30,
+  timestamping: "arrival",
+  uncappedTimestamps: true,
+  deleteOnEmptyMs: 5_000_000,
+  compaction: {
+    keyHeader: "id",
+    minLagMs: 1500,
+    maxLagMs: 7000,
+    tombstoneRetentionMs: 8000,
+    minDirtyRatio: 0.25,
+    minDirtyBytes: 4096,
+    minDirtyAgeMs: 9000,
+  },
+};
+
+async function collect(items) {
+  const collected = [];
+  for await (const item of items) collected.push(item);
+  return collected;
+}
+
+/** Runs one command for each line. docs/contributors/client-rules.md lists the commands. */
+async function manage() {
+  const names = async (listing) => (await collect(listing)).map(({ name }) => name);
+  const queries = {
+    basins: (prefix) => names(client.basins({ prefix })),
+    streams: (prefix) => names(basin.streams({ prefix })),
+    consumers: (prefix) => names(basin.consumers({ prefix })),
+    async describe(name) {
+      const { firstSeqNum, tail, storageClass, createdAt } = await basin.stream(name).describe();
+      return [firstSeqNum, tail, storageClass, createdAt.getTime()];
+    },
+    async "describe-consumer"(name) {
+      const { prefix, lag } = await basin.consumer(name).describe();
+      return [prefix, lag.streamsBehind, lag.recordsBehind];
+    },
+    async seek(name, target, stream, position) {
+      const [kind, value] = target.split("=");
+      const place = value ? { [kind === "seq_num" ? "seqNum" : kind]: Number(value) } : { to: kind };
+      return [await basin.consumer(name).seek({ ...place, stream, ifPosition: position && Number(position) })];
+    },
+    async issue(id, prefix, timeMs) {
+      const scope = { ops: ["append", "read"], basins: { exact: basin.name }, streams: { prefix } };
+      return [await client.issueToken(id, scope, { expiresAt: new Date(Number(timeMs)), autoPrefixStreams: true })];
+    },
+  };
+  const basinConfig = {
+    defaultStreamConfig: { retentionMs: 4_000_000 },
+    streamCipher: "aegis-256",
+    createStreamOnAppend: true,
+  };
+  const changes = {
+    revoke: (id) => client.revokeToken(id),
+    "ensure-basin": (name) => client.basin(name).ensure(basinConfig),
+    "delete-basin": (name) => client.basin(name).delete(),
+    ensure: async (name, model) => basin.stream(name).ensure(model && (await basin.stream(model).config())),
+    configure: (name) => basin.stream(name).configure(EVERY_SETTING),
+    reset: (name) =>
+      basin
+        .stream(name)
+        .configure({ retentionMs: Infinity, retentionBytes: null, timestamping: null, compaction: null }),
+    trim: (name, seqNum) => basin.stream(name).trim(Number(seqNum)),
+    copy: async (from, to) => basin.stream(to).append(await collect(basin.stream(from).read())),
+    delete: (name) => basin.stream(name).delete(),
+    "ensure-consumer": (name, prefix) => basin.consumer(name).ensure({ prefix, start: "earliest" }),
+    "delete-consumer": (name) => basin.consumer(name).delete(),
+  };
+  for await (const line of inputLines()) {
+    const [verb, ...words] = line.split(" ");
+    try {
+      const result = await (queries[verb] ?? changes[verb])(...words);
+      print("ok", ...(verb in queries ? result : []));
+    } catch (error) {
+      if (!(error instanceof MillraceError)) throw error;
+      print("failed", error.outcome, error.code);
+    }
+  }
+}
+
 async function read() {
   for await (const record of basin.stream(flags.stream, key).read({ follow: true, signal: stopSignal() })) {
     print("record", flags.stream, record.seqNum, record.text);
@@ -157,14 +239,14 @@ async function run(handler = handle) {
     signal,
     concurrency: number("concurrency"),
     jobTimeMaxMs: number("job-secs", 1000),
-    name: flags.name,
+    memberName: flags.name,
     commitTimeoutMs: number("commit-timeout-secs", 1000),
   });
 }
 
 // The process exits by itself, which shows that the client has left no timer or request behind.
 try {
-  await { produce, append, calls, read, subscribe, run }[positionals[0]]();
+  await { produce, append, calls, read, subscribe, run, manage }[positionals[0]]();
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {

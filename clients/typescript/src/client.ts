@@ -1,11 +1,23 @@
 // The client, and its handles of basins. Creating a handle sends no request.
 
+import { encodeToken, type Scope, type TokenOptions } from "./access.js";
 import { AppendContext } from "./append/queue.js";
 import { toBase64 } from "./bytes.js";
-import { create } from "./call.js";
+import { type BasinConfig, encodeBasinConfig, type HttpBasinConfig } from "./config.js";
 import { Consumer } from "./consumer.js";
 import { check } from "./errors.js";
-import type { Headers } from "./http.js";
+import { toJson } from "./fields.js";
+import { type Headers, type Request, segment } from "./http.js";
+import {
+  type BasinInfo,
+  type ConsumerInfo,
+  decodeConsumer,
+  decodeResource,
+  list,
+  type ListOptions,
+  type StreamInfo,
+} from "./listing.js";
+import { change, ensure, remove } from "./management.js";
 import { type CallOptions, type ClientOptions, parseOptions } from "./settings.js";
 import { Stream } from "./stream.js";
 import { subscribe, type SubscribeOptions, type Subscription } from "./subscription.js";
@@ -28,6 +40,33 @@ export class Client {
 
   basin(name: string): Basin {
     return new Basin(this.#appends, name);
+  }
+
+  /** Iterates over all basins under a prefix that the token may see. */
+  basins(options: ListOptions = {}): AsyncGenerator<BasinInfo, void> {
+    return list(this.#transport, { kind: "basins", headers: {}, decode: decodeResource }, options);
+  }
+
+  /**
+   * Issues an access token, and returns its secret, which cannot be retrieved again. The scope cannot exceed the
+   * client's own permissions.
+   *
+   * @throws {OutcomeUnknown} The token may exist. Revoke the ID, and issue it again.
+   */
+  async issueToken(id: string, scope: Scope, options: TokenOptions = {}): Promise<string> {
+    const request: Request = {
+      method: "POST",
+      path: "/access-tokens",
+      headers: {},
+      body: encodeToken(id, scope, options),
+    };
+    const decode = (body: { access_token: string }) => body.access_token;
+    return change(this.#transport, { ...request, signal: options.signal, decode });
+  }
+
+  /** Revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated. */
+  async revokeToken(id: string, { signal }: CallOptions = {}): Promise<void> {
+    await remove(this.#transport, `/access-tokens/${segment(id)}`, {}, signal);
   }
 
   /** Closes the connections. Calls in progress fail with `closed`, so close the producers first. */
@@ -56,11 +95,34 @@ export class Basin {
   /**
    * Creates the basin, unless it exists. An existing basin keeps its configuration.
    *
-   * @param config The fields of the HTTP API, such as `{ create_stream_on_append: true }`.
+   * If it exists, the token needs only one of the operations `create-basin`, `get-basin-config` and `list-streams`.
    */
-  ensure(config: object = {}, { signal }: CallOptions = {}): Promise<void> {
-    const body = JSON.stringify({ basin: this.name, config });
-    return create(this.#transport, { path: "/basins", headers: {}, body }, signal);
+  async ensure(config: BasinConfig | HttpBasinConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+    const body = toJson({ basin: this.name, config: encodeBasinConfig(config) });
+    const lookups: Request[] = [
+      { method: "GET", path: `/basins/${this.name}`, headers: {} },
+      { method: "GET", path: "/streams?limit=1", headers: this.#headers({}) },
+    ];
+    await ensure(this.#transport, { path: "/basins", headers: {}, body }, lookups, signal);
+  }
+
+  /**
+   * Starts deleting the basin with all its streams and consumers. Its name stays in use until that is complete.
+   *
+   * An attempt with an unknown outcome is not repeated, because it could delete a newer basin of this name.
+   */
+  delete({ signal }: CallOptions = {}): Promise<void> {
+    return remove(this.#transport, `/basins/${this.name}`, {}, signal);
+  }
+
+  /** Iterates over all streams under a prefix that the token may see. */
+  streams(options: ListOptions = {}): AsyncGenerator<StreamInfo, void> {
+    return list(this.#transport, { kind: "streams", headers: this.#headers({}), decode: decodeResource }, options);
+  }
+
+  /** Iterates over all consumers whose names start with a prefix, and that the token may see. */
+  consumers(options: ListOptions = {}): AsyncGenerator<ConsumerInfo, void> {
+    return list(this.#transport, { kind: "consumers", headers: this.#headers({}), decode: decodeConsumer }, options);
   }
 
   /** Returns a handle. In Node, a new one is as cheap as a kept one. Only the appends of one handle are ordered. */

@@ -1,16 +1,37 @@
 // Named consumers (docs/concepts/subscriptions.md).
 
-import { create } from "./call.js";
-import type { Headers } from "./http.js";
+import { query } from "./call.js";
+import { checkNoOthers, toJson } from "./fields.js";
+import { type Headers, type Request, segment } from "./http.js";
+import { type ConsumerInfo, decodeConsumer } from "./listing.js";
+import { change, ensure, remove } from "./management.js";
 import { type Handler, Runner, type RunOptions } from "./runner.js";
 import type { CallOptions } from "./settings.js";
 import type { Transport } from "./transport.js";
+import type { WireConsumer } from "./wire.js";
+
+/** A seek to a time reads a record of each stream. The server fails it if it stops making progress. */
+const SEEK_ALL_MS_MAX = 3_600_000;
 
 export interface ConsumerConfig {
   /** The default matches all streams. */
   prefix?: string;
   /** The default is `now`, which skips the records that exist when the consumer is created. */
   start?: "earliest" | "now";
+}
+
+/** Give one of `to`, `timestamp` and `seqNum`. */
+export interface SeekOptions extends CallOptions {
+  /** Move to the first retained record, or to the tail. */
+  to?: "earliest" | "now";
+  /** Move to the first record of this time or later, in Unix milliseconds, or else to the tail. */
+  timestamp?: number;
+  /** Move to this record. It needs `stream`. */
+  seqNum?: number;
+  /** Move only this stream. By default, all streams move. */
+  stream?: string;
+  /** Move only if this is the first sequence number that is not committed. It needs `stream`. */
+  ifPosition?: number;
 }
 
 /** A named consumer, whose positions the server stores. Get one with `Basin.consumer`. */
@@ -26,10 +47,44 @@ export class Consumer {
     this.#headers = headers;
   }
 
-  /** Creates the consumer, unless one has this name. That one keeps its settings. */
-  ensure(config: ConsumerConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+  /** Creates the consumer, unless one has this name. That one keeps its settings, and needs only `consume`. */
+  async ensure(config: ConsumerConfig = {}, { signal }: CallOptions = {}): Promise<void> {
     const body = JSON.stringify({ ...config, consumer: this.name });
-    return create(this.#transport, { path: "/consumers", headers: this.#headers, body }, signal);
+    await ensure(this.#transport, { path: "/consumers", headers: this.#headers, body }, [this.#lookup()], signal);
+  }
+
+  /** Returns the consumer's settings and its lag. */
+  async describe({ signal }: CallOptions = {}): Promise<ConsumerInfo> {
+    return query(this.#transport, { ...this.#lookup(), signal, decode: decodeConsumer });
+  }
+
+  /**
+   * Moves the consumer, also while its members run. Returns the number of streams that have moved.
+   *
+   * @throws {OutcomeUnknown} Some streams may have moved. The code is `seek_conflict` if `ifPosition` does not hold, or
+   * if another seek has superseded this one. That can be an attempt of this call whose response was lost.
+   * @throws {MillraceError} Nothing has moved.
+   */
+  async seek({ to, timestamp, seqNum, stream, ifPosition, signal, ...others }: SeekOptions): Promise<number> {
+    checkNoOthers("the argument of seek", others);
+    const lookup = this.#lookup();
+    // All attempts have the same revision, so none can run after a later seek, or reach a newer consumer.
+    const revision = await query(this.#transport, { ...lookup, signal, decode: (body: WireConsumer) => body.revision });
+    return change(this.#transport, {
+      method: "POST",
+      path: `${lookup.path}/seek`,
+      headers: this.#headers,
+      body: toJson({ to, timestamp, seq_num: seqNum, stream, if_position: ifPosition, revision }),
+      signal,
+      decode: (body: { stream_count: number }) => body.stream_count,
+      isRepeatable: true,
+      timeLimitMs: stream === undefined ? SEEK_ALL_MS_MAX : undefined,
+    });
+  }
+
+  /** Deletes the consumer and its positions. An attempt with an unknown outcome is not repeated. */
+  async delete({ signal }: CallOptions = {}): Promise<void> {
+    await remove(this.#transport, this.#lookup().path, this.#headers, signal);
   }
 
   /**
@@ -43,5 +98,9 @@ export class Consumer {
    */
   async run(handler: Handler, options: RunOptions = {}): Promise<void> {
     await new Runner(this.#transport, { name: this.name, headers: this.#headers }, handler, options).run();
+  }
+
+  #lookup(): Request {
+    return { method: "GET", path: `/consumers/${segment(this.name)}`, headers: this.#headers };
   }
 }

@@ -94,6 +94,8 @@ export class AttemptError extends Error {
   ) {
     super(message, { cause });
     this.mayHaveEffect = RETRYABLE_WITH_UNKNOWN_EFFECT.has(code) || code === "invalid_response";
+    // A seek that another has superseded may have moved some streams.
+    this.mayHaveEffect ||= code === "seek_conflict";
   }
 
   /** Decodes an error response, or an `error` event. */

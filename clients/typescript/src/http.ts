@@ -15,7 +15,7 @@ const IDLE_CONNECTION_MS = 15_000;
 export type Headers = Readonly<Record<string, string>>;
 
 export interface Request {
-  method: "GET" | "POST";
+  method: "GET" | "POST" | "PATCH" | "DELETE";
   /** Follows `/v1`, with the query. It is already percent-encoded. */
   path: string;
   headers: Headers;
@@ -64,7 +64,7 @@ export function parseRejection(body: string, status: number, retryAfterMs?: stri
 
 /** Encodes a name as one segment of a path. */
 export function segment(name: string): string {
-  check(name && name !== "." && name !== "..", `a stream or consumer cannot have the name "${name}"`);
+  check(name && name !== "." && name !== "..", `a stream, consumer or token cannot have the name "${name}"`);
   return encodeURIComponent(name);
 }
 

@@ -1,11 +1,21 @@
 // The public interface of the package.
 
+export type { Names, Scope, TokenOptions } from "./access.js";
 export type { Conditions } from "./append/writer.js";
 export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
+export type {
+  BasinConfig,
+  Compaction,
+  HttpBasinConfig,
+  HttpStreamConfig,
+  StreamChanges,
+  StreamConfig,
+} from "./config.js";
 export { Consumer } from "./consumer.js";
-export type { ConsumerConfig } from "./consumer.js";
+export type { ConsumerConfig, SeekOptions } from "./consumer.js";
 export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater } from "./errors.js";
+export type { BasinInfo, ConsumerInfo, ConsumerLag, ListOptions, StreamDescription, StreamInfo } from "./listing.js";
 export { Producer } from "./producer.js";
 export type { ProducerOptions, Ticket } from "./producer.js";
 export type { ReadOptions } from "./reader.js";

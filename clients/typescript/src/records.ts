@@ -21,7 +21,7 @@ interface RecordFields {
   timestamp?: number;
 }
 
-/** A record that was read. */
+/** A record that was read. It can be appended as it is, with its headers and its timestamp. */
 export class StoredRecord {
   /** Changes if the stream is deleted and created again. Its sequence numbers then start at 0. */
   readonly streamId: string;

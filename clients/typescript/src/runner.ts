@@ -28,6 +28,8 @@ export interface RunOptions {
   /** The milliseconds after which a handler is cancelled, and its batch fails. The default is one hour. */
   jobTimeMaxMs?: number;
   /** The name that operators see. In Node, the default is the host name and the process ID. */
+  memberName?: string;
+  /** @deprecated Use `memberName`. */
   name?: string;
   /** The milliseconds after which the server fails a batch that is neither committed nor running. */
   commitTimeoutMs?: number;
@@ -63,7 +65,7 @@ export class Runner {
     this.#query = {
       consumer: name,
       concurrency,
-      member_name: options.name ?? defaultName(),
+      member_name: options.memberName ?? options.name ?? defaultName(),
       commit_timeout_secs: Math.ceil(commitTimeoutMs / 1000),
       include_commands: options.includeCommands,
     };

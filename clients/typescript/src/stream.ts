@@ -3,9 +3,19 @@
 import type { Multiplexers } from "./append/multiplexer.js";
 import { type AppendContext, AppendQueue } from "./append/queue.js";
 import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
-import { create, query } from "./call.js";
+import { query } from "./call.js";
+import {
+  decodeStreamConfig,
+  encodeStreamConfig,
+  type HttpStreamConfig,
+  type StreamChanges,
+  type StreamConfig,
+} from "./config.js";
 import { check, checkInteger } from "./errors.js";
-import { type Headers, segment } from "./http.js";
+import { toJson } from "./fields.js";
+import { type Headers, type Request, segment } from "./http.js";
+import { decodeDescription, type StreamDescription } from "./listing.js";
+import { change, ensure, remove } from "./management.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
 import {
@@ -45,11 +55,55 @@ export class Stream {
   /**
    * Creates the stream, unless it exists. An existing stream keeps its configuration.
    *
-   * @param config The fields of the HTTP API, such as `{ retention_policy: { age: 3600 } }`.
+   * If it exists, the token needs only `create-stream` or any operation on its records.
    */
-  ensure(config: object = {}, { signal }: CallOptions = {}): Promise<void> {
-    const body = JSON.stringify({ stream: this.name, config });
-    return create(this.#transport, { path: "/streams", headers: this.#headers, body }, signal);
+  async ensure(config: StreamConfig | HttpStreamConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+    const fields = encodeStreamConfig(config);
+    const body = toJson({ stream: this.name, config: fields });
+    // A locate creates the stream if an append would, so it needs the configuration too.
+    const headers = { ...this.#headers, "s2-stream-config": escapeToAscii(toJson(fields)) };
+    const locate: Request = { method: "POST", path: `${this.#path}/locate`, headers };
+    await ensure(this.#transport, { path: "/streams", headers: this.#headers, body }, [locate], signal);
+  }
+
+  /** Returns the stream's range of records and its size. */
+  describe({ signal }: CallOptions = {}): Promise<StreamDescription> {
+    const path = `${this.#path}/description`;
+    return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode: decodeDescription });
+  }
+
+  /** Returns the stream's configuration, with the defaults applied. */
+  config({ signal }: CallOptions = {}): Promise<StreamConfig> {
+    const request: Request = { method: "GET", path: this.#path, headers: this.#headers };
+    return query(this.#transport, { ...request, signal, decode: decodeStreamConfig });
+  }
+
+  /**
+   * Changes the given fields, and returns the new configuration. A shorter retention deletes records. An attempt with
+   * an unknown outcome is not repeated.
+   */
+  async configure(changes: StreamChanges, { signal }: CallOptions = {}): Promise<StreamConfig> {
+    const body = toJson(encodeStreamConfig(changes));
+    const request: Request = { method: "PATCH", path: this.#path, headers: this.#headers, body };
+    return change(this.#transport, { ...request, signal, decode: decodeStreamConfig });
+  }
+
+  /**
+   * Starts deleting the stream. Its name stays in use until that is complete.
+   *
+   * @throws {OutcomeUnknown} The client has not repeated the request, which could delete a newer stream of this name.
+   * @throws {MillraceError} Nothing was deleted. The code is `stream_not_found` if the stream does not exist.
+   */
+  delete({ signal }: CallOptions = {}): Promise<void> {
+    return remove(this.#transport, this.#path, this.#headers, signal);
+  }
+
+  /** Deletes the records before `seqNum`, by appending a command record. The errors are those of `append`. */
+  async trim(seqNum: number, options?: Conditions & CallOptions): Promise<Ack> {
+    checkInteger("seqNum", seqNum ?? NaN);
+    const body = new Uint8Array(8);
+    new DataView(body.buffer).setBigUint64(0, BigInt(seqNum));
+    return this.append({ body, headers: { "": "trim" } }, options);
   }
 
   /** Returns the sequence number that the next record will get. */
@@ -101,6 +155,11 @@ export class Stream {
   read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
     return new Reader(this.#transport, this.#path, this.#headers, options).records();
   }
+}
+
+/** A header cannot have other characters. */
+function escapeToAscii(json: string): string {
+  return json.replace(/[^ -~]/g, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
 function encodeBatch(records: NewRecord[]): string[] {

@@ -48,6 +48,39 @@ export interface StreamEvent {
   };
 }
 
+/** An item of a listing. Times are in the format of RFC 3339. */
+export interface WireResource {
+  name: string;
+  created_at: string;
+  deleted_at?: string | null;
+}
+
+export interface WireDescription {
+  stream: string;
+  created_at: string;
+  storage_class: string;
+  encrypted: boolean;
+  first_seq_num: number;
+  tail: Position & { timestamp: number };
+  stored_bytes: number;
+}
+
+export interface WireConsumer extends WireResource {
+  prefix: string;
+  start: "earliest" | "now";
+  revision: number;
+  lag: {
+    streams_behind: number;
+    records_behind: number;
+    oldest_age_secs: number;
+    deleted_records: number;
+    trimmed_records: number;
+    failing_streams: number;
+    member_count: number;
+    partial: boolean;
+  };
+}
+
 export interface Failure {
   cursor: string;
   reason: string;

@@ -105,6 +105,36 @@ test("ensure leaves what exists unchanged", async () => {
   assert.match(await (await raw(basin, "GET", "/consumers/c")).text(), /"first"/);
 });
 
+test("a configuration may have the fields of the HTTP API", async () => {
+  const stream = (await newBasin()).stream("s");
+  await stream.ensure({ timestamping: { mode: "arrival", uncapped: true }, compaction: { key_header: "id" } });
+  const { timestamping, uncappedTimestamps, compaction } = await stream.config();
+  assert.deepEqual([timestamping, uncappedTimestamps, compaction.keyHeader], ["arrival", true, "id"]);
+});
+
+test("a mistake never widens a listing, a seek or a token, or resets a setting", async () => {
+  const client = connect();
+  const basin = await newBasin(client);
+  const stream = basin.stream("s");
+  await stream.ensure();
+  await basin.consumer("c").ensure();
+  for (const call of [
+    () => basin.streams("users/").next(),
+    () => basin.streams({ prefx: "users/" }).next(),
+    () => basin.consumer("c").seek({ to: "now", streamName: "s" }),
+    () => basin.consumer("c").seek({ to: "now", stream: "s", ifPosition: NaN }),
+    () => client.issueToken("t", { ops: ["read"] }, { expires_at: new Date() }),
+    () => client.issueToken("t", { ops: ["read"] }, { expiresAt: new Date(NaN) }),
+    () => client.issueToken("t", { ops: ["read"], consumer: { exact: "c" } }),
+    () => stream.configure({ retentionBytes: NaN }),
+    () => stream.configure({ compaction: false }),
+    () => stream.trim(),
+  ]) {
+    await assert.rejects(call, { code: "invalid", outcome: "no_effect" }, String(call));
+  }
+  await assert.rejects(stream.configure({ retention: 1 }), { code: "bad_json" });
+});
+
 test("a failed condition has the stream's value, and later appends work", async () => {
   const stream = (await newBasin()).stream("s");
   await stream.fence("new");

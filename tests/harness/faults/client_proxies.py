@@ -25,6 +25,16 @@ HTTP_CALLS = {
     "POST commit": "Commit",
     "GET records": "ReadSession",
     "GET subscription": "Subscribe",
+    "POST access-tokens": "IssueAccessToken",
+    "POST seek": "SeekConsumer",
+}
+# The same for a path that ends with a name, by the segment before that.
+HTTP_CALLS_BY_NAME = {
+    "DELETE access-tokens": "RevokeAccessToken",
+    "DELETE basins": "DeleteBasin",
+    "DELETE consumers": "DeleteConsumer",
+    "DELETE streams": "DeleteStream",
+    "PATCH streams": "ReconfigureStream",
 }
 # By the server's error code, or by the gRPC status of a proxy.
 HTTP_STATUSES = {
@@ -289,8 +299,8 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
         self.close_connection = True
         self.body = self.rfile.read(int(self.headers.get("content-length", 0)))
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "host"}
-        resource = self.path.partition("?")[0].rpartition("/")[2]
-        method = HTTP_CALLS.get(f"{self.command} {resource}")
+        *_, collection, resource = self.path.partition("?")[0].split("/")
+        method = HTTP_CALLS.get(f"{self.command} {resource}") or HTTP_CALLS_BY_NAME.get(f"{self.command} {collection}")
         self.entries = json.loads(self.body)["entries"] if resource == "appends" else []
         if self.entries:
             method = "Append" if any("append" in entry for entry in self.entries) else "Locate"
@@ -301,7 +311,7 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
                     self._send(response)
             self._send(b"")
 
-    do_GET = do_POST
+    do_GET = do_PATCH = do_DELETE = do_POST
 
     def _refuse_entries(self, result):
         self._head = (200, {"content-type": "application/x-ndjson"})

@@ -1,7 +1,7 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL,... --basin NAME [OPTIONS]
+//	scenario produce|append|read|subscribe|run|lease|mixed|calls|manage --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
@@ -36,12 +36,12 @@ var (
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
 	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "run": run, "lease": holdLease,
-	"mixed": mixed, "calls": runCalls,
+	"mixed": mixed, "calls": runCalls, "manage": manage,
 }
 
 func main() {
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease, mixed or calls")
+		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease, mixed, calls or manage")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
 	client, err := newClient()
@@ -56,8 +56,8 @@ func main() {
 func newClient() (*millrace.Client, error) {
 	config := millrace.Config{
 		Endpoints: strings.Split(*endpoints, ","), Token: *token, DisableRouting: *noRouting,
-		RetryTimeout:   time.Duration(*retrySecs) * time.Second,
-		SilenceTimeout: time.Duration(*silenceMs) * time.Millisecond,
+		RetryTime:   time.Duration(*retrySecs) * time.Second,
+		SilenceTime: time.Duration(*silenceMs) * time.Millisecond,
 	}
 	if *tokenFile != "" {
 		config.TokenSource = func(ctx context.Context) (string, error) {

@@ -89,7 +89,7 @@ func (c command) obey(ctx context.Context, attempt int) error {
 	case "fail":
 		return errScripted
 	case "retry":
-		return &millrace.RetryError{Delay: time.Duration(c.delayMs) * time.Millisecond, Err: errScripted}
+		return &millrace.RetryLater{Delay: time.Duration(c.delayMs) * time.Millisecond, Err: errScripted}
 	case "panic":
 		panic("scripted panic")
 	case "crash":

@@ -1,5 +1,5 @@
-// Worker is the application of the guide docs/guides/failing-records.md. Each record is a job, whose body is the time
-// that the job takes.
+// Worker is the application of the guide docs/guides/failing-records.md. Each record is a job, whose body is the
+// seconds that the job takes.
 package main
 
 import (
@@ -57,9 +57,9 @@ func run(ctx context.Context) error {
 
 func work(ctx context.Context, job string) error {
 	if job == "busy" {
-		return &millrace.RetryError{Delay: 30 * time.Minute, Err: errors.New("the service is busy")}
+		return &millrace.RetryLater{Delay: 30 * time.Minute, Err: errors.New("the service is busy")}
 	}
-	duration, err := time.ParseDuration(job)
+	duration, err := time.ParseDuration(job + "s")
 	if err != nil {
 		return err
 	}

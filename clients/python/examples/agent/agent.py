@@ -19,7 +19,7 @@ async def generate() -> AsyncIterator[str]:
 async def main(run: str) -> None:
     async with millrace.Client() as client:
         stream = client.basin("agent-demo").stream(f"runs/{run}")
-        await stream.ensure({"retention_policy": {"age": 86400}, "delete_on_empty": {"min_age_secs": 3600}})
+        await stream.ensure(millrace.StreamConfig(retention=86400, delete_on_empty=3600))
         async with stream.producer(match_seq_num=0) as producer:
             async for word in generate():
                 await producer.send(word)

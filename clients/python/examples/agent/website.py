@@ -17,13 +17,13 @@ private_key = pathlib.Path("website.key").read_text()
 routes = web.RouteTableDef()
 
 
-@routes.get("/runs/{run}")
+@routes.get("/runs/{run:.+}")
 async def page(_: web.Request) -> web.Response:
     html = pathlib.Path(__file__).with_name("run.html").read_text()
     return web.Response(text=html.replace("$ENDPOINTS", os.environ["S2_ACCOUNT_ENDPOINT"]), content_type="text/html")
 
 
-@routes.post("/runs/{run}/token")
+@routes.post("/runs/{run:.+}/token")
 async def token(request: web.Request) -> web.Response:
     # A real application checks here that the signed-in user may see this run.
     stream = f"runs/{request.match_info['run']}"

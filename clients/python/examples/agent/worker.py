@@ -16,7 +16,7 @@ def handle(batch: millrace.Batch) -> None:
     if any(record.header("status") == "finished" for record in batch.records):
         text = "".join(record.text for record in basin.stream(batch.stream).read())
         summary = basin.stream(batch.stream.replace("runs/", "summaries/", 1))
-        summary.ensure({"delete_on_empty": {"min_age_secs": 3600}})
+        summary.ensure(millrace.StreamConfig(delete_on_empty=3600))
         with contextlib.suppress(millrace.ConditionFailed):
             summary.append(f"{len(text.split())} words", match_seq_num=0)
         print(f"worker {os.getpid()} has summarized {batch.stream}", flush=True)

@@ -5,9 +5,12 @@ Start with `Client` in an asyncio program, and with `millrace.blocking.Client` i
 
 import pkgutil
 
+from .access import Prefix, Scope
 from .client import Basin, Client, Stream
+from .config import BasinConfig, Compaction, StreamConfig
 from .consumer import Consumer
 from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater
+from .listing import BasinInfo, ConsumerInfo, ConsumerLag, Listing, StreamDescription, StreamInfo
 from .producer import Producer, Ticket
 from .reader import Reader
 from .records import Ack, Batch, Record, StoredRecord, StreamError, Trimmed
@@ -19,20 +22,31 @@ __path__ = pkgutil.extend_path(__path__, __name__)
 __all__ = [
     "Ack",
     "Basin",
+    "BasinConfig",
+    "BasinInfo",
     "Batch",
     "Client",
+    "Compaction",
     "ConditionFailed",
     "Consumer",
+    "ConsumerInfo",
+    "ConsumerLag",
     "Error",
+    "Listing",
     "Outcome",
     "OutcomeUnknown",
+    "Prefix",
     "Producer",
     "Reader",
     "Record",
     "RetryLater",
+    "Scope",
     "StoredRecord",
     "Stream",
+    "StreamConfig",
+    "StreamDescription",
     "StreamError",
+    "StreamInfo",
     "Subscription",
     "Ticket",
     "Trimmed",

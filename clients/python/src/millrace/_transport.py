@@ -166,8 +166,9 @@ class Transport:
             if pool.session.closed:
                 raise AttemptError("connect", f"the connections to {pool.endpoint} were closed")
             url = yarl.URL(f"{pool.endpoint}/v1{request.path}", encoded=True)
+            middlewares = [_prevent_silent_repeat] if request.method == "DELETE" else None
             attempt = pool.session.request(
-                request.method, url, headers=headers, data=request.body, allow_redirects=False
+                request.method, url, headers=headers, data=request.body, allow_redirects=False, middlewares=middlewares
             )
             async with attempt as response:
                 if response.status >= 300:
@@ -233,6 +234,16 @@ class Transports:
                     self._transports.pop(earlier, None)
             self._transports[key] = Transport(self.settings)
         return self._transports[key]
+
+
+async def _prevent_silent_repeat(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """After one of its own errors, aiohttp would send a DELETE again, which could hit a newer object."""
+    try:
+        return await send(request)
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise _connection_error(str(request.url.origin()), error) from error
 
 
 async def _read_error(response: aiohttp.ClientResponse) -> AttemptError:

@@ -13,8 +13,9 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 from . import client, consumer, producer, subscription
 from ._loop_thread import Call, run
 from .errors import Error, OutcomeUnknown
+from .listing import Listing
 from .reader import Reader
-from .records import Batch, Record, StoredRecord, StreamError, Trimmed
+from .records import Batch, NewRecord, StoredRecord, StreamError, Trimmed
 
 __all__ = ["Basin", "Client", "Consumer", "Producer", "Stream", "Subscription", "Ticket"]
 
@@ -77,6 +78,14 @@ def _handle(method: Callable[Concatenate[A, P], T], wrap: Callable[[T], U]) -> C
     return call
 
 
+def _listing(method: Callable[Concatenate[A, P], Listing[T]]) -> Callable[Concatenate[_Wrapper[A], P], Iterator[T]]:
+    def iterate(listing: Listing[T]) -> Iterator[T]:
+        while items := run(listing.next_page):
+            yield from items
+
+    return _handle(method, iterate)
+
+
 class Ticket(_Wrapper[producer.Ticket]):
     def result(self) -> int:
         """Returns the record's sequence number once it is durable, or raises `Error`."""
@@ -89,7 +98,7 @@ class Producer(_Wrapper[producer.Producer]):
     flush = _blocking(producer.Producer.flush)
     close = _blocking(producer.Producer.close)
 
-    def send(self, record: Record | str | bytes) -> Ticket:
+    def send(self, record: NewRecord) -> Ticket:
         """Queues a record, and then waits while the buffer is full."""
         try:
             ticket = self._wrapped.send_nowait(record)
@@ -153,6 +162,9 @@ class Consumer(_Wrapper[consumer.Consumer]):
     _is_stopped = False
 
     ensure = _blocking(consumer.Consumer.ensure)
+    describe = _blocking(consumer.Consumer.describe)
+    seek = _blocking(consumer.Consumer.seek)
+    delete = _blocking(consumer.Consumer.delete)
     run = _running(consumer.Consumer.run)
 
     def stop(self) -> None:
@@ -169,6 +181,11 @@ class Stream(_Wrapper[client.Stream]):
     """See `millrace.Stream`."""
 
     ensure = _blocking(client.Stream.ensure)
+    describe = _blocking(client.Stream.describe)
+    config = _blocking(client.Stream.config)
+    configure = _blocking(client.Stream.configure)
+    delete = _blocking(client.Stream.delete)
+    trim = _blocking(client.Stream.trim)
     tail = _blocking(client.Stream.tail)
     append = _blocking(client.Stream.append)
     fence = _blocking(client.Stream.fence)
@@ -184,6 +201,9 @@ class Basin(_Wrapper[client.Basin]):
     """See `millrace.Basin`."""
 
     ensure = _blocking(client.Basin.ensure)
+    delete = _blocking(client.Basin.delete)
+    streams = _listing(client.Basin.streams)
+    consumers = _listing(client.Basin.consumers)
     stream = _handle(client.Basin.stream, Stream)
     consumer = _wrapping(client.Basin.consumer, Consumer)
     subscribe = _wrapping(client.Basin.subscribe, Subscription)
@@ -205,6 +225,9 @@ class Client(_Wrapper[client.Client]):
 
     __init__ = _constructing(client.Client)
     basin = _handle(client.Client.basin, Basin)
+    basins = _listing(client.Client.basins)
+    issue_token = _blocking(client.Client.issue_token)
+    revoke_token = _blocking(client.Client.revoke_token)
     close = _blocking(client.Client.close)
 
     def __enter__(self) -> Self:

@@ -4,19 +4,41 @@ import base64
 import json
 import os
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from datetime import UTC, datetime
 from typing import Any, Self
 
 from ._append.queue import AppendQueue
 from ._append.writer import Conditions, Writer, encode_address
-from ._call import create, query
+from ._call import query
+from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
+from .access import Scope, encode_scope
+from .config import (
+    BasinConfig,
+    StreamConfig,
+    StreamField,
+    decode_stream_config,
+    encode_basin_config,
+    encode_stream_config,
+)
 from .consumer import Consumer
 from .errors import Error
+from .listing import (
+    BasinInfo,
+    ConsumerInfo,
+    Listing,
+    StreamDescription,
+    StreamInfo,
+    decode_basin,
+    decode_consumer,
+    decode_description,
+    decode_stream,
+)
 from .producer import BUFFER_BYTES, Producer
 from .reader import Cursor, Reader
-from .records import Ack, Record, check_batch, encode_record
+from .records import Ack, NewRecord, Record, check_batch, encode_record
 from .subscription import Subscription
 
 
@@ -55,6 +77,34 @@ class Client:
     def basin(self, name: str) -> "Basin":
         return Basin(self._transports, name)
 
+    def basins(self, prefix: str = "") -> Listing[BasinInfo]:
+        """Iterates over all basins under `prefix` that the token may see."""
+        return Listing(self._transports, "basins", {}, prefix, decode_basin)
+
+    async def issue_token(
+        self, id: str, scope: Scope, *, expires_at: datetime | None = None, auto_prefix_streams: bool = False
+    ) -> str:
+        """Issues an access token, and returns its secret, which cannot be retrieved again.
+
+        Args:
+            id: The name by which the token is revoked.
+            scope: The permissions, which cannot exceed the client's own.
+            expires_at: By default, the token expires with the client's own.
+            auto_prefix_streams: If true, the server adds the scope's prefix to each stream name in a request.
+
+        Raises:
+            OutcomeUnknown: The token may exist. Revoke the ID, and issue it again.
+        """
+        fields = {"id": id, "scope": encode_scope(scope), "auto_prefix_streams": auto_prefix_streams}
+        if expires_at is not None:
+            fields["expires_at"] = expires_at.astimezone(UTC).isoformat()
+        request = Request("POST", "/access-tokens", {}, json.dumps(fields).encode())
+        return await change(self._transports.current(), request, lambda body: str(body["access_token"]))
+
+    async def revoke_token(self, id: str) -> None:
+        """Revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated."""
+        await change(self._transports.current(), Request("DELETE", f"/access-tokens/{quote(id)}", {}), ignore)
+
     async def close(self) -> None:
         """Closes the connections. Calls in progress fail, so close the producers first."""
         await self._transports.current().close()
@@ -78,13 +128,31 @@ class Basin:
         self.name = name
         self._transports = transports
 
-    async def ensure(self, config: Mapping[str, Any] | None = None) -> None:
+    async def ensure(self, config: BasinConfig | Mapping[str, Any] | None = None) -> None:
         """Creates the basin, unless it exists. An existing basin keeps its configuration.
 
-        `config` has the fields of the HTTP API, such as `{"create_stream_on_append": True}`.
+        A mapping has the fields of the HTTP API. If the basin exists, the token needs only one of the operations
+        `create-basin`, `get-basin-config` and `list-streams`.
         """
-        body = json.dumps({"basin": self.name, "config": dict(config or {})}).encode()
-        await create(self._transports.current(), Request("POST", "/basins", {}, body))
+        body = json.dumps({"basin": self.name, "config": encode_basin_config(config)}).encode()
+        get_config = Request("GET", f"/basins/{quote(self.name)}", {})
+        list_streams = Request("GET", "/streams?limit=1", self._headers(None))
+        await ensure(self._transports.current(), Request("POST", "/basins", {}, body), get_config, list_streams)
+
+    async def delete(self) -> None:
+        """Starts deleting the basin with all its streams and consumers. Its name stays in use until that is complete.
+
+        An attempt with an unknown outcome is not repeated, because it could delete a newer basin of this name.
+        """
+        await change(self._transports.current(), Request("DELETE", f"/basins/{quote(self.name)}", {}), ignore)
+
+    def streams(self, prefix: str = "") -> Listing[StreamInfo]:
+        """Iterates over all streams under `prefix` that the token may see."""
+        return Listing(self._transports, "streams", self._headers(None), prefix, decode_stream)
+
+    def consumers(self, prefix: str = "") -> Listing[ConsumerInfo]:
+        """Iterates over all consumers whose names start with `prefix`, and that the token may see."""
+        return Listing(self._transports, "consumers", self._headers(None), prefix, decode_consumer)
 
     def stream(self, name: str, *, encryption_key: bytes | str | None = None) -> "Stream":
         """Returns a handle. A new one is as cheap as a kept one, but only the appends of one handle are ordered."""
@@ -125,13 +193,53 @@ class Stream:
         self._address = encode_address(name, headers)
         self._queue: AppendQueue | None = None
 
-    async def ensure(self, config: Mapping[str, Any] | None = None) -> None:
+    async def ensure(self, config: StreamConfig | Mapping[str, Any] | None = None) -> None:
         """Creates the stream, unless it exists. An existing stream keeps its configuration.
 
-        `config` has the fields of the HTTP API, such as `{"retention_policy": {"age": 3600}}`.
+        A mapping has the fields of the HTTP API. If the stream exists, the token needs only `create-stream` or any
+        operation on its records.
         """
-        body = json.dumps({"stream": self.name, "config": dict(config or {})}).encode()
-        await create(self._transports.current(), Request("POST", "/streams", self._headers, body))
+        fields = encode_stream_config(config)
+        body = json.dumps({"stream": self.name, "config": fields}).encode()
+        # A locate creates the stream if an append would, so it needs the configuration too.
+        locate = Request("POST", f"{self._path}/locate", {**self._headers, "s2-stream-config": json.dumps(fields)})
+        await ensure(self._transports.current(), Request("POST", "/streams", self._headers, body), locate)
+
+    async def describe(self) -> StreamDescription:
+        """Returns the stream's range of records and its size."""
+        request = Request("GET", f"{self._path}/description", self._headers)
+        return await query(self._transports.current(), request, decode_description)
+
+    async def config(self) -> StreamConfig:
+        """Returns the stream's configuration, with the defaults applied."""
+        return await query(self._transports.current(), Request("GET", self._path, self._headers), decode_stream_config)
+
+    async def configure(
+        self, config: StreamConfig = StreamConfig(), *, reset: Collection[StreamField] = ()
+    ) -> StreamConfig:
+        """Sets the fields that `config` has, and returns those in `reset` to the basin's defaults.
+
+        The others keep their values. A shorter retention deletes records. Returns the new configuration. An attempt
+        with an unknown outcome is not repeated.
+        """
+        request = Request("PATCH", self._path, self._headers, json.dumps(encode_stream_config(config, reset)).encode())
+        return await change(self._transports.current(), request, decode_stream_config)
+
+    async def delete(self) -> None:
+        """Starts deleting the stream. Its name stays in use until that is complete.
+
+        Raises:
+            OutcomeUnknown: The client has not repeated the request, which could delete a newer stream of this name.
+            Error: Nothing was deleted. The code is `stream_not_found` if the stream does not exist.
+        """
+        await change(self._transports.current(), Request("DELETE", self._path, self._headers), ignore)
+
+    async def trim(self, seq_num: int, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
+        """Deletes the records before `seq_num`, by appending a command record. The errors are those of `append`."""
+        if not 0 <= seq_num < 1 << 64:
+            raise Error("invalid", f"a sequence number is an unsigned 64-bit integer, unlike {seq_num}")
+        command = Record(seq_num.to_bytes(8, "big"), headers=[("", "trim")])
+        return await self.append(command, match_seq_num=match_seq_num, fencing_token=fencing_token)
 
     async def tail(self) -> int:
         """Returns the sequence number that the next record will get."""
@@ -139,7 +247,7 @@ class Stream:
         return await query(self._transports.current(), request, lambda body: int(body["tail"]["seq_num"]))
 
     async def append(
-        self, *records: Record | str | bytes, match_seq_num: int | None = None, fencing_token: str | None = None
+        self, *records: NewRecord, match_seq_num: int | None = None, fencing_token: str | None = None
     ) -> Ack:
         """Stores up to 1,000 records and 1 MiB atomically and once, and returns when they are durable.
 

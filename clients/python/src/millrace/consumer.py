@@ -8,13 +8,18 @@ import socket
 from collections.abc import Mapping
 from typing import Literal
 
-from ._call import create
+from . import _call
 from ._handlers import Handler, Handlers
+from ._management import change, ensure, ignore
+from ._retry import TIMEOUT_MAX
 from ._runner import MemberThread, RunOptions
-from ._transport import Request, Transports
+from ._transport import Request, Transports, quote
 from .errors import Error
+from .listing import ConsumerInfo, decode_consumer
 
 JOB_TIME_MAX = 3600.0
+_SEEK_ALL_TIME_MAX = 3600.0
+"""A seek to a time reads a record of each stream. The server fails it if it stops making progress."""
 
 
 class Consumer:
@@ -23,15 +28,65 @@ class Consumer:
     def __init__(self, transports: Transports, name: str, headers: Mapping[str, str]) -> None:
         self.name = name
         self._transports = transports
+        self._path = f"/consumers/{quote(name)}"
         self._headers = headers
 
     async def ensure(self, *, prefix: str = "", start: Literal["earliest", "now"] = "now") -> None:
         """Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its settings.
 
-        With the default `start`, the consumer skips the records that exist when it is created.
+        With the default `start`, the consumer skips the records that exist when it is created. If it exists, the token
+        needs only the operation `consume`.
         """
         body = json.dumps({"consumer": self.name, "prefix": prefix, "start": start}).encode()
-        await create(self._transports.current(), Request("POST", "/consumers", self._headers, body))
+        lookup = Request("GET", self._path, self._headers)
+        await ensure(self._transports.current(), Request("POST", "/consumers", self._headers, body), lookup)
+
+    async def describe(self) -> ConsumerInfo:
+        """Returns the consumer's settings and its lag."""
+        return await _call.query(self._transports.current(), Request("GET", self._path, self._headers), decode_consumer)
+
+    async def seek(
+        self,
+        to: Literal["earliest", "now"] | None = None,
+        *,
+        timestamp: int | None = None,
+        seq_num: int | None = None,
+        stream: str | None = None,
+        if_position: int | None = None,
+    ) -> int:
+        """Moves the consumer, also while its members run. Returns the number of streams that have moved.
+
+        Give one of `to`, `timestamp` and `seq_num`.
+
+        Args:
+            to: Move to the first retained record, or to the tail.
+            timestamp: Move to the first record of this time or later, in Unix milliseconds, or else to the tail.
+            seq_num: Move to this record. It needs `stream`.
+            stream: Move only this stream. By default, all streams move.
+            if_position: Move only if this is the first sequence number that is not committed. It needs `stream`.
+
+        Raises:
+            OutcomeUnknown: Some streams may have moved. The code is `seek_conflict` if `if_position` does not hold, or
+                if another seek has superseded this one. That can be an attempt of this call whose response was lost.
+            Error: Nothing has moved.
+        """
+        transport = self._transports.current()
+        # All attempts have the same revision, so none can run after a later seek, or reach a newer consumer.
+        revision = await _call.query(
+            transport, Request("GET", self._path, self._headers), lambda body: body["revision"]
+        )
+        fields = {"to": to, "timestamp": timestamp, "seq_num": seq_num, "stream": stream, "if_position": if_position}
+        request = Request(
+            "POST", f"{self._path}/seek", self._headers, json.dumps(fields | {"revision": revision}).encode()
+        )
+        time_limit = _SEEK_ALL_TIME_MAX if stream is None else TIMEOUT_MAX
+        return await change(
+            transport, request, lambda body: int(body["stream_count"]), is_repeatable=True, time_limit=time_limit
+        )
+
+    async def delete(self) -> None:
+        """Deletes the consumer and its positions. An attempt with an unknown outcome is not repeated."""
+        await change(self._transports.current(), Request("DELETE", self._path, self._headers), ignore)
 
     async def run(
         self,
@@ -39,6 +94,7 @@ class Consumer:
         *,
         concurrency: int = 1,
         job_time_max: float = JOB_TIME_MAX,
+        member_name: str | None = None,
         name: str | None = None,
         commit_timeout: float | None = None,
         include_commands: bool = False,
@@ -55,7 +111,8 @@ class Consumer:
             handler: An async function runs in the caller's event loop, and any other function in a thread.
             concurrency: The number of streams that are handled at the same time, at most 1,000.
             job_time_max: The seconds after which a handler is cancelled, and its batch fails.
-            name: The name that operators see. The default is the host name and the process ID.
+            member_name: The name that operators see. The default is the host name and the process ID.
+            name: The name of `member_name` in version 0.7.0.
             commit_timeout: The seconds after which the server fails a batch that is neither committed nor running.
             include_commands: If true, batches include the records that fence or trim a stream.
 
@@ -72,7 +129,7 @@ class Consumer:
         query = {
             "consumer": self.name,
             "concurrency": concurrency,
-            "member_name": name or f"{socket.gethostname()[:100]}:{os.getpid()}",
+            "member_name": member_name or name or f"{socket.gethostname()[:100]}:{os.getpid()}",
             "commit_timeout_secs": None if commit_timeout is None else math.ceil(commit_timeout),
             "include_commands": "true" if include_commands else None,
         }

@@ -115,6 +115,9 @@ class AttemptError(Exception):
         """True unless the attempt was rejected or never sent."""
         if self.code in _RETRYABLE_WITHOUT_EFFECT:
             return False
+        if self.code == "seek_conflict":
+            # A seek that another has superseded may have moved some streams.
+            return True
         is_server_failure = self.status is not None and self.status >= 500
         return is_server_failure or self.code in _RETRYABLE_WITH_UNKNOWN_EFFECT or self.code == "invalid_response"
 

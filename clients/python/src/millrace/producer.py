@@ -13,7 +13,7 @@ from typing import Any, Self
 from ._append.recovery import Recovery
 from ._append.writer import Conditions, Writer
 from .errors import Error, OutcomeUnknown
-from .records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ack, EncodedRecord, Record, check_batch, encode_record
+from .records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ack, EncodedRecord, NewRecord, check_batch, encode_record
 
 BUFFER_BYTES = 16 << 20
 
@@ -81,7 +81,7 @@ class Producer:
         self._error: Error | None = None
         self._is_closed = False
 
-    async def send(self, record: Record | str | bytes) -> Ticket:
+    async def send(self, record: NewRecord) -> Ticket:
         """Queues a record, and then waits while the buffer is full. If that wait is cancelled, the record stays queued.
 
         Raises:
@@ -99,7 +99,7 @@ class Producer:
             await asyncio.sleep(0)
         return ticket
 
-    def send_nowait(self, record: Record | str | bytes) -> Ticket:
+    def send_nowait(self, record: NewRecord) -> Ticket:
         """Like `send`, but it exceeds the buffer instead of waiting. Any thread may call it."""
         if os.getpid() != self._writer.transport.process_id:
             raise Error("closed", "the producer belongs to another process; create a new one after a fork")

@@ -25,7 +25,7 @@ class Record:
 
 @dataclasses.dataclass(slots=True)
 class StoredRecord:
-    """A record that was read."""
+    """A record that was read. It can be appended as it is, with its headers and its timestamp."""
 
     seq_num: int
     timestamp: int
@@ -47,6 +47,10 @@ class StoredRecord:
         """Returns the first header with this name, decoded as UTF-8."""
         encoded = name.encode()
         return next((value.decode() for key, value in self.headers if key == encoded), None)
+
+
+NewRecord = Record | StoredRecord | str | bytes
+"""What `append` and `send` accept."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -103,8 +107,8 @@ class EncodedRecord(NamedTuple):
     metered_bytes: int
 
 
-def encode_record(record: Record | str | bytes) -> EncodedRecord:
-    if not isinstance(record, Record):
+def encode_record(record: NewRecord) -> EncodedRecord:
+    if not isinstance(record, (Record, StoredRecord)):
         body = _to_bytes(record)
         return EncodedRecord(b'{"body":"%s"}' % b2a_base64(body, newline=False), 8 + len(body))
     body = _to_bytes(record.body)

@@ -16,6 +16,7 @@
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
 //! | `mixed` | Reads, subscribes and waits for the lease, all at once | That of the three modes |
 //! | `calls` | Starts a concurrent append, producer or retry for each command | `ack`, `failed` or `cancelled` |
+//! | `manage` | Lists, describes, changes or deletes a resource for each command | `ok` or `failed` |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
 //! The client's log goes to standard error. SIGTERM also ends `run`.
@@ -32,6 +33,7 @@
 //! | `sleep:MS` | Sleeps for MS milliseconds |
 
 mod calls;
+mod manage;
 
 use std::collections::HashMap;
 use std::num::ParseIntError;
@@ -40,7 +42,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryAfter, RunOptions,
+    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryLater, RunOptions,
     SequencedRecord, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -62,7 +64,8 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     }
     let flag = |name: &str| flags.get(name).map_or("", String::as_str);
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
-    let basin = build_client(&flags)?.basin(flag("--basin"));
+    let client = build_client(&flags)?;
+    let basin = client.basin(flag("--basin"));
     let stream = basin.stream(flag("--stream"));
     let lines = read_lines();
     let result = match mode.as_str() {
@@ -78,6 +81,7 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         }
         "lease" => lease(stream, Duration::ZERO, lines).await,
         "mixed" => Box::pin(mixed(basin, stream, lines)).await,
+        "manage" => manage::run(client, basin, lines).await.map(Ok)?,
         "calls" => calls::run(basin, lines).await.map(Ok)?,
         _ => return Err(USAGE.into()),
     };
@@ -267,7 +271,7 @@ impl Command {
         match self {
             Self::Fail { attempts } if attempt <= attempts => Err(FAILURE_REASON.into()),
             Self::Retry { attempts, delay } if attempt <= attempts => {
-                Err(RetryAfter::new(delay, FAILURE_REASON).into())
+                Err(RetryLater::new(delay, FAILURE_REASON).into())
             }
             Self::Panic { attempts } if attempt <= attempts => panic!("scripted panic"),
             Self::Crash { attempts } if attempt <= attempts => process::exit(3),
@@ -334,5 +338,4 @@ const FLAGS_WITH_VALUE: [&str; 14] = [
     "--name",
 ];
 const FAILURE_REASON: &str = "scripted failure";
-const USAGE: &str =
-    "usage: scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL[,URL] --basin B [OPTIONS]";
+const USAGE: &str = "usage: scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]; main.rs lists the modes";

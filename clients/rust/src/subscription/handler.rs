@@ -33,18 +33,21 @@ pub struct Batch {
 /// The error of a handler. Operators see the first 256 bytes of its text.
 ///
 /// The stream is delivered again after 1 second. That delay doubles with each attempt, up to 5 minutes. Return a
-/// [`RetryAfter`] to choose another.
+/// [`RetryLater`] to choose another.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 /// An error of a handler that sets the delay before the next attempt. It may be the source of another error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{reason}")]
-pub struct RetryAfter {
+pub struct RetryLater {
     delay: Duration,
     reason: String,
 }
 
-impl RetryAfter {
+/// The name of [`RetryLater`] in version 0.7.0.
+pub type RetryAfter = RetryLater;
+
+impl RetryLater {
     /// Creates the error. A delay of more than one hour is shortened to that.
     pub fn new(delay: Duration, reason: impl Into<String>) -> Self {
         Self { delay, reason: reason.into() }
@@ -108,7 +111,7 @@ where
 
 fn retry_for_error(error: &(dyn Error + 'static)) -> Retry {
     let mut causes = std::iter::successors(Some(error), |&cause| cause.source());
-    let delay = causes.find_map(|cause| cause.downcast_ref::<RetryAfter>()).map(|retry| retry.delay);
+    let delay = causes.find_map(|cause| cause.downcast_ref::<RetryLater>()).map(|retry| retry.delay);
     Retry::new(&error.to_string(), delay)
 }
 
@@ -151,7 +154,7 @@ mod tests {
     async fn scripted(batch: Batch) -> Result<(), HandlerError> {
         match batch.stream_id {
             1 => Err("plain error".into()),
-            2 => Err(RetryAfter::new(Duration::from_secs(7), "busy").into()),
+            2 => Err(RetryLater::new(Duration::from_secs(7), "busy").into()),
             3 => panic!("literal panic"),
             4 => panic!("panic in stream {}", batch.stream_id),
             5 => pending().await,

@@ -1,0 +1,138 @@
+// The configurations of basins and streams, and their encoding in JSON.
+//
+// Fields with other names pass through. The server accepts those of its HTTP API, and rejects the rest.
+
+import { check } from "./errors.js";
+import { type Json, mapPresent, present } from "./fields.js";
+
+/** The configuration of a basin. */
+export interface BasinConfig {
+  /** The defaults for the fields that the configuration of a new stream leaves out. */
+  defaultStreamConfig?: StreamConfig;
+  /** The cipher of new streams. By default, they are not encrypted. */
+  streamCipher?: "aegis-256" | "aes-256-gcm";
+  createStreamOnAppend?: boolean;
+  createStreamOnRead?: boolean;
+}
+
+/** The configuration of a stream. In a new stream, an absent field gets the basin's default. */
+export interface StreamConfig {
+  storageClass?: "native" | "express" | "standard";
+  /** The age at which records expire, rounded up to seconds. `Infinity` keeps them. The default is seven days. */
+  retentionMs?: number;
+  /** The oldest records are trimmed while the others have at least this many metered bytes. */
+  retentionBytes?: number;
+  /** The source of the records' timestamps. The default is `client-prefer`. */
+  timestamping?: "client-prefer" | "client-require" | "arrival";
+  /** Whether a client's timestamp may be in the future. By default, it is capped at the time of arrival. */
+  uncappedTimestamps?: boolean;
+  /** An empty stream is deleted this long after its last append, rounded up to seconds. 0 disables that. */
+  deleteOnEmptyMs?: number;
+  compaction?: Compaction;
+}
+
+/** The fields to change. `null` returns a field to the basin's default. */
+export type StreamChanges = { [Name in keyof StreamConfig]?: StreamConfig[Name] | null };
+
+/** Key compaction, which keeps only the newest record of each key. The retention still applies. */
+export interface Compaction {
+  /** The name of the header that holds a record's key. The default is `key`. */
+  keyHeader?: string;
+  /** The minimum age of a record before compaction may remove it. */
+  minLagMs?: number;
+  /** The age at which records are compacted regardless of `minDirtyRatio`. */
+  maxLagMs?: number;
+  /** The time for which a tombstone stays after it was first compacted. The default is one day. */
+  tombstoneRetentionMs?: number;
+  /** The uncompacted share of the stream's bytes at which compaction starts, from 0 to 1. The default is 0.5. */
+  minDirtyRatio?: number;
+  /** The uncompacted bytes below which the ratio starts no compaction. The default is 16 MiB. */
+  minDirtyBytes?: number;
+  /** The age of the uncompacted records at which `minDirtyBytes` no longer applies. The default is 10 minutes. */
+  minDirtyAgeMs?: number;
+}
+
+/** A basin's configuration with the fields of the HTTP API, as in version 0.7.0. */
+export interface HttpBasinConfig {
+  default_stream_config?: object | null;
+  stream_cipher?: string | null;
+  create_stream_on_append?: boolean;
+  create_stream_on_read?: boolean;
+}
+
+/** A stream's configuration with the fields of the HTTP API, as in version 0.7.0. */
+export interface HttpStreamConfig {
+  storage_class?: string | null;
+  retention_policy?: { age?: number; infinite?: object } | null;
+  retention_bytes?: number | null;
+  timestamping?: { mode?: string | null; uncapped?: boolean | null } | null;
+  delete_on_empty?: { min_age_secs?: number } | null;
+  compaction?: { [name: `${string}_${string}`]: unknown } | null;
+}
+
+const COMPACTION_KEYS: Record<keyof Compaction, string> = {
+  keyHeader: "key_header",
+  minLagMs: "min_lag_ms",
+  maxLagMs: "max_lag_ms",
+  tombstoneRetentionMs: "tombstone_retention_ms",
+  minDirtyRatio: "min_dirty_ratio",
+  minDirtyBytes: "min_dirty_bytes",
+  minDirtyAgeMs: "min_dirty_age_ms",
+};
+
+/** @internal */
+export function encodeBasinConfig(config: BasinConfig | HttpBasinConfig): Json {
+  const fields = { ...config } as BasinConfig;
+  const { defaultStreamConfig, streamCipher, createStreamOnAppend, createStreamOnRead, ...others } = fields;
+  return {
+    default_stream_config: mapPresent(defaultStreamConfig, encodeStreamConfig),
+    stream_cipher: streamCipher,
+    create_stream_on_append: createStreamOnAppend,
+    create_stream_on_read: createStreamOnRead,
+    ...others,
+  };
+}
+
+/** @internal */
+export function encodeStreamConfig(config: StreamChanges | HttpStreamConfig): Json {
+  const { storageClass, retentionMs, retentionBytes, deleteOnEmptyMs, ...rest } = { ...config } as StreamChanges;
+  const { timestamping, uncappedTimestamps, compaction, ...others } = rest;
+  const timestampingFields = timestamping && typeof timestamping === "object" ? timestamping : { mode: timestamping };
+  const hasTimestamping = timestamping !== undefined || uncappedTimestamps !== undefined;
+  return {
+    storage_class: storageClass,
+    retention_policy: mapPresent(retentionMs, (ms) => (ms === Infinity ? { infinite: {} } : { age: toSeconds(ms) })),
+    retention_bytes: retentionBytes,
+    timestamping: hasTimestamping ? { uncapped: uncappedTimestamps, ...timestampingFields } : undefined,
+    delete_on_empty: mapPresent(deleteOnEmptyMs, (ms) => ({ min_age_secs: toSeconds(ms) })),
+    compaction: mapPresent(compaction, encodeCompaction),
+    ...others,
+  };
+}
+
+/** @internal */
+export function decodeStreamConfig(body: HttpStreamConfig): StreamConfig {
+  return present({
+    storageClass: body.storage_class as StreamConfig["storageClass"],
+    retentionMs: mapPresent(body.retention_policy, ({ age = Infinity }) => 1000 * age),
+    retentionBytes: body.retention_bytes,
+    timestamping: body.timestamping?.mode as StreamConfig["timestamping"],
+    uncappedTimestamps: body.timestamping?.uncapped,
+    deleteOnEmptyMs: mapPresent(body.delete_on_empty?.min_age_secs, (seconds) => 1000 * seconds),
+    compaction: mapPresent(body.compaction, decodeCompaction),
+  });
+}
+
+function encodeCompaction(compaction: Compaction): Json {
+  check(typeof compaction === "object", "compaction must be an object; null disables it");
+  const keys: Record<string, string> = COMPACTION_KEYS;
+  return Object.fromEntries(Object.entries(compaction).map(([name, value]) => [keys[name] ?? name, value]));
+}
+
+function decodeCompaction(body: Json): Compaction {
+  return present(Object.fromEntries(Object.entries(COMPACTION_KEYS).map(([name, key]) => [name, body[key]])));
+}
+
+function toSeconds(ms: number): number {
+  return Math.ceil(ms / 1000);
+}
