@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -127,6 +128,9 @@ func (r *route) secrets(ctx context.Context) (secrets, *Error) {
 		var err error
 		if token, err = source(ctx); err != nil {
 			message := "no token: " + err.Error()
+			if errors.Is(err, ErrSignedOut) {
+				return secrets{}, &Error{Code: ErrSignedOut, Message: message, NoEffect: true, cause: err}
+			}
 			return secrets{}, &Error{Code: errAuthn, Message: message, NoEffect: true, Retryable: true, cause: err}
 		}
 	}

@@ -42,7 +42,7 @@ type Config struct {
 	Token string
 	// TokenSource replaces Token if it is set. It is called for each attempt, so it should cache its result. If
 	// the server rejects a token, such as when it expires during a session, the client tries once more. An error of the
-	// function is retried like a failed attempt.
+	// function is retried like a failed attempt, unless it matches [ErrSignedOut].
 	//
 	// The function gets the caller's context, so each caller can have its own token. Only appends with the same token
 	// share a call.
@@ -76,6 +76,7 @@ type Client struct {
 	route         *route
 	streams       streamCache
 	admission     *admission
+	producers     producerSet
 	isDiscovering atomic.Bool
 }
 
@@ -117,11 +118,15 @@ func New(config Config) (*Client, error) {
 	return client, nil
 }
 
-// Close closes all connections, which ends the calls and sessions in progress. Close producers and subscriptions first.
+// Close waits until the records of all producers are durable, or until the retry time passes without progress. It then
+// closes all connections, which ends the calls and sessions in progress. Close subscriptions first.
+//
+// It returns the errors of the producers that fail during the wait. To limit the wait, call [Producer.Close] first.
 func (c *Client) Close() error {
+	err := c.producers.close()
 	c.cancel()
 	c.nodes.close()
-	return nil
+	return err
 }
 
 // Conn returns a connection for the generated clients in package millracepb. It adds the credentials, retries unary

@@ -3,6 +3,7 @@ package millrace
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -58,6 +59,10 @@ const (
 	ErrNoResponse Code = "no_response"
 	// ErrClosed means that the client, producer or subscription was closed.
 	ErrClosed Code = "closed"
+	// ErrSignedOut means that there will be no token. [Config.TokenSource] returns it to end the retries of a call.
+	ErrSignedOut Code = "signed_out"
+	// ErrRequestTooLarge means that a proxy has rejected the request with the HTTP status 413.
+	ErrRequestTooLarge Code = "request_too_large"
 
 	errAuthn           Code = "authn"
 	errDeletionPending Code = "stream_deletion_pending"
@@ -124,6 +129,13 @@ func attemptError(err error, wasSent bool) *Error {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Internal, codes.Unknown,
 		codes.ResourceExhausted:
 		result.Retryable = true
+	}
+	// gRPC has the HTTP status only in its message. The error stays retryable, because a proxy limits the bytes of a
+	// whole session, and the next session may have fewer.
+	if strings.Contains(result.Message, "HTTP status code received from server: 413") {
+		result.Code = ErrRequestTooLarge
+		result.Message = "a proxy has rejected the request as too large (status 413); " +
+			"remove its limit on request bodies, in nginx with `client_max_body_size 0`"
 	}
 	return result
 }

@@ -29,7 +29,8 @@ type ProducerOptions struct {
 //
 // An error that retries cannot resolve fails all unacknowledged and later records. The stream then has the
 // acknowledged records, followed by the first few, possibly none, of those whose outcome is unknown. If there are such
-// records, [Error.Retry] on the error of Flush or Close completes the stream.
+// records, [Error.Retry] on the error of Flush or Close completes the stream. A producer that stops with
+// unacknowledged records also logs a warning with their number.
 type Producer struct {
 	stream   *Stream
 	streamID uint64
@@ -125,6 +126,10 @@ func (s *Stream) NewProducer(ctx context.Context, options ProducerOptions) (*Pro
 		p.nextSeqNum = *options.MatchSeqNum
 	}
 	ctx, p.cancel = context.WithCancel(s.route.client.ctx)
+	if !s.route.client.producers.add(p) {
+		p.cancel()
+		return nil, localError(ErrClosed, "the client is closed")
+	}
 	go p.run(ctx)
 	return p, nil
 }
@@ -203,9 +208,7 @@ func (p *Producer) Flush(ctx context.Context) error {
 
 // Close flushes the producer and stops it. If the context ends first, the unacknowledged records fail.
 func (p *Producer) Close(ctx context.Context) error {
-	p.mutex.Lock()
-	p.isClosing = true
-	p.mutex.Unlock()
+	p.refuseRecords()
 	err := p.Flush(ctx)
 	p.cancel()
 	<-p.stopped
@@ -219,6 +222,12 @@ func (p *Producer) Close(ctx context.Context) error {
 	failure := contextError(ctx.Err(), p.err.NoEffect)
 	failure.retry = p.err.retry
 	return failure
+}
+
+func (p *Producer) refuseRecords() {
+	p.mutex.Lock()
+	defer p.mutex.Unlock()
+	p.isClosing = true
 }
 
 func (p *Producer) lastBatch() *batch {
@@ -272,7 +281,14 @@ func (p *Producer) run(ctx context.Context) {
 	if ctx.Err() != nil {
 		failure = localError(ErrClosed, "the producer was closed before the record was acknowledged")
 	}
-	p.stop(failure)
+	client := p.stream.route.client
+	if count, err := p.stop(failure); count > 0 {
+		client.config.Logger.Warn("producer has stopped with unacknowledged records",
+			"records", count, "stream", p.stream.name, "error", err.Error())
+	}
+	// Close waits for this, so the warning precedes the end of the program.
+	close(p.stopped)
+	client.producers.remove(p)
 }
 
 func (p *Producer) awaitBatch(ctx context.Context) bool {
@@ -318,7 +334,8 @@ func (p *Producer) refreshTail(ctx context.Context) (bool, *Error) {
 	return true, nil
 }
 
-func (p *Producer) stop(failure *Error) {
+// stop fails the unacknowledged records. It returns their number, and the error of the first.
+func (p *Producer) stop(failure *Error) (recordsCount int, err *Error) {
 	p.mutex.Lock()
 	defer p.mutex.Unlock()
 	retry := p.newSafeRetry()
@@ -328,13 +345,14 @@ func (p *Producer) stop(failure *Error) {
 		if !each.err.NoEffect {
 			each.err.retry = retry
 		}
+		recordsCount += each.recordsCount
 		each.finish()
 	}
 	if len(p.batches) > 0 {
 		p.err = p.batches[0].err
 	}
 	p.batches, p.isClosing = nil, true
-	close(p.stopped)
+	return recordsCount, p.err
 }
 
 // newSafeRetry returns a retry of all unacknowledged batches, which sends one at a time. The caller holds the mutex.

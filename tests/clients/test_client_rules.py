@@ -14,7 +14,7 @@ import pytest
 from grpc import StatusCode
 
 from harness.clients.client_workload import stored_bodies
-from harness.clients.official_clients import GRPC_LANGUAGES, LARGE_BODY, PATIENT, Scenario
+from harness.clients.official_clients import GRPC_LANGUAGES, LANGUAGES, LARGE_BODY, PATIENT, Scenario
 from harness.faults.client_proxies import (
     after_first_response,
     end_of_call,
@@ -22,6 +22,7 @@ from harness.faults.client_proxies import (
     proxy_error,
     refusal,
     scripted_proxy,
+    too_large_proxy,
 )
 from harness.protocols import raw_http
 from harness.protocols.raw_http import proto_bytes_field
@@ -179,6 +180,35 @@ def test_oversized_record_is_not_sent(start, scripted, mode):
     assert not proxy.calls_of("Append")
 
 
+@pytest.mark.rule("Size limits of proxies")
+def test_status_413_names_the_remedy(start, language, target, mode):
+    with too_large_proxy(language, target) as endpoint:
+        writer = start(mode, endpoint, "--retry-secs", "1")
+        writer.send("record")
+        assert writer.error() == ("no_effect", "request_too_large")
+    assert "client_max_body_size" in " ".join(writer.lines[-1])
+
+
+@pytest.mark.rule("Closing")
+@pytest.mark.parametrize("language", [language for language in LANGUAGES if language != "rust"])
+def test_closing_the_client_stores_the_records_of_its_producers(start, scripted, stream):
+    writer = start("abandon", scripted(Append=[refusal("rate_limited", retryable=True, retry_after_ms=300)]).target)
+    writer.send(*range(50))
+    assert writer.finish() == 0
+    assert stored_bodies(stream) == [str(number) for number in range(50)]
+
+
+@pytest.mark.rule("Dropped records")
+def test_producer_that_nobody_closes_logs_the_number_of_its_dropped_records(start, scripted, language, stream):
+    proxy = scripted(Append=itertools.repeat(refusal("hot_server", retryable=True)))
+    writer = start("abandon", proxy.target, "--retry-secs", "1")
+    writer.send(*range(50))
+    # Rust's client has no `close` that could return the error.
+    assert writer.finish() == (0 if language == "rust" else 1)
+    (warning,) = [line for line in writer.log if "producer has stopped" in line]
+    assert re.search(r"records=50 |with 50 ", warning) and stream.name in warning
+
+
 @http_clients
 def test_key_is_refused_if_the_stream_has_no_cipher(start, target, stream, mode):
     writer = start(mode, target, "--key", base64.b64encode(bytes(32)))
@@ -280,6 +310,23 @@ def test_rejected_token_is_retried_once_if_it_has_a_source(start, scripted, tmp_
     writer.send("record")
     assert writer.error() == ("no_effect", "authn")
     assert len(proxy.calls_of("Append")) == attempts_count
+
+
+@pytest.mark.rule("Signing out")
+@pytest.mark.parametrize("kind", ["append", "produce", "read", "run"])
+def test_source_that_is_signed_out_ends_the_retries(start, scripted, basin, stream, tmp_path, kind):
+    def expire(*call):
+        (tmp_path / "signed-out").rename(tmp_path / "token")
+        refusal("authn")(*call)
+
+    (tmp_path / "token").write_text("any")
+    (tmp_path / "signed-out").write_text("signed out")
+    create_consumer(basin, stream.name, prefix=stream.name)
+    proxy = scripted(Append=[expire], ReadSession=[expire], Subscribe=[expire])
+    flags = ["--token-file", tmp_path / "token", "--consumer", stream.name, "--retry-secs", "3600"]
+    client = start(kind, proxy.target, *flags)
+    client.send("record")
+    assert client.error() == ("no_effect", "signed_out")
 
 
 @pytest.mark.rule("Tokens")

@@ -282,6 +282,36 @@ async def test_async_token_source_runs_in_the_callers_loop_even_for_a_member(bas
     assert {call.metadata["authorization"] for call in proxy.calls} == {"Bearer async"}
 
 
+async def test_client_works_again_when_its_user_has_signed_in_again(stream):
+    tokens = []
+
+    def source():
+        if not tokens:
+            raise millrace.SignedOut("the session has expired")
+        return tokens[0]
+
+    async with connect(stream, token=source) as handle:
+        with pytest.raises(millrace.SignedOut) as raised:
+            await handle.append("refused")
+        tokens.append("any")
+        await handle.append("stored")
+    assert str(pickle.loads(pickle.dumps(raised.value))) == "signed_out: the session has expired"
+
+
+async def test_closing_client_refuses_records_and_a_cancellation_ends_its_wait(stream, caplog):
+    async with HoldingProxy(stream.target, held=[0]) as proxy:
+        client = millrace.Client(proxy.target, silence_time=NEVER)
+        producer = client.basin(stream.basin.name).stream(stream.name).producer()
+        await producer.send("held")
+        closing = asyncio.create_task(client.close())
+        await proxy.wait_for_appends(1)
+        with pytest.raises(millrace.Error, match="the client is closed"):
+            await producer.send("late")
+        assert closing.cancel()
+        await asyncio.wait([closing])
+    assert "with 1 unacknowledged records" in caplog.text
+
+
 async def test_closing_the_client_ends_the_wait_for_a_token(stream):
     is_called = asyncio.Event()
 

@@ -7,7 +7,7 @@ import pytest
 
 from harness.clients.official_clients import TYPESCRIPT, install_typescript_client
 from harness.commands.external import run
-from harness.servers.millrace_process import Millrace
+from harness.servers.millrace_process import Millrace, free_port
 from harness.services.certificate_authority import Authority
 
 pytestmark = pytest.mark.millrace_only
@@ -35,6 +35,13 @@ const basin = new Client({ endpoints, retryTimeMs: 0, silenceTimeMs: 60_000 }).b
 await basin.ensure().catch((error) => console.log(`${error.code}/${error.outcome}`));
 server.close();
 """
+EXITING_PROGRAM = """
+import { Client } from "@millrace/client";
+const client = new Client({ endpoints: process.argv[1], logger: { warn: console.log, info() {} } });
+const producer = client.basin("any-basin").stream("s").producer();
+for (const body of "abc") await producer.send(body);
+process.exit(0);
+"""
 
 
 def test_types_and_formatting():
@@ -46,6 +53,12 @@ def test_api(server, tmp_path):
     suite = shutil.copy(TYPESCRIPT / "test/api.test.mjs", tmp_path)
     command = ["node", "--test", "--test-reporter=spec", "--test-timeout=240000", suite]
     assert re.search(r"ℹ pass [1-9]", run(*command, environment={"S2_ACCOUNT_ENDPOINT": server.target}))
+
+
+def test_exit_that_cannot_wait_logs_the_number_of_records(tmp_path):
+    install_typescript_client(tmp_path)
+    output = run("node", "--input-type=module", "-e", EXITING_PROGRAM, f"http://127.0.0.1:{free_port()}", cwd=tmp_path)
+    assert 'with 3 unacknowledged records for stream "s"' in output
 
 
 def test_private_authority_and_client_certificate(tmp_path, driver):

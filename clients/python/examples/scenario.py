@@ -22,7 +22,7 @@ COMMAND = re.compile(r"(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?")
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=["produce", "append", "calls", "read", "subscribe", "run"])
+    parser.add_argument("mode", choices=["produce", "abandon", "append", "calls", "read", "subscribe", "run"])
     for name in ("endpoints", "basin", "stream", "consumer", "token", "ca", "key", "name"):
         parser.add_argument(f"--{name}")
     parser.add_argument("--token-file", type=pathlib.Path)
@@ -79,6 +79,13 @@ async def produce(streams: list[millrace.Stream]) -> None:
     while item := await sent.get():
         emit("ack", *[await ticket for ticket in item[1]], item[0])
     await sender
+
+
+async def abandon(stream: millrace.Stream) -> None:
+    """Sends all lines, and closes only the client."""
+    producer = stream.producer()
+    for line in sys.stdin.read().splitlines():
+        producer.send_nowait(line)
 
 
 async def append(stream: millrace.Stream) -> None:
@@ -198,10 +205,16 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
     )
 
 
+def read_token(path: pathlib.Path) -> str:
+    if (token := path.read_text()) == "signed out":
+        raise millrace.SignedOut
+    return token
+
+
 async def main(arguments: argparse.Namespace) -> None:
     async with millrace.Client(
         arguments.endpoints,
-        token=arguments.token_file.read_text if arguments.token_file else arguments.token,
+        token=functools.partial(read_token, arguments.token_file) if arguments.token_file else arguments.token,
         ca_file=arguments.ca,
         retry_time=arguments.retry_secs,
         silence_time=arguments.silence_ms / 1000,
@@ -210,6 +223,8 @@ async def main(arguments: argparse.Namespace) -> None:
         if arguments.mode == "produce":
             names = [f"{arguments.stream}-{number}" for number in range(arguments.streams)] or [arguments.stream]
             await produce([basin.stream(name, encryption_key=arguments.key) for name in names])
+        elif arguments.mode == "abandon":
+            await abandon(basin.stream(arguments.stream))
         elif arguments.mode == "append":
             await append(basin.stream(arguments.stream, encryption_key=arguments.key))
         elif arguments.mode == "calls":

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::header::AUTHORIZATION;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use tonic::body::Body;
@@ -84,7 +84,13 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let response = self.clone().send(request);
-        Box::pin(async move { Ok(response.await?.map(HttpBody::into_grpc)) })
+        Box::pin(async move {
+            let response = response.await?;
+            if response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                return Err(Error::request_too_large());
+            }
+            Ok(response.map(HttpBody::into_grpc))
+        })
     }
 }
 

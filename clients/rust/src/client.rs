@@ -56,7 +56,8 @@ impl ClientBuilder {
     /// the token. Only appends with the same token share a call.
     ///
     /// If the function fails, the request is retried like one that could not connect. If the server rejects a token,
-    /// such as when it expires during a session, the client tries once more.
+    /// such as when it expires during a session, the client tries once more. To end the retries, the function returns
+    /// [`SignedOut`](crate::SignedOut), or an error that has it as its `source`.
     pub fn token_source<F, E>(self, source: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<String, E>> + Send + 'static,

@@ -71,6 +71,13 @@ pub enum ErrorKind {
     Closed,
 }
 
+/// The error of a [token source](crate::ClientBuilder::token_source) that will get no token.
+///
+/// The request then fails with [`ErrorCode::SignedOut`], without a retry. A later request calls the source again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the user is signed out")]
+pub struct SignedOut;
+
 /// The state of a stream that made a request fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -234,9 +241,20 @@ impl Error {
         self.cause.grpc_code
     }
 
-    pub(crate) fn token_source(error: &dyn std::error::Error) -> Self {
+    pub(crate) fn token_source(error: &(dyn std::error::Error + 'static)) -> Self {
         let cause = Cause::new(ErrorKind::TokenSource, format!("cannot get an access token: {error}"));
+        if std::iter::successors(Some(error), |error| error.source()).any(<dyn std::error::Error>::is::<SignedOut>) {
+            return Self::new(Cause { code: ErrorCode::SignedOut, ..cause }, Outcome::NoEffect, false);
+        }
         Self::new(cause, Outcome::NoEffect, true)
+    }
+
+    /// A proxy limits the bytes of a whole session. It may have forwarded some batches, and a retry may send fewer.
+    pub(crate) fn request_too_large() -> Self {
+        let message = "a proxy has rejected the request as too large (status 413); \
+                       remove its limit on request bodies, in nginx with `client_max_body_size 0`";
+        let cause = Cause { code: ErrorCode::RequestTooLarge, ..Cause::new(ErrorKind::Transport, message) };
+        Self::new(cause, Outcome::Unknown, true)
     }
 
     pub(crate) fn connect(url: &str, error: &io::Error) -> Self {

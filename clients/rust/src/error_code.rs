@@ -134,6 +134,10 @@ codes! {
     InvalidResponse = "invalid_response";
     /// The application's token source failed.
     TokenSource = "token_source";
+    /// The application's token source has returned [`SignedOut`](crate::SignedOut).
+    SignedOut = "signed_out";
+    /// A proxy has rejected the request with the HTTP status 413.
+    RequestTooLarge = "request_too_large";
     /// The producer, subscription or lease has been stopped.
     Closed = "closed";
     /// The server sent a code that this version of the client does not know.

@@ -67,7 +67,7 @@ pub use self::channel::Channel;
 pub use self::channel::HttpBody;
 pub use self::client::{Client, ClientBuilder};
 pub use self::config::{ConfigError, EncryptionKey};
-pub use self::error::{Error, ErrorDetail, ErrorKind, Outcome, Result};
+pub use self::error::{Error, ErrorDetail, ErrorKind, Outcome, Result, SignedOut};
 pub use self::error_code::ErrorCode;
 #[cfg(not(feature = "raw"))]
 use self::generated as proto;

@@ -8,6 +8,8 @@ mod sender;
 use std::slice;
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
+
 use self::queue::SharedQueue;
 pub use self::queue::{RecordAck, Tally, Ticket};
 use crate::error::{Error, Result};
@@ -49,6 +51,7 @@ impl Default for ProducerOptions {
 /// If its outcome is unknown, [`Error::retry`] on the error of [`Self::flush`] or [`Self::close`] completes the stream.
 ///
 /// A producer that is dropped keeps sending while the runtime runs. Call [`Self::close`] to wait for the result.
+/// If it fails, is aborted or outlives its runtime, it logs a warning with the number of unacknowledged records.
 ///
 /// ```no_run
 /// # async fn example(stream: millrace_client::StreamClient) -> millrace_client::Result<()> {
@@ -70,7 +73,9 @@ impl Producer {
     pub(crate) fn spawn(target: Target, options: ProducerOptions) -> Self {
         let queue = Arc::new(SharedQueue::new(options.buffer_bytes, options.batch_records_max));
         let in_flight_max = options.batches_in_flight_max.clamp(1, WINDOW_BATCHES_MAX);
-        tokio::spawn(sender::Sender::new(target, Arc::clone(&queue), options.conditions, in_flight_max).run());
+        let loss_log = LossLog { queue: Arc::clone(&queue), stream: target.stream.clone() };
+        let sender = sender::Sender::new(target, Arc::clone(&queue), options.conditions, in_flight_max);
+        tokio::spawn(sender.run().map(move |()| drop(loss_log)));
         Self { queue }
     }
 
@@ -135,5 +140,17 @@ impl Producer {
 impl Drop for Producer {
     fn drop(&mut self) {
         self.queue.close();
+    }
+}
+
+/// Logs the unacknowledged records when a producer's task ends. A runtime that stops drops it without polling it.
+struct LossLog {
+    queue: Arc<SharedQueue>,
+    stream: String,
+}
+
+impl Drop for LossLog {
+    fn drop(&mut self) {
+        self.queue.log_dropped(&self.stream);
     }
 }

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { Client, MillraceError, RetryLater } from "@millrace/client";
+import { Client, MillraceError, RetryLater, SignedOut } from "@millrace/client";
 
 /** A record that controls the handler. docs/contributors/client-rules.md lists them. */
 const COMMAND = /^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$/;
@@ -29,7 +29,7 @@ const inputLines = () => createInterface({ input: process.stdin });
 
 const client = new Client({
   endpoints: flags.endpoints,
-  token: flags["token-file"] ? () => readFileSync(flags["token-file"], "utf8") : flags.token,
+  token: flags["token-file"] ? readToken : flags.token,
   tls: flags.ca && { ca: readFileSync(flags.ca, "utf8") },
   retryTimeMs: number("retry-secs", 1000),
   silenceTimeMs: number("silence-ms"),
@@ -37,6 +37,12 @@ const client = new Client({
 });
 const basin = client.basin(flags.basin);
 const key = { encryptionKey: flags.key };
+
+function readToken() {
+  const token = readFileSync(flags["token-file"], "utf8");
+  if (token === "signed out") throw new SignedOut();
+  return token;
+}
 
 /** Returns a signal that is aborted when the input ends or SIGTERM arrives. */
 function stopSignal() {
@@ -63,6 +69,13 @@ async function produce() {
   } finally {
     await printed;
   }
+}
+
+/** Sends all lines, and closes only the client. */
+async function abandon() {
+  const producer = basin.stream(flags.stream).producer();
+  for (const line of readFileSync(0, "utf8").trimEnd().split("\n")) await producer.send(line);
+  await client.close();
 }
 
 async function append() {
@@ -164,7 +177,7 @@ async function run(handler = handle) {
 
 // The process exits by itself, which shows that the client has left no timer or request behind.
 try {
-  await { produce, append, calls, read, subscribe, run }[positionals[0]]();
+  await { produce, abandon, append, calls, read, subscribe, run }[positionals[0]]();
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {

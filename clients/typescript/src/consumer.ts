@@ -2,8 +2,9 @@
 
 import { create } from "./call.js";
 import type { Headers } from "./http.js";
+import { checkNames } from "./options.js";
 import { type Handler, Runner, type RunOptions } from "./runner.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 
 export interface ConsumerConfig {
@@ -27,9 +28,10 @@ export class Consumer {
   }
 
   /** Creates the consumer, unless one has this name. That one keeps its settings. */
-  ensure(config: ConsumerConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+  async ensure(config: ConsumerConfig = {}, options?: CallOptions): Promise<void> {
+    checkNames(config, { prefix: true, start: true }, "setting");
     const body = JSON.stringify({ ...config, consumer: this.name });
-    return create(this.#transport, { path: "/consumers", headers: this.#headers, body }, signal);
+    return create(this.#transport, { path: "/consumers", headers: this.#headers, body }, signalOf(options));
   }
 
   /**

@@ -7,7 +7,8 @@ export class MillraceError extends Error {
   readonly outcome: "no_effect" | "unknown" = "no_effect";
   /**
    * The server's error code, such as `stream_not_found`. The client adds `connect`, `transport`, `timeout`,
-   * `certificate`, `token_source`, `invalid_response`, `unwritten`, `queue_full`, `aborted` and `closed`.
+   * `certificate`, `token_source`, `signed_out`, `request_too_large`, `invalid_response`, `unwritten`, `queue_full`,
+   * `aborted` and `closed`.
    */
   readonly code: string;
 
@@ -37,6 +38,20 @@ export class ConditionFailed extends MillraceError {
   seqNum?: number;
   /** The stream's token, if the code is `fencing_token_mismatch`. */
   fencingToken?: string;
+}
+
+/**
+ * A token function throws this if it will get no token. The calls that wait for one then fail without a retry.
+ *
+ * They throw this class too, unless an earlier attempt has left their outcome unknown. A later call uses the function
+ * again.
+ */
+export class SignedOut extends MillraceError {
+  override name = "SignedOut";
+
+  constructor(message = "the user is signed out") {
+    super("signed_out", message);
+  }
 }
 
 /** A handler throws this to receive its batch again after `delayMs` milliseconds, at most one hour. */
@@ -136,6 +151,7 @@ export class AttemptError extends Error {
         `${this.message} (the request may or may not have taken effect)`,
         this.cause,
       );
+    if (this.code === "signed_out") return new SignedOut(this.message);
     if (!this.isFailedCondition) return new MillraceError(this.code, this.message, this.cause);
     const error = new ConditionFailed(this.code, this.message);
     error.seqNum = this.body.seq_num_mismatch;
@@ -191,6 +207,13 @@ function serverError(body: ErrorBody): AttemptError | undefined {
 }
 
 function foreignError(text: string, status: number): AttemptError {
+  if (status === 413) {
+    const advice = "remove its limit on request bodies, in nginx with `client_max_body_size 0`";
+    return new AttemptError(
+      "request_too_large",
+      `a proxy has rejected the request as too large (status 413); ${advice}`,
+    );
+  }
   const isTemporary = status === 408 || status === 429 || status >= 500;
   const excerpt = JSON.stringify(text.slice(0, 200));
   const message = `a proxy or another server has responded with status ${status}: ${excerpt}`;

@@ -5,7 +5,7 @@ export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
 export { Consumer } from "./consumer.js";
 export type { ConsumerConfig } from "./consumer.js";
-export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater } from "./errors.js";
+export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater, SignedOut } from "./errors.js";
 export { Producer } from "./producer.js";
 export type { ProducerOptions, Ticket } from "./producer.js";
 export type { ReadOptions } from "./reader.js";

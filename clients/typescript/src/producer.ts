@@ -3,8 +3,11 @@
 import { Recovery } from "./append/recovery.js";
 import type { Conditions, Writer } from "./append/writer.js";
 import { AttemptError, check, checkInteger, describe, MillraceError, OutcomeUnknown } from "./errors.js";
+import { IS_NODE } from "./http.js";
+import { checkNames, type Names } from "./options.js";
 import { type Ack, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, encodeRecord, type NewRecord } from "./records.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
+import type { Transport } from "./transport.js";
 import { abortable, deferred } from "./waiting.js";
 
 /** The memory that a buffered record needs, besides its JSON. */
@@ -15,6 +18,12 @@ export interface ProducerOptions extends Conditions {
   /** `send` waits while more than this many bytes are unacknowledged. The default is 16 MiB. */
   bufferBytes?: number;
 }
+
+const PRODUCER_OPTIONS: Names<ProducerOptions> = { matchSeqNum: true, fencingToken: true, bufferBytes: true };
+
+/** The producers that have unacknowledged records, with the transports of their clients. */
+const sending = new Map<Producer, Transport>();
+let isWatchingExit = false;
 
 /** A ticket can be ignored, because `flush` and `close` report a failure too. */
 export interface Ticket {
@@ -47,9 +56,12 @@ class PendingBatch {
  *
  * After its first failed batch, a producer stores nothing more, so the stream has a prefix of the records and no hole.
  * The `retry` of an `OutcomeUnknown` stores all remaining records that were queued. The producer stays failed.
+ * A producer that stops with unacknowledged records also logs a warning with their number.
  * A signal ends only the wait of a method: the records stay queued.
  */
 export class Producer {
+  readonly #stream: string;
+  readonly #transport: Transport;
   readonly #writer: Writer;
   readonly #conditions: Conditions;
   readonly #batches: PendingBatch[] = [];
@@ -58,9 +70,13 @@ export class Producer {
   #isClosed = false;
 
   /** @internal */
-  constructor(writer: Writer, { bufferBytes = 16 << 20, ...conditions }: ProducerOptions) {
+  constructor(stream: string, transport: Transport, writer: Writer, options: ProducerOptions) {
+    checkNames(options, PRODUCER_OPTIONS);
+    const { bufferBytes = 16 << 20, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
     check(bufferBytes >= 0, "bufferBytes must not be negative");
+    this.#stream = stream;
+    this.#transport = transport;
     this.#writer = writer;
     this.#conditions = conditions;
     this.#freeBytes = bufferBytes;
@@ -72,11 +88,13 @@ export class Producer {
    * @throws {MillraceError} The record was not queued: it is invalid, or the producer is closed or has failed. After an
    * unknown outcome, `cause` is that `OutcomeUnknown`. Any other failure is thrown as it is.
    */
-  async send(record: NewRecord, { signal }: CallOptions = {}): Promise<Ticket> {
+  async send(record: NewRecord, options?: CallOptions): Promise<Ticket> {
+    const signal = options && signalOf(options);
     // Its retry would succeed without this record.
     if (this.#error instanceof OutcomeUnknown) throw refusal(this.#error);
     if (this.#error) throw this.#error;
     if (this.#isClosed) throw new MillraceError("closed", "the producer is closed");
+    if (this.#transport.isClosing) throw new MillraceError("closed", "the client is closed");
     if (signal?.aborted) throw new MillraceError("aborted", "the call was aborted", signal.reason);
     const ticket = this.#queue(record);
     while (this.#freeBytes < 0 && this.#batches[0]) await waitFor(this.#batches[0], signal);
@@ -88,7 +106,8 @@ export class Producer {
    *
    * @throws {MillraceError} The error of the first batch that has failed. The later ones were not sent.
    */
-  async flush({ signal }: CallOptions = {}): Promise<void> {
+  async flush(options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     const last = this.#batches.at(-1);
     if (last) await waitFor(last, signal);
     if (this.#error) throw this.#error;
@@ -100,10 +119,21 @@ export class Producer {
     return this.flush(options);
   }
 
+  /** @internal */
+  logDropped(reason: string): void {
+    const count = this.#batches.reduce((sum, batch) => sum + batch.records.length, 0);
+    const records = `${count} unacknowledged records for stream ${JSON.stringify(this.#stream)}`;
+    this.#transport.settings.logger.warn(`producer has stopped with ${records}: ${reason}`);
+  }
+
   #queue(record: NewRecord): Ticket {
     const { json, meteredBytes } = encodeRecord(record);
     const last = this.#batches.at(-1);
-    if (!last) queueMicrotask(() => void this.#sendBatches());
+    if (!last) {
+      queueMicrotask(() => void this.#sendBatches());
+      sending.set(this, this.#transport);
+      watchExit();
+    }
     const batch = last?.hasRoom(meteredBytes) ? last : new PendingBatch();
     if (batch !== last) this.#batches.push(batch);
     const memoryBytes = json.length + RECORD_OVERHEAD_BYTES;
@@ -128,6 +158,7 @@ export class Producer {
       }
     } catch (caught) {
       this.#error = caught instanceof MillraceError ? caught : new OutcomeUnknown("closed", describe(caught), caught);
+      this.logDropped(`${this.#error.code}: ${this.#error.message}`);
       const remaining = this.#batches.map((batch) => batch.records.splice(0));
       if (caught instanceof OutcomeUnknown)
         caught.retry = new Recovery(this.#writer, remaining, this.#conditions).retry;
@@ -135,7 +166,27 @@ export class Producer {
       const unsent = new MillraceError("closed", `an earlier record has failed with ${this.#error.code}`, this.#error);
       for (const batch of this.#batches.splice(0)) batch.result.resolve(unsent);
     }
+    sending.delete(this);
   }
+}
+
+/** Closes a transport once its producers have no records, and throws the first of their errors. */
+export async function closeWithProducers(transport: Transport, signal?: AbortSignal): Promise<void> {
+  transport.isClosing = true;
+  const flushes = [...sending].filter(([, each]) => each === transport).map(([producer]) => producer.flush({ signal }));
+  // Without such producers, the transport is closed before the caller continues.
+  const results = flushes.length > 0 ? await Promise.allSettled(flushes) : [];
+  transport.close();
+  for (const result of results) if (result.status === "rejected") throw result.reason;
+}
+
+/** A request keeps Node running, but `process.exit` and an uncaught error wait for nothing. */
+function watchExit(): void {
+  if (isWatchingExit || !IS_NODE) return;
+  isWatchingExit = true;
+  process.on("exit", () => {
+    for (const producer of sending.keys()) producer.logDropped("the program has ended before the producer was closed");
+  });
 }
 
 function refusal(cause: OutcomeUnknown): MillraceError {

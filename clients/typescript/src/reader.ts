@@ -2,6 +2,7 @@
 
 import { AttemptError, check, checkInteger, decoding } from "./errors.js";
 import type { Headers } from "./http.js";
+import { checkNames, type Names } from "./options.js";
 import { StoredRecord } from "./records.js";
 import { doubled } from "./retry.js";
 import { type ServerEvent, Sessions } from "./session.js";
@@ -30,6 +31,17 @@ export interface ReadOptions extends CallOptions {
   includeCommands?: boolean;
 }
 
+const READ_OPTIONS: Names<ReadOptions> = {
+  seqNum: true,
+  timestamp: true,
+  tailOffset: true,
+  streamId: true,
+  follow: true,
+  waitForStream: true,
+  includeCommands: true,
+  signal: true,
+};
+
 export class Reader {
   readonly #sessions: Sessions<ReadEvents>;
   /** The query parameters that select the next record. */
@@ -43,6 +55,7 @@ export class Reader {
     headers: Headers,
     private readonly options: ReadOptions,
   ) {
+    checkNames(options, READ_OPTIONS);
     const { seqNum, timestamp, tailOffset } = options;
     const starts = Object.entries({ seqNum, timestamp, tailOffset }).filter(([, value]) => value !== undefined);
     check(starts.length <= 1, "give only one of seqNum, timestamp and tailOffset");

@@ -2,6 +2,7 @@
 
 import { fromBase64, toBase64, toBytes, toText } from "./bytes.js";
 import { check, checkInteger, MillraceError } from "./errors.js";
+import { checkNames, type Names } from "./options.js";
 import type { ServerEvent } from "./session.js";
 import type { Position, SubscriptionEvents, WireRecord } from "./wire.js";
 
@@ -20,6 +21,15 @@ interface RecordFields {
   /** Unix milliseconds. By default, the server uses the time of arrival. */
   timestamp?: number;
 }
+
+/** A record that was read can be appended again. Its position is then ignored. */
+const RECORD_FIELDS: Names<RecordFields & Pick<StoredRecord, "streamId" | "seqNum">> = {
+  body: true,
+  headers: true,
+  timestamp: true,
+  streamId: true,
+  seqNum: true,
+};
 
 /** A record that was read. */
 export class StoredRecord {
@@ -97,6 +107,7 @@ export interface StreamError {
 
 export function encodeRecord(record: NewRecord): { json: string; meteredBytes: number } {
   const fields: RecordFields = typeof record === "string" || ArrayBuffer.isView(record) ? { body: record } : record;
+  if (fields === record) checkNames(fields, RECORD_FIELDS, "record field");
   const { body, headers = [], timestamp } = fields;
   checkInteger("timestamp", timestamp);
   const pairs = Symbol.iterator in headers ? [...headers] : Object.entries(headers);

@@ -4,6 +4,7 @@ import { Committer } from "./committer.js";
 import { AttemptError, check, decoding, describe, RetryLater } from "./errors.js";
 import { type Headers, IS_NODE, segment } from "./http.js";
 import { type Job, Member } from "./member.js";
+import { checkNames, type Names } from "./options.js";
 import { type Batch, decodeEvent } from "./records.js";
 import { type Query, type ServerEvent, Sessions } from "./session.js";
 import type { Logger } from "./settings.js";
@@ -35,6 +36,15 @@ export interface RunOptions {
   includeCommands?: boolean;
 }
 
+const RUN_OPTIONS: Names<RunOptions> = {
+  signal: true,
+  concurrency: true,
+  jobTimeMaxMs: true,
+  name: true,
+  commitTimeoutMs: true,
+  includeCommands: true,
+};
+
 export class Runner {
   readonly #member: Member;
   readonly #sessions: Sessions<SubscriptionEvents>;
@@ -54,6 +64,7 @@ export class Runner {
     private readonly handler: Handler,
     private readonly options: RunOptions,
   ) {
+    checkNames(options, RUN_OPTIONS);
     const { concurrency = 1, jobTimeMaxMs = 3_600_000, commitTimeoutMs = 0 } = options;
     check(typeof handler === "function", "the handler must be a function");
     check(Number.isInteger(concurrency) && concurrency >= 1 && concurrency <= 1000, "concurrency must be 1 to 1,000");

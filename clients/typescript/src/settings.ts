@@ -1,6 +1,7 @@
 // The options of a client, and their defaults.
 
 import { check } from "./errors.js";
+import { checkNames, type Names } from "./options.js";
 
 export interface ClientOptions {
   /**
@@ -10,7 +11,7 @@ export interface ClientOptions {
   endpoints?: string | readonly string[];
   /**
    * An access token or JWT, or a function that returns one. The function is called at first, and whenever the server
-   * rejects its token. The default is `S2_ACCESS_TOKEN`.
+   * rejects its token. Its failure is retried, unless it throws `SignedOut`. The default is `S2_ACCESS_TOKEN`.
    */
   token?: string | (() => string | Promise<string>);
   /** Only for Node. A browser uses its own certificates. */
@@ -45,6 +46,17 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export const CALL_OPTIONS: Names<CallOptions> = { signal: true };
+const CLIENT_OPTIONS: Names<ClientOptions> = {
+  endpoints: true,
+  token: true,
+  tls: true,
+  retryTimeMs: true,
+  silenceTimeMs: true,
+  logger: true,
+};
+const TLS_OPTIONS: Names<TlsOptions> = { ca: true, cert: true, key: true };
+
 export interface Settings extends ClientOptions {
   endpoints: string[];
   retryTimeMs: number;
@@ -52,10 +64,18 @@ export interface Settings extends ClientOptions {
   logger: Logger;
 }
 
+/** Returns the signal of a call that has no other option. */
+export function signalOf(options: CallOptions = {}): AbortSignal | undefined {
+  checkNames(options, CALL_OPTIONS);
+  return options.signal;
+}
+
 export function parseOptions(options: ClientOptions): Settings {
   const isObject = typeof options === "object" && !Array.isArray(options) && !(options instanceof URL);
   check(isObject, 'Client takes options, such as { endpoints: "http://127.0.0.1:8080" }');
   const { tls, retryTimeMs = 30_000, silenceTimeMs = 1000, logger = { warn: log, info: log } } = options;
+  checkNames(options, CLIENT_OPTIONS);
+  if (tls) checkNames(tls, TLS_OPTIONS, "TLS option");
   const environment = globalThis.process?.env ?? {};
   const listed = options.endpoints ?? (environment.S2_ACCOUNT_ENDPOINT || "http://127.0.0.1:8080");
   const endpoints = (typeof listed === "string" ? listed.split(",") : listed).map(parseEndpoint);

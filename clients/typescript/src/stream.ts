@@ -6,6 +6,7 @@ import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
 import { create, query } from "./call.js";
 import { check, checkInteger } from "./errors.js";
 import { type Headers, segment } from "./http.js";
+import { checkNames, type Names } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
 import {
@@ -17,9 +18,11 @@ import {
   seqNumOf,
   type StoredRecord,
 } from "./records.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { Position } from "./wire.js";
+
+const APPEND_OPTIONS: Names<Conditions & CallOptions> = { matchSeqNum: true, fencingToken: true, signal: true };
 
 /** An append-only sequence of records. Get one with `Basin.stream`. */
 export class Stream {
@@ -47,13 +50,14 @@ export class Stream {
    *
    * @param config The fields of the HTTP API, such as `{ retention_policy: { age: 3600 } }`.
    */
-  ensure(config: object = {}, { signal }: CallOptions = {}): Promise<void> {
+  async ensure(config: object = {}, options?: CallOptions): Promise<void> {
     const body = JSON.stringify({ stream: this.name, config });
-    return create(this.#transport, { path: "/streams", headers: this.#headers, body }, signal);
+    return create(this.#transport, { path: "/streams", headers: this.#headers, body }, signalOf(options));
   }
 
   /** Returns the sequence number that the next record will get. */
-  tail({ signal }: CallOptions = {}): Promise<number> {
+  async tail(options?: CallOptions): Promise<number> {
+    const signal = signalOf(options);
     const path = `${this.#path}/records/tail`;
     const decode = (body: { tail: Position }) => seqNumOf(body.tail);
     return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode });
@@ -73,6 +77,7 @@ export class Stream {
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
     const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
     check(!isRecord, "the second argument of append has its options; put several records into an array");
+    checkNames(options, APPEND_OPTIONS);
     const { signal, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
     return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
@@ -89,7 +94,7 @@ export class Stream {
 
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    return new Producer(new Writer(this.#multiplexers, this.#address), options);
+    return new Producer(this.name, this.#transport, new Writer(this.#multiplexers, this.#address), options);
   }
 
   /**

@@ -2,6 +2,7 @@
 
 import { AttemptError, decoding, MillraceError } from "./errors.js";
 import type { Headers } from "./http.js";
+import type { Names } from "./options.js";
 import { decodeEvent, type SubscriptionEvent } from "./records.js";
 import { type ServerEvent, Sessions } from "./session.js";
 import type { CallOptions } from "./settings.js";
@@ -18,6 +19,8 @@ export interface SubscribeOptions extends CallOptions {
   /** Also return the records that fence or trim a stream. */
   includeCommands?: boolean;
 }
+
+export const SUBSCRIBE_OPTIONS: Names<SubscribeOptions> = { prefix: true, includeCommands: true, signal: true };
 
 /** The events of many streams. It cannot resume, so it fails with `subscription_lost` when its connection does. */
 export interface Subscription extends AsyncIterableIterator<SubscriptionEvent> {

@@ -1,6 +1,6 @@
 // What the calls of one client share: the choice of an endpoint, the access token, and the limit on requests.
 
-import { AttemptError, describe } from "./errors.js";
+import { AttemptError, describe, SignedOut } from "./errors.js";
 import {
   createEndpoint,
   type Endpoint,
@@ -29,6 +29,8 @@ export class Transport {
   readonly #closing = new AbortController();
   readonly closed = this.#closing.signal;
   readonly requestSlots = new Semaphore(REQUESTS_MAX);
+  /** True once the producers accept no more records. */
+  isClosing = false;
   warnedAt = -Infinity;
   /** Increases whenever the token may change. */
   tokenGeneration = 0;
@@ -127,6 +129,7 @@ export class Transport {
       this.#token = token.trim();
       return this.#token;
     } catch (cause) {
+      if (cause instanceof SignedOut) throw new AttemptError(cause.code, cause.message, cause);
       throw new AttemptError("token_source", `the token source has failed: ${describe(cause)}`, cause);
     }
   }

@@ -6,7 +6,7 @@ import http from "node:http";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { Client } from "@millrace/client";
+import { Client, SignedOut } from "@millrace/client";
 
 const target = process.env.S2_ACCOUNT_ENDPOINT;
 const logger = { warn() {}, info() {} };
@@ -55,7 +55,7 @@ async function proxied(t, isHeld, options) {
   await once(server.listen(0, "127.0.0.1"), "listening");
   const client = connect({ endpoints: `http://127.0.0.1:${server.address().port}`, ...options });
   t.after(() => {
-    client.close();
+    client.close({ signal: AbortSignal.abort() });
     server.close().closeAllConnections();
   });
   const held = (index) => until(() => requests[index]).then(() => requests[index]);
@@ -81,6 +81,70 @@ test("arguments in the style of the Python client are refused, not ignored", asy
   for (const second of ["b", new Uint8Array(1), { body: "b" }]) {
     await assert.rejects(stream.append("a", second), { code: "invalid" });
   }
+});
+
+test("each call refuses an unknown option, and stores nothing", async () => {
+  const basin = await newBasin();
+  const stream = basin.stream("s");
+  await stream.ensure();
+  const message = 'unknown option "match_seq_num"; did you mean "matchSeqNum"?';
+  await assert.rejects(stream.append("x", { match_seq_num: 7 }), { code: "invalid", message });
+  const unknown = { unknown: undefined };
+  const client = connect();
+  for (const call of [
+    () => connect(unknown),
+    () => connect({ endpoints: "https://localhost", tls: unknown }),
+    () => client.close(unknown),
+    () => basin.ensure({}, unknown),
+    () => basin.stream("s", unknown),
+    () => basin.subscribe(unknown),
+    () => basin.consumer("c", unknown),
+    () => basin.consumer("c").ensure(unknown),
+    () => basin.consumer("c").ensure({}, unknown),
+    () => basin.consumer("c").run(() => {}, unknown),
+    () => stream.ensure({}, unknown),
+    () => stream.tail(unknown),
+    () => stream.append({ body: "x", ...unknown }),
+    () => stream.fence("token", unknown),
+    () => stream.read(unknown),
+    () => stream.producer(unknown),
+    () => stream.producer().send("x", unknown),
+    () => stream.producer().flush(unknown),
+    () => stream.producer().close(unknown),
+  ]) {
+    await assert.rejects(async () => call(), { code: "invalid", message: /^unknown .* "unknown"; the / }, String(call));
+  }
+  await assert.rejects(stream.tail(AbortSignal.abort()), { code: "invalid" });
+  assert.equal(await stream.tail(), 0);
+  await stream.append("x");
+  for await (const record of stream.read()) if (record.seqNum === 0) await stream.append(record);
+});
+
+test("a closing client refuses records, and a signal ends its wait for the earlier ones", async (t) => {
+  const warnings = [];
+  const logger = { warn: (message) => warnings.push(message), info() {} };
+  const { client, basin, held } = await proxied(t, isAppend, { logger });
+  const producer = basin.stream("s").producer();
+  await producer.send("a");
+  await held(0);
+  await producer.send("b");
+  const stop = new AbortController();
+  const closed = client.close(stop);
+  await assert.rejects(producer.send("late"), { code: "closed", outcome: "no_effect" });
+  stop.abort();
+  await assert.rejects(closed, { code: "aborted", outcome: "unknown" });
+  await assert.rejects(producer.flush(), { code: "closed" });
+  assert.match(warnings.join(), /with 2 unacknowledged records for stream "s"/);
+});
+
+test("a client works again when its user has signed in again", async () => {
+  let current;
+  const token = () => current ?? Promise.reject(new SignedOut());
+  const basin = await newBasin();
+  const stream = connect({ token }).basin(basin.name).stream("s");
+  await assert.rejects(stream.append("a"), SignedOut);
+  current = "any";
+  await stream.append("b");
 });
 
 test("a read ends at the tail, and fails beyond it", async () => {

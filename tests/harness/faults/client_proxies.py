@@ -8,11 +8,15 @@ import http.server
 import itertools
 import json
 import socket
+import socketserver
 import struct
 import threading
 import time
 
 import grpc
+import h2.config
+import h2.connection
+import h2.events
 
 from harness.clients.official_clients import GRPC_LANGUAGES
 from harness.protocols.grpc_client import plain
@@ -332,6 +336,35 @@ class _HttpCall(http.server.BaseHTTPRequestHandler):
                 self.send_header(name, value)
             self.end_headers()
         self.wfile.write(b"".join(b"%x\r\n%s\r\n" % (len(chunk), chunk) for chunk in chunks))
+
+
+class _TooLargeHandler(socketserver.BaseRequestHandler):
+    def handle(self):
+        connection = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
+        connection.initiate_connection()
+        with contextlib.suppress(OSError):
+            while data := self.request.recv(64 << 10):
+                for event in connection.receive_data(data):
+                    if isinstance(event, h2.events.RequestReceived):
+                        connection.send_headers(event.stream_id, [(":status", "413"), ("content-type", "text/html")])
+                        connection.send_data(event.stream_id, b"<html>Too Large</html>", end_stream=True)
+                self.request.sendall(connection.data_to_send())
+
+
+@contextlib.contextmanager
+def too_large_proxy(language, target):
+    """Yields the URL of a proxy that rejects appends with the HTTP status 413, which gRPC's library cannot send."""
+    if language not in GRPC_LANGUAGES:
+        with ScriptedHttpProxy(target, Append=itertools.repeat(proxy_error(grpc.StatusCode.OUT_OF_RANGE))) as proxy:
+            yield proxy.target
+        return
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), _TooLargeHandler) as server:
+        server.daemon_threads = True
+        threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
 
 
 def scripted_proxy(language, target, **scripts):

@@ -1,7 +1,7 @@
 // Command scenario connects the client to standard input and output, for the fault tests that all of Millrace's clients
 // share.
 //
-//	scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL,... --basin NAME [OPTIONS]
+//	scenario produce|abandon|append|read|subscribe|run|lease|mixed|calls --endpoints URL,... --basin NAME [OPTIONS]
 package main
 
 import (
@@ -36,12 +36,12 @@ var (
 
 var modes = map[string]func(context.Context, *millrace.Client) error{
 	"produce": produce, "append": appendEach, "read": read, "subscribe": subscribe, "run": run, "lease": holdLease,
-	"mixed": mixed, "calls": runCalls,
+	"mixed": mixed, "abandon": abandon, "calls": runCalls,
 }
 
 func main() {
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("the first argument must be produce, append, read, subscribe, run, lease, mixed or calls")
+		log.Fatal("the first argument must be produce, abandon, append, read, subscribe, run, lease, mixed or calls")
 	}
 	flag.CommandLine.Parse(os.Args[2:])
 	client, err := newClient()
@@ -65,6 +65,9 @@ func newClient() (*millrace.Client, error) {
 				return token, nil
 			}
 			token, err := os.ReadFile(*tokenFile)
+			if string(token) == "signed out" {
+				return "", millrace.ErrSignedOut
+			}
 			return string(token), err
 		}
 	}
@@ -129,6 +132,24 @@ func produce(ctx context.Context, client *millrace.Client) error {
 		fmt.Println("ack", seqNum, line.text)
 	}
 	return errors.Join(sendErr, producer.Close(ctx))
+}
+
+// abandon sends all lines, and closes only the client.
+func abandon(ctx context.Context, client *millrace.Client) error {
+	input, err := io.ReadAll(os.Stdin)
+	if err != nil {
+		return err
+	}
+	producer, err := client.Stream(*basin, *stream).NewProducer(ctx, millrace.ProducerOptions{})
+	if err != nil {
+		return err
+	}
+	for line := range strings.Lines(string(input)) {
+		if _, err := producer.Send(ctx, millrace.Record{Body: []byte(strings.TrimSuffix(line, "\n"))}); err != nil {
+			return err
+		}
+	}
+	return client.Close()
 }
 
 func appendEach(ctx context.Context, client *millrace.Client) error {

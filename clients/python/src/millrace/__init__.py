@@ -7,7 +7,7 @@ import pkgutil
 
 from .client import Basin, Client, Stream
 from .consumer import Consumer
-from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater
+from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater, SignedOut
 from .producer import Producer, Ticket
 from .reader import Reader
 from .records import Ack, Batch, Record, StoredRecord, StreamError, Trimmed
@@ -30,6 +30,7 @@ __all__ = [
     "Reader",
     "Record",
     "RetryLater",
+    "SignedOut",
     "StoredRecord",
     "Stream",
     "StreamError",

@@ -2,7 +2,6 @@
 
 import asyncio
 import collections
-import concurrent.futures
 import contextlib
 import contextvars
 import functools
@@ -11,6 +10,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from ._threads import ThreadPool
 from .records import Batch
 
 Handler = Callable[[Batch], object]
@@ -28,7 +28,7 @@ class Handlers:
         self._loop = loop
         self._loop_thread = threading.get_ident()
         self._context = contextvars.copy_context()
-        self._threads = concurrent.futures.ThreadPoolExecutor(concurrency, "millrace-handler")
+        self._threads = ThreadPool(concurrency, "millrace-handler")
         self._unstarted: collections.deque[tuple[Batch, Callable[[], object], Report]] = collections.deque()
         # By the `id` of their batch. Only the application's loop uses this.
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -38,7 +38,7 @@ class Handlers:
         if self._is_async:
             self._await_in_loop(batch, lambda: self._handler(batch), report)
         else:
-            self._threads.submit(self._context.copy().run, self._call_in_thread, batch, report)
+            self._threads.submit(functools.partial(self._context.copy().run, self._call_in_thread, batch, report))
 
     def cancel(self, batch: Batch) -> None:
         def cancel_task() -> None:
@@ -51,7 +51,7 @@ class Handlers:
             self._loop.call_soon_threadsafe(cancel_task)
 
     def close(self) -> None:
-        self._threads.shutdown(wait=False)
+        self._threads.close()
 
     def _call_in_thread(self, batch: Batch, report: Report) -> None:
         try:

@@ -3,9 +3,13 @@
 import asyncio
 import concurrent.futures
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
+
+from ._threads import check_native_threads
+from .errors import Error
 
 T = TypeVar("T")
 
@@ -43,6 +47,8 @@ def run(start: Callable[[], Awaitable[T]]) -> T:
     """Calls `start` in the loop, and waits for its result. An exception such as `KeyboardInterrupt` cancels it."""
     if threading.current_thread().name == _THREAD_NAME:
         raise RuntimeError("an async handler cannot use millrace.blocking; make it a plain function")
+    if sys.is_finalizing():
+        raise Error("closed", "Python is shutting down, and has stopped the client's thread")
     call = Call(start)
     try:
         return call.result()
@@ -51,13 +57,29 @@ def run(start: Callable[[], Awaitable[T]]) -> T:
             call.interrupt()
 
 
+def leave_block(start: Callable[[], Awaitable[object]]) -> None:
+    """Like `run`, but it does not wait where that would hang. The garbage collector can close a generator there."""
+    if sys.is_finalizing():
+        return
+    if threading.current_thread().name == _THREAD_NAME:
+        Call(start)
+    else:
+        run(start)
+
+
 def _loop() -> asyncio.AbstractEventLoop:
     """Returns the loop of this process. Threads do not survive a fork, so a child starts its own."""
     if (loop := _LOOPS.get(os.getpid())) is None:
+        check_native_threads()
         created = asyncio.new_event_loop()
         loop = _LOOPS.setdefault(os.getpid(), created)
         if loop is created:
-            threading.Thread(target=loop.run_forever, name=_THREAD_NAME, daemon=True).start()
+            try:
+                threading.Thread(target=loop.run_forever, name=_THREAD_NAME, daemon=True).start()
+            except RuntimeError:
+                # Later calls would wait for this loop forever.
+                del _LOOPS[os.getpid()]
+                raise
         else:
             created.close()
     return loop

@@ -22,6 +22,7 @@ from ._outcomes import describe
 from ._retry import logger
 from ._session import Event, Sessions
 from ._settings import Settings
+from ._threads import check_native_threads
 from ._transport import Transport, quote
 from .errors import AttemptError, RetryLater, decoding
 from .records import Batch, StreamError, Trimmed, decode_event
@@ -44,6 +45,7 @@ class MemberThread:
     """Runs a member until it is stopped. `result` then has None or the final error."""
 
     def __init__(self, settings: Settings, options: RunOptions, handlers: Handlers) -> None:
+        check_native_threads()
         self.result: concurrent.futures.Future[None] = concurrent.futures.Future()
         self.result.set_running_or_notify_cancel()
         self.stop = threading.Event()

@@ -1,13 +1,12 @@
 """The access token, and the calls of its source."""
 
 import asyncio
-import concurrent.futures
 import inspect
-import threading
 from collections.abc import Awaitable, Callable
 
 from ._settings import Token
-from .errors import AttemptError
+from ._threads import call_in_daemon_thread
+from .errors import AttemptError, SignedOut
 
 _SOURCE_TIMEOUT = 30.0
 
@@ -45,6 +44,9 @@ class Tokens:
         try:
             async with timeout:
                 token = _parse(await self._call(self._token))
+        except SignedOut as error:
+            token = AttemptError(error.code, error.message)
+            token.__cause__ = error
         except Exception as error:
             reason = f"it has not returned within {_SOURCE_TIMEOUT:g} s" if timeout.expired() else repr(error)
             token = AttemptError("token_source", f"the token source has failed: {reason}")
@@ -54,7 +56,7 @@ class Tokens:
         return token
 
     async def _call(self, source: Callable[[], object]) -> object:
-        result = await _call_in_daemon_thread(source)
+        result = await call_in_daemon_thread(source, "millrace-token")
         if not inspect.isawaitable(result):
             return result
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_await(result), self._application_loop))
@@ -68,18 +70,3 @@ def _parse(token: object) -> str | AttemptError:
 
 async def _await(awaitable: Awaitable[object]) -> object:
     return await awaitable
-
-
-def _call_in_daemon_thread(function: Callable[[], object]) -> asyncio.Future[object]:
-    """With `asyncio.to_thread`, a function that hangs would keep the program from exiting."""
-    result: concurrent.futures.Future[object] = concurrent.futures.Future()
-    result.set_running_or_notify_cancel()
-
-    def call() -> None:
-        try:
-            result.set_result(function())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=call, name="millrace-token", daemon=True).start()
-    return asyncio.wrap_future(result)

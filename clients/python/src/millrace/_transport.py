@@ -6,6 +6,7 @@ import ctypes
 import dataclasses
 import math
 import os
+import socket
 import time
 import urllib.parse
 import weakref
@@ -14,8 +15,10 @@ from typing import Any, TypeVar
 
 import aiohttp
 import yarl
+from aiohttp.abc import ResolveResult
 
 from ._settings import Settings
+from ._threads import call_in_daemon_thread
 from ._tokens import Tokens
 from .errors import AttemptError
 
@@ -46,7 +49,7 @@ class Pool:
         self.endpoint = endpoint
         self.users_count = 0
         self.session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=settings.tls or True),
+            connector=aiohttp.TCPConnector(limit=0, ssl=settings.tls or True, resolver=_Resolver()),
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
             headers={"accept-encoding": "identity", "s2-format": "base64", "user-agent": "millrace-python"},
@@ -69,6 +72,8 @@ class Transport:
         self.process_id = os.getpid()
         self.loop = asyncio.get_running_loop()
         self.closed: asyncio.Future[None] = self.loop.create_future()
+        self.is_closing = False
+        """True once the producers accept no more records."""
         self.request_slots = asyncio.Semaphore(settings.requests_max)
         self.tokens = Tokens(settings.token, application_loop or self.loop)
         self.append_bytes = 0
@@ -185,6 +190,7 @@ class Transport:
 
     async def close(self) -> None:
         """Fails the calls in progress, and waits for the background tasks."""
+        self.is_closing = True
         if not self.is_closed:
             self.closed.set_result(None)
         self.tokens.close()
@@ -233,6 +239,24 @@ class Transports:
                     self._transports.pop(earlier, None)
             self._transports[key] = Transport(self.settings)
         return self._transports[key]
+
+
+class _Resolver(aiohttp.ThreadedResolver):
+    """Also resolves names after the main thread has ended, when the executor of the event loop refuses all work."""
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        with contextlib.suppress(RuntimeError):
+            return await super().resolve(host, port, family)
+        found = await call_in_daemon_thread(
+            lambda: socket.getaddrinfo(host, port, family, socket.SOCK_STREAM), "millrace-resolver"
+        )
+        flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+        return [
+            ResolveResult(hostname=host, host=str(address[0]), port=port, family=kind, proto=proto, flags=flags)
+            for kind, _, proto, _, address in found
+        ]
 
 
 async def _read_error(response: aiohttp.ClientResponse) -> AttemptError:

@@ -1,17 +1,20 @@
 """The client for programs without asyncio. Each method is that of the async class with the same name.
 
 A background thread performs the I/O. All objects may be used from several threads, except readers and subscriptions.
-A client and its streams also work after a fork.
+A client and its streams also work after a fork. The end of the program waits for the records of producers. Under gevent
+or eventlet, each call fails with `invalid`.
 """
 
 import concurrent.futures
+import contextlib
 import copy
 import functools
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import client, consumer, producer, subscription
-from ._loop_thread import Call, run
+from ._exits import PROGRAM_IS_ENDING
+from ._loop_thread import Call, leave_block, run
 from .errors import Error, OutcomeUnknown
 from .reader import Reader
 from .records import Batch, Record, StoredRecord, StreamError, Trimmed
@@ -33,6 +36,14 @@ def _wait_for(start: Callable[[], Awaitable[T]]) -> T:
     """Like `run`, for a call whose error can offer a retry."""
     try:
         return run(start)
+    except OutcomeUnknown as error:
+        raise _with_blocking_retry(error) from error.__cause__
+
+
+def _leave(wrapped: client.Client | producer.Producer, exception: BaseException | None) -> None:
+    """Ends a block that waits for the records of producers."""
+    try:
+        leave_block(lambda: wrapped.__aexit__(None, exception, None))
     except OutcomeUnknown as error:
         raise _with_blocking_retry(error) from error.__cause__
 
@@ -97,17 +108,19 @@ class Producer(_Wrapper[producer.Producer]):
             if isinstance(error.__cause__, OutcomeUnknown):
                 raise error from _with_blocking_retry(error.__cause__)
             raise
-        if self._wrapped.is_full:
+        if PROGRAM_IS_ENDING.is_set():
+            # The ticket and the log report a failure.
+            with contextlib.suppress(Error):
+                run(self._wrapped.flush)
+        elif self._wrapped.is_full:
             run(self._wrapped.wait_for_room)
         return Ticket(ticket)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: object, exception: BaseException | None, traceback: object) -> None:
-        # `sys.exit` is an orderly end, which must not drop the queued records.
-        failure = None if isinstance(exception, SystemExit) else exception
-        _wait_for(lambda: self._wrapped.__aexit__(kind, failure, traceback))
+    def __exit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        _leave(self._wrapped, exception)
 
 
 class Subscription(_Wrapper[subscription.Subscription]):
@@ -118,7 +131,7 @@ class Subscription(_Wrapper[subscription.Subscription]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        run(self._wrapped.__aexit__)
+        leave_block(self._wrapped.__aexit__)
 
     def __iter__(self) -> Iterator[Batch | Trimmed | StreamError]:
         return self
@@ -210,5 +223,5 @@ class Client(_Wrapper[client.Client]):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        _leave(self._wrapped, exception)

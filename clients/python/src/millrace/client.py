@@ -1,6 +1,7 @@
 """The client, and its handles of basins and streams. Creating a handle sends no request."""
 
 import base64
+import contextlib
 import json
 import os
 import ssl
@@ -10,6 +11,7 @@ from typing import Any, Self
 from ._append.queue import AppendQueue
 from ._append.writer import Conditions, Writer, encode_address
 from ._call import create, query
+from ._exits import flush_producers, is_cancellation, is_orderly
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
 from .consumer import Consumer
@@ -28,7 +30,8 @@ class Client:
             one until that fails. The default is `S2_ACCOUNT_ENDPOINT`, or else `http://127.0.0.1:8080`.
         token: An access token or JWT, or a function that returns one. It is called at first, and whenever the server
             rejects its token. An async function runs in the caller's event loop, and any other in a thread. After 30
-            seconds, its call counts as failed. The default is `S2_ACCESS_TOKEN`.
+            seconds, its call counts as failed. A failure is retried, unless the function raises `SignedOut`. The
+            default is `S2_ACCESS_TOKEN`.
         ca_file: A PEM file with the certificate of a private authority.
         tls: Other TLS settings, such as a client certificate.
         retry_time: The seconds for which a failing call is retried. `math.inf` never gives up.
@@ -56,14 +59,33 @@ class Client:
         return Basin(self._transports, name)
 
     async def close(self) -> None:
-        """Closes the connections. Calls in progress fail, so close the producers first."""
-        await self._transports.current().close()
+        """Waits until the records of all producers are durable, and closes the connections. Other calls then fail.
+
+        The wait ends when the retry time passes without progress, or when it is cancelled.
+
+        Raises:
+            Error: A producer has failed during the wait. The client is closed, so the error's retry cannot succeed.
+        """
+        transport = self._transports.current()
+        transport.is_closing = True
+        try:
+            await flush_producers(transport)
+        finally:
+            await transport.close()
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        """Calls `close`. After a cancellation or Ctrl-C, it does not wait for the producers."""
+        if is_cancellation(exception):
+            await self._transports.current().close()
+        elif is_orderly(exception):
+            await self.close()
+        else:
+            # The producer has logged its error, which must not hide that of the block.
+            with contextlib.suppress(Error):
+                await self.close()
 
 
 class Basin:
@@ -178,7 +200,7 @@ class Stream:
         `Producer.send` waits while more than `buffer_bytes` are unacknowledged.
         """
         writer = Writer(self._transports.current(), self._address)
-        return Producer(writer, Conditions(match_seq_num, fencing_token), buffer_bytes)
+        return Producer(self.name, writer, Conditions(match_seq_num, fencing_token), buffer_bytes)
 
     def read(
         self,

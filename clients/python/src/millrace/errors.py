@@ -12,7 +12,8 @@ class Error(Exception):
 
     Attributes:
         code: The server's error code, such as `stream_not_found`. The client adds `connect`, `transport`, `timeout`,
-            `certificate`, `token_source`, `invalid_response`, `queue_full` and `closed`.
+            `certificate`, `token_source`, `signed_out`, `request_too_large`, `invalid_response`, `queue_full` and
+            `closed`.
         message: An explanation for people.
         outcome: `no_effect` if no attempt can have changed anything. Otherwise the error is an `OutcomeUnknown`.
         status: The HTTP status, if there was one.
@@ -59,6 +60,18 @@ class ConditionFailed(Error):
     """The stream's token, if the code is `fencing_token_mismatch`."""
 
 
+class SignedOut(Error):
+    """A token function raises this if it will get no token. The calls that wait for one then fail without a retry.
+
+    They raise this class too, unless an earlier attempt has left their outcome unknown. A later call uses the function
+    again.
+    """
+
+    def __init__(self, message: str = "the user is signed out") -> None:
+        super().__init__("signed_out", message)
+        self.args = (message,)
+
+
 class RetryLater(Exception):
     """A handler raises this to receive its batch again after `delay` seconds, at most 3,600."""
 
@@ -94,6 +107,8 @@ class AttemptError(Exception):
                 error = cls("fencing_token_mismatch", f"the stream's fencing token is {token!r}", status)
             case {"tail": {"seq_num": int(tail)}}:
                 error = cls("unwritten", f"the read starts beyond the stream's tail, which is {tail}", status)
+            case _ if status == 413:
+                return cls("request_too_large", _TOO_LARGE, status)
             case _:
                 text = body[:200].decode(errors="replace") if isinstance(body, bytes) else body[:200]
                 is_temporary = status is not None and (status in (408, 429) or status >= 500)
@@ -122,6 +137,8 @@ class AttemptError(Exception):
         """Returns the error for the application."""
         if outcome == "unknown":
             return OutcomeUnknown(self.code, self.message, self.status)
+        if self.code == "signed_out":
+            return SignedOut(self.message)
         if self.code not in ("seq_num_mismatch", "fencing_token_mismatch"):
             return Error(self.code, self.message, self.status)
         error = ConditionFailed(self.code, self.message, self.status)
@@ -149,6 +166,10 @@ class decoding:
             raise AttemptError("invalid_response", message) from error
 
 
+_TOO_LARGE = (
+    "a proxy has rejected the request as too large (status 413); "
+    "remove its limit on request bodies, in nginx with `client_max_body_size 0`"
+)
 _RETRYABLE_WITHOUT_EFFECT = frozenset(
     ["connect", "token_source", "rate_limited", "hot_server", "transaction_conflict", "server_draining"]
 )

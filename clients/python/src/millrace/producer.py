@@ -12,6 +12,8 @@ from typing import Any, Self
 
 from ._append.recovery import Recovery
 from ._append.writer import Conditions, Writer
+from ._exits import SENDING, is_cancellation, is_orderly
+from ._retry import logger
 from .errors import Error, OutcomeUnknown
 from .records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ack, EncodedRecord, Record, check_batch, encode_record
 
@@ -67,16 +69,20 @@ class Producer:
 
     After its first error, a producer stores nothing more, so the stream has a prefix of the records and no hole.
     The `retry` of an `OutcomeUnknown` stores all remaining records that have a ticket. The producer stays failed.
+    A producer that stops with unacknowledged records also logs a warning with their number.
     Create one with `Stream.producer`, and use it in `async with`.
     """
 
-    def __init__(self, writer: Writer, conditions: Conditions, buffer_bytes: int) -> None:
+    def __init__(self, stream: str, writer: Writer, conditions: Conditions, buffer_bytes: int) -> None:
+        self._stream = stream
         self._writer = writer
+        self._transport = writer.transport
         self._conditions = conditions
         self._buffer_bytes_max = buffer_bytes
-        # It guards the next three fields and the unstarted batches, for `send_nowait`.
+        # It guards the next four fields and the unstarted batches, for `send_nowait`.
         self._lock = threading.Lock()
         self._buffer_bytes = 0
+        self._unacknowledged_count = 0
         self._batches: collections.deque[_Batch] = collections.deque()
         self._error: Error | None = None
         self._is_closed = False
@@ -93,7 +99,7 @@ class Producer:
         if self.is_full:
             await self.wait_for_room()
         # A caller that awaits nothing else would keep the batches from being sent.
-        transport = self._writer.transport
+        transport = self._transport
         if (now := time.monotonic()) - transport.producer_yielded_at > _YIELD_INTERVAL:
             transport.producer_yielded_at = now
             await asyncio.sleep(0)
@@ -101,7 +107,7 @@ class Producer:
 
     def send_nowait(self, record: Record | str | bytes) -> Ticket:
         """Like `send`, but it exceeds the buffer instead of waiting. Any thread may call it."""
-        if os.getpid() != self._writer.transport.process_id:
+        if self._is_inherited():
             raise Error("closed", "the producer belongs to another process; create a new one after a fork")
         encoded = encode_record(record)
         check_batch(1, encoded.metered_bytes)
@@ -112,6 +118,8 @@ class Producer:
             self._check_error()
             if self._is_closed:
                 raise Error("closed", "the producer is closed")
+            if self._transport.is_closing:
+                raise Error("closed", "the client is closed")
             return self._queue(encoded)
 
     @property
@@ -146,9 +154,11 @@ class Producer:
     async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
         """Waits for the queued records, unless the task is cancelled. They are then sent while the client is open."""
         self._is_closed = True
-        if exception is None:
+        if self._is_inherited() or is_cancellation(exception):
+            return
+        if is_orderly(exception):
             await self.flush()
-        elif isinstance(exception, Exception):
+        else:
             with contextlib.suppress(Error):
                 await self.flush()
             # The error of one later record must not report "no effect" for the whole block.
@@ -156,8 +166,12 @@ class Producer:
             if reports_no_effect and isinstance(self._error, OutcomeUnknown):
                 self._check_error()
 
+    def _is_inherited(self) -> bool:
+        """Returns true in a forked process. Only the parent sends the records, and reports their loss."""
+        return os.getpid() != self._transport.process_id
+
     def _check_loop(self) -> None:
-        if asyncio.get_running_loop() is not self._writer.transport.loop:
+        if asyncio.get_running_loop() is not self._transport.loop:
             raise Error("closed", "the producer belongs to another process or event loop; create a new one here")
 
     def _check_error(self) -> None:
@@ -166,8 +180,8 @@ class Producer:
 
     def _queue(self, encoded: EncodedRecord) -> Ticket:
         if not self._batches:
-            transport = self._writer.transport
-            transport.loop.call_soon_threadsafe(lambda: transport.spawn(self._send_batches()))
+            self._transport.loop.call_soon_threadsafe(self._start_sending)
+            SENDING.add(self)
         if not self._batches or not self._batches[-1].has_room(encoded.metered_bytes):
             self._batches.append(_Batch())
         batch = self._batches[-1]
@@ -176,7 +190,19 @@ class Producer:
         batch.metered_bytes += encoded.metered_bytes
         batch.memory_bytes += memory_bytes
         self._buffer_bytes += memory_bytes
+        self._unacknowledged_count += 1
         return Ticket(batch, len(batch.records) - 1)
+
+    def _start_sending(self) -> None:
+        if not self._is_inherited():
+            self._transport.spawn(self._send_batches()).add_done_callback(self._end_sending)
+
+    def _end_sending(self, task: asyncio.Task[None]) -> None:
+        """The task cannot handle its own cancellation, because that can precede its first step."""
+        if task.cancelled():
+            self._fail(OutcomeUnknown("closed", "the event loop has ended before the producer was closed"))
+        elif error := task.exception():
+            self._fail(OutcomeUnknown("closed", f"the producer's task has ended with {error!r}"))
 
     async def _send_batches(self) -> None:
         """One such task runs while there are batches."""
@@ -185,9 +211,6 @@ class Producer:
                 pass
         except Error as error:
             self._fail(error)
-        except BaseException as error:
-            self._fail(OutcomeUnknown("closed", f"the producer's task has ended with {error!r}"))
-            raise
 
     async def _send_batch(self) -> bool:
         """Sends the oldest batch. Returns true if another follows."""
@@ -198,7 +221,10 @@ class Producer:
         self._conditions = self._conditions.after(ack)
         with self._lock:
             self._buffer_bytes -= batch.memory_bytes
+            self._unacknowledged_count -= len(batch.records)
             self._batches.popleft().end(ack)
+            if not self._batches:
+                SENDING.discard(self)
             return bool(self._batches)
 
     def _fail(self, error: Error) -> None:
@@ -209,6 +235,17 @@ class Producer:
             self._batches.popleft().end(error)
             while self._batches:
                 self._batches.popleft().end(Error("closed", f"an earlier record has failed with {error.code}"))
+        self._log_dropped(error)
+
+    def _log_dropped(self, reason: object) -> None:
+        """Logs at most once, although the end of the program can coincide with a failure."""
+        try:
+            SENDING.remove(self)
+        except KeyError:
+            return
+        if not self._is_inherited():
+            message = "producer has stopped with %d unacknowledged records for stream %r: %s"
+            logger.warning(message, self._unacknowledged_count, self._stream, reason)
 
 
 def _refusal(cause: OutcomeUnknown) -> Error:

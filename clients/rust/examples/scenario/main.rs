@@ -9,6 +9,7 @@
 //! | Mode | Action | Output |
 //! |---|---|---|
 //! | `produce` | Sends each input line through a producer | `ack SEQ_NUM BODY` |
+//! | `abandon` | Sends all input lines through a producer, and exits without closing it | None |
 //! | `append` | Sends each input line in its own append | `ack SEQ_NUM BODY` |
 //! | `read` | Follows the stream from its start | `record STREAM SEQ_NUM BODY` |
 //! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
@@ -41,7 +42,7 @@ use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
     BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryAfter, RunOptions,
-    SequencedRecord, Start, StreamClient, SubscribeOptions, Tls,
+    SequencedRecord, SignedOut, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
@@ -67,6 +68,7 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     let lines = read_lines();
     let result = match mode.as_str() {
         "produce" => produce(stream, lines).await,
+        "abandon" => abandon(stream, lines).await,
         "append" => append(stream, lines).await,
         "read" => read(stream, lines).await,
         "subscribe" => subscribe(basin, flag("--consumer"), lines).await,
@@ -94,7 +96,7 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
     if let Some(path) = flags.get("--token-file").cloned() {
         builder = builder.token_source(move || {
             let own = calls::TOKEN.try_with(Clone::clone).ok().flatten();
-            std::future::ready(own.map_or_else(|| fs::read_to_string(&path), Ok))
+            std::future::ready(own.map_or_else(|| read_token(&path), Ok))
         });
     }
     if let Some(path) = flags.get("--ca") {
@@ -107,6 +109,11 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
         builder = builder.silence_time(Duration::from_millis(millis.parse()?));
     }
     Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
+}
+
+fn read_token(path: &str) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
+    let token = fs::read_to_string(path)?;
+    if token == "signed out" { Err(SignedOut.into()) } else { Ok(token) }
 }
 
 fn run_options(flags: &HashMap<String, String>) -> Result<RunOptions, Box<dyn std::error::Error>> {
@@ -147,6 +154,18 @@ async fn produce(stream: StreamClient, mut lines: Receiver<String>) -> Result<()
     };
     let (producer, ()) = tokio::try_join!(send, print)?;
     producer.close().await
+}
+
+async fn abandon(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
+    let mut bodies = Vec::new();
+    while let Some(line) = lines.recv().await {
+        bodies.push(line);
+    }
+    let producer = stream.producer(ProducerOptions::default());
+    for body in bodies {
+        producer.send(body).await?;
+    }
+    Ok(())
 }
 
 async fn append(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {

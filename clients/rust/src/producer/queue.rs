@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::FutureExt as _;
 use futures_util::future::Shared;
 use tokio::sync::{Notify, Semaphore, oneshot};
+use tracing::warn;
 
 use crate::error::{Error, Failure, Outcome, Result};
 use crate::position::AppendAck;
@@ -93,6 +94,8 @@ struct Queue {
     batches: VecDeque<QueuedBatch>,
     /// The result of the newest batch, which may have left `batches`.
     newest: Option<BatchResult>,
+    /// The number of records that have ever been queued.
+    records_count: u64,
     tally: Tally,
     is_closed: bool,
 }
@@ -115,7 +118,7 @@ impl SharedQueue {
         let buffer_bytes = self.reserve(metered_bytes + size_of::<AppendRecord>()).await;
         let mut queue = lock(&self.queue);
         self.check_running()?;
-        let Queue { batches, newest, .. } = &mut *queue;
+        let Queue { batches, newest, records_count, .. } = &mut *queue;
         let fits =
             |batch: &&mut QueuedBatch| !batch.is_sealed && batch.metered_bytes + metered_bytes <= BATCH_BYTES_MAX;
         let (Some(batch), Some(result)) = (batches.back_mut().filter(fits), newest) else {
@@ -123,6 +126,7 @@ impl SharedQueue {
             return Ok(queue.start_batch(vec![record], metered_bytes, buffer_bytes, self.batch_records_max == 1));
         };
         let ticket = Ticket { batch: result.clone(), index: batch.receipt.records };
+        *records_count += 1;
         batch.records.push(record);
         batch.metered_bytes += metered_bytes;
         batch.receipt.records += 1;
@@ -211,6 +215,18 @@ impl SharedQueue {
         lock(&self.queue).tally
     }
 
+    /// Logs the records that have no acknowledgement, once the task has ended.
+    pub(super) fn log_dropped(&self, stream: &str) {
+        let records = {
+            let queue = lock(&self.queue);
+            queue.records_count - queue.tally.acknowledged
+        };
+        if records > 0 {
+            let error = self.failure.get().unwrap_or_else(|| Error::closed(STOPPED));
+            warn!(records, stream, %error, "producer has stopped with unacknowledged records");
+        }
+    }
+
     /// Waits for room, and returns the reserved bytes. A record that exceeds the buffer takes all of it.
     async fn reserve(&self, bytes: usize) -> usize {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.buffer_bytes);
@@ -240,6 +256,7 @@ impl Queue {
         }
         let (result, receiver) = oneshot::channel();
         let receipt = Receipt { result, records: records.len() as u64, buffer_bytes };
+        self.records_count += receipt.records;
         self.batches.push_back(QueuedBatch { records, receipt, metered_bytes, is_sealed });
         Ticket { batch: self.newest.insert(receiver.shared()).clone(), index: 0 }
     }

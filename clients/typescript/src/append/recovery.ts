@@ -2,7 +2,7 @@
 
 import { AttemptError, MillraceError, OutcomeUnknown } from "../errors.js";
 import type { Ack } from "../records.js";
-import type { CallOptions } from "../settings.js";
+import { type CallOptions, signalOf } from "../settings.js";
 import { abortable } from "../waiting.js";
 import type { Conditions, Writer } from "./writer.js";
 
@@ -22,7 +22,8 @@ export class Recovery {
     private readonly conditions: Conditions,
   ) {}
 
-  readonly retry = ({ signal }: CallOptions = {}): Promise<Ack> => {
+  readonly retry = async (options?: CallOptions): Promise<Ack> => {
+    const signal = signalOf(options);
     this.#running ??= this.#appendAll().finally(() => (this.#running = undefined));
     return waitForAppend(this.#running, signal);
   };
@@ -54,7 +55,10 @@ export async function waitForAppend(append: Promise<Ack>, signal?: AbortSignal):
   } catch (caught) {
     const { code, message, cause } = AttemptError.from(caught);
     const error = new OutcomeUnknown(code, message, cause);
-    error.retry = (options) => waitForAppend(append.catch(retryIfOffered), options?.signal);
+    error.retry = async (options) => {
+      const signal = signalOf(options);
+      return waitForAppend(append.catch(retryIfOffered), signal);
+    };
     throw error;
   }
 }
