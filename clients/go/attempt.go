@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -127,7 +128,10 @@ func (r *route) secrets(ctx context.Context) (secrets, *Error) {
 		var err error
 		if token, err = source(ctx); err != nil {
 			message := "no token: " + err.Error()
-			return secrets{}, &Error{Code: errAuthn, Message: message, NoEffect: true, Retryable: true, cause: err}
+			if errors.Is(err, ErrSignedOut) {
+				return secrets{}, &Error{Code: ErrSignedOut, Message: message, NoEffect: true, cause: err}
+			}
+			return secrets{}, &Error{Code: ErrTokenSource, Message: message, NoEffect: true, Retryable: true, cause: err}
 		}
 	}
 	return secrets{token, r.encryptionKey}, nil

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -68,10 +69,16 @@ const (
 	// ErrInvalidResponse means that a response violates the protocol.
 	ErrInvalidResponse Code = "invalid_response"
 	// ErrNoResponse is not the code of any error. With [errors.Is], it matches [ErrConnect], [ErrCertificate],
-	// [ErrTransport], [ErrTimeout] and [ErrAborted].
+	// [ErrTransport], [ErrTimeout], [ErrAborted] and [ErrRequestTooLarge].
 	ErrNoResponse Code = "no_response"
 	// ErrClosed means that the client, producer or subscription was closed.
 	ErrClosed Code = "closed"
+	// ErrTokenSource means that [Config.TokenSource] has failed.
+	ErrTokenSource Code = "token_source"
+	// ErrSignedOut means that there will be no token. [Config.TokenSource] returns it to end the retries of a call.
+	ErrSignedOut Code = "signed_out"
+	// ErrRequestTooLarge means that a proxy has rejected the request with the HTTP status 413.
+	ErrRequestTooLarge Code = "request_too_large"
 
 	errAuthn           Code = "authn"
 	errDeletionPending Code = "stream_deletion_pending"
@@ -147,6 +154,13 @@ func attemptError(err error, wasSent bool) *Error {
 		codes.ResourceExhausted:
 		result.Retryable = true
 	}
+	// gRPC has the HTTP status only in its message. The error stays retryable, because a proxy limits the bytes of a
+	// whole session, and the next session may have fewer.
+	if strings.Contains(result.Message, "HTTP status code received from server: 413") {
+		result.Code = ErrRequestTooLarge
+		result.Message = "a proxy has rejected the request as too large (status 413); " +
+			"remove its limit on request bodies, in nginx with `client_max_body_size 0`"
+	}
 	return result
 }
 
@@ -180,7 +194,7 @@ func (e *Error) rulesOutEarlierAttempts(matchSeqNum *uint64) bool {
 // lacksResponse reports whether the attempt has ended without a response of the server.
 func (e *Error) lacksResponse() bool {
 	switch e.Code {
-	case ErrConnect, ErrCertificate, ErrTransport, ErrTimeout, ErrAborted:
+	case ErrConnect, ErrCertificate, ErrTransport, ErrTimeout, ErrAborted, ErrRequestTooLarge:
 		return true
 	}
 	return false

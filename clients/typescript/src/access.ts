@@ -1,7 +1,8 @@
 // The permissions and settings of access tokens (docs/guides/access.md).
 
 import { check } from "./errors.js";
-import { checkNoOthers, toJson } from "./fields.js";
+import { toJson } from "./fields.js";
+import { checkNames } from "./options.js";
 import type { CallOptions } from "./settings.js";
 
 /** One name, or all names with a prefix. An empty prefix matches all names. */
@@ -30,10 +31,10 @@ export interface TokenOptions extends CallOptions {
 
 /** @internal */
 export function encodeToken(id: string, scope: Scope, options: TokenOptions): string {
-  const { ops, basins, streams, consumers, accessTokens, ...otherFields } = scope;
-  const { expiresAt, autoPrefixStreams, signal: _, ...otherOptions } = options;
-  checkNoOthers("a scope", otherFields);
-  checkNoOthers("the last argument of issueToken", otherOptions);
+  checkNames(scope, { ops: true, basins: true, streams: true, consumers: true, accessTokens: true }, "scope field");
+  checkNames(options, { expiresAt: true, autoPrefixStreams: true, signal: true });
+  const { ops, basins, streams, consumers, accessTokens } = scope;
+  const { expiresAt, autoPrefixStreams } = options;
   // An invalid date would become `null`, which means no expiry.
   check(expiresAt === undefined || expiresAt?.getTime?.() >= 0, "expiresAt must be a valid Date");
   return toJson({

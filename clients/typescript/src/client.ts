@@ -18,15 +18,19 @@ import {
   type StreamInfo,
 } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
-import { type CallOptions, type ClientOptions, parseOptions } from "./settings.js";
+import { checkNames, type Names } from "./options.js";
+import { closeWithProducers } from "./producer.js";
+import { type CallOptions, type ClientOptions, parseOptions, signalOf } from "./settings.js";
 import { Stream } from "./stream.js";
-import { subscribe, type SubscribeOptions, type Subscription } from "./subscription.js";
+import { subscribe, SUBSCRIBE_OPTIONS, type SubscribeOptions, type Subscription } from "./subscription.js";
 import { Transport } from "./transport.js";
 
 export interface KeyOptions {
   /** 32 bytes, or their base64 text. The basin must have a `stream_cipher`, or appends fail. */
   encryptionKey?: string | Uint8Array;
 }
+
+const KEY_OPTIONS: Names<KeyOptions> = { encryptionKey: true };
 
 /** A client of a Millrace server or cluster. While it is idle, it does not keep a process alive. */
 export class Client {
@@ -65,13 +69,22 @@ export class Client {
   }
 
   /** Revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated. */
-  async revokeToken(id: string, { signal }: CallOptions = {}): Promise<void> {
+  async revokeToken(id: string, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     await remove(this.#transport, `/access-tokens/${segment(id)}`, {}, signal);
   }
 
-  /** Closes the connections. Calls in progress fail with `closed`, so close the producers first. */
-  close(): void {
-    this.#transport.close();
+  /**
+   * Waits until the records of all producers are durable, and closes the connections. Other calls then fail with
+   * `closed`. The wait ends when the retry time passes without progress, or when the signal is aborted.
+   *
+   * @throws {MillraceError} A producer has failed during the wait. The client is closed, so a retry cannot succeed.
+   */
+  close(options?: CallOptions): Promise<void> {
+    const closed = closeWithProducers(this.#transport, signalOf(options));
+    // The producer has logged its error, so a caller that does not wait must not get an unhandled rejection.
+    closed.catch(() => {});
+    return closed;
   }
 }
 
@@ -97,7 +110,8 @@ export class Basin {
    *
    * If it exists, the token needs only one of the operations `create-basin`, `get-basin-config` and `list-streams`.
    */
-  async ensure(config: BasinConfig | HttpBasinConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+  async ensure(config: BasinConfig | HttpBasinConfig = {}, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     const body = toJson({ basin: this.name, config: encodeBasinConfig(config) });
     const lookups: Request[] = [
       { method: "GET", path: `/basins/${this.name}`, headers: {} },
@@ -111,7 +125,8 @@ export class Basin {
    *
    * An attempt with an unknown outcome is not repeated, because it could delete a newer basin of this name.
    */
-  delete({ signal }: CallOptions = {}): Promise<void> {
+  async delete(options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     return remove(this.#transport, `/basins/${this.name}`, {}, signal);
   }
 
@@ -127,15 +142,18 @@ export class Basin {
 
   /** Returns a handle. In Node, a new one is as cheap as a kept one. Only the appends of one handle are ordered. */
   stream(name: string, options: KeyOptions = {}): Stream {
+    checkNames(options, KEY_OPTIONS);
     return new Stream(this.#appends, name, this.#headers(options));
   }
 
   consumer(name: string, options: KeyOptions = {}): Consumer {
+    checkNames(options, KEY_OPTIONS);
     return new Consumer(this.#transport, name, this.#headers(options));
   }
 
   /** Follows the streams under a prefix. It delivers every record that is appended after this call has returned. */
   async subscribe(options: SubscribeOptions & KeyOptions = {}): Promise<Subscription> {
+    checkNames(options, { ...SUBSCRIBE_OPTIONS, ...KEY_OPTIONS });
     return subscribe(this.#transport, this.#headers(options), options);
   }
 

@@ -1,12 +1,13 @@
 // Named consumers (docs/concepts/subscriptions.md).
 
 import { query } from "./call.js";
-import { checkNoOthers, toJson } from "./fields.js";
+import { toJson } from "./fields.js";
 import { type Headers, type Request, segment } from "./http.js";
 import { type ConsumerInfo, decodeConsumer } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
+import { checkNames, type Names } from "./options.js";
 import { type Handler, Runner, type RunOptions } from "./runner.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { WireConsumer } from "./wire.js";
 
@@ -34,6 +35,15 @@ export interface SeekOptions extends CallOptions {
   ifPosition?: number;
 }
 
+const SEEK_OPTIONS: Names<SeekOptions> = {
+  to: true,
+  timestamp: true,
+  seqNum: true,
+  stream: true,
+  ifPosition: true,
+  signal: true,
+};
+
 /** A named consumer, whose positions the server stores. Get one with `Basin.consumer`. */
 export class Consumer {
   readonly name: string;
@@ -48,13 +58,16 @@ export class Consumer {
   }
 
   /** Creates the consumer, unless one has this name. That one keeps its settings, and needs only `consume`. */
-  async ensure(config: ConsumerConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+  async ensure(config: ConsumerConfig = {}, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
+    checkNames(config, { prefix: true, start: true }, "setting");
     const body = JSON.stringify({ ...config, consumer: this.name });
     await ensure(this.#transport, { path: "/consumers", headers: this.#headers, body }, [this.#lookup()], signal);
   }
 
   /** Returns the consumer's settings and its lag. */
-  async describe({ signal }: CallOptions = {}): Promise<ConsumerInfo> {
+  async describe(options?: CallOptions): Promise<ConsumerInfo> {
+    const signal = signalOf(options);
     return query(this.#transport, { ...this.#lookup(), signal, decode: decodeConsumer });
   }
 
@@ -65,8 +78,9 @@ export class Consumer {
    * if another seek has superseded this one. That can be an attempt of this call whose response was lost.
    * @throws {MillraceError} Nothing has moved.
    */
-  async seek({ to, timestamp, seqNum, stream, ifPosition, signal, ...others }: SeekOptions): Promise<number> {
-    checkNoOthers("the argument of seek", others);
+  async seek(options: SeekOptions): Promise<number> {
+    checkNames(options, SEEK_OPTIONS);
+    const { to, timestamp, seqNum, stream, ifPosition, signal } = options;
     const lookup = this.#lookup();
     // All attempts have the same revision, so none can run after a later seek, or reach a newer consumer.
     const revision = await query(this.#transport, { ...lookup, signal, decode: (body: WireConsumer) => body.revision });
@@ -83,7 +97,8 @@ export class Consumer {
   }
 
   /** Deletes the consumer and its positions. An attempt with an unknown outcome is not repeated. */
-  async delete({ signal }: CallOptions = {}): Promise<void> {
+  async delete(options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     await remove(this.#transport, this.#lookup().path, this.#headers, signal);
   }
 

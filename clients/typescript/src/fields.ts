@@ -4,12 +4,6 @@ import { check } from "./errors.js";
 
 export type Json = Record<string, unknown>;
 
-/** Throws `invalid` unless all fields of an object are known. A misspelt restriction must not be ignored. */
-export function checkNoOthers(subject: string, others: object): void {
-  const [name] = Object.keys(others);
-  check(name === undefined, `${subject} has no field "${name}"`);
-}
-
 /** JSON would turn `NaN` and `Infinity` into `null`, which removes a setting or a condition. */
 export function toJson(fields: object): string {
   return JSON.stringify(fields, (name, value: unknown) => {

@@ -14,7 +14,7 @@ export type {
 } from "./config.js";
 export { Consumer } from "./consumer.js";
 export type { ConsumerConfig, SeekOptions } from "./consumer.js";
-export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater } from "./errors.js";
+export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater, SignedOut } from "./errors.js";
 export type { BasinInfo, ConsumerInfo, ConsumerLag, ListOptions, StreamDescription, StreamInfo } from "./listing.js";
 export { Producer } from "./producer.js";
 export type { ProducerOptions, Ticket } from "./producer.js";

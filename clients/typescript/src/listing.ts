@@ -1,9 +1,8 @@
 // The descriptions of basins, streams and consumers, and listings that request their pages by themselves.
 
 import { query } from "./call.js";
-import { check } from "./errors.js";
-import { checkNoOthers } from "./fields.js";
 import type { Headers } from "./http.js";
+import { checkNames } from "./options.js";
 import type { CallOptions } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { WireConsumer, WireDescription, WireResource } from "./wire.js";
@@ -80,10 +79,8 @@ export async function* list<Kind extends string, Wire extends WireResource, Item
   source: { kind: Kind; headers: Headers; decode: (item: Wire) => Item },
   options: ListOptions,
 ): AsyncGenerator<Item, void> {
-  // An ignored prefix would list everything, and the application may delete what it gets.
-  check(typeof options === "object", 'a listing takes options, such as { prefix: "users/" }');
-  const { prefix = "", signal, ...others } = options;
-  checkNoOthers("the argument of a listing", others);
+  checkNames(options, { prefix: true, signal: true });
+  const { prefix = "", signal } = options;
   const { kind, headers } = source;
   const decode = (body: Record<Kind, Wire[]> & { has_more: boolean }) => ({
     items: body[kind].filter((item) => !item.deleted_at).map(source.decode),

@@ -16,6 +16,7 @@ import { toJson } from "./fields.js";
 import { type Headers, type Request, segment } from "./http.js";
 import { decodeDescription, type StreamDescription } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
+import { checkNames, type Names } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
 import {
@@ -27,9 +28,11 @@ import {
   seqNumOf,
   type StoredRecord,
 } from "./records.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { Position } from "./wire.js";
+
+const APPEND_OPTIONS: Names<Conditions & CallOptions> = { matchSeqNum: true, fencingToken: true, signal: true };
 
 /** An append-only sequence of records. Get one with `Basin.stream`. */
 export class Stream {
@@ -57,7 +60,8 @@ export class Stream {
    *
    * If it exists, the token needs only `create-stream` or any operation on its records.
    */
-  async ensure(config: StreamConfig | HttpStreamConfig = {}, { signal }: CallOptions = {}): Promise<void> {
+  async ensure(config: StreamConfig | HttpStreamConfig = {}, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     const fields = encodeStreamConfig(config);
     const body = toJson({ stream: this.name, config: fields });
     // A locate creates the stream if an append would, so it needs the configuration too.
@@ -67,13 +71,15 @@ export class Stream {
   }
 
   /** Returns the stream's range of records and its size. */
-  describe({ signal }: CallOptions = {}): Promise<StreamDescription> {
+  async describe(options?: CallOptions): Promise<StreamDescription> {
+    const signal = signalOf(options);
     const path = `${this.#path}/description`;
     return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode: decodeDescription });
   }
 
   /** Returns the stream's configuration, with the defaults applied. */
-  config({ signal }: CallOptions = {}): Promise<StreamConfig> {
+  async config(options?: CallOptions): Promise<StreamConfig> {
+    const signal = signalOf(options);
     const request: Request = { method: "GET", path: this.#path, headers: this.#headers };
     return query(this.#transport, { ...request, signal, decode: decodeStreamConfig });
   }
@@ -82,7 +88,8 @@ export class Stream {
    * Changes the given fields, and returns the new configuration. A shorter retention deletes records. An attempt with
    * an unknown outcome is not repeated.
    */
-  async configure(changes: StreamChanges, { signal }: CallOptions = {}): Promise<StreamConfig> {
+  async configure(changes: StreamChanges, options?: CallOptions): Promise<StreamConfig> {
+    const signal = signalOf(options);
     const body = toJson(encodeStreamConfig(changes));
     const request: Request = { method: "PATCH", path: this.#path, headers: this.#headers, body };
     return change(this.#transport, { ...request, signal, decode: decodeStreamConfig });
@@ -94,7 +101,8 @@ export class Stream {
    * @throws {OutcomeUnknown} The client has not repeated the request, which could delete a newer stream of this name.
    * @throws {MillraceError} Nothing was deleted. The code is `stream_not_found` if the stream does not exist.
    */
-  delete({ signal }: CallOptions = {}): Promise<void> {
+  async delete(options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
     return remove(this.#transport, this.#path, this.#headers, signal);
   }
 
@@ -107,7 +115,8 @@ export class Stream {
   }
 
   /** Returns the sequence number that the next record will get. */
-  tail({ signal }: CallOptions = {}): Promise<number> {
+  async tail(options?: CallOptions): Promise<number> {
+    const signal = signalOf(options);
     const path = `${this.#path}/records/tail`;
     const decode = (body: { tail: Position }) => seqNumOf(body.tail);
     return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode });
@@ -127,6 +136,7 @@ export class Stream {
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
     const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
     check(!isRecord, "the second argument of append has its options; put several records into an array");
+    checkNames(options, APPEND_OPTIONS);
     const { signal, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
     return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
@@ -143,7 +153,7 @@ export class Stream {
 
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    return new Producer(new Writer(this.#multiplexers, this.#address), options);
+    return new Producer(this.name, this.#transport, new Writer(this.#multiplexers, this.#address), options);
   }
 
   /**

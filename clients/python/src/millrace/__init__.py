@@ -9,7 +9,7 @@ from .access import Prefix, Scope
 from .client import Basin, Client, Stream
 from .config import BasinConfig, Compaction, StreamConfig
 from .consumer import Consumer
-from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater
+from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater, SignedOut
 from .listing import BasinInfo, ConsumerInfo, ConsumerLag, Listing, StreamDescription, StreamInfo
 from .producer import Producer, Ticket
 from .reader import Reader
@@ -41,6 +41,7 @@ __all__ = [
     "Record",
     "RetryLater",
     "Scope",
+    "SignedOut",
     "StoredRecord",
     "Stream",
     "StreamConfig",
