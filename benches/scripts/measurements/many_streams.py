@@ -10,6 +10,7 @@ import contextlib
 import os
 import shutil
 
+from harness.clients.official_clients import adopt_go_client, go_module
 from measurements import common
 from measurements.competitors import systems
 from measurements.competitors.comparison import progress, run_load, wait_for_quiet_disk
@@ -42,7 +43,11 @@ def build_old_load(source):
     for suffix in ("mod", "sum"):
         shutil.copy(systems.LOAD_SOURCE / f"go.{suffix}", systems.TOOLS / f"old.{suffix}")
     module = systems.TOOLS / "old.mod"
-    common.output("go", "mod", "edit", f"-replace=millrace.dev/clients/go={source}/clients/go", module)
+    client = systems.TOOLS / "old-client"
+    shutil.rmtree(client, ignore_errors=True)
+    shutil.copytree(f"{source}/clients/go", client)
+    adopt_go_client(client)
+    common.output("go", "mod", "edit", f"-replace={go_module()}={client}", module)
     systems.build_load(systems.TOOLS / "old-load", f"-modfile={module}")
     return systems.TOOLS / "old-load"
 

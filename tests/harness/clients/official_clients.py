@@ -1,6 +1,7 @@
 """Builds and runs the `scenario` example of each of Millrace's clients, which connects that client to two pipes."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -39,6 +40,20 @@ def one_group_cluster(folder, driver, *arguments):
 def rust_example(name):
     """Returns the path of an example of the Rust client. `scripts/test` builds them."""
     return os.path.join(os.environ.get("CLIENT_EXAMPLES_DIR", ROOT / "target/debug/examples"), name)
+
+
+def go_module(folder=ROOT / "clients/go"):
+    """Returns the module path of a Go client. It differs between versions."""
+    return re.search(r"^module (\S+)", (folder / "go.mod").read_text(), re.M)[1]
+
+
+def adopt_go_client(folder):
+    """Gives a copy of another version's Go client the module path of this one, so that the same programs import it."""
+    old = go_module(folder)
+    for path in [folder / "go.mod", *folder.rglob("*.go")]:
+        # Generated code has the path only in its descriptors, after a length that must stay right.
+        if not path.name.endswith(".pb.go"):
+            path.write_text(path.read_text().replace(old, go_module()))
 
 
 def install_typescript_client(folder):

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 
-from harness.clients.official_clients import GO_ENVIRONMENT
+from harness.clients.official_clients import GO_ENVIRONMENT, adopt_go_client
 from harness.servers.millrace_process import ROOT
 from measurements.common import new_folder, output
 
@@ -48,6 +48,7 @@ class Version:
         else:
             output("git", "archive", "--output", self.folder / "source.tar", self.revision(), "clients/go", cwd=ROOT)
             output("tar", "xf", "source.tar", cwd=self.folder)
+        adopt_go_client(client)
         (client / "load").mkdir()
         shutil.copy(HERE / "load.go", client / "load")
         output(
