@@ -4,7 +4,7 @@ import (
 	"context"
 	"unique"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // An append locates its stream again at most this often.

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

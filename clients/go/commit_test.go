@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // unstarted returns a subscription that has no session, and commits only on request.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // An Event is the next piece of one stream in a [Subscription].

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	millrace "millrace.dev/clients/go"
-	"millrace.dev/clients/go/millracepb"
+	millrace "millrace.example/clients/go"
+	"millrace.example/clients/go/millracepb"
 )
 
 const basin = "go-examples"

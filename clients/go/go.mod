@@ -1,4 +1,4 @@
-module millrace.dev/clients/go
+module millrace.example/clients/go
 
 go 1.25.0
 

@@ -5,7 +5,7 @@ import (
 	"math"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // LeaseOptions are the settings of a [Lease].

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

@@ -10,7 +10,7 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 var (

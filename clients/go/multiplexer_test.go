@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // heldClient returns a client whose calls of AppendMany start only once the channel is closed.

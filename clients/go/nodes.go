@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/grpc/connectivity"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

@@ -3,7 +3,7 @@ package millrace
 import (
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // The limits of one batch. A record's metered size is 8 bytes, 2 more for each header, and the lengths of its headers

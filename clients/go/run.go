@@ -10,7 +10,7 @@ import (
 	"runtime/debug"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

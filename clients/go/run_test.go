@@ -11,7 +11,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // A consumerServer lets a test play the server's part of a member's sessions.

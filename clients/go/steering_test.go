@@ -12,7 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 func TestCustomDialerIsKeptAndItsFailureToSteerHarmsNoAppend(t *testing.T) {

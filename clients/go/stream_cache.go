@@ -6,7 +6,7 @@ import (
 	"time"
 	"unique"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

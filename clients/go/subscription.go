@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // A memberServer reports the member ID of each call. It starts and expires the first session, and refuses the second.

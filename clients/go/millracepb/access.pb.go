@@ -1935,8 +1935,8 @@ const file_millrace_v1_access_proto_rawDesc = "" +
 	"\x13CreateNetworkPolicy\x12'.millrace.v1.CreateNetworkPolicyRequest\x1a(.millrace.v1.CreateNetworkPolicyResponse\x12d\n" +
 	"\x10GetNetworkPolicy\x12$.millrace.v1.GetNetworkPolicyRequest\x1a%.millrace.v1.GetNetworkPolicyResponse\"\x03\x90\x02\x01\x12h\n" +
 	"\x13DeleteNetworkPolicy\x12'.millrace.v1.DeleteNetworkPolicyRequest\x1a(.millrace.v1.DeleteNetworkPolicyResponse\x12m\n" +
-	"\x13ListNetworkPolicies\x12'.millrace.v1.ListNetworkPoliciesRequest\x1a(.millrace.v1.ListNetworkPoliciesResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\x13ListNetworkPolicies\x12'.millrace.v1.ListNetworkPoliciesRequest\x1a(.millrace.v1.ListNetworkPoliciesResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_access_proto_rawDescOnce sync.Once

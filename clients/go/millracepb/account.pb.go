@@ -2188,8 +2188,8 @@ const file_millrace_v1_account_proto_rawDesc = "" +
 	"\fUsageService\x12g\n" +
 	"\x11GetAccountMetrics\x12%.millrace.v1.GetAccountMetricsRequest\x1a&.millrace.v1.GetAccountMetricsResponse\"\x03\x90\x02\x01\x12a\n" +
 	"\x0fGetBasinMetrics\x12#.millrace.v1.GetBasinMetricsRequest\x1a$.millrace.v1.GetBasinMetricsResponse\"\x03\x90\x02\x01\x12d\n" +
-	"\x10GetStreamMetrics\x12$.millrace.v1.GetStreamMetricsRequest\x1a%.millrace.v1.GetStreamMetricsResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\x10GetStreamMetrics\x12$.millrace.v1.GetStreamMetricsRequest\x1a%.millrace.v1.GetStreamMetricsResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_account_proto_rawDescOnce sync.Once

@@ -2471,8 +2471,8 @@ const file_millrace_v1_admin_proto_rawDesc = "" +
 	"\x10GetClusterStatus\x12$.millrace.v1.GetClusterStatusRequest\x1a%.millrace.v1.GetClusterStatusResponse\"\x03\x90\x02\x01\x12R\n" +
 	"\n" +
 	"GetHistory\x12\x1e.millrace.v1.GetHistoryRequest\x1a\x1f.millrace.v1.GetHistoryResponse\"\x03\x90\x02\x01\x12U\n" +
-	"\vGetSettings\x12\x1f.millrace.v1.GetSettingsRequest\x1a .millrace.v1.GetSettingsResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\vGetSettings\x12\x1f.millrace.v1.GetSettingsRequest\x1a .millrace.v1.GetSettingsResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_admin_proto_rawDescOnce sync.Once

@@ -871,8 +871,8 @@ const file_millrace_v1_basins_proto_rawDesc = "" +
 	"\x10ReconfigureBasin\x12$.millrace.v1.ReconfigureBasinRequest\x1a%.millrace.v1.ReconfigureBasinResponse\"\x03\x90\x02\x02\x12P\n" +
 	"\vDeleteBasin\x12\x1f.millrace.v1.DeleteBasinRequest\x1a .millrace.v1.DeleteBasinResponse\x12R\n" +
 	"\n" +
-	"ListBasins\x12\x1e.millrace.v1.ListBasinsRequest\x1a\x1f.millrace.v1.ListBasinsResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"ListBasins\x12\x1e.millrace.v1.ListBasinsRequest\x1a\x1f.millrace.v1.ListBasinsResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_basins_proto_rawDescOnce sync.Once

@@ -747,8 +747,8 @@ const file_millrace_v1_config_proto_rawDesc = "" +
 	"\x1cPROVISION_RESULT_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18PROVISION_RESULT_CREATED\x10\x01\x12\x1c\n" +
 	"\x18PROVISION_RESULT_UPDATED\x10\x02\x12\x19\n" +
-	"\x15PROVISION_RESULT_NOOP\x10\x03B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\x15PROVISION_RESULT_NOOP\x10\x03B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_config_proto_rawDescOnce sync.Once

@@ -203,8 +203,8 @@ const file_millrace_v1_errors_proto_rawDesc = "" +
 	"nextSeqNum\x12+\n" +
 	"\x04tail\x18\a \x01(\v2\x15.millrace.v1.PositionH\x00R\x04tail\x12*\n" +
 	"\x05lease\x18\b \x01(\v2\x12.millrace.v1.LeaseH\x00R\x05leaseB\a\n" +
-	"\x05causeB7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\x05causeB;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_errors_proto_rawDescOnce sync.Once

@@ -3128,8 +3128,8 @@ const file_millrace_v1_kafka_proto_rawDesc = "" +
 	"\rDeleteOffsets\x12!.millrace.v1.DeleteOffsetsRequest\x1a\".millrace.v1.DeleteOffsetsResponse\x12d\n" +
 	"\x10ListTransactions\x12$.millrace.v1.ListTransactionsRequest\x1a%.millrace.v1.ListTransactionsResponse\"\x03\x90\x02\x01\x12j\n" +
 	"\x12ListAbortedRecords\x12&.millrace.v1.ListAbortedRecordsRequest\x1a'.millrace.v1.ListAbortedRecordsResponse\"\x03\x90\x02\x01\x12O\n" +
-	"\tGetSchema\x12\x1d.millrace.v1.GetSchemaRequest\x1a\x1e.millrace.v1.GetSchemaResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\tGetSchema\x12\x1d.millrace.v1.GetSchemaRequest\x1a\x1e.millrace.v1.GetSchemaResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_kafka_proto_rawDescOnce sync.Once

@@ -599,8 +599,8 @@ const file_millrace_v1_leases_proto_rawDesc = "" +
 	"\n" +
 	"RenewLease\x12\x1e.millrace.v1.RenewLeaseRequest\x1a\x1f.millrace.v1.RenewLeaseResponse\"\x03\x90\x02\x02\x12S\n" +
 	"\fReleaseLease\x12 .millrace.v1.ReleaseLeaseRequest\x1a!.millrace.v1.ReleaseLeaseResponse\x12L\n" +
-	"\bGetLease\x12\x1c.millrace.v1.GetLeaseRequest\x1a\x1d.millrace.v1.GetLeaseResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\bGetLease\x12\x1c.millrace.v1.GetLeaseRequest\x1a\x1d.millrace.v1.GetLeaseResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_leases_proto_rawDescOnce sync.Once

@@ -83,8 +83,8 @@ const file_millrace_v1_position_proto_rawDesc = "" +
 	"\x1amillrace/v1/position.proto\x12\vmillrace.v1\"A\n" +
 	"\bPosition\x12\x17\n" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1c\n" +
-	"\ttimestamp\x18\x02 \x01(\x04R\ttimestampB7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\ttimestamp\x18\x02 \x01(\x04R\ttimestampB;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_position_proto_rawDescOnce sync.Once

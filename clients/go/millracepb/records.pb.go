@@ -1703,8 +1703,8 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\vReadSession\x12\x18.millrace.v1.ReadRequest\x1a\x19.millrace.v1.ReadResponse\"\x03\x90\x02\x010\x01\x12O\n" +
 	"\tCheckTail\x12\x1d.millrace.v1.CheckTailRequest\x1a\x1e.millrace.v1.CheckTailResponse\"\x03\x90\x02\x01\x12F\n" +
 	"\x06Locate\x12\x1a.millrace.v1.LocateRequest\x1a\x1b.millrace.v1.LocateResponse\"\x03\x90\x02\x02\x12@\n" +
-	"\x04Ping\x12\x18.millrace.v1.PingRequest\x1a\x19.millrace.v1.PingResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\x04Ping\x12\x18.millrace.v1.PingRequest\x1a\x19.millrace.v1.PingResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_records_proto_rawDescOnce sync.Once

@@ -1411,8 +1411,8 @@ const file_millrace_v1_streams_proto_rawDesc = "" +
 	"\x0eDescribeStream\x12\".millrace.v1.DescribeStreamRequest\x1a#.millrace.v1.DescribeStreamResponse\"\x03\x90\x02\x01\x12g\n" +
 	"\x11ReconfigureStream\x12%.millrace.v1.ReconfigureStreamRequest\x1a&.millrace.v1.ReconfigureStreamResponse\"\x03\x90\x02\x02\x12S\n" +
 	"\fDeleteStream\x12 .millrace.v1.DeleteStreamRequest\x1a!.millrace.v1.DeleteStreamResponse\x12U\n" +
-	"\vListStreams\x12\x1f.millrace.v1.ListStreamsRequest\x1a .millrace.v1.ListStreamsResponse\"\x03\x90\x02\x01B7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\vListStreams\x12\x1f.millrace.v1.ListStreamsRequest\x1a .millrace.v1.ListStreamsResponse\"\x03\x90\x02\x01B;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_streams_proto_rawDescOnce sync.Once

@@ -2645,8 +2645,8 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x16ListUnhealthyConsumers\x12*.millrace.v1.ListUnhealthyConsumersRequest\x1a+.millrace.v1.ListUnhealthyConsumersResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\x0eDeleteConsumer\x12\".millrace.v1.DeleteConsumerRequest\x1a#.millrace.v1.DeleteConsumerResponse\x12m\n" +
 	"\x13ListConsumerStreams\x12'.millrace.v1.ListConsumerStreamsRequest\x1a(.millrace.v1.ListConsumerStreamsResponse\"\x03\x90\x02\x01\x12S\n" +
-	"\fSeekConsumer\x12 .millrace.v1.SeekConsumerRequest\x1a!.millrace.v1.SeekConsumerResponseB7\n" +
-	"\x0fdev.millrace.v1P\x01Z\"millrace.dev/clients/go/millracepbb\x06proto3"
+	"\fSeekConsumer\x12 .millrace.v1.SeekConsumerRequest\x1a!.millrace.v1.SeekConsumerResponseB;\n" +
+	"\x0fdev.millrace.v1P\x01Z&millrace.example/clients/go/millracepbb\x06proto3"
 
 var (
 	file_millrace_v1_subscriptions_proto_rawDescOnce sync.Once

@@ -16,7 +16,7 @@ import (
 	"strconv"
 	"sync"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 const recordBytes = 1024

@@ -12,7 +12,7 @@ import (
 	"strings"
 	"unicode"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 const (

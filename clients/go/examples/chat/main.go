@@ -11,7 +11,7 @@ import (
 	"os/signal"
 	"syscall"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 const usage = `usage:

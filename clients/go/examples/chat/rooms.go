@@ -8,7 +8,7 @@ import (
 	"os"
 	"regexp"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 const (

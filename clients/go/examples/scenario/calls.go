@@ -9,7 +9,7 @@ import (
 	"strings"
 	"sync"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 // The key of a caller's token in its context.

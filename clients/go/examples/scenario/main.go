@@ -18,7 +18,7 @@ import (
 	"strings"
 	"time"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 var (

@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 const basin = "jobs-basin"

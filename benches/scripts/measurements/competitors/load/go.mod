@@ -1,4 +1,4 @@
-module millrace.dev/benches/load
+module millrace.example/benches/load
 
 go 1.26.0
 
@@ -78,8 +78,8 @@ require (
 	google.golang.org/protobuf v1.36.12 // indirect
 	gopkg.in/natefinch/lumberjack.v2 v2.2.1 // indirect
 	k8s.io/utils v0.0.0-20260108192941-914a6e750570 // indirect
-	millrace.dev/clients/go v0.7.0
+	millrace.example/clients/go v0.7.0
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
 
-replace millrace.dev/clients/go => ../../../../../clients/go
+replace millrace.example/clients/go => ../../../../../clients/go

@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"sync"
 
-	millrace "millrace.dev/clients/go"
+	millrace "millrace.example/clients/go"
 )
 
 func connectGrpc(ctx context.Context, settings options) (*millrace.Client, error) {
