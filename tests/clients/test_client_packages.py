@@ -26,7 +26,7 @@ def test_wheel_works_in_an_empty_environment(server, tmp_path):
     run(sys.executable, "scripts/package", "--format", "wheel", "--output", tmp_path, environment=OFFLINE)
     python = tmp_path / "venv/bin/python"
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
-    wheel = tmp_path / f"millrace-{VERSION}-py3-none-any.whl"
+    wheel = tmp_path / f"millrace_streams-{VERSION}-py3-none-any.whl"
     run(sys.executable, "-m", "pip", "--python", python, "install", "--no-compile", wheel, environment=OFFLINE)
     assert list(tmp_path.glob("venv/lib/*/site-packages/millrace/py.typed"))
     program = examples("python", "python")[0]
