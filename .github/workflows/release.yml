@@ -1,4 +1,4 @@
-# Publishes the tarball, the Debian package, the container image and the Helm chart for a tag such as v1.2.3.
+# Publishes the tarball, the Debian package, the wheels, the image and the Helm chart for a tag such as v1.2.3.
 # See "Release" in CONTRIBUTING.md.
 name: Release
 
@@ -22,8 +22,9 @@ jobs:
       - uses: actions/checkout@v4
       - name: Build the packages
         run: |
-          apt-get update && apt-get install -y --no-install-recommends python3 dpkg-dev
-          MILLRACE_COMMIT=$(echo "$GITHUB_SHA" | cut -c 1-12) scripts/package --format tar deb --output dist
+          apt-get update && apt-get install -y --no-install-recommends python3 python3-pip python3-venv dpkg-dev
+          export MILLRACE_COMMIT=$(echo "$GITHUB_SHA" | cut -c 1-12)
+          scripts/package --format tar deb server-wheel wheel --output dist
       - name: Install the Debian package, and compare its version with the tag
         run: |
           apt-get install -y ./dist/millrace_*.deb

@@ -45,8 +45,11 @@ def test_npm_tarball_works_in_an_empty_project(server, tmp_path):
     writer, consumer = examples("typescript", "js")
     (tmp_path / "writer.ts").write_text(f"{writer}// @ts-expect-error\nexport const wrong = () => stream.append(1);")
     (tmp_path / "consumer.ts").write_text(f"declare const process: any;\n{consumer}")
+    helper = 'import { startServer } from "@millrace/client/testing";\nawait (await startServer()).stop();\n'
+    (tmp_path / "helper.ts").write_text(helper)
     options = ["--strict", "--module", "nodenext", "--target", "es2022"]
-    run(TYPESCRIPT / "node_modules/.bin/tsc", *options, "writer.ts", "consumer.ts", cwd=tmp_path)
+    run(TYPESCRIPT / "node_modules/.bin/tsc", *options, "writer.ts", "consumer.ts", "helper.ts", cwd=tmp_path)
+    run("node", tmp_path / "helper.js", environment={"MILLRACE_TEST_ENDPOINT": server.target})
 
     environment = os.environ | {"S2_ACCOUNT_ENDPOINT": server.target}
     assert "1001 998\n1002 999\n" in run("node", tmp_path / "writer.js", environment=environment)

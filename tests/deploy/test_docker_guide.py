@@ -15,6 +15,7 @@ from testing import old_release
 
 from compose_file import COMPOSE_FILE, brokers, kcat_login
 from harness.checks.acknowledged_records import Acknowledged
+from harness.clients.official_clients import GO_ENVIRONMENT, OFFLINE
 from harness.commands import guides
 from harness.commands.external import run
 from harness.protocols import raw_http
@@ -88,6 +89,66 @@ def test_one_server_keeps_its_records_when_it_gets_a_certificate(image, guide, t
     guides.shell("echo two | millrace append my-basin/events", tmp_path, environment=client)
     assert guides.shell("millrace read my-basin/events", tmp_path, environment=client) == "one\ntwo\n"
     assert "token" in guides.shell("! millrace read my-basin/events --token wrong", tmp_path, environment=client)
+
+
+class Desktop:
+    """Follows the tutorials as "Develop on macOS or Windows" describes: only the clients run outside the container."""
+
+    def __init__(self, name, guide, folder):
+        self.name = name
+        self.folder = folder
+        self.start = self.renamed(guide.script("Develop on macOS or Windows"))
+        self.start_with_tokens = self.renamed(guide.script("Follow the tutorials"))
+        self.ports = {"8080": free_port(), "9092": free_port(), "8000": free_port()}
+
+    def renamed(self, script):
+        """Renames the image and the container, but not the command."""
+        return re.sub(rf'{self.name}(?=\(\)| health| "\$@")', "millrace", renamed(script, self.name))
+
+    def tutorial(self, page, *headings):
+        """Returns the commands of a tutorial, with the replacements in the guide's table."""
+        blocks = guides.code_blocks(f"getting-started/{page}")
+        script = "".join(block.script for block in blocks if not headings or block.heading in headings)
+        rows = re.findall(r"^\| `(.+?)` \| `(docker .+?)`", (guides.DOCS / "guides/docker.md").read_text(), re.M)
+        for command, replacement in rows:
+            script = re.sub(rf"^{re.escape(command)}.*", self.renamed(replacement), script, flags=re.M)
+        return re.sub(r"^millrace serve.*", "", script, flags=re.M)
+
+    def shell(self, script):
+        # Only the host's side of a published port changes, and the address that Kafka clients receive.
+        script = re.sub(r"(?<=127\.0\.0\.1:)\d+|(?<=--port )\d+", lambda port: str(self.ports[port[0]]), script)
+        script = script.replace("$(mktemp -d)", f"$(mktemp -d -p {self.folder})")
+        environment = GO_ENVIRONMENT | OFFLINE | {"no_proxy": "*"}
+        environment["S2_ACCOUNT_ENDPOINT"] = f"http://127.0.0.1:{self.ports['8080']}"
+        return run("timeout", "--foreground", "600", "bash", "-euo", "pipefail", "-c", script, environment=environment)
+
+
+@pytest.fixture
+def desktop(image, guide, tmp_path):
+    yield Desktop(image, guide, tmp_path)
+    subprocess.run(["docker", "rm", "--force", "--volumes", image], check=False)
+
+
+@pytest.mark.guide("guides/docker.md", "Build the image", "Develop on macOS or Windows", "Follow the tutorials")
+class TestTutorialsWithTheServerInAContainer:
+    def test_quick_start_and_kafka(self, desktop):
+        again = f"docker start {desktop.name}; millrace health --wait 60s; millrace read quick-start/greetings\n"
+        kafka = desktop.tutorial("kafka.md", "Produce and consume", "Use both APIs on one stream")
+        output = desktop.shell(desktop.start + desktop.tutorial("quick-start.md") + again + kafka)
+        assert "OK\nhello\nworld\nonly once\nfrom curl\n" in output and output.endswith("millrace 8080/tcp\n")
+
+    def test_chat(self, desktop):
+        script = desktop.tutorial("chat.md").replace("millrace cluster dev --detach\n", "")
+        assert "clock #0 <cron> tick 1\nclock #99 <cron> tick 100\n" in desktop.shell(desktop.start + script)
+
+    def test_agent(self, desktop):
+        script = desktop.tutorial("agent.md").replace("LICENSE-APACHE", "LICENSE-MIT")
+        script = re.sub(r"millrace cluster dev --detach.*\n", lambda _: desktop.start_with_tokens, script)
+        website = "curl -fsS --retry 60 --retry-connrefused -X POST http://127.0.0.1:8000/runs/first/token"
+        visitor = f"S2_ACCESS_TOKEN=$({website}) millrace read agent-demo/runs/first >/dev/null\n"
+        script = script.replace("wc -w input.txt\n", visitor)
+        output = desktop.shell(f"{desktop.start}docker rm --force --volumes {desktop.name}\n{script}")
+        assert re.findall(r"(\d+) words", output) == [str(len((ROOT / "LICENSE-MIT").read_text().split()))]
 
 
 @pytest.fixture
