@@ -5,7 +5,7 @@ import (
 	"iter"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // BasinInfo is a basin in a listing.

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/protobuf/types/descriptorpb"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // changeOnce makes a call that names its object without a condition, so that a repeat could hit a newer object. It is

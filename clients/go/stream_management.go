@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 	"time"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // A StreamDescription is the state of a stream.
