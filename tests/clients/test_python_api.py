@@ -462,6 +462,30 @@ async def test_reader_waits_for_its_stream_and_outlasts_cancelled_waits(basin):
             assert (await anext(reader)).text == body
 
 
+@pytest.mark.rule("Starts of sessions")
+@pytest.mark.parametrize(("silence_time", "started_count"), [(NEVER, 64), (0.2, 70)])
+async def test_only_64_readers_start_at_a_time_unless_none_gets_a_response(silence_time, started_count):
+    paths, may_respond = set(), asyncio.Event()
+
+    async def respond(request):
+        paths.add(request.path)
+        await may_respond.wait()
+        return web.Response(text="data: [DONE]\n\n", content_type="text/event-stream")
+
+    runner = web.ServerRunner(web.Server(respond))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    endpoint = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    async with millrace.Client(endpoint, silence_time=silence_time, retry_time=NEVER) as client:
+        reads = asyncio.gather(*(texts(client.basin("any-basin").stream(f"s{n}").read()) for n in range(70)))
+        await asyncio.to_thread(wait_until, lambda: len(paths) >= started_count)
+        await asyncio.sleep(0.2)
+        assert len(paths) == started_count
+        may_respond.set()
+        assert await reads == [[]] * 70
+    await runner.cleanup()
+
+
 async def test_subscription_loses_nothing_to_cancelled_waits(basin):
     prefix = raw_http.unique("rooms")
     async with millrace.Client(basin.target) as client, client.basin(basin.name).subscribe(prefix) as events:

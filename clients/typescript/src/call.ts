@@ -3,6 +3,7 @@
 // A frozen node closes no connection, and looks like a slow one. A request without a response is therefore repeated at
 // the next endpoint while its first attempt stays open, and the first success wins.
 
+import type { Admission } from "./admission.js";
 import { AttemptError, decoding } from "./errors.js";
 import { readBody, type Request, type Response } from "./http.js";
 import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
@@ -40,6 +41,8 @@ export interface RequestPlan extends Request {
   pace?: Pace;
   /** If true, the call does not wait for the client's other requests. */
   isUrgent?: boolean;
+  /** Limits the first attempts, instead of the client's slots for requests. */
+  admission?: Admission;
   /** The number of attempts that can be open at the same time. The default is 2. */
   openMax?: 1 | 2;
 }
@@ -117,19 +120,22 @@ export class HedgedRequest<Result> {
     const failure = deferred<AttemptError>();
     this.#onRejection = failure.resolve;
     // A repeat needs no slot, because the attempts at a frozen node could hold all of them.
-    const slots = oldest || this.plan.isUrgent ? undefined : this.transport.requestSlots;
-    await slots?.acquire(signal);
+    const release = oldest || this.plan.isUrgent ? undefined : await this.#acquireSlot(signal);
     const route = await this.transport.route(signal).catch((caught: unknown) => {
-      slots?.release();
+      release?.();
       throw caught;
     });
     const attempt = { route, scope: new Scope(), startedAt: performance.now() };
     const ended = this.#send(attempt).catch((caught: unknown) => failure.resolve(this.#recordFailure(attempt, caught)));
-    this.#open.set(
-      attempt,
-      ended.finally(() => slots?.release()),
-    );
+    this.#open.set(attempt, ended.finally(release));
     return (await within(failure.promise, this.#patienceMs, signal)) ?? this.#recordSilence(route);
+  }
+
+  /** Returns the function that releases the slot. */
+  async #acquireSlot(signal: AbortSignal): Promise<() => void> {
+    if (this.plan.admission) return this.plan.admission.acquire(signal);
+    await this.transport.requestSlots.acquire(signal);
+    return () => this.transport.requestSlots.release();
   }
 
   async #send(attempt: Attempt): Promise<void> {

@@ -81,7 +81,10 @@ export class Sessions<Types> {
     const headers = { ...this.plan.headers, accept: "text/event-stream" };
     // A second attempt of a member would replace the session of the first, or join as another member.
     const openMax = query.consumer ? 1 : 2;
-    const plan: RequestPlan = { method: "GET", path, headers, signal, isUrgent: true, openMax };
+    // A member that waited behind many readers would lose its streams.
+    const isUrgent = Boolean(query.consumer);
+    const { admission } = this.transport;
+    const plan: RequestPlan = { method: "GET", path, headers, signal, isUrgent, admission, openMax };
     const opening = new HedgedRequest(this.transport, plan, this.retrier, async (response, attempt) => {
       if (response.header("content-type")?.startsWith("text/event-stream")) return { ...attempt, response };
       const { url } = attempt.route.endpoint;

@@ -1,5 +1,6 @@
 // What the calls of one client share: the choice of an endpoint, the access token, and the limit on requests.
 
+import { Admission } from "./admission.js";
 import { AttemptError, describe, SignedOut } from "./errors.js";
 import {
   createEndpoint,
@@ -29,6 +30,7 @@ export class Transport {
   readonly #closing = new AbortController();
   readonly closed = this.#closing.signal;
   readonly requestSlots = new Semaphore(REQUESTS_MAX);
+  readonly admission: Admission;
   /** True once the producers accept no more records. */
   isClosing = false;
   warnedAt = -Infinity;
@@ -43,6 +45,7 @@ export class Transport {
   #tokenFetch?: Promise<string>;
 
   constructor(readonly settings: Settings) {
+    this.admission = new Admission(settings.silenceTimeMs);
     this.#endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
     this.#preferred = this.#endpoints[0]!;
   }

@@ -344,6 +344,20 @@ test("many readers share one listener of their signal, which ends them", async (
   await Promise.all(aborted);
 });
 
+test("only 64 readers start at a time, unless none of them gets a response", async (t) => {
+  const start = async (silenceTimeMs) => {
+    const { basin, requests } = await proxied(t, (body) => body === "", { silenceTimeMs, retryTimeMs: Infinity });
+    for (let index = 0; index < 70; index++) texts(basin.stream(`s${index}`)).catch(() => {});
+    return { requests, count: () => new Set(requests.map(({ response }) => response.req.url)).size };
+  };
+  const patient = await start(3_600_000);
+  const hasty = await start(200);
+  await until(() => hasty.count() === 70 && patient.count() >= 64);
+  assert.equal(patient.count(), 64);
+  patient.requests[0].forward();
+  await until(() => patient.count() === 65);
+});
+
 test("a subscription delivers the new records under its prefix until it is closed", async () => {
   const basin = await newBasin();
   await basin.stream("a b/1").append("old");

@@ -75,6 +75,13 @@ class HedgedRequest(abc.ABC, Generic[T]):
     async def _exchange(self, route: Route) -> T:
         """Sends the request once."""
 
+    async def _acquire_slot(self) -> Callable[[], None] | None:
+        """Waits until a first attempt may start. Returns the function to call when that has ended, if there is one."""
+        if self._is_urgent:
+            return None
+        await self._transport.request_slots.acquire()
+        return self._transport.request_slots.release
+
     async def _try_repeatedly(self, retrier: Retrier, pace: Pace) -> AttemptError | None:
         """Returns None after a success, or the error after which no attempt may start."""
         patience = pace.patience(self._request_bytes, self._transport.settings.silence_time)
@@ -116,18 +123,16 @@ class HedgedRequest(abc.ABC, Generic[T]):
             self._open.pop().cancel()
             self.may_have_effect = True
         # A repeat needs no slot, because the attempts at a frozen node could hold all of them.
-        slots = None if self._open or self._is_urgent else self._transport.request_slots
-        if slots:
-            await slots.acquire()
+        release = None if self._open else await self._acquire_slot()
         try:
             route = await self._transport.route(self._result)
         except BaseException:
-            if slots:
-                slots.release()
+            if release:
+                release()
             raise
         attempt = asyncio.create_task(self._attempt(route, pace, time_limit))
-        if slots:
-            attempt.add_done_callback(lambda _: slots.release())
+        if release:
+            attempt.add_done_callback(lambda _: release())
         self._open.append(attempt)
         return attempt, route
 

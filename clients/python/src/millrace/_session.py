@@ -7,7 +7,7 @@ import json
 import logging
 import time
 import urllib.parse
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -18,6 +18,7 @@ from ld_eventsource.config.async_connect_strategy import (
     AsyncConnectStrategy,
 )
 
+from ._admission import Admission
 from ._call import HedgedRequest, Pace
 from ._retry import TIMEOUT_MAX, TIMEOUT_STEPS, Retrier, doubled, silence_error
 from ._transport import Pool, Request, Route, Transport
@@ -129,6 +130,9 @@ class _Opening(HedgedRequest[tuple[Pool, aiohttp.ClientResponse]]):
     def __init__(self, transport: Transport, request: Request, open_max: int, stack: contextlib.AsyncExitStack) -> None:
         super().__init__(transport, request, is_urgent=True, open_max=open_max)
         self._stack = stack
+
+    async def _acquire_slot(self) -> Callable[[], None]:
+        return await self._transport.shared(Admission).acquire()
 
     async def _exchange(self, route: Route) -> tuple[Pool, aiohttp.ClientResponse]:
         pool = route.pool

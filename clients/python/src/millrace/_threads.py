@@ -69,9 +69,13 @@ def call_in_daemon_thread(function: Callable[[], T], name: str) -> asyncio.Futur
 
 
 def check_native_threads() -> None:
-    """Raises `Error` if new threads are greenlets. An event loop in one would count as running in all the others."""
+    """Raises `Error` after monkey patching.
+
+    An event loop in a greenlet would count as running in all others. In a native thread, gevent's selector hangs.
+    """
     gevent = sys.modules.get("gevent.monkey")
     eventlet = sys.modules.get("eventlet.patcher")
-    if (gevent and gevent.is_module_patched("threading")) or (eventlet and eventlet.is_monkey_patched("thread")):
+    has_gevent = gevent and any(map(gevent.is_module_patched, ("threading", "selectors")))
+    if has_gevent or (eventlet and eventlet.is_monkey_patched("thread")):
         advice = "use native threads, such as gunicorn's `--worker-class gthread` or Celery's `--pool threads`"
-        raise Error("invalid", f"the client cannot run after gevent or eventlet has patched `threading`; {advice}")
+        raise Error("invalid", f"the client cannot run under gevent or eventlet; {advice}")
