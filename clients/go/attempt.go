@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"time"
@@ -12,7 +13,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // errTimeout cancels an attempt whose watchdog has expired.
@@ -127,7 +128,10 @@ func (r *route) secrets(ctx context.Context) (secrets, *Error) {
 		var err error
 		if token, err = source(ctx); err != nil {
 			message := "no token: " + err.Error()
-			return secrets{}, &Error{Code: errAuthn, Message: message, NoEffect: true, Retryable: true, cause: err}
+			if errors.Is(err, ErrSignedOut) {
+				return secrets{}, &Error{Code: ErrSignedOut, Message: message, NoEffect: true, cause: err}
+			}
+			return secrets{}, &Error{Code: ErrTokenSource, Message: message, NoEffect: true, Retryable: true, cause: err}
 		}
 	}
 	return secrets{token, r.encryptionKey}, nil
@@ -193,6 +197,9 @@ func (a *attempt) failed(err error, wasSent bool) *Error {
 	}
 	failure := attemptError(a.explain(err), wasSent)
 	failure.node = a.node.address
+	if failure.Code == ErrConnect && a.conn.hasBadCertificate.Load() {
+		failure.Code = ErrCertificate
+	}
 	a.route.client.nodes.fail(a.node, failure)
 	// A bad certificate at an advertised address implies nothing about the other nodes.
 	if a.conn.isUntrusted.Load() && a.node.isConfigured {

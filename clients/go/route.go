@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
 
-	"millrace.dev/clients/go/millracepb"
+	"millrace.example/clients/go/millracepb"
 )
 
 // A route sends the calls for one stream, the appends to one Raft group, or the calls that concern no stream. It
@@ -55,7 +55,14 @@ func (r *route) Invoke(ctx context.Context, method string, request, response any
 func (r *route) call(
 	ctx context.Context, retries *retrier, method string, request, response any, options ...grpc.CallOption,
 ) error {
-	level := idempotencyLevel(method, request)
+	return r.callAs(ctx, idempotencyLevel(method, request), retries, method, request, response, options...)
+}
+
+// callAs is like call, with another idempotency level than that of the method.
+func (r *route) callAs(
+	ctx context.Context, level descriptorpb.MethodOptions_IdempotencyLevel, retries *retrier, method string,
+	request, response any, options ...grpc.CallOption,
+) error {
 	isRepeatable := level != descriptorpb.MethodOptions_IDEMPOTENCY_UNKNOWN
 	mayHaveEffect := false
 	for {

@@ -282,6 +282,36 @@ async def test_async_token_source_runs_in_the_callers_loop_even_for_a_member(bas
     assert {call.metadata["authorization"] for call in proxy.calls} == {"Bearer async"}
 
 
+async def test_client_works_again_when_its_user_has_signed_in_again(stream):
+    tokens = []
+
+    def source():
+        if not tokens:
+            raise millrace.SignedOut("the session has expired")
+        return tokens[0]
+
+    async with connect(stream, token=source) as handle:
+        with pytest.raises(millrace.SignedOut) as raised:
+            await handle.append("refused")
+        tokens.append("any")
+        await handle.append("stored")
+    assert str(pickle.loads(pickle.dumps(raised.value))) == "signed_out: the session has expired"
+
+
+async def test_closing_client_refuses_records_and_a_cancellation_ends_its_wait(stream, caplog):
+    async with HoldingProxy(stream.target, held=[0]) as proxy:
+        client = millrace.Client(proxy.target, silence_time=NEVER)
+        producer = client.basin(stream.basin.name).stream(stream.name).producer()
+        await producer.send("held")
+        closing = asyncio.create_task(client.close())
+        await proxy.wait_for_appends(1)
+        with pytest.raises(millrace.Error, match="the client is closed"):
+            await producer.send("late")
+        assert closing.cancel()
+        await asyncio.wait([closing])
+    assert "with 1 unacknowledged records" in caplog.text
+
+
 async def test_closing_the_client_ends_the_wait_for_a_token(stream):
     is_called = asyncio.Event()
 
@@ -430,6 +460,30 @@ async def test_reader_waits_for_its_stream_and_outlasts_cancelled_waits(basin):
             await handle.ensure()
             await handle.append(body)
             assert (await anext(reader)).text == body
+
+
+@pytest.mark.rule("Starts of sessions")
+@pytest.mark.parametrize(("silence_time", "started_count"), [(NEVER, 64), (0.2, 70)])
+async def test_only_64_readers_start_at_a_time_unless_none_gets_a_response(silence_time, started_count):
+    paths, may_respond = set(), asyncio.Event()
+
+    async def respond(request):
+        paths.add(request.path)
+        await may_respond.wait()
+        return web.Response(text="data: [DONE]\n\n", content_type="text/event-stream")
+
+    runner = web.ServerRunner(web.Server(respond))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    endpoint = f"http://127.0.0.1:{runner.addresses[0][1]}"
+    async with millrace.Client(endpoint, silence_time=silence_time, retry_time=NEVER) as client:
+        reads = asyncio.gather(*(texts(client.basin("any-basin").stream(f"s{n}").read()) for n in range(70)))
+        await asyncio.to_thread(wait_until, lambda: len(paths) >= started_count)
+        await asyncio.sleep(0.2)
+        assert len(paths) == started_count
+        may_respond.set()
+        assert await reads == [[]] * 70
+    await runner.cleanup()
 
 
 async def test_subscription_loses_nothing_to_cancelled_waits(basin):

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message as _;
 use tokio::sync::SetOnce;
+use tokio_rustls::rustls;
 use tonic::{Code, Status};
 
 use crate::error_code::ErrorCode;
@@ -70,6 +71,13 @@ pub enum ErrorKind {
     /// The producer, subscription or lease has been stopped.
     Closed,
 }
+
+/// The error of a [token source](crate::ClientBuilder::token_source) that will get no token.
+///
+/// The request then fails with [`ErrorCode::SignedOut`], without a retry. A later request calls the source again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the user is signed out")]
+pub struct SignedOut;
 
 /// The state of a stream that made a request fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -234,13 +242,27 @@ impl Error {
         self.cause.grpc_code
     }
 
-    pub(crate) fn token_source(error: &dyn std::error::Error) -> Self {
+    pub(crate) fn token_source(error: &(dyn std::error::Error + 'static)) -> Self {
         let cause = Cause::new(ErrorKind::TokenSource, format!("cannot get an access token: {error}"));
+        if std::iter::successors(Some(error), |error| error.source()).any(<dyn std::error::Error>::is::<SignedOut>) {
+            return Self::new(Cause { code: ErrorCode::SignedOut, ..cause }, Outcome::NoEffect, false);
+        }
         Self::new(cause, Outcome::NoEffect, true)
     }
 
+    /// A proxy limits the bytes of a whole session. It may have forwarded some batches, and a retry may send fewer.
+    pub(crate) fn request_too_large() -> Self {
+        let message = "a proxy has rejected the request as too large (status 413); \
+                       remove its limit on request bodies, in nginx with `client_max_body_size 0`";
+        let cause = Cause { code: ErrorCode::RequestTooLarge, ..Cause::new(ErrorKind::Transport, message) };
+        Self::new(cause, Outcome::Unknown, true)
+    }
+
     pub(crate) fn connect(url: &str, error: &io::Error) -> Self {
-        let cause = Cause::new(ErrorKind::Connect, format!("cannot connect to {url}: {error}"));
+        let mut cause = Cause::new(ErrorKind::Connect, format!("cannot connect to {url}: {error}"));
+        if let Some(rustls::Error::InvalidCertificate(_)) = error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            cause.code = ErrorCode::Certificate;
+        }
         let is_retryable = !matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::InvalidInput);
         Self::new(Cause { io_kind: Some(error.kind()), ..cause }, Outcome::NoEffect, is_retryable)
     }
@@ -291,6 +313,15 @@ impl Error {
     pub(crate) const fn with_retryable(mut self, is_retryable: bool) -> Self {
         self.is_retryable = is_retryable;
         self
+    }
+
+    /// Converts the error that has ended an unnamed subscription. A new session would skip records, so a temporary
+    /// error becomes final.
+    pub(crate) fn into_lost_subscription(mut self) -> Self {
+        if self.is_retryable {
+            Arc::make_mut(&mut self.cause).code = ErrorCode::SubscriptionLost;
+        }
+        self.with_retryable(false)
     }
 
     pub(crate) fn with_retry(mut self, retry: Arc<dyn Retry>) -> Self {

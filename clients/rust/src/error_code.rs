@@ -126,6 +126,8 @@ codes! {
     WriterConflict = "writer_conflict";
     /// The client could not establish a connection.
     Connect = "connect";
+    /// The client does not trust the server's certificate.
+    Certificate = "certificate";
     /// The connection failed, or a proxy returned an error.
     Transport = "transport";
     /// The server did not respond in time.
@@ -134,6 +136,10 @@ codes! {
     InvalidResponse = "invalid_response";
     /// The application's token source failed.
     TokenSource = "token_source";
+    /// The application's token source has returned [`SignedOut`](crate::SignedOut).
+    SignedOut = "signed_out";
+    /// A proxy has rejected the request with the HTTP status 413.
+    RequestTooLarge = "request_too_large";
     /// The producer, subscription or lease has been stopped.
     Closed = "closed";
     /// The server sent a code that this version of the client does not know.

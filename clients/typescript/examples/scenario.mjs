@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
-import { Client, MillraceError, RetryLater } from "@millrace/client";
+import { Client, MillraceError, RetryLater, SignedOut } from "@millrace/client";
 
 /** A record that controls the handler. docs/contributors/client-rules.md lists them. */
 const COMMAND = /^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$/;
@@ -29,7 +29,7 @@ const inputLines = () => createInterface({ input: process.stdin });
 
 const client = new Client({
   endpoints: flags.endpoints,
-  token: flags["token-file"] ? () => readFileSync(flags["token-file"], "utf8") : flags.token,
+  token: flags["token-file"] ? readToken : flags.token,
   tls: flags.ca && { ca: readFileSync(flags.ca, "utf8") },
   retryTimeMs: number("retry-secs", 1000),
   silenceTimeMs: number("silence-ms"),
@@ -37,6 +37,12 @@ const client = new Client({
 });
 const basin = client.basin(flags.basin);
 const key = { encryptionKey: flags.key };
+
+function readToken() {
+  const token = readFileSync(flags["token-file"], "utf8");
+  if (token === "signed out") throw new SignedOut();
+  return token;
+}
 
 /** Returns a signal that is aborted when the input ends or SIGTERM arrives. */
 function stopSignal() {
@@ -63,6 +69,13 @@ async function produce() {
   } finally {
     await printed;
   }
+}
+
+/** Sends all lines, and closes only the client. */
+async function abandon() {
+  const producer = basin.stream(flags.stream).producer();
+  for (const line of readFileSync(0, "utf8").trimEnd().split("\n")) await producer.send(line);
+  await client.close();
 }
 
 async function append() {
@@ -107,6 +120,88 @@ async function calls() {
   }
   for await (const line of inputLines()) {
     for (const command of line.split(";")) void start(...command.trim().split(" "));
+  }
+}
+
+const EVERY_SETTING = {
+  storageClass: "native",
+  retentionMs: 4_000_000,
+  retentionBytes: 1 << 30,
+  timestamping: "arrival",
+  uncappedTimestamps: true,
+  deleteOnEmptyMs: 5_000_000,
+  compaction: {
+    keyHeader: "id",
+    minLagMs: 1500,
+    maxLagMs: 7000,
+    tombstoneRetentionMs: 8000,
+    minDirtyRatio: 0.25,
+    minDirtyBytes: 4096,
+    minDirtyAgeMs: 9000,
+  },
+};
+
+async function collect(items) {
+  const collected = [];
+  for await (const item of items) collected.push(item);
+  return collected;
+}
+
+/** Runs one command for each line. docs/contributors/client-rules.md lists the commands. */
+async function manage() {
+  const names = async (listing) => (await collect(listing)).map(({ name }) => name);
+  const queries = {
+    basins: (prefix) => names(client.basins({ prefix })),
+    streams: (prefix) => names(basin.streams({ prefix })),
+    consumers: (prefix) => names(basin.consumers({ prefix })),
+    async describe(name) {
+      const { firstSeqNum, tail, storageClass, createdAt } = await basin.stream(name).describe();
+      return [firstSeqNum, tail, storageClass, createdAt.getTime()];
+    },
+    async "describe-consumer"(name) {
+      const { prefix, lag } = await basin.consumer(name).describe();
+      return [prefix, lag.streamsBehind, lag.recordsBehind];
+    },
+    async seek(name, target, stream, position) {
+      const [kind, value] = target.split("=");
+      const place = value ? { [kind === "seq_num" ? "seqNum" : kind]: Number(value) } : { to: kind };
+      return [await basin.consumer(name).seek({ ...place, stream, ifPosition: position && Number(position) })];
+    },
+    async issue(id, prefix, timeMs) {
+      const scope = { ops: ["append", "read"], basins: { exact: basin.name }, streams: { prefix } };
+      return [await client.issueToken(id, scope, { expiresAt: new Date(Number(timeMs)), autoPrefixStreams: true })];
+    },
+  };
+  const basinConfig = {
+    defaultStreamConfig: { retentionMs: 4_000_000 },
+    streamCipher: "aegis-256",
+    createStreamOnAppend: true,
+  };
+  const changes = {
+    revoke: (id) => client.revokeToken(id),
+    "ensure-basin": (name) => client.basin(name).ensure(basinConfig),
+    "delete-basin": (name) => client.basin(name).delete(),
+    ensure: async (name, model) => basin.stream(name).ensure(model && (await basin.stream(model).config())),
+    configure: (name) => basin.stream(name).configure(EVERY_SETTING),
+    reset: (name) =>
+      basin
+        .stream(name)
+        .configure({ retentionMs: Infinity, retentionBytes: null, timestamping: null, compaction: null }),
+    trim: (name, seqNum) => basin.stream(name).trim(Number(seqNum)),
+    copy: async (from, to) => basin.stream(to).append(await collect(basin.stream(from).read())),
+    delete: (name) => basin.stream(name).delete(),
+    "ensure-consumer": (name, prefix) => basin.consumer(name).ensure({ prefix, start: "earliest" }),
+    "delete-consumer": (name) => basin.consumer(name).delete(),
+  };
+  for await (const line of inputLines()) {
+    const [verb, ...words] = line.split(" ");
+    try {
+      const result = await (queries[verb] ?? changes[verb])(...words);
+      print("ok", ...(verb in queries ? result : []));
+    } catch (error) {
+      if (!(error instanceof MillraceError)) throw error;
+      print("failed", error.outcome, error.code);
+    }
   }
 }
 
@@ -157,14 +252,14 @@ async function run(handler = handle) {
     signal,
     concurrency: number("concurrency"),
     jobTimeMaxMs: number("job-secs", 1000),
-    name: flags.name,
+    memberName: flags.name,
     commitTimeoutMs: number("commit-timeout-secs", 1000),
   });
 }
 
 // The process exits by itself, which shows that the client has left no timer or request behind.
 try {
-  await { produce, append, calls, read, subscribe, run }[positionals[0]]();
+  await { produce, abandon, append, calls, read, subscribe, run, manage }[positionals[0]]();
 } catch (error) {
   if (!(error instanceof MillraceError)) throw error;
   if (error.code !== "aborted") {

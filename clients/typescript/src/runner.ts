@@ -4,6 +4,7 @@ import { Committer } from "./committer.js";
 import { AttemptError, check, decoding, describe, RetryLater } from "./errors.js";
 import { type Headers, IS_NODE, segment } from "./http.js";
 import { type Job, Member } from "./member.js";
+import { checkNames, type Names } from "./options.js";
 import { type Batch, decodeEvent } from "./records.js";
 import { type Query, type ServerEvent, Sessions } from "./session.js";
 import type { Logger } from "./settings.js";
@@ -28,12 +29,24 @@ export interface RunOptions {
   /** The milliseconds after which a handler is cancelled, and its batch fails. The default is one hour. */
   jobTimeMaxMs?: number;
   /** The name that operators see. In Node, the default is the host name and the process ID. */
+  memberName?: string;
+  /** @deprecated Use `memberName`. */
   name?: string;
   /** The milliseconds after which the server fails a batch that is neither committed nor running. */
   commitTimeoutMs?: number;
   /** If true, batches include the records that fence or trim a stream. */
   includeCommands?: boolean;
 }
+
+const RUN_OPTIONS: Names<RunOptions> = {
+  signal: true,
+  concurrency: true,
+  jobTimeMaxMs: true,
+  memberName: true,
+  name: true,
+  commitTimeoutMs: true,
+  includeCommands: true,
+};
 
 export class Runner {
   readonly #member: Member;
@@ -54,6 +67,7 @@ export class Runner {
     private readonly handler: Handler,
     private readonly options: RunOptions,
   ) {
+    checkNames(options, RUN_OPTIONS);
     const { concurrency = 1, jobTimeMaxMs = 3_600_000, commitTimeoutMs = 0 } = options;
     check(typeof handler === "function", "the handler must be a function");
     check(Number.isInteger(concurrency) && concurrency >= 1 && concurrency <= 1000, "concurrency must be 1 to 1,000");
@@ -63,7 +77,7 @@ export class Runner {
     this.#query = {
       consumer: name,
       concurrency,
-      member_name: options.name ?? defaultName(),
+      member_name: options.memberName ?? options.name ?? defaultName(),
       commit_timeout_secs: Math.ceil(commitTimeoutMs / 1000),
       include_commands: options.includeCommands,
     };

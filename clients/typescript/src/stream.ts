@@ -3,9 +3,20 @@
 import type { Multiplexers } from "./append/multiplexer.js";
 import { type AppendContext, AppendQueue } from "./append/queue.js";
 import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
-import { create, query } from "./call.js";
+import { query } from "./call.js";
+import {
+  decodeStreamConfig,
+  encodeStreamConfig,
+  type HttpStreamConfig,
+  type StreamChanges,
+  type StreamConfig,
+} from "./config.js";
 import { check, checkInteger } from "./errors.js";
-import { type Headers, segment } from "./http.js";
+import { toJson } from "./fields.js";
+import { type Headers, type Request, segment } from "./http.js";
+import { decodeDescription, type StreamDescription } from "./listing.js";
+import { change, ensure, remove } from "./management.js";
+import { checkNames, type Names } from "./options.js";
 import { Producer, type ProducerOptions } from "./producer.js";
 import { Reader, type ReadOptions } from "./reader.js";
 import {
@@ -17,9 +28,11 @@ import {
   seqNumOf,
   type StoredRecord,
 } from "./records.js";
-import type { CallOptions } from "./settings.js";
+import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
 import type { Position } from "./wire.js";
+
+const APPEND_OPTIONS: Names<Conditions & CallOptions> = { matchSeqNum: true, fencingToken: true, signal: true };
 
 /** An append-only sequence of records. Get one with `Basin.stream`. */
 export class Stream {
@@ -45,15 +58,65 @@ export class Stream {
   /**
    * Creates the stream, unless it exists. An existing stream keeps its configuration.
    *
-   * @param config The fields of the HTTP API, such as `{ retention_policy: { age: 3600 } }`.
+   * If it exists, the token needs only `create-stream` or any operation on its records.
    */
-  ensure(config: object = {}, { signal }: CallOptions = {}): Promise<void> {
-    const body = JSON.stringify({ stream: this.name, config });
-    return create(this.#transport, { path: "/streams", headers: this.#headers, body }, signal);
+  async ensure(config: StreamConfig | HttpStreamConfig = {}, options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
+    const fields = encodeStreamConfig(config);
+    const body = toJson({ stream: this.name, config: fields });
+    // A locate creates the stream if an append would, so it needs the configuration too.
+    const headers = { ...this.#headers, "s2-stream-config": escapeToAscii(toJson(fields)) };
+    const locate: Request = { method: "POST", path: `${this.#path}/locate`, headers };
+    await ensure(this.#transport, { path: "/streams", headers: this.#headers, body }, [locate], signal);
+  }
+
+  /** Returns the stream's range of records and its size. */
+  async describe(options?: CallOptions): Promise<StreamDescription> {
+    const signal = signalOf(options);
+    const path = `${this.#path}/description`;
+    return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode: decodeDescription });
+  }
+
+  /** Returns the stream's configuration, with the defaults applied. */
+  async config(options?: CallOptions): Promise<StreamConfig> {
+    const signal = signalOf(options);
+    const request: Request = { method: "GET", path: this.#path, headers: this.#headers };
+    return query(this.#transport, { ...request, signal, decode: decodeStreamConfig });
+  }
+
+  /**
+   * Changes the given fields, and returns the new configuration. A shorter retention deletes records. An attempt with
+   * an unknown outcome is not repeated.
+   */
+  async configure(changes: StreamChanges, options?: CallOptions): Promise<StreamConfig> {
+    const signal = signalOf(options);
+    const body = toJson(encodeStreamConfig(changes));
+    const request: Request = { method: "PATCH", path: this.#path, headers: this.#headers, body };
+    return change(this.#transport, { ...request, signal, decode: decodeStreamConfig });
+  }
+
+  /**
+   * Starts deleting the stream. Its name stays in use until that is complete.
+   *
+   * @throws {OutcomeUnknown} The client has not repeated the request, which could delete a newer stream of this name.
+   * @throws {MillraceError} Nothing was deleted. The code is `stream_not_found` if the stream does not exist.
+   */
+  async delete(options?: CallOptions): Promise<void> {
+    const signal = signalOf(options);
+    return remove(this.#transport, this.#path, this.#headers, signal);
+  }
+
+  /** Deletes the records before `seqNum`, by appending a command record. The errors are those of `append`. */
+  async trim(seqNum: number, options?: Conditions & CallOptions): Promise<Ack> {
+    checkInteger("seqNum", seqNum ?? NaN);
+    const body = new Uint8Array(8);
+    new DataView(body.buffer).setBigUint64(0, BigInt(seqNum));
+    return this.append({ body, headers: { "": "trim" } }, options);
   }
 
   /** Returns the sequence number that the next record will get. */
-  tail({ signal }: CallOptions = {}): Promise<number> {
+  async tail(options?: CallOptions): Promise<number> {
+    const signal = signalOf(options);
     const path = `${this.#path}/records/tail`;
     const decode = (body: { tail: Position }) => seqNumOf(body.tail);
     return query(this.#transport, { method: "GET", path, headers: this.#headers, signal, decode });
@@ -73,6 +136,7 @@ export class Stream {
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
     const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
     check(!isRecord, "the second argument of append has its options; put several records into an array");
+    checkNames(options, APPEND_OPTIONS);
     const { signal, ...conditions } = options;
     checkInteger("matchSeqNum", conditions.matchSeqNum);
     return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
@@ -89,7 +153,7 @@ export class Stream {
 
   /** Returns a producer, which batches records. */
   producer(options: ProducerOptions = {}): Producer {
-    return new Producer(new Writer(this.#multiplexers, this.#address), options);
+    return new Producer(this.name, this.#transport, new Writer(this.#multiplexers, this.#address), options);
   }
 
   /**
@@ -101,6 +165,11 @@ export class Stream {
   read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
     return new Reader(this.#transport, this.#path, this.#headers, options).records();
   }
+}
+
+/** A header cannot have other characters. */
+function escapeToAscii(json: string): string {
+  return json.replace(/[^ -~]/g, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`);
 }
 
 function encodeBatch(records: NewRecord[]): string[] {

@@ -1,6 +1,7 @@
 // What the calls of one client share: the choice of an endpoint, the access token, and the limit on requests.
 
-import { AttemptError, describe } from "./errors.js";
+import { Admission } from "./admission.js";
+import { AttemptError, describe, SignedOut } from "./errors.js";
 import {
   createEndpoint,
   type Endpoint,
@@ -29,6 +30,9 @@ export class Transport {
   readonly #closing = new AbortController();
   readonly closed = this.#closing.signal;
   readonly requestSlots = new Semaphore(REQUESTS_MAX);
+  readonly admission: Admission;
+  /** True once the producers accept no more records. */
+  isClosing = false;
   warnedAt = -Infinity;
   /** Increases whenever the token may change. */
   tokenGeneration = 0;
@@ -41,6 +45,7 @@ export class Transport {
   #tokenFetch?: Promise<string>;
 
   constructor(readonly settings: Settings) {
+    this.admission = new Admission(settings.silenceTimeMs);
     this.#endpoints = settings.endpoints.map((url) => createEndpoint(url, settings.tls));
     this.#preferred = this.#endpoints[0]!;
   }
@@ -127,6 +132,7 @@ export class Transport {
       this.#token = token.trim();
       return this.#token;
     } catch (cause) {
+      if (cause instanceof SignedOut) throw new AttemptError(cause.code, cause.message, cause);
       throw new AttemptError("token_source", `the token source has failed: ${describe(cause)}`, cause);
     }
   }

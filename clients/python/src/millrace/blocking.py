@@ -1,20 +1,24 @@
 """The client for programs without asyncio. Each method is that of the async class with the same name.
 
 A background thread performs the I/O. All objects may be used from several threads, except readers and subscriptions.
-A client and its streams also work after a fork.
+A client and its streams also work after a fork. The end of the program waits for the records of producers. Under gevent
+or eventlet, each call fails with `invalid`.
 """
 
 import concurrent.futures
+import contextlib
 import copy
 import functools
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import client, consumer, producer, subscription
-from ._loop_thread import Call, run
+from ._exits import PROGRAM_IS_ENDING
+from ._loop_thread import Call, leave_block, run
 from .errors import Error, OutcomeUnknown
+from .listing import Listing
 from .reader import Reader
-from .records import Batch, Record, StoredRecord, StreamError, Trimmed
+from .records import Batch, NewRecord, StoredRecord, StreamError, Trimmed
 
 __all__ = ["Basin", "Client", "Consumer", "Producer", "Stream", "Subscription", "Ticket"]
 
@@ -33,6 +37,14 @@ def _wait_for(start: Callable[[], Awaitable[T]]) -> T:
     """Like `run`, for a call whose error can offer a retry."""
     try:
         return run(start)
+    except OutcomeUnknown as error:
+        raise _with_blocking_retry(error) from error.__cause__
+
+
+def _leave(wrapped: client.Client | producer.Producer, exception: BaseException | None) -> None:
+    """Ends a block that waits for the records of producers."""
+    try:
+        leave_block(lambda: wrapped.__aexit__(None, exception, None))
     except OutcomeUnknown as error:
         raise _with_blocking_retry(error) from error.__cause__
 
@@ -77,6 +89,14 @@ def _handle(method: Callable[Concatenate[A, P], T], wrap: Callable[[T], U]) -> C
     return call
 
 
+def _listing(method: Callable[Concatenate[A, P], Listing[T]]) -> Callable[Concatenate[_Wrapper[A], P], Iterator[T]]:
+    def iterate(listing: Listing[T]) -> Iterator[T]:
+        while items := run(listing.next_page):
+            yield from items
+
+    return _handle(method, iterate)
+
+
 class Ticket(_Wrapper[producer.Ticket]):
     def result(self) -> int:
         """Returns the record's sequence number once it is durable, or raises `Error`."""
@@ -89,7 +109,7 @@ class Producer(_Wrapper[producer.Producer]):
     flush = _blocking(producer.Producer.flush)
     close = _blocking(producer.Producer.close)
 
-    def send(self, record: Record | str | bytes) -> Ticket:
+    def send(self, record: NewRecord) -> Ticket:
         """Queues a record, and then waits while the buffer is full."""
         try:
             ticket = self._wrapped.send_nowait(record)
@@ -97,17 +117,19 @@ class Producer(_Wrapper[producer.Producer]):
             if isinstance(error.__cause__, OutcomeUnknown):
                 raise error from _with_blocking_retry(error.__cause__)
             raise
-        if self._wrapped.is_full:
+        if PROGRAM_IS_ENDING.is_set():
+            # The ticket and the log report a failure.
+            with contextlib.suppress(Error):
+                run(self._wrapped.flush)
+        elif self._wrapped.is_full:
             run(self._wrapped.wait_for_room)
         return Ticket(ticket)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: object, exception: BaseException | None, traceback: object) -> None:
-        # `sys.exit` is an orderly end, which must not drop the queued records.
-        failure = None if isinstance(exception, SystemExit) else exception
-        _wait_for(lambda: self._wrapped.__aexit__(kind, failure, traceback))
+    def __exit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        _leave(self._wrapped, exception)
 
 
 class Subscription(_Wrapper[subscription.Subscription]):
@@ -118,7 +140,7 @@ class Subscription(_Wrapper[subscription.Subscription]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        run(self._wrapped.__aexit__)
+        leave_block(self._wrapped.__aexit__)
 
     def __iter__(self) -> Iterator[Batch | Trimmed | StreamError]:
         return self
@@ -153,6 +175,9 @@ class Consumer(_Wrapper[consumer.Consumer]):
     _is_stopped = False
 
     ensure = _blocking(consumer.Consumer.ensure)
+    describe = _blocking(consumer.Consumer.describe)
+    seek = _blocking(consumer.Consumer.seek)
+    delete = _blocking(consumer.Consumer.delete)
     run = _running(consumer.Consumer.run)
 
     def stop(self) -> None:
@@ -169,6 +194,11 @@ class Stream(_Wrapper[client.Stream]):
     """See `millrace.Stream`."""
 
     ensure = _blocking(client.Stream.ensure)
+    describe = _blocking(client.Stream.describe)
+    config = _blocking(client.Stream.config)
+    configure = _blocking(client.Stream.configure)
+    delete = _blocking(client.Stream.delete)
+    trim = _blocking(client.Stream.trim)
     tail = _blocking(client.Stream.tail)
     append = _blocking(client.Stream.append)
     fence = _blocking(client.Stream.fence)
@@ -184,6 +214,9 @@ class Basin(_Wrapper[client.Basin]):
     """See `millrace.Basin`."""
 
     ensure = _blocking(client.Basin.ensure)
+    delete = _blocking(client.Basin.delete)
+    streams = _listing(client.Basin.streams)
+    consumers = _listing(client.Basin.consumers)
     stream = _handle(client.Basin.stream, Stream)
     consumer = _wrapping(client.Basin.consumer, Consumer)
     subscribe = _wrapping(client.Basin.subscribe, Subscription)
@@ -205,10 +238,13 @@ class Client(_Wrapper[client.Client]):
 
     __init__ = _constructing(client.Client)
     basin = _handle(client.Client.basin, Basin)
+    basins = _listing(client.Client.basins)
+    issue_token = _blocking(client.Client.issue_token)
+    revoke_token = _blocking(client.Client.revoke_token)
     close = _blocking(client.Client.close)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
+        _leave(self._wrapped, exception)

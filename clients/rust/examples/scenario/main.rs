@@ -9,6 +9,7 @@
 //! | Mode | Action | Output |
 //! |---|---|---|
 //! | `produce` | Sends each input line through a producer | `ack SEQ_NUM BODY` |
+//! | `abandon` | Sends all input lines through a producer, and exits without closing it | None |
 //! | `append` | Sends each input line in its own append | `ack SEQ_NUM BODY` |
 //! | `read` | Follows the stream from its start | `record STREAM SEQ_NUM BODY` |
 //! | `subscribe` | Follows the consumer or all streams, and acknowledges each event | `ready`, then `record` lines |
@@ -16,6 +17,7 @@
 //! | `lease` | Holds the stream's lease | `token TOKEN`, and `lost` if it is lost |
 //! | `mixed` | Reads, subscribes and waits for the lease, all at once | That of the three modes |
 //! | `calls` | Starts a concurrent append, producer or retry for each command | `ack`, `failed` or `cancelled` |
+//! | `manage` | Lists, describes, changes or deletes a resource for each command | `ok` or `failed` |
 //!
 //! Each mode ends when its input does. An error prints `error no_effect|unknown CODE MESSAGE`, and exits with status 1.
 //! The client's log goes to standard error. SIGTERM also ends `run`.
@@ -32,6 +34,7 @@
 //! | `sleep:MS` | Sleeps for MS milliseconds |
 
 mod calls;
+mod manage;
 
 use std::collections::HashMap;
 use std::num::ParseIntError;
@@ -40,8 +43,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryAfter, RunOptions,
-    SequencedRecord, Start, StreamClient, SubscribeOptions, Tls,
+    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryLater, RunOptions,
+    SequencedRecord, SignedOut, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
@@ -62,11 +65,13 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
     }
     let flag = |name: &str| flags.get(name).map_or("", String::as_str);
     tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(false).init();
-    let basin = build_client(&flags)?.basin(flag("--basin"));
+    let client = build_client(&flags)?;
+    let basin = client.basin(flag("--basin"));
     let stream = basin.stream(flag("--stream"));
     let lines = read_lines();
     let result = match mode.as_str() {
         "produce" => produce(stream, lines).await,
+        "abandon" => abandon(stream, lines).await,
         "append" => append(stream, lines).await,
         "read" => read(stream, lines).await,
         "subscribe" => subscribe(basin, flag("--consumer"), lines).await,
@@ -78,6 +83,7 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         }
         "lease" => lease(stream, Duration::ZERO, lines).await,
         "mixed" => Box::pin(mixed(basin, stream, lines)).await,
+        "manage" => manage::run(client, basin, lines).await.map(Ok)?,
         "calls" => calls::run(basin, lines).await.map(Ok)?,
         _ => return Err(USAGE.into()),
     };
@@ -94,7 +100,7 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
     if let Some(path) = flags.get("--token-file").cloned() {
         builder = builder.token_source(move || {
             let own = calls::TOKEN.try_with(Clone::clone).ok().flatten();
-            std::future::ready(own.map_or_else(|| fs::read_to_string(&path), Ok))
+            std::future::ready(own.map_or_else(|| read_token(&path), Ok))
         });
     }
     if let Some(path) = flags.get("--ca") {
@@ -107,6 +113,11 @@ fn build_client(flags: &HashMap<String, String>) -> Result<Client, Box<dyn std::
         builder = builder.silence_time(Duration::from_millis(millis.parse()?));
     }
     Ok(builder.routing(!flags.contains_key("--no-routing")).build()?)
+}
+
+fn read_token(path: &str) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
+    let token = fs::read_to_string(path)?;
+    if token == "signed out" { Err(SignedOut.into()) } else { Ok(token) }
 }
 
 fn run_options(flags: &HashMap<String, String>) -> Result<RunOptions, Box<dyn std::error::Error>> {
@@ -147,6 +158,18 @@ async fn produce(stream: StreamClient, mut lines: Receiver<String>) -> Result<()
     };
     let (producer, ()) = tokio::try_join!(send, print)?;
     producer.close().await
+}
+
+async fn abandon(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
+    let mut bodies = Vec::new();
+    while let Some(line) = lines.recv().await {
+        bodies.push(line);
+    }
+    let producer = stream.producer(ProducerOptions::default());
+    for body in bodies {
+        producer.send(body).await?;
+    }
+    Ok(())
 }
 
 async fn append(stream: StreamClient, mut lines: Receiver<String>) -> Result<()> {
@@ -267,7 +290,7 @@ impl Command {
         match self {
             Self::Fail { attempts } if attempt <= attempts => Err(FAILURE_REASON.into()),
             Self::Retry { attempts, delay } if attempt <= attempts => {
-                Err(RetryAfter::new(delay, FAILURE_REASON).into())
+                Err(RetryLater::new(delay, FAILURE_REASON).into())
             }
             Self::Panic { attempts } if attempt <= attempts => panic!("scripted panic"),
             Self::Crash { attempts } if attempt <= attempts => process::exit(3),
@@ -334,5 +357,4 @@ const FLAGS_WITH_VALUE: [&str; 14] = [
     "--name",
 ];
 const FAILURE_REASON: &str = "scripted failure";
-const USAGE: &str =
-    "usage: scenario produce|append|read|subscribe|run|lease|mixed|calls --endpoints URL[,URL] --basin B [OPTIONS]";
+const USAGE: &str = "usage: scenario MODE --endpoints URL[,URL] --basin B [OPTIONS]; main.rs lists the modes";
