@@ -40,6 +40,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--minutes 1 --twice --seeds 1..3",
         "--minutes 1 --seeds 3..13",
         "--tier --minutes 1 --seeds 1..6",
+        # A read error ends while an upload leaves its records out.
+        "--tier --minutes 2 --seed 65",
         "--nodes 3 --minutes 1 --seeds 1..6",
         "--nodes 3 --tier --minutes 1 --seeds 2..4",
         "--operator grow --nodes 5 --multi-shard --tier --seeds 1..2 --minutes 1",
@@ -133,7 +135,7 @@ def assert_skips_at_both_levels(output, artifacts):
 
 def test_no_new_format_appears_before_finalization():
     """If the seed no longer has a rewind before its finalization, find another."""
-    output = simulate("--upgrade --operator copies --seed 1 --minutes 1")
+    output = simulate("--upgrade --operator copies --seed 4 --minutes 1")
     assert_skips_at_both_levels(output, ["Checkpoint", "Catalog", "BackupPage"])
 
 

@@ -2,10 +2,12 @@
 //!
 //! Any node may have corrupt records, but each record is corrupt on at most one. The checks are:
 //!
-//! - No replica reports a record without an intact copy, unless the run has also lost a disk or rewound a group.
+//! - No replica reports a record without an intact copy, unless it is behind, or the run has also lost a disk or rewound
+//!   a group.
 //! - Only the corrupt records fail reads.
 //! - After the faults, one pass repairs everything, without the help of a reader.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use engine::format::extent::{ExtentHeader, verify_frames};
@@ -25,6 +27,8 @@ pub(super) struct BitRot {
     rng: Rng,
     /// The frames that have been corrupted on some node.
     frames: Vec<(GroupId, StreamId, Range<u64>)>,
+    /// The node, the stream and the first record of each range of which a replica found no copy while it was behind.
+    excused: BTreeSet<(usize, usize, u64)>,
 }
 
 /// A bit that could be flipped, and the frames that it would make unreadable.
@@ -38,7 +42,8 @@ impl Cluster {
     /// Adds bit rot to every other seed.
     pub(super) fn start_bit_rot(&mut self, seed: u64) {
         if seed % 2 == 1 {
-            self.bit_rot = Some(BitRot { rng: Rng::new(seed ^ 0xb17_207), frames: Vec::new() });
+            self.bit_rot =
+                Some(BitRot { rng: Rng::new(seed ^ 0xb17_207), frames: Vec::new(), excused: BTreeSet::new() });
             for node in &mut self.nodes {
                 node.config.scrub_interval_s = SCRUB_INTERVAL_S;
                 node.config.checkpoint_log_bytes = CHECKPOINT_LOG_BYTES;
@@ -101,34 +106,40 @@ impl Cluster {
             || self.counts.disks_lost + self.counts.drives_failed + self.counts.corruptions > 0
             // A node that an operator has stopped may never return.
             || self.nodes.iter().any(|node| !node.is_powered);
-        let shards = (0..self.nodes.len()).flat_map(|node| self.machines(node));
-        let hole = shards.flat_map(Shard::corrupt_ranges).find(|range| match range.state {
-            RepairState::NoCopy => may_have_lost_copies || self.is_retained(range),
-            RepairState::Unanswered => may_have_lost_copies,
-            RepairState::Pending | RepairState::InTier | RepairState::MissingFromTier | RepairState::Repaired => false,
-        });
-        match hole {
-            Some(_) if may_have_lost_copies => {
-                self.nodes
-                    .iter_mut()
-                    .flat_map(|node| &mut node.directory.shards)
-                    .for_each(ShardFiles::revert_bit_flips);
+        let ranges = |node| self.machines(node).flat_map(Shard::corrupt_ranges).map(move |range| (node, range));
+        let holes = (0..self.nodes.len()).flat_map(ranges).filter(|(_, range)| !range.holes.is_empty());
+        for (node, range) in holes.collect::<Vec<_>>() {
+            if may_have_lost_copies {
+                let shards = self.nodes.iter_mut().flat_map(|node| &mut node.directory.shards);
+                return shards.for_each(ShardFiles::revert_bit_flips);
             }
-            Some(range) => drop(self.violation.get_or_insert(violation!("a replica has an intact copy of {range:?}"))),
-            None => {}
+            if range.state == RepairState::NoCopy && !self.excuse_hole(node, &range) {
+                self.violation.get_or_insert(violation!("a replica has an intact copy of {range:?}"));
+            }
         }
     }
 
-    /// Returns true if every replica certainly retains a record of the holes. A replica that is behind correctly finds no
-    /// copy of records that the others have deleted. Only the basic clients record what they have trimmed.
-    fn is_retained(&self, range: &CorruptRange) -> bool {
+    /// Returns true if a node may find no copy of a range, because it was behind at the time: the other replicas may
+    /// have trimmed the records, or evicted them to a chunk that the node does not know yet.
+    fn excuse_hole(&mut self, node: usize, range: &CorruptRange) -> bool {
         let is_stream = |at: &usize| Some(range.basin) == self.basin && self.target(*at).stream == range.stream;
-        let history = (0..self.streams.len()).find(is_stream).map(|at| &self.streams[at]);
-        history.is_some_and(|history| range.holes.iter().any(|hole| hole.start >= history.trimmed))
+        // Only the basic clients record what they have trimmed.
+        let Some(stream) = (0..self.streams.len()).find(is_stream) else { return true };
+        if range.holes.iter().all(|hole| hole.start < self.streams[stream].trimmed) {
+            return true;
+        }
+        let group = self.target(stream).group;
+        let applied = |node| self.replica(node, group).map(|replica| replica.applied_index);
+        let may_lack_chunk =
+            self.scenario.has_tier && (0..self.nodes.len()).any(|other| applied(other) > applied(node));
+        let Some(BitRot { excused, .. }) = &mut self.bit_rot else { return false };
+        let hole = (node, stream, range.seq_nums.start);
+        excused.extend(may_lack_chunk.then_some(hole));
+        excused.contains(&hole)
     }
 
     fn flip_checkpointed_bit(&mut self) {
-        let Some(BitRot { rng, frames }) = &mut self.bit_rot else { return };
+        let Some(BitRot { rng, frames, .. }) = &mut self.bit_rot else { return };
         let node = rng.index(self.nodes.len());
         let shard = rng.index(self.nodes[node].directory.shards.len().max(1));
         let files = self.nodes[node].directory.shards.get(shard);

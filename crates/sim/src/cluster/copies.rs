@@ -96,6 +96,10 @@ impl Cluster {
                 }
                 self.choose_history(abandoned)
             }
+            // A node that has missed the decision halts again when it starts, until it has caught up.
+            CopyStep::Abandoning if self.nodes.iter().any(|node| node.is_powered && node.process.is_none()) => {
+                (CopyStep::Abandoning, POLL_US)
+            }
             CopyStep::Abandoning if !self.is_halted() && self.is_tier_current() => {
                 (CopyStep::Idle, self.rng.between(POLL_US, PAUSE_US_MAX))
             }
