@@ -205,7 +205,8 @@ groups:
           summary: "{{ $labels.instance }} found corrupt records"
           description: >-
             `millrace cluster status` names the records that have not been repaired. Check the kernel log, and replace
-            the disk or the node. See docs/guides/restore.md#repair-corrupt-records.
+            a disk that reports errors. The alert ends an hour after the last corrupt read. See
+            docs/guides/restore.md#repair-corrupt-records.
 
       - alert: MillraceRecordsWithoutCopy
         expr: max by (job, basin, stream, records) (millrace_records_without_copy{job="millrace"}) > 0

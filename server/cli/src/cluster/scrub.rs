@@ -123,7 +123,7 @@ impl Scrubbed {
 
     fn cells(&self) -> Vec<String> {
         let ScrubProgress { remaining_bytes, unrepaired_count, .. } = self.progress;
-        let state = if self.is_running() { "running" } else { "none" };
+        let state = if self.is_running() { "running" } else { "idle" };
         let remaining = if remaining_bytes > 0 { format_bytes(remaining_bytes) } else { "-".to_owned() };
         let verified = self.verified_at().unwrap_or_else(|| "never".to_owned());
         vec![self.name.clone(), state.to_owned(), remaining, verified, unrepaired_count.to_string()]

@@ -81,7 +81,10 @@ fn describe(NamedRange { problem, basin, stream, seq_nums }: NamedRange) -> Stri
     let records = name_records(seq_nums.start..=seq_nums.end - 1);
     let subject = format!("{records} of stream `{stream}` in basin `{basin}`");
     match problem {
-        Problem::NoCopy => format!("no intact copy exists of corrupt {subject}. {BLOCKED} See {GUIDE}"),
+        Problem::NoCopy => format!(
+            "no intact copy exists of corrupt {subject}. {BLOCKED} `millrace cluster mark-lost` gives records up. \
+             See {GUIDE}"
+        ),
         Problem::Unanswered => format!(
             "no intact copy was found of corrupt {subject}, but a replica has not responded. {BLOCKED} Bring that \
              replica back. See {GUIDE}"

@@ -36,8 +36,13 @@ impl Services {
         self.require_feature(Feature::LostRecords).await?;
         self.refresh_metadata(Some(basin)).await?;
         let missing = || Rejected::Invalid(format!("basin `{basin}` does not exist"));
-        let target = self.router.target(&*self.router.basin(basin).ok_or_else(missing)?, stream);
+        let target = self.router.target(&*self.router.basin(basin).ok_or_else(missing)?, stream.clone());
+        let first_seq_num = seq_nums.start;
+        let last_seq_num = seq_nums.end.saturating_sub(1);
         let request = Op::MarkLost(Box::new(MarkLost { target, seq_nums, gone }));
-        self.shard_client.authorized(access).request(request).await.map(drop)
+        self.shard_client.authorized(access).request(request).await?;
+        let (basin, stream) = (basin.as_str(), stream.as_str());
+        tracing::warn!(basin, stream, first_seq_num, last_seq_num, "marked records as lost");
+        Ok(())
     }
 }
