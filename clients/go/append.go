@@ -19,6 +19,8 @@ type pendingAppend struct {
 	// The source of the request's stream ID and writer. It is nil until the request has them, and in a [safeRetry].
 	known       *knownStream
 	relocations int
+	// A trim would delete the records of a newer stream, so it locates once, without the cache, and keeps that ID.
+	hasTrim bool
 	// The node that the next attempt avoids, if any.
 	failedNode *node
 	// True if an attempt may have been stored. The request must then stay as it is.
@@ -46,7 +48,8 @@ func (p *pendingAppend) run(ctx context.Context) (Ack, *Error) {
 		if failure.rulesOutEarlierAttempts(p.request.rest.MatchSeqNum) {
 			p.mayBeStored = p.isUnanswered
 		}
-		if p.known != nil && !p.mayBeStored && failure.suggestsStaleCache() && p.relocations < relocationsMax {
+		mayRelocate := p.known != nil && !p.mayBeStored && !p.hasTrim
+		if mayRelocate && failure.suggestsStaleCache() && p.relocations < relocationsMax {
 			p.known = nil
 			p.relocations++
 		} else if failure.cause == errQueueExpired || !p.retries.backOff(ctx, failure) {
@@ -63,7 +66,7 @@ func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 	if failure != nil {
 		return Ack{}, failure
 	}
-	if !p.mayBeStored && (p.known == nil || p.known.secrets.Value() != current) {
+	if !p.mayBeStored && (p.known == nil || !p.hasTrim && p.known.secrets.Value() != current) {
 		if p.known, failure = p.findStream(ctx, current); failure != nil {
 			// The stream may have been created, but the records were not sent.
 			return Ack{}, failure.afterAttempts(false)
@@ -86,7 +89,7 @@ func (p *pendingAppend) attempt(ctx context.Context) (Ack, *Error) {
 // findStream tries the handle, the client's cache and the server, in this order.
 func (p *pendingAppend) findStream(ctx context.Context, current secrets) (known *knownStream, failure *Error) {
 	isUsable := func(known *knownStream) bool {
-		return p.relocations == 0 && known != nil && known.secrets.Value() == current && known.isCurrent()
+		return !p.hasTrim && p.relocations == 0 && known != nil && known.secrets.Value() == current && known.isCurrent()
 	}
 	if known = p.stream.known.Load(); isUsable(known) {
 		return known, nil

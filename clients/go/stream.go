@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"math/rand/v2"
+	"slices"
 	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
@@ -106,6 +107,7 @@ func (s *Stream) AppendIf(ctx context.Context, conditions Conditions, records ..
 	}}
 	defer request.records.release()
 	pending := s.newAppend(request)
+	pending.hasTrim = slices.ContainsFunc(records, isTrim)
 	ack, failure := pending.run(ctx)
 	if failure != nil {
 		if !failure.NoEffect {

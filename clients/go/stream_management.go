@@ -74,9 +74,14 @@ func (s *Stream) Configure(ctx context.Context, config StreamConfig, reset ...St
 }
 
 // Trim deletes the records before seqNum, by appending a command record. Its errors are those of [Stream.Append].
+// A retry never reaches a newer stream of this name.
 func (s *Stream) Trim(ctx context.Context, seqNum uint64) (Ack, error) {
 	command := Record{Headers: []Header{{Value: []byte("trim")}}, Body: binary.BigEndian.AppendUint64(nil, seqNum)}
 	return s.Append(ctx, command)
+}
+
+func isTrim(record Record) bool {
+	return len(record.Headers) == 1 && len(record.Headers[0].Name) == 0 && string(record.Headers[0].Value) == "trim"
 }
 
 // Delete starts deleting the stream. Its name stays in use until that is complete.

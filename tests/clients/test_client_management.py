@@ -201,6 +201,27 @@ def test_repeated_trim_does_not_reach_a_newer_stream(connect_through, basin):
     assert stored_bodies(stream) == ["new"]
 
 
+@pytest.mark.rule("Trims")
+def test_trim_locates_its_stream_once_and_without_the_cache(connect_through, basin):
+    def replace_stream():
+        stream.send("DELETE")
+        create_again(stream)
+        stream.append("new")
+
+    def replace_and_forward(_, forward):
+        replace_stream()
+        return forward()
+
+    stream = basin.create_stream(name="s")
+    proxy, run = connect_through(Append=[lambda _, forward: forward()] * 2 + [replace_and_forward])
+    assert run("trim s 0") == "ok"
+    replace_stream()
+    assert run("trim s 1") == "ok"
+    assert run("trim s 1") == "failed no_effect stream_not_found"
+    assert stored_bodies(stream) == ["new"]
+    assert len(proxy.calls_of("Locate")) == len(proxy.calls_of("Append")) == 3
+
+
 @pytest.mark.rule("Changes by name")
 def test_change_is_repeated_only_while_it_had_no_effect(connect_through, basin):
     commands = {

@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import textwrap
+import threading
 
 import pytest
 
@@ -25,8 +26,8 @@ import millrace.blocking
 
 WORDS = [str(number) for number in range(50)]
 
-def connect(kind=millrace.blocking.Client):
-    client = kind(sys.argv[1], silence_time=3600, retry_time=3600, token=lambda: "any")
+def connect(kind=millrace.blocking.Client, token=lambda: "any"):
+    client = kind(sys.argv[1], silence_time=3600, retry_time=3600, token=token)
     return client, client.basin(sys.argv[2]).stream(sys.argv[3])
 
 def fill(producer):
@@ -44,6 +45,12 @@ def generate(stream):
 
 async def generate_async(stream):
     async with stream.producer() as producer:
+        await fill_async(producer)
+        yield
+
+async def generate_with_client():
+    client, stream = connect(millrace.Client)
+    async with client, stream.producer() as producer:
         await fill_async(producer)
         yield
 """
@@ -70,6 +77,79 @@ STORING_PROGRAMS = {
                     sys.exit(0)
             finally:
                 os._exit(0)
+        asyncio.run(main())
+    """,
+    "async break at the end of main": """
+        async def main():
+            async for _ in generate_with_client():
+                break
+        asyncio.run(main())
+        os._exit(0)
+    """,
+    "end of main while a generator is closing": """
+        async def main():
+            async for _ in generate_with_client():
+                break
+            await asyncio.sleep(0.1)
+        asyncio.run(main())
+        os._exit(0)
+    """,
+    "end of main while a client is closing": """
+        async def main():
+            client, stream = connect(millrace.Client)
+            await fill_async(stream.producer())
+            closing = asyncio.create_task(client.close())
+            await asyncio.sleep(0)
+        asyncio.run(main())
+    """,
+    "end of main without a block": """
+        async def main():
+            await fill_async(connect(millrace.Client)[1].producer())
+        asyncio.run(main())
+    """,
+    "end of main during the call of a token source": """
+        async def main():
+            is_called = asyncio.Event()
+            async def token():
+                if not is_called.is_set():
+                    is_called.set()
+                    await asyncio.sleep(3600)
+                return "any"
+            await fill_async(connect(millrace.Client, token)[1].producer())
+            await is_called.wait()
+        asyncio.run(main())
+    """,
+    "async exit before the first step of the producer": """
+        async def main():
+            producer = connect(millrace.Client)[1].producer()
+            for word in WORDS:
+                producer.send_nowait(word)
+            sys.exit(0)
+        asyncio.run(main())
+    """,
+    "async generator that outlives main": """
+        steps = generate_with_client()
+        async def main():
+            await anext(steps)
+        asyncio.run(main())
+    """,
+    "signal handler": """
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+        async def main():
+            async with contextlib.aclosing(generate_with_client()) as steps:
+                await anext(steps)
+                asyncio.get_running_loop().call_soon(signal.raise_signal, signal.SIGTERM)
+                await asyncio.sleep(3600)
+        asyncio.run(main())
+    """,
+    "signal handler of the event loop": """
+        async def main():
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit)
+            client, stream = connect(millrace.Client)
+            async with client, stream.producer() as producer:
+                await fill_async(producer)
+                signal.raise_signal(signal.SIGTERM)
+                await asyncio.sleep(3600)
         asyncio.run(main())
     """,
     "generator that outlives the interpreter": """
@@ -118,9 +198,34 @@ DROPPING_PROGRAMS = {
                 await asyncio.sleep(3600)
         asyncio.run(main())
     """,
-    "end of the event loop": """
+    "end of main after a cancelled block": """
         async def main():
-            await fill_async(connect(millrace.Client)[1].producer())
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout, connect(millrace.Client)[1].producer() as producer:
+                    await fill_async(producer)
+                    timeout.reschedule(0)
+        asyncio.run(main())
+        os._exit(0)
+    """,
+    "Ctrl-C beside an async generator": """
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        async def main():
+            steps = generate_with_client()
+            await anext(steps)
+            signal.raise_signal(signal.SIGINT)
+            await asyncio.sleep(3600)
+        asyncio.run(main())
+    """,
+    "Ctrl-C while the end of main waits": """
+        async def main():
+            async for _ in generate_with_client():
+                break
+            asyncio.get_running_loop().call_later(0.2, signal.default_int_handler, signal.SIGINT, None)
+        asyncio.run(main())
+    """,
+    "retry time at the end of main": """
+        async def main():
+            await fill_async(millrace.Client(sys.argv[1], retry_time=0.1).basin("any").stream(sys.argv[3]).producer())
         asyncio.run(main())
         os._exit(0)
     """,
@@ -143,6 +248,19 @@ LATE_THREAD_PROGRAM = """
     # Almost every real program has imported this module, which registers its shutdown.
     import concurrent.futures.thread
     threading.Thread(target=work).start()
+"""
+
+ABANDONED_TASK_PROGRAM = """
+    async def work():
+        client, stream = connect(millrace.Client)
+        async with client, stream.producer():
+            await asyncio.Event().wait()
+    loop = asyncio.new_event_loop()
+    loop.set_exception_handler(lambda *_: None)
+    loop.create_task(work())
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    gc.collect()
 """
 
 GREEN_PROGRAM = """
@@ -176,6 +294,35 @@ def test_orderly_exit_stores_all_records(stream, name):
 def test_exit_that_cannot_wait_logs_the_number_of_records_once(stream, name):
     result = run(DROPPING_PROGRAMS[name], f"http://127.0.0.1:{free_port()}", stream)
     assert result.stderr.count(f"with 50 unacknowledged records for stream {stream.name!r}") == 1, result.stderr
+
+
+def test_end_of_the_event_loop_does_not_duplicate_a_batch_in_flight(stream):
+    def withhold_response(_context, forward):
+        next(forward())
+        has_ended.wait()
+        return []
+
+    program = """
+        async def main():
+            async for _ in generate_with_client():
+                async with millrace.Client(sys.argv[1]) as client:
+                    while not await client.basin(sys.argv[2]).stream(sys.argv[3]).tail():
+                        await asyncio.sleep(0.01)
+                break
+        asyncio.run(main())
+    """
+    has_ended = threading.Event()
+    with ScriptedHttpProxy(stream.target, Append=[withhold_response]) as proxy:
+        try:
+            result = run(program, proxy.target, stream)
+        finally:
+            has_ended.set()
+    assert (result.stderr, stored_bodies(stream)) == ("", WORDS)
+
+
+def test_task_that_is_collected_after_its_loop_has_closed_ends_quietly(stream):
+    result = run(ABANDONED_TASK_PROGRAM, stream.target, stream)
+    assert (result.returncode, result.stderr) == (0, "")
 
 
 def test_blocking_client_resolves_names_and_runs_handlers_after_the_main_thread_has_ended(basin, stream):

@@ -30,10 +30,12 @@ impl Appender {
         conditions: Conditions,
     ) -> Result<AppendAck> {
         check_batch(&records)?;
+        let has_trim = records.iter().any(AppendRecord::is_trim);
         let mut window = Window::default();
         window.push(share_batch(records), conditions);
         let requester = Requester::new(target);
-        let mut append = PendingAppend { handle: self, target, requester, window, known: None, relocations: 0 };
+        let mut append =
+            PendingAppend { handle: self, target, requester, window, has_trim, known: None, relocations: 0 };
         append.run().await.map_err(|error| match append.known {
             Some(known) => offer_retry(error, target, known.id, append.window),
             None => error,
@@ -46,6 +48,8 @@ struct PendingAppend<'a> {
     target: &'a Target,
     requester: Requester<'a>,
     window: Window,
+    /// A trim would delete the records of a newer stream, so it locates once, without the cache, and keeps that ID.
+    has_trim: bool,
     /// The source of the window's writer. It never changes while the batch may be stored.
     known: Option<Arc<KnownStream>>,
     relocations: u32,
@@ -58,7 +62,8 @@ impl PendingAppend<'_> {
                 Ok(ack) => return Ok(ack),
                 Err(error) => self.window.fail_attempt(error),
             };
-            if self.known.is_some() && error.outcome() == Outcome::NoEffect && suggests_stale_cache(&error) {
+            let may_relocate = self.known.is_some() && !self.has_trim;
+            if may_relocate && error.outcome() == Outcome::NoEffect && suggests_stale_cache(&error) {
                 self.known = None;
                 self.relocations += 1;
                 if self.relocations <= RELOCATIONS_MAX {
@@ -71,8 +76,8 @@ impl PendingAppend<'_> {
 
     async fn attempt(&mut self) -> Result<AppendAck> {
         let secrets = self.requester.secrets().await?;
-        let may_be_stored = self.window.outcome(0) == Outcome::Unknown;
-        let known = match self.known.take().filter(|known| may_be_stored || *known.secrets == secrets) {
+        let keeps_stream = self.has_trim || self.window.outcome(0) == Outcome::Unknown;
+        let known = match self.known.take().filter(|known| keeps_stream || *known.secrets == secrets) {
             Some(known) => known,
             None => self.choose_writer(&secrets).await?,
         };
@@ -113,7 +118,7 @@ impl PendingAppend<'_> {
     }
 
     fn may_use(&self, known: &KnownStream) -> bool {
-        self.relocations == 0 && known.is_current(Instant::now())
+        !self.has_trim && self.relocations == 0 && known.is_current(Instant::now())
     }
 }
 

@@ -91,6 +91,10 @@ impl AppendRecord {
         Self::new(seq_num.to_be_bytes().to_vec()).with_header("", "trim")
     }
 
+    pub(crate) fn is_trim(&self) -> bool {
+        matches!(&self.headers[..], [header] if header.name.is_empty() && header.value == "trim")
+    }
+
     /// Adds a header.
     #[must_use]
     pub fn with_header(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {

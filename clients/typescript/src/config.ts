@@ -1,9 +1,10 @@
 // The configurations of basins and streams, and their encoding in JSON.
 //
-// Fields with other names pass through. The server accepts those of its HTTP API, and rejects the rest.
+// The fields of the HTTP API pass through. The client rejects other names, which the server ignores if they are null.
 
 import { check } from "./errors.js";
 import { type Json, mapPresent, present } from "./fields.js";
+import { checkNames, type Names } from "./options.js";
 
 /** The configuration of a basin. */
 export interface BasinConfig {
@@ -70,6 +71,31 @@ export interface HttpStreamConfig {
   compaction?: { [name: `${string}_${string}`]: unknown } | null;
 }
 
+const BASIN_FIELDS: Names<BasinConfig & HttpBasinConfig> = {
+  defaultStreamConfig: true,
+  streamCipher: true,
+  createStreamOnAppend: true,
+  createStreamOnRead: true,
+  default_stream_config: true,
+  stream_cipher: true,
+  create_stream_on_append: true,
+  create_stream_on_read: true,
+};
+
+const STREAM_FIELDS: Names<StreamConfig & HttpStreamConfig> = {
+  storageClass: true,
+  retentionMs: true,
+  retentionBytes: true,
+  timestamping: true,
+  uncappedTimestamps: true,
+  deleteOnEmptyMs: true,
+  compaction: true,
+  storage_class: true,
+  retention_policy: true,
+  retention_bytes: true,
+  delete_on_empty: true,
+};
+
 const COMPACTION_KEYS: Record<keyof Compaction, string> = {
   keyHeader: "key_header",
   minLagMs: "min_lag_ms",
@@ -80,9 +106,14 @@ const COMPACTION_KEYS: Record<keyof Compaction, string> = {
   minDirtyAgeMs: "min_dirty_age_ms",
 };
 
+const COMPACTION_FIELDS: Names<Json> = Object.fromEntries(
+  [...Object.keys(COMPACTION_KEYS), ...Object.values(COMPACTION_KEYS)].map((name) => [name, true]),
+);
+
 /** @internal */
 export function encodeBasinConfig(config: BasinConfig | HttpBasinConfig): Json {
   const fields = { ...config } as BasinConfig;
+  checkNames(fields, BASIN_FIELDS, "field");
   const { defaultStreamConfig, streamCipher, createStreamOnAppend, createStreamOnRead, ...others } = fields;
   return {
     default_stream_config: mapPresent(defaultStreamConfig, encodeStreamConfig),
@@ -95,7 +126,9 @@ export function encodeBasinConfig(config: BasinConfig | HttpBasinConfig): Json {
 
 /** @internal */
 export function encodeStreamConfig(config: StreamChanges | HttpStreamConfig): Json {
-  const { storageClass, retentionMs, retentionBytes, deleteOnEmptyMs, ...rest } = { ...config } as StreamChanges;
+  const fields = { ...config } as StreamChanges;
+  checkNames(fields, STREAM_FIELDS, "field");
+  const { storageClass, retentionMs, retentionBytes, deleteOnEmptyMs, ...rest } = fields;
   const { timestamping, uncappedTimestamps, compaction, ...others } = rest;
   const timestampingFields = timestamping && typeof timestamping === "object" ? timestamping : { mode: timestamping };
   const hasTimestamping = timestamping !== undefined || uncappedTimestamps !== undefined;
@@ -125,6 +158,7 @@ export function decodeStreamConfig(body: HttpStreamConfig): StreamConfig {
 
 function encodeCompaction(compaction: Compaction): Json {
   check(typeof compaction === "object", "compaction must be an object; null disables it");
+  checkNames<Json>({ ...compaction }, COMPACTION_FIELDS, "compaction field");
   const keys: Record<string, string> = COMPACTION_KEYS;
   return Object.fromEntries(Object.entries(compaction).map(([name, value]) => [keys[name] ?? name, value]));
 }

@@ -106,12 +106,16 @@ export class Stream {
     return remove(this.#transport, this.#path, this.#headers, signal);
   }
 
-  /** Deletes the records before `seqNum`, by appending a command record. The errors are those of `append`. */
-  async trim(seqNum: number, options?: Conditions & CallOptions): Promise<Ack> {
+  /**
+   * Deletes the records before `seqNum`, by appending a command record. The errors are those of `append`. A retry never
+   * reaches a newer stream of this name.
+   */
+  async trim(seqNum: number, options: Conditions & CallOptions = {}): Promise<Ack> {
     checkInteger("seqNum", seqNum ?? NaN);
     const body = new Uint8Array(8);
     new DataView(body.buffer).setBigUint64(0, BigInt(seqNum));
-    return this.append({ body, headers: { "": "trim" } }, options);
+    const { signal, ...conditions } = checkAppendOptions(options);
+    return this.#queue.append(encodeBatch([{ body, headers: { "": "trim" } }]), conditions, signal, true);
   }
 
   /** Returns the sequence number that the next record will get. */
@@ -136,9 +140,7 @@ export class Stream {
   async append(records: NewRecord | readonly NewRecord[], options: Conditions & CallOptions = {}): Promise<Ack> {
     const isRecord = typeof options !== "object" || ArrayBuffer.isView(options) || "body" in options;
     check(!isRecord, "the second argument of append has its options; put several records into an array");
-    checkNames(options, APPEND_OPTIONS);
-    const { signal, ...conditions } = options;
-    checkInteger("matchSeqNum", conditions.matchSeqNum);
+    const { signal, ...conditions } = checkAppendOptions(options);
     return this.#queue.append(encodeBatch([records].flat()), conditions, signal);
   }
 
@@ -170,6 +172,12 @@ export class Stream {
 /** A header cannot have other characters. */
 function escapeToAscii(json: string): string {
   return json.replace(/[^ -~]/g, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`);
+}
+
+function checkAppendOptions(options: Conditions & CallOptions): Conditions & CallOptions {
+  checkNames(options, APPEND_OPTIONS);
+  checkInteger("matchSeqNum", options.matchSeqNum);
+  return options;
 }
 
 function encodeBatch(records: NewRecord[]): string[] {

@@ -192,12 +192,17 @@ test("a mistake never widens a listing, a seek or a token, or resets a setting",
     () => client.issueToken("t", { ops: ["read"], consumer: { exact: "c" } }),
     () => stream.configure({ retentionBytes: NaN }),
     () => stream.configure({ compaction: false }),
+    () => stream.configure({ retention: null }),
+    () => stream.configure({ compaction: { maxLag: null } }),
+    () => stream.ensure({ retention: null }),
+    () => basin.ensure({ cipher: null }),
+    () => basin.ensure({ defaultStreamConfig: { retention: null } }),
     () => stream.trim(),
+    () => stream.trim(0, { match_seq_num: 0 }),
     () => stream.delete({ matchSeqNum: 1 }),
   ]) {
     await assert.rejects(call, { code: "invalid", outcome: "no_effect" }, String(call));
   }
-  await assert.rejects(stream.configure({ retention: 1 }), { code: "bad_json" });
 });
 
 test("a failed condition has the stream's value, and later appends work", async () => {

@@ -3,12 +3,14 @@
 import asyncio
 import atexit
 import concurrent.futures
+import contextlib
 import os
 import sys
 import threading
 from typing import Protocol
 
 from ._transport import Transport
+from .errors import Error
 
 
 class Sender(Protocol):
@@ -40,6 +42,23 @@ def is_cancellation(exception: BaseException | None) -> bool:
         task = asyncio.current_task()
         return bool(task and task.cancelling()) or isinstance(exception.__context__, KeyboardInterrupt)
     return not (exception is None or isinstance(exception, Exception | SystemExit))
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Returns None outside a loop. The garbage collector ends the blocks of an abandoned task there."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+async def close_transport(transport: Transport) -> None:
+    """Closes a transport at once, unless the end of its loop waits for the producers, which log their own errors."""
+    transport.is_closing = True
+    if transport.shutdown.is_draining and transport.shutdown.awaited_producers:
+        with contextlib.suppress(Error):
+            await flush_producers(transport)
+    await transport.close()
 
 
 async def flush_producers(transport: Transport) -> None:

@@ -23,12 +23,12 @@ class Tokens:
 
     def fetch(self) -> asyncio.Task[str | None | AttemptError]:
         """Returns the call of the source that all attempts share, until it fails or the server rejects its token."""
-        if self._fetch is None:
+        if self._fetch is None or self._fetch.cancelled():
             self._fetch = asyncio.create_task(self._obtain())
         return self._fetch
 
     def reject(self, token: str | None) -> None:
-        if self._fetch and self._fetch.done() and self._fetch.result() == token:
+        if self._fetch and self._fetch.done() and not self._fetch.cancelled() and self._fetch.result() == token:
             self.generation += 1
             self._fetch = None
 

@@ -18,6 +18,7 @@ import yarl
 from aiohttp.abc import ResolveResult
 
 from ._settings import Settings
+from ._shutdown import DrainingTask, Shutdown
 from ._threads import call_in_daemon_thread
 from ._tokens import Tokens
 from .errors import AttemptError
@@ -74,6 +75,7 @@ class Transport:
         self.closed: asyncio.Future[None] = self.loop.create_future()
         self.is_closing = False
         """True once the producers accept no more records."""
+        self.shutdown = Shutdown()
         self.request_slots = asyncio.Semaphore(settings.requests_max)
         self.tokens = Tokens(settings.token, application_loop or self.loop)
         self.append_bytes = 0
@@ -105,10 +107,16 @@ class Transport:
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts a task that outlives its caller, but not the transport."""
         # An eager task factory would start the work inside the caller, and nothing would be coalesced.
-        task = asyncio.Task(work, loop=self.loop)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+        return self._track(asyncio.Task(work, loop=self.loop))
+
+    def spawn_draining(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Like `spawn`, for a task without which the records of producers are not sent."""
+        return self._track(DrainingTask(work, self.loop, self.shutdown))
+
+    async def wait_for_requests(self) -> None:
+        """Lets the last responses end. `asyncio.run` does not wait for tasks that have started during its shutdown."""
+        if tasks := [task for task in self._tasks if not isinstance(task, DrainingTask)]:
+            await asyncio.wait(tasks, timeout=self.settings.silence_time)
 
     async def route(self, call_result: asyncio.Future[Any] | None = None, endpoint: str | None = None) -> Route:
         """Waits for a token, unless the call ends first. The default endpoint is the one that is then preferred."""
@@ -120,6 +128,8 @@ class Transport:
             raise AttemptError("closed", "the client is closed")
         if call_result.done():
             raise AttemptError("closed", "the call has ended")
+        if fetch.cancelled():
+            raise AttemptError("token_source", "the call of the token source was cancelled")
         if isinstance(token := fetch.result(), AttemptError):
             raise token
         endpoint = endpoint or self._preferred
@@ -199,6 +209,11 @@ class Transport:
             await pool.session.close()
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+    def _track(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def _is_serving(self, endpoint: str) -> bool:
         return time.monotonic() - self.served_at[endpoint] < self.settings.silence_time / 2

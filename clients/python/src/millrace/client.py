@@ -12,7 +12,7 @@ from typing import Any, Self
 from ._append.queue import AppendQueue
 from ._append.writer import Conditions, Writer, encode_address
 from ._call import query
-from ._exits import flush_producers, is_cancellation, is_orderly
+from ._exits import close_transport, flush_producers, is_cancellation, is_orderly, running_loop
 from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
@@ -121,15 +121,17 @@ class Client:
         try:
             await flush_producers(transport)
         finally:
-            await transport.close()
+            await close_transport(transport)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
         """Calls `close`. After a cancellation or Ctrl-C, it does not wait for the producers."""
+        if running_loop() is None:
+            return
         if is_cancellation(exception):
-            await self._transports.current().close()
+            await close_transport(self._transports.current())
         elif is_orderly(exception):
             await self.close()
         else:
@@ -257,11 +259,15 @@ class Stream:
         await change(self._transports.current(), Request("DELETE", self._path, self._headers), ignore)
 
     async def trim(self, seq_num: int, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
-        """Deletes the records before `seq_num`, by appending a command record. The errors are those of `append`."""
+        """Deletes the records before `seq_num`, by appending a command record. The errors are those of `append`.
+
+        A retry never reaches a newer stream of this name.
+        """
         if not 0 <= seq_num < 1 << 64:
             raise Error("invalid", f"a sequence number is an unsigned 64-bit integer, unlike {seq_num}")
         command = Record(seq_num.to_bytes(8, "big"), headers=[("", "trim")])
-        return await self.append(command, match_seq_num=match_seq_num, fencing_token=fencing_token)
+        conditions = Conditions(match_seq_num, fencing_token)
+        return await self._current_queue().append([encode_record(command).json], conditions, is_trim=True)
 
     async def tail(self) -> int:
         """Returns the sequence number that the next record will get."""
@@ -285,11 +291,8 @@ class Stream:
         """
         encoded = [encode_record(record) for record in records]
         check_batch(len(encoded), sum(record.metered_bytes for record in encoded))
-        transport = self._transports.current()
-        queue = self._queue
-        if queue is None or queue.transport is not transport:
-            queue = self._queue = AppendQueue(transport, self.name, self._address)
-        return await queue.append([record.json for record in encoded], Conditions(match_seq_num, fencing_token))
+        conditions = Conditions(match_seq_num, fencing_token)
+        return await self._current_queue().append([record.json for record in encoded], conditions)
 
     async def fence(self, token: str, *, match_seq_num: int | None = None, fencing_token: str | None = None) -> Ack:
         """Sets the stream's fencing token, so that appends with another one fail. Those without a token still succeed.
@@ -338,3 +341,10 @@ class Stream:
             start["clamp"] = "true"
         cursor = Cursor(self._transports, self._path, self._headers, start, follow, wait_for_stream, include_commands)
         return Reader(cursor)
+
+    def _current_queue(self) -> AppendQueue:
+        transport = self._transports.current()
+        queue = self._queue
+        if queue is None or queue.transport is not transport:
+            queue = self._queue = AppendQueue(transport, self.name, self._address)
+        return queue

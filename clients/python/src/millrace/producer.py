@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from ._append.recovery import Recovery
 from ._append.writer import Conditions, Writer
-from ._exits import SENDING, is_cancellation, is_orderly
+from ._exits import SENDING, is_cancellation, is_orderly, running_loop
 from ._retry import logger
 from .errors import Error, OutcomeUnknown
 from .records import BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ack, EncodedRecord, NewRecord, check_batch, encode_record
@@ -154,8 +154,18 @@ class Producer:
     async def __aexit__(self, _type: object, exception: BaseException | None, _traceback: object) -> None:
         """Waits for the queued records, unless the task is cancelled. They are then sent while the client is open."""
         self._is_closed = True
-        if self._is_inherited() or is_cancellation(exception):
+        if running_loop() is None or self._is_inherited() or self._transport.loop.is_closed():
             return
+        shutdown = self._transport.shutdown
+        try:
+            if shutdown.is_draining or not is_cancellation(exception):
+                await self._flush_after(exception)
+        finally:
+            # Records remain only after a cancellation.
+            if not shutdown.is_draining:
+                shutdown.awaited_producers.discard(self)
+
+    async def _flush_after(self, exception: BaseException | None) -> None:
         if is_orderly(exception):
             await self.flush()
         else:
@@ -180,8 +190,13 @@ class Producer:
 
     def _queue(self, encoded: EncodedRecord) -> Ticket:
         if not self._batches:
-            self._transport.loop.call_soon_threadsafe(self._start_sending)
+            if running_loop() is self._transport.loop:
+                # After `sys.exit`, a callback would start the task too late for `asyncio.run` to wait for it.
+                self._start_sending()
+            else:
+                self._transport.loop.call_soon_threadsafe(self._start_sending)
             SENDING.add(self)
+            self._transport.shutdown.awaited_producers.add(self)
         if not self._batches or not self._batches[-1].has_room(encoded.metered_bytes):
             self._batches.append(_Batch())
         batch = self._batches[-1]
@@ -195,10 +210,12 @@ class Producer:
 
     def _start_sending(self) -> None:
         if not self._is_inherited():
-            self._transport.spawn(self._send_batches()).add_done_callback(self._end_sending)
+            self._transport.spawn_draining(self._send_batches()).add_done_callback(self._end_sending)
 
     def _end_sending(self, task: asyncio.Task[None]) -> None:
         """The task cannot handle its own cancellation, because that can precede its first step."""
+        if not self._batches:
+            return
         if task.cancelled():
             self._fail(OutcomeUnknown("closed", "the event loop has ended before the producer was closed"))
         elif error := task.exception():
@@ -206,11 +223,15 @@ class Producer:
 
     async def _send_batches(self) -> None:
         """One such task runs while there are batches."""
+        # The caller's next records join the first batch.
+        await asyncio.sleep(0)
         try:
             while await self._send_batch():
                 pass
         except Error as error:
             self._fail(error)
+        if self._transport.shutdown.is_draining:
+            await self._transport.wait_for_requests()
 
     async def _send_batch(self) -> bool:
         """Sends the oldest batch. Returns true if another follows."""
@@ -225,6 +246,7 @@ class Producer:
             self._batches.popleft().end(ack)
             if not self._batches:
                 SENDING.discard(self)
+                self._transport.shutdown.awaited_producers.discard(self)
             return bool(self._batches)
 
     def _fail(self, error: Error) -> None:
@@ -232,6 +254,7 @@ class Producer:
             if isinstance(error, OutcomeUnknown):
                 error.retry = Recovery(self._writer, [batch.records for batch in self._batches], self._conditions).retry
             self._error = error
+            self._transport.shutdown.awaited_producers.discard(self)
             self._batches.popleft().end(error)
             while self._batches:
                 self._batches.popleft().end(Error("closed", f"an earlier record has failed with {error.code}"))

@@ -29,6 +29,7 @@ export class AppendContext {
 interface Call {
   records: string[];
   conditions: Conditions;
+  isTrim: boolean;
   memoryBytes: number;
   signal?: AbortSignal;
   unlink?: () => void;
@@ -47,7 +48,7 @@ export class AppendQueue {
     private readonly address: string,
   ) {}
 
-  append(records: string[], conditions: Conditions, signal?: AbortSignal): Promise<Ack> {
+  append(records: string[], conditions: Conditions, signal?: AbortSignal, isTrim = false): Promise<Ack> {
     const memoryBytes = records.reduce((sum, record) => sum + record.length, CALL_OVERHEAD_BYTES);
     if (memoryBytes > this.context.freeBytes) {
       const message = "the client has too many unfinished appends; await some before you start more";
@@ -55,7 +56,7 @@ export class AppendQueue {
     }
     this.context.freeBytes -= memoryBytes;
     return new Promise((resolve, reject) => {
-      const call: Call = { records, conditions, memoryBytes, signal, resolve, reject };
+      const call: Call = { records, conditions, isTrim, memoryBytes, signal, resolve, reject };
       this.#waiting.add(call);
       const abort = () => this.#drop(call, new MillraceError("aborted", "the call was aborted", signal?.reason));
       call.unlink = signal && onAbort(signal, abort);
@@ -96,9 +97,17 @@ export class AppendQueue {
     for (const call of this.#waiting) this.#drop(call, error);
   }
 
-  /** If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer. */
+  /**
+   * If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer.
+   *
+   * A trim never starts again, because it would delete the new stream's records. It uses no cached ID instead.
+   */
   async #appendByName(call: Call): Promise<Ack> {
     const cached = this.context.cache.take(this.address, this.#lastWriter);
+    if (cached && call.isTrim) {
+      cached.forgetStream();
+      return this.#appendWith(cached, call);
+    }
     try {
       if (cached) return await this.#appendWith(cached, call);
     } catch (error) {

@@ -72,6 +72,13 @@ export class Writer {
     }
   }
 
+  /** Makes an idle writer locate the name again, like a new one. A new one would take up memory in the server. */
+  forgetStream(): void {
+    this.isReused = false;
+    this.#streamId = undefined;
+    this.#tailSeenAt = -Infinity;
+  }
+
   #recordTail(tail: number): void {
     this.#knownTail = tail;
     this.#tailSeenAt = Date.now();

@@ -72,7 +72,7 @@ class Multiplexer:
 
     def _wake(self) -> None:
         if self._waiting and (self._sender is None or self._sender.done()):
-            self._sender = self._transport.spawn(self._send_queued())
+            self._sender = self._transport.spawn_draining(self._send_queued())
 
     async def _send_queued(self) -> None:
         while any(map(self._has_room, self._waiting)):

@@ -23,6 +23,7 @@ _CALL_OVERHEAD_BYTES = 8 << 10
 class _Call:
     records: Sequence[bytes]
     conditions: Conditions
+    is_trim: bool
     memory_bytes: int
     result: asyncio.Future[Ack]
 
@@ -39,13 +40,13 @@ class AppendQueue:
         self._waiting: collections.OrderedDict[_Call, None] = collections.OrderedDict()
         self._task: asyncio.Task[None] | None = None
 
-    async def append(self, records: Sequence[bytes], conditions: Conditions) -> Ack:
+    async def append(self, records: Sequence[bytes], conditions: Conditions, *, is_trim: bool = False) -> Ack:
         transport = self.transport
         memory_bytes = sum(map(len, records), _CALL_OVERHEAD_BYTES)
         if transport.append_bytes + memory_bytes > _CLIENT_BYTES_MAX:
             raise Error("queue_full", "the client has too many unfinished appends; await some before you start more")
         transport.append_bytes += memory_bytes
-        call = _Call(records, conditions, memory_bytes, transport.loop.create_future())
+        call = _Call(records, conditions, is_trim, memory_bytes, transport.loop.create_future())
         self._waiting[call] = None
         if self._task is None or self._task.done():
             self._task = transport.spawn(self._run_calls())
@@ -91,8 +92,14 @@ class AppendQueue:
             _settle(call, Error("timeout", message))
 
     async def _append_by_name(self, call: _Call) -> Ack:
-        """If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer."""
+        """If the name belongs to a new stream by now, or the token has changed, it starts again with a new writer.
+
+        A trim never starts again, because it would delete the new stream's records. It uses no cached ID instead.
+        """
         if writer := self._cache.take(self._address, self._last_writer):
+            if call.is_trim:
+                writer.forget_stream()
+                return await self._append_with(writer, call)
             try:
                 return await self._append_with(writer, call)
             except Error as error:

@@ -80,6 +80,12 @@ class Writer:
         self.effects = Effects()
         return ack
 
+    def forget_stream(self) -> None:
+        """Makes an idle writer locate the name again, like a new one. A new one would take up memory in the server."""
+        self.is_reused = False
+        self._stream_id = 0
+        self._tail_seen_at = -math.inf
+
     async def _locate(self) -> None:
         # A later locate would erase what the appends have shown about the storage class.
         pace = dataclasses.replace(self._pace) if self._stream_id else self._pace
