@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::PoisonError;
 
 use super::context::ShardContext;
+use crate::log::SegmentNo;
 use crate::shard::{CorruptRange, RepairState, ScrubStatus};
 
 /// Publishes the corrupt ranges of a shard, and logs those that are new or have changed.
@@ -19,7 +20,7 @@ pub(super) fn publish_corrupt_ranges(context: &ShardContext, ranges: Vec<Corrupt
     *published = ranges;
 }
 
-/// Logs the start and the end of a pass.
+/// Logs the start and the end of a pass, and the corrupt segment headers that it finds.
 pub(super) fn log_scrub_progress(context: &ShardContext, before: ScrubStatus, status: ScrubStatus) {
     let shard = context.shard.0;
     if before.started_ms != 0 && status.verified_ms == before.started_ms {
@@ -27,6 +28,13 @@ pub(super) fn log_scrub_progress(context: &ShardContext, before: ScrubStatus, st
         tracing::info!(shard, seconds, "the scrubber has completed a pass");
     } else if status.started_ms != 0 && status.started_ms != before.started_ms {
         tracing::info!(shard, "the scrubber is verifying the log");
+    }
+    if let Some(segment) = status.corrupt_header.filter(|_| status.corrupt_header != before.corrupt_header) {
+        tracing::error!(
+            shard,
+            file = file_name(segment),
+            "found a corrupt segment header; the segment will be replaced"
+        );
     }
 }
 
@@ -38,7 +46,7 @@ fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &Cor
     let first_seq_num = range.seq_nums.start;
     let last_seq_num = range.seq_nums.end - 1;
     if before.is_none_or(|before| before.state == RepairState::Repaired) {
-        let file = range.segment.map_or_else(|| "(tier)".to_owned(), |segment| format!("{:016x}.seg", segment.0));
+        let file = range.segment.map_or_else(|| "(tier)".to_owned(), file_name);
         tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, file, "found corrupt records");
     }
     match range.state {
@@ -65,4 +73,8 @@ fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &Cor
             }
         }
     }
+}
+
+fn file_name(segment: SegmentNo) -> String {
+    format!("{:016x}.seg", segment.0)
 }

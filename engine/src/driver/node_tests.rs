@@ -1,7 +1,9 @@
 //! Tests of all drivers, mostly with a test machine that exercises every effect.
 
+use std::io::Write as _;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::Once;
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
@@ -17,7 +19,24 @@ use crate::event::{Append, Follow, Op, ReadLimits, Reply, StreamSpec, Target, Us
 
 const DRIVERS: [Driver; 3] = [Driver::Inline, Driver::Glommio, Driver::InlineWithoutUring];
 
+/// Prints the panics of a node's threads directly to stderr. Such a panic exits the process, which discards
+/// the output that the harness has captured.
+fn print_fatal_panics() {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            let is_test = thread::current().name().is_some_and(|name| name.contains("::"));
+            if !is_test {
+                let _ = writeln!(std::io::stderr(), "{info}");
+            }
+            previous(info);
+        }));
+    });
+}
+
 fn config(dir: &Path, driver: Driver) -> NodeConfig {
+    print_fatal_panics();
     let shards = Some(2);
     let log_bytes_max = Some(1 << 30);
     NodeConfig { driver, shards, segment_bytes: 16 << 20, log_bytes_max, ..NodeConfig::new(dir.join("data")) }

@@ -339,6 +339,15 @@ pub fn is_segment_of(image: &dyn LogImage, segment: SegmentNo, expected: &Segmen
             == Some(SegmentHeader { segment, ..*expected })
 }
 
+/// Returns whether the file has the size of a segment, but a header that fails its checksum. A file of another log has
+/// an intact header.
+#[must_use]
+pub fn has_corrupt_header(image: &dyn LogImage, geometry: Geometry, segment: SegmentNo) -> bool {
+    geometry.is_addressable(segment)
+        && image.len(segment) == geometry.segment_bytes
+        && SegmentHeader::decode(image.range_bytes(segment, 0..BLOCK_BYTES as u64)).is_none()
+}
+
 /// Distance beyond the end of the chain that is searched for evidence of corruption. It far exceeds the extents that
 /// can be in flight together.
 const LOOK_AHEAD_BYTES: u64 = 128 << 20;

@@ -141,6 +141,12 @@ pub struct VerifiedFrames {
 }
 
 impl VerifiedFrames {
+    /// Returns the number of records that the frames lack, because they had no intact copy.
+    #[must_use]
+    pub fn lost_records_count(&self) -> u64 {
+        self.frames.iter().filter(|(frame, _)| frame.is_lost()).map(|(frame, _)| u64::from(frame.numbers_count)).sum()
+    }
+
     /// Verifies the frames in `bytes`. Returns `None` if any is corrupt or there are none.
     #[must_use]
     pub fn verify(bytes: &Bytes) -> Option<Self> {

@@ -346,6 +346,11 @@ impl Repairs {
         self.unrepaired().filter_map(|range| range.location.segment_in(log)).collect()
     }
 
+    /// Returns true if a replay from `start` would read a range that is or was corrupt.
+    pub(crate) fn is_any_after(&self, start: Lsn) -> bool {
+        self.ranges.iter().filter_map(|range| range.location.local).any(|local| local.end > start)
+    }
+
     /// Encodes the unrepaired ranges, for the next start.
     pub(crate) fn encode(&self, w: &mut Writer) {
         for RecordLocation { records, local } in self.unrepaired().map(|range| &range.location) {

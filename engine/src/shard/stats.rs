@@ -1,6 +1,7 @@
 //! The counters and gauges that a shard reports.
 
 use crate::event::Conditions;
+use crate::log::SegmentNo;
 use crate::shard::step_budget::LongestSteps;
 
 /// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
@@ -196,6 +197,8 @@ pub struct ScrubStatus {
     pub remaining_bytes: u64,
     /// The time between the starts of two passes in seconds, or 0 if only an operator starts them.
     pub interval_s: u32,
+    /// The last segment in which the pass in progress has found a corrupt header.
+    pub corrupt_header: Option<SegmentNo>,
 }
 
 /// A summary of the replication state of a shard's groups.

@@ -222,15 +222,19 @@ impl GroupListing {
 }
 
 /// Downloads a whole chunk, and verifies all its checksums.
-pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<(), TierError> {
+///
+/// Returns the number of records that the chunk lacks because they had no intact copy when it was uploaded.
+pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<u64, TierError> {
     let mut memory = MemoryChunkStore::default();
     memory.put(group, id, bucket.get_object(&chunk_name(group, id)).await?);
     let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
+    let mut omitted_count = 0;
     for (chunk, _) in memory.load_chunks(group)? {
-        VerifiedFrames::verify(&memory.read_frames(group, &chunk)?).ok_or_else(corrupt)?;
+        let verified = VerifiedFrames::verify(&memory.read_frames(group, &chunk)?).ok_or_else(corrupt)?;
+        omitted_count += verified.lost_records_count();
         memory.verify_unit_directory(group, &chunk)?;
     }
-    Ok(())
+    Ok(omitted_count)
 }
 
 /// Returns the groups of the storage-class shards that have journals in a bucket.

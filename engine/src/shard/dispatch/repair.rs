@@ -42,6 +42,12 @@ impl Dispatcher {
         if self.repairs.review(step) {
             self.keep_corrupt_segments(step);
             self.start_attempt(step);
+            // A single server cannot start if it has to replay a corrupt extent.
+            if !step.cx.config.membership.has_peers
+                && self.repairs.is_any_after(self.checkpointer.active_replay_start())
+            {
+                self.checkpointer.request_periodic(step);
+            }
         }
         // The budget of a checkpoint step has no room for a read.
         let has_budget =

@@ -9,7 +9,7 @@ use model::planted_bugs::planted;
 use table::{FileId, Manifest, ManifestEdit, Table, TableId, TableInfo, TableSet};
 
 use crate::format::checkpoint::{DeletionTimes, TieredSegments};
-use crate::log::recovery::{CheckpointCopy, LogImage, is_segment_of, resume, scan};
+use crate::log::recovery::{CheckpointCopy, LogImage, has_corrupt_header, is_segment_of, resume, scan};
 use crate::log::segments::SegmentManager;
 use crate::log::writer::{LogEnd, LogWriter};
 use crate::log::{Geometry, Lsn, SegmentNo};
@@ -118,6 +118,10 @@ impl Shard {
         let CheckpointLoad { mut loaded, used, checkpoint_corruption } = load_checkpoint(&config, image, &segments)?;
         let (from, durable_lsn) =
             loaded.as_ref().map_or_else(|| (first_extent(geometry), Lsn(0)), |l| (l.replay, l.durable_lsn));
+        // The checkpoint shows that these segments belong to the log, and their records have checksums of their own.
+        let is_checkpointed =
+            |segment| has_corrupt_header(image, geometry, segment) && geometry.start(segment) < from.end;
+        segments.extend(named.iter().copied().filter(|segment| is_checkpointed(*segment)));
         let (listed_to, listed) = loaded
             .as_mut()
             .map_or_else(|| (SegmentNo(0), BTreeMap::new()), |l| (l.cold.last, std::mem::take(&mut l.cold.rows)));

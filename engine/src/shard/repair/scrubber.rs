@@ -63,7 +63,7 @@ enum Phase {
 
 /// The work that a step of the scrubber leaves to other components.
 pub(crate) enum ScrubFinding {
-    /// The header of this segment is corrupt, so the shard could not start with it.
+    /// The header of this segment is corrupt.
     CorruptHeader(SegmentNo),
     /// A pass has ended, and a checkpoint is due.
     PassEnded,
@@ -169,6 +169,8 @@ impl Scrubber {
                 *walk = Some(ExtentWalk::new(step.log.geometry().start(*segment)));
                 let expected = SegmentHeader { segment: *segment, ..segment_header(&step.cx.config) };
                 if piece.as_deref().and_then(SegmentHeader::decode) != Some(expected) {
+                    self.status.corrupt_header = Some(*segment);
+                    self.version += 1;
                     return Some(ScrubFinding::CorruptHeader(*segment));
                 }
             }

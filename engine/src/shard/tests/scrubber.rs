@@ -5,7 +5,7 @@ use model::NodeId;
 use super::read_repair::{BODY, corrupt_body, pair_with_a_corrupt_record, states};
 use super::replication::Pair;
 use super::tier;
-use crate::event::{Event, LeadershipCommand, Op, Reply};
+use crate::event::{Event, LeadershipCommand, Op, Read, ReadLimits, ReadStart, Reply};
 use crate::log::SegmentNo;
 use crate::shard::test_harness::*;
 use crate::shard::{RepairState, ShardConfig};
@@ -68,6 +68,27 @@ fn corruption_of_a_header_is_repaired_too() {
         assert_eq!(summary.discarded_corruption, None, "{offset}");
         assert_eq!(pair.read_to(1), [BODY[0]]);
     }
+}
+
+#[test]
+fn a_server_restarts_with_a_corrupt_header_before_its_checkpoint() {
+    let mut rig = rig_with_a_table(uncached());
+    rig.advance_time(600_000);
+    rig.disk.segments.get_mut(&SegmentNo(1)).expect("the segment exists")[20] ^= 1;
+    assert_eq!(Rig::recover(rig.disk).expect("no record is corrupt").0.read_all("s", 0)[0].1, BODY);
+}
+
+#[test]
+fn a_server_restarts_soon_after_a_read_has_found_a_recent_record_corrupt() {
+    let mut rig = Rig::recover_with(uncached(), Rig::new().disk).expect("intact").0;
+    rig.append("s", &[BODY]);
+    rig.append("other", &[b"later"]);
+    corrupt_body(&mut rig);
+    assert!(Rig::recover(rig.disk.clone()).is_err());
+    let read = Read::new(target("s"), ReadStart::SeqNum(0), ReadLimits::default());
+    assert!(matches!(rig.request(Op::Read(read)), Reply::Failed(_)));
+    rig.advance_time(100);
+    assert_eq!(Rig::recover(rig.disk).expect("nothing is replayed").0.read_all("other", 0)[0].1, b"later");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use tier::listing::{
     CHUNK_READ_CONCURRENCY, GroupListing, class_groups, for_each_concurrently, verify_chunk, verify_journals,
 };
 use tiering::bucket::Bucket;
-use tiering::{Chunk, ChunkId, TierError};
+use tiering::{Chunk, ChunkId, TierError, chunk_name};
 
 use super::report::Report;
 
@@ -79,7 +79,15 @@ async fn verify_object(
     let verified = verify_chunk(&bucket, group, chunk).await;
     progress.inc(bytes);
     match verified {
-        Ok(()) => Ok((1, 0)),
+        Ok(0) => Ok((1, 0)),
+        // Only the cluster knows whether an administrator has marked these records as lost.
+        Ok(omitted_count) => {
+            let (name, records) = (chunk_name(group, chunk), pluralize(omitted_count, "record"));
+            progress.suspend(|| {
+                note(&format!("{name} is intact, but lacks {records} that had no intact copy at its upload"))
+            });
+            Ok((1, 0))
+        }
         // A running server may have deleted the chunk because it is no longer needed.
         Err(TierError::Lost(_)) if was_deleted(&bucket, group, chunk).await => Ok((0, 0)),
         Err(TierError::Lost(reason)) => {
