@@ -21,6 +21,7 @@ VALUES |= {"PERMISSION": "read", "OPERATION": "read", "COUNT": "2", "POSITION": 
 # The arguments of the commands whose placeholders have other meanings elsewhere.
 ARGUMENTS = {
     ("consumer", "seek"): ["some-basin/consumer", "--to", "now"],
+    ("cluster", "mark-lost"): ["some-basin/stream", "1"],
     ("cluster", "set"): ["repair-delay", "1m"],
     ("cluster", "balance"): ["pause"],
     ("cluster", "move-leader"): ["1", "a:1"],
