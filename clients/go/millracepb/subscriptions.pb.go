@@ -159,9 +159,12 @@ type SubscribeRequest struct {
 	IncludeCommands bool `protobuf:"varint,9,opt,name=include_commands,json=includeCommands,proto3" json:"include_commands,omitempty"`
 	// For a consumer: the number of events that the member handles at the same time. The window always has room for that
 	// many. At most 1,000; 0 means 1.
-	Concurrency   uint32 `protobuf:"varint,10,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Concurrency uint32 `protobuf:"varint,10,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event. Version
+	// 0.7.0 ignores it.
+	BatchRecordsMax uint32 `protobuf:"varint,11,opt,name=batch_records_max,json=batchRecordsMax,proto3" json:"batch_records_max,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -257,6 +260,13 @@ func (x *SubscribeRequest) GetIncludeCommands() bool {
 func (x *SubscribeRequest) GetConcurrency() uint32 {
 	if x != nil {
 		return x.Concurrency
+	}
+	return 0
+}
+
+func (x *SubscribeRequest) GetBatchRecordsMax() uint32 {
+	if x != nil {
+		return x.BatchRecordsMax
 	}
 	return 0
 }
@@ -470,7 +480,13 @@ type Delivery struct {
 	CommitNow bool `protobuf:"varint,5,opt,name=commit_now,json=commitNow,proto3" json:"commit_now,omitempty"`
 	// Changes with every seek of the stream. Of two events with the same generation, the second repeats the first if it
 	// does not end later.
-	Generation    uint32 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
+	Generation uint32 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
+	// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had other
+	// events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the first
+	// attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not know.
+	RetryCause string `protobuf:"bytes,7,opt,name=retry_cause,json=retryCause,proto3" json:"retry_cause,omitempty"`
+	// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
+	MayReturn     bool `protobuf:"varint,8,opt,name=may_return,json=mayReturn,proto3" json:"may_return,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -545,6 +561,20 @@ func (x *Delivery) GetGeneration() uint32 {
 		return x.Generation
 	}
 	return 0
+}
+
+func (x *Delivery) GetRetryCause() string {
+	if x != nil {
+		return x.RetryCause
+	}
+	return ""
+}
+
+func (x *Delivery) GetMayReturn() bool {
+	if x != nil {
+		return x.MayReturn
+	}
+	return false
 }
 
 // A range of sequence numbers whose records no longer exist.
@@ -827,7 +857,10 @@ type MemberReport struct {
 	LongJobs []*LongJob `protobuf:"bytes,3,rep,name=long_jobs,json=longJobs,proto3" json:"long_jobs,omitempty"`
 	// True if the member starts no further event. It then lists all running handlers as long jobs, and keeps only their
 	// streams. The others go to the remaining members after a few seconds, and do not count as failed.
-	Stopping      bool `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	Stopping bool `protobuf:"varint,4,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	// True while all of the member's handlers have long jobs. Streams then go to the members that are not busy, if there
+	// are any. Send it only after an event with `may_return`, and report at once when it ends.
+	Busy          bool `protobuf:"varint,5,opt,name=busy,proto3" json:"busy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -886,6 +919,13 @@ func (x *MemberReport) GetLongJobs() []*LongJob {
 func (x *MemberReport) GetStopping() bool {
 	if x != nil {
 		return x.Stopping
+	}
+	return false
+}
+
+func (x *MemberReport) GetBusy() bool {
+	if x != nil {
+		return x.Busy
 	}
 	return false
 }
@@ -954,7 +994,11 @@ type EventFailure struct {
 	// and doubles with each attempt up to 5 minutes.
 	DelayMs *uint32 `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
-	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// True if a busy member returns the event without having started it. The stream is delivered again at once, usually to
+	// another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished one
+	// of its stream.
+	Unstarted     bool `protobuf:"varint,4,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1008,6 +1052,13 @@ func (x *EventFailure) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *EventFailure) GetUnstarted() bool {
+	if x != nil {
+		return x.Unstarted
+	}
+	return false
 }
 
 // The response of Commit.
@@ -2458,7 +2509,7 @@ var File_millrace_v1_subscriptions_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\xb1\x02\n" +
+	"\x1fmillrace/v1/subscriptions.proto\x12\vmillrace.v1\x1a\x19millrace/v1/records.proto\"\xdd\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x18\n" +
 	"\x06prefix\x18\x02 \x01(\tH\x00R\x06prefix\x12\x1c\n" +
@@ -2469,7 +2520,8 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x13commit_timeout_secs\x18\b \x01(\rR\x11commitTimeoutSecs\x12)\n" +
 	"\x10include_commands\x18\t \x01(\bR\x0fincludeCommands\x12 \n" +
 	"\vconcurrency\x18\n" +
-	" \x01(\rR\vconcurrencyB\b\n" +
+	" \x01(\rR\vconcurrency\x12*\n" +
+	"\x11batch_records_max\x18\v \x01(\rR\x0fbatchRecordsMaxB\b\n" +
 	"\x06sourceJ\x04\b\x04\x10\x05J\x04\b\x05\x10\x06\"\xb6\x03\n" +
 	"\x11SubscribeResponse\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1b\n" +
@@ -2483,7 +2535,7 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x10omitted_commands\x18\t \x01(\rR\x0fomittedCommands\x121\n" +
 	"\bdelivery\x18\n" +
 	" \x01(\v2\x15.millrace.v1.DeliveryR\bdeliveryB\a\n" +
-	"\x05event\"\xbf\x01\n" +
+	"\x05event\"\xff\x01\n" +
 	"\bDelivery\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12!\n" +
@@ -2494,7 +2546,11 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"commit_now\x18\x05 \x01(\bR\tcommitNow\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x06 \x01(\rR\n" +
-	"generation\"M\n" +
+	"generation\x12\x1f\n" +
+	"\vretry_cause\x18\a \x01(\tR\n" +
+	"retryCause\x12\x1d\n" +
+	"\n" +
+	"may_return\x18\b \x01(\bR\tmayReturn\"M\n" +
 	"\aTrimmed\x12\"\n" +
 	"\rstart_seq_num\x18\x01 \x01(\x04R\vstartSeqNum\x12\x1e\n" +
 	"\vend_seq_num\x18\x02 \x01(\x04R\tendSeqNum\";\n" +
@@ -2512,20 +2568,22 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\tmember_id\x18\x04 \x01(\tR\bmemberId\x121\n" +
 	"\x06report\x18\x05 \x01(\v2\x19.millrace.v1.MemberReportR\x06report\x125\n" +
 	"\bfailures\x18\x06 \x03(\v2\x19.millrace.v1.EventFailureR\bfailures\x12\x14\n" +
-	"\x05leave\x18\a \x01(\bR\x05leave\"\x98\x01\n" +
+	"\x05leave\x18\a \x01(\bR\x05leave\"\xac\x01\n" +
 	"\fMemberReport\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\x04R\tsessionId\x12\x1a\n" +
 	"\bfinished\x18\x02 \x01(\x04R\bfinished\x121\n" +
 	"\tlong_jobs\x18\x03 \x03(\v2\x14.millrace.v1.LongJobR\blongJobs\x12\x1a\n" +
-	"\bstopping\x18\x04 \x01(\bR\bstopping\"9\n" +
+	"\bstopping\x18\x04 \x01(\bR\bstopping\x12\x12\n" +
+	"\x04busy\x18\x05 \x01(\bR\x04busy\"9\n" +
 	"\aLongJob\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x16\n" +
-	"\x06weight\x18\x02 \x01(\x04R\x06weight\"k\n" +
+	"\x06weight\x18\x02 \x01(\x04R\x06weight\"\x89\x01\n" +
 	"\fEventFailure\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x1e\n" +
 	"\bdelay_ms\x18\x02 \x01(\rH\x00R\adelayMs\x88\x01\x01\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reasonB\v\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
+	"\tunstarted\x18\x04 \x01(\bR\tunstartedB\v\n" +
 	"\t_delay_ms\"Z\n" +
 	"\x0eCommitResponse\x12\x18\n" +
 	"\adeleted\x18\x01 \x03(\rR\adeleted\x12\x14\n" +

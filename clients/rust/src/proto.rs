@@ -5971,6 +5971,10 @@ pub struct SubscribeRequest {
     /// many. At most 1,000; 0 means 1.
     #[prost(uint32, tag = "10")]
     pub concurrency: u32,
+    /// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event. Version
+    /// 0.7.0 ignores it.
+    #[prost(uint32, tag = "11")]
+    pub batch_records_max: u32,
     /// What to follow. It is required.
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
@@ -6033,7 +6037,7 @@ pub mod subscribe_response {
     }
 }
 /// The delivery of one event to a member.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Delivery {
     /// 1, plus the number of times that the event's first record has failed. It starts again after a change of the leader.
     #[prost(uint32, tag = "1")]
@@ -6055,6 +6059,14 @@ pub struct Delivery {
     /// does not end later.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
+    /// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had other
+    /// events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the first
+    /// attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not know.
+    #[prost(string, tag = "7")]
+    pub retry_cause: ::prost::alloc::string::String,
+    /// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
+    #[prost(bool, tag = "8")]
+    pub may_return: bool,
 }
 /// A range of sequence numbers whose records no longer exist.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6131,6 +6143,10 @@ pub struct MemberReport {
     /// streams. The others go to the remaining members after a few seconds, and do not count as failed.
     #[prost(bool, tag = "4")]
     pub stopping: bool,
+    /// True while all of the member's handlers have long jobs. Streams then go to the members that are not busy, if there
+    /// are any. Send it only after an event with `may_return`, and report at once when it ends.
+    #[prost(bool, tag = "5")]
+    pub busy: bool,
 }
 /// An event whose handler is still running.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6155,6 +6171,11 @@ pub struct EventFailure {
     /// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    /// True if a busy member returns the event without having started it. The stream is delivered again at once, usually to
+    /// another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished one
+    /// of its stream.
+    #[prost(bool, tag = "4")]
+    pub unstarted: bool,
 }
 /// The response of Commit.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

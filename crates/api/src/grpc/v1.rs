@@ -682,6 +682,8 @@ pub struct SubscribeRequest {
     pub include_commands: bool,
     #[prost(uint32, tag = "10")]
     pub concurrency: u32,
+    #[prost(uint32, tag = "11")]
+    pub batch_records_max: u32,
     #[prost(oneof = "subscribe_request::Source", tags = "2, 3")]
     pub source: ::core::option::Option<subscribe_request::Source>,
 }
@@ -746,7 +748,7 @@ impl ::prost::Name for SubscribeResponse {
         "/millrace.v1.SubscribeResponse".into()
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Delivery {
     #[prost(uint32, tag = "1")]
     pub attempt: u32,
@@ -760,6 +762,10 @@ pub struct Delivery {
     pub commit_now: bool,
     #[prost(uint32, tag = "6")]
     pub generation: u32,
+    #[prost(string, tag = "7")]
+    pub retry_cause: ::prost::alloc::string::String,
+    #[prost(bool, tag = "8")]
+    pub may_return: bool,
 }
 impl ::prost::Name for Delivery {
     const NAME: &'static str = "Delivery";
@@ -859,6 +865,8 @@ pub struct MemberReport {
     pub long_jobs: ::prost::alloc::vec::Vec<LongJob>,
     #[prost(bool, tag = "4")]
     pub stopping: bool,
+    #[prost(bool, tag = "5")]
+    pub busy: bool,
 }
 impl ::prost::Name for MemberReport {
     const NAME: &'static str = "MemberReport";
@@ -895,6 +903,8 @@ pub struct EventFailure {
     pub delay_ms: ::core::option::Option<u32>,
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub unstarted: bool,
 }
 impl ::prost::Name for EventFailure {
     const NAME: &'static str = "EventFailure";
