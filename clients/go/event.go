@@ -18,6 +18,8 @@ type Event struct {
 	// Attempt is 1, plus the number of times that the first record has failed. It starts again when the stream's leader
 	// changes. It is 0 in an unnamed subscription.
 	Attempt int
+	// RetryCause is the reason why the previous attempt has failed, or empty.
+	RetryCause RetryCause
 	// OmittedCommands is the number of command records that were left out of Records.
 	OmittedCommands int
 	// Trimmed, if set, has the records that were trimmed or expired before they could be delivered.
@@ -28,6 +30,21 @@ type Event struct {
 
 	delivery delivery
 }
+
+// A RetryCause is the reason why the previous attempt of an event has failed. It is empty in the first attempt, and
+// until an upgrade from version 0.7.0 is finalized. A newer server can send other values than these constants.
+type RetryCause string
+
+const (
+	// RetryReported means that the handler has failed, or has exceeded its time limit.
+	RetryReported RetryCause = "reported"
+	// RetryTimedOut means that the event was not committed in time.
+	RetryTimedOut RetryCause = "timed_out"
+	// RetryMemberLost means that a member was lost while it had this event. Another record may have caused that.
+	RetryMemberLost RetryCause = "member_lost"
+	// RetryCrashed means that a member was lost while this record was the only suspect.
+	RetryCrashed RetryCause = "crashed"
+)
 
 // A Range is the sequence numbers from Start up to, but not including, End.
 type Range struct {
@@ -66,15 +83,17 @@ type delivery struct {
 	// The sequence number after the event.
 	end uint64
 	// These are the fields of [millracepb.Delivery].
-	weight, reportAfter   uint64
-	generation            uint32
-	atPosition, commitNow bool
+	weight, reportAfter              uint64
+	generation                       uint32
+	atPosition, commitNow, mayReturn bool
 
 	// The member sets the remaining fields. It numbers both its sessions and its events from 1.
 	session, order uint64
 	chain          *chain
 	arrivedAt      time.Time
 	bytes          int
+	// A handler may change the records, so the member cannot derive this from them afterwards.
+	span recordSpan
 }
 
 // newEvent returns false for a response that needs no handling, such as a heartbeat.
@@ -82,12 +101,12 @@ func newEvent(response *millracepb.SubscribeResponse) (Event, bool) {
 	sent := response.Delivery
 	event := Event{
 		Stream: response.Stream, StreamID: response.StreamId, Attempt: int(sent.GetAttempt()),
-		OmittedCommands: int(response.OmittedCommands),
+		RetryCause: RetryCause(sent.GetRetryCause()), OmittedCommands: int(response.OmittedCommands),
 	}
 	event.delivery = delivery{
 		cursor: response.Cursor, end: response.EndSeqNum, generation: sent.GetGeneration(),
 		weight: uint64(sent.GetWeight()), reportAfter: uint64(sent.GetReportAfter()),
-		atPosition: sent.GetAtPosition(), commitNow: sent.GetCommitNow(),
+		atPosition: sent.GetAtPosition(), commitNow: sent.GetCommitNow(), mayReturn: sent.GetMayReturn(),
 	}
 	switch kind := response.Event.(type) {
 	case *millracepb.SubscribeResponse_Batch:
@@ -104,13 +123,6 @@ func newEvent(response *millracepb.SubscribeResponse) (Event, bool) {
 }
 
 func (e Event) hasCursor() bool { return len(e.delivery.cursor) > 0 }
-
-func (e Event) lastTimestamp() uint64 {
-	if len(e.Records) == 0 {
-		return 0
-	}
-	return e.Records[len(e.Records)-1].Timestamp
-}
 
 // memoryBytes estimates the memory that the event occupies.
 func (e Event) memoryBytes() int {

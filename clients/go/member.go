@@ -2,6 +2,7 @@ package millrace
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"millrace.example/clients/go/millracepb"
@@ -16,6 +17,10 @@ const (
 	initialWindow = 4
 	// A cancelled handler that does not return within this time is stuck.
 	cancellationTime = 500 * time.Millisecond
+	// A busy member returns a stream whose first event has waited for this time.
+	returnWait = 2 * time.Second
+	// A failed or returned stream may never come back. Beyond this number, Run restarts its session.
+	failedStreamsMax = 10_000
 )
 
 var (
@@ -48,6 +53,7 @@ type member struct {
 	// The last event that next has returned, until it is finished.
 	returned delivery
 	jobs     map[*job]struct{}
+	handled  *handledSpans
 
 	outcomes    outcomes
 	isCommitDue bool
@@ -58,8 +64,12 @@ type memberSession struct {
 	number, serverID                uint64
 	isOpen                          bool
 	finished, reported, reportAfter uint64
-	// True until the first report, if handlers of an earlier session are running.
-	hasUnreportedJobs bool
+	// The flag of the latest event. Without it, the server does not support busy members.
+	mayReturn bool
+	// True while long jobs occupy all slots, and the member returns its other streams.
+	isBusy bool
+	// True if the server does not know of the running jobs yet, or of a change of isBusy.
+	hasUnreportedChange bool
 }
 
 type memberStream struct {
@@ -90,16 +100,18 @@ type job struct {
 func newMember(concurrency int) *member {
 	return &member{
 		concurrency: concurrency, streams: map[uint64]*memberStream{}, jobs: map[*job]struct{}{}, outcomes: outcomes{},
+		handled: newHandledSpans(),
 	}
 }
 
 // startSession applies the first heartbeat of a session.
 func (m *member) startSession(memberID string, serverID uint64) {
 	number := m.session.number + 1
-	m.session = memberSession{number: number, serverID: serverID, isOpen: true, hasUnreportedJobs: len(m.jobs) > 0}
+	m.session = memberSession{number: number, serverID: serverID, isOpen: true, hasUnreportedChange: len(m.jobs) > 0}
 	if memberID != m.id {
 		m.id = memberID
 		m.firstSession = number
+		m.handled = newHandledSpans()
 	}
 }
 
@@ -107,16 +119,27 @@ func (m *member) startSession(memberID string, serverID uint64) {
 // would only send more.
 func (m *member) endSession() {
 	m.session.isOpen = false
+	m.session.setBusy(false)
 	m.ready = nil
 	m.queuedWeight = 0
 	m.queuedBytes = 0
 	for _, stream := range m.streams {
 		stream.queue = nil
 		m.refresh(stream)
+		// A failed stream needs no state any more, because the next session starts each stream at its position.
+		if stream.isOnlyFailed() {
+			delete(m.streams, stream.id)
+		}
 	}
 }
 
-// receive queues an event of the current session, unless it follows a failed one.
+// stop makes the reports give up all streams but those of the running jobs.
+func (m *member) stop() {
+	m.isStopping = true
+	m.session.setBusy(false)
+}
+
+// receive queues an event of the current session, unless it follows a failed one or repeats a successful one.
 func (m *member) receive(event Event, now time.Time) {
 	if !m.session.isOpen {
 		return
@@ -127,8 +150,10 @@ func (m *member) receive(event Event, now time.Time) {
 		m.streams[stream.id] = stream
 	} else if event.delivery.atPosition {
 		m.dropQueue(stream)
-		m.outcomes.removeFailure(stream.id)
 		stream.chain = &chain{}
+	}
+	if event.delivery.atPosition {
+		m.outcomes.removeFailure(stream.id)
 	}
 	m.eventsCount++
 	event.delivery.session = m.session.number
@@ -136,8 +161,11 @@ func (m *member) receive(event Event, now time.Time) {
 	event.delivery.chain = stream.chain
 	event.delivery.arrivedAt = now
 	event.delivery.bytes = event.memoryBytes()
+	event.delivery.span = spanOf(event)
 	if event.hasCursor() {
 		m.session.reportAfter = event.delivery.reportAfter
+		m.session.mayReturn = event.delivery.mayReturn
+		m.session.setBusy(m.session.isBusy && m.session.mayReturn)
 	}
 	switch {
 	case event.hasCursor() && stream.chain.firstFailed != 0:
@@ -149,6 +177,7 @@ func (m *member) receive(event Event, now time.Time) {
 		stream.queue = append(stream.queue, event)
 		m.queuedWeight += event.delivery.weight
 		m.queuedBytes += event.delivery.bytes
+		m.ackRepeats(stream)
 	}
 	m.refresh(stream)
 }
@@ -223,15 +252,35 @@ func (m *member) endJob(ended *job, err error) {
 	default:
 		m.finish(ended.event.delivery)
 		m.ack(ended.event)
-		for len(stream.queue) > 0 && m.isRepeat(stream.queue[0], ended.event) {
-			repeat := m.startFirst(stream)
-			m.finish(repeat.delivery)
-			m.ack(repeat)
+		if handled := ended.event.delivery; !handled.span.isEmpty() && m.owns(handled.session) {
+			m.handled.add(handled.span)
 		}
 	}
 	delete(m.jobs, ended)
+	m.session.setBusy(false)
 	stream.job = nil
+	m.ackRepeats(stream)
 	m.refresh(stream)
+}
+
+// returnStreamsIfBusy checks whether long jobs occupy all slots. If so, it returns the streams that have waited.
+func (m *member) returnStreamsIfBusy(now time.Time) {
+	longCount := 0
+	for running := range m.jobs {
+		if running.isAbandoned() || now.Sub(running.startedAt) >= longJobTime {
+			longCount++
+		}
+	}
+	m.session.setBusy(m.session.isOpen && m.session.mayReturn && !m.isStopping && longCount >= m.concurrency)
+	if !m.session.isBusy {
+		return
+	}
+	for _, stream := range slices.Clone(m.ready) {
+		if first := stream.queue[0]; first.delivery.mayReturn && now.Sub(first.delivery.arrivedAt) >= returnWait {
+			// This drops the whole queue, including the first event.
+			m.fail(first, errUnstarted)
+		}
+	}
 }
 
 // abandonJobs fails the events of the jobs that have run for timeMax, and returns those jobs. They keep their slots and
@@ -273,17 +322,30 @@ func (m *member) isOverloaded(now time.Time) bool {
 		now.Sub(m.ready[0].queue[0].delivery.arrivedAt) > queueWaitMax
 }
 
+func (m *member) hasTooManyFailedStreams() bool {
+	if len(m.streams) <= failedStreamsMax {
+		return false
+	}
+	count := 0
+	for _, stream := range m.streams {
+		if stream.isOnlyFailed() {
+			count++
+		}
+	}
+	return count > failedStreamsMax
+}
+
 // isReportDue reports whether the server needs a report before the next periodic one.
 func (m *member) isReportDue() bool {
 	session := &m.session
 	hasProgress := session.finished-session.reported >= max(session.reportAfter, 1)
-	return session.isOpen && (hasProgress || session.hasUnreportedJobs)
+	return session.isOpen && (hasProgress || session.hasUnreportedChange)
 }
 
 // reportRequest returns a commit with only a report, and notes that it is sent.
 func (m *member) reportRequest(now time.Time) *millracepb.CommitRequest {
 	m.session.reported = m.session.finished
-	m.session.hasUnreportedJobs = false
+	m.session.hasUnreportedChange = false
 	return m.commitRequest(commitBatch{}, now)
 }
 
@@ -307,7 +369,7 @@ func (m *member) commitRequest(batch commitBatch, now time.Time) *millracepb.Com
 	if m.id != "" {
 		request.Report = &millracepb.MemberReport{
 			SessionId: m.session.serverID, Finished: m.session.finished, LongJobs: m.longJobs(now),
-			Stopping: m.isStopping,
+			Stopping: m.isStopping, Busy: m.session.isBusy,
 		}
 	}
 	return request
@@ -333,12 +395,13 @@ func (m *member) longJobs(now time.Time) []*millracepb.LongJob {
 // owns reports whether a session had the member's current ID.
 func (m *member) owns(session uint64) bool { return m.id != "" && session >= m.firstSession }
 
-// isRepeat reports whether a queued event has only records that were just handled. It compares the timestamps too,
-// because a restore of the server can give the same sequence numbers to newer records.
-func (m *member) isRepeat(queued, handled Event) bool {
-	return queued.hasCursor() && handled.hasCursor() && m.owns(handled.delivery.session) &&
-		queued.delivery.generation == handled.delivery.generation && queued.delivery.end <= handled.delivery.end &&
-		queued.lastTimestamp() <= handled.lastTimestamp()
+// ackRepeats acknowledges the first events of a stream without a job, while a handler has had all of their records.
+func (m *member) ackRepeats(stream *memberStream) {
+	for stream.job == nil && len(stream.queue) > 0 && m.handled.covers(stream.queue[0].delivery.span) {
+		repeat := m.startFirst(stream)
+		m.finish(repeat.delivery)
+		m.ack(repeat)
+	}
 }
 
 // startFirst removes the first queued event of a stream. The caller must refresh the stream.
@@ -393,6 +456,16 @@ func (m *member) sessionWeight(event delivery) uint64 {
 	}
 	return event.weight
 }
+
+func (s *memberSession) setBusy(isBusy bool) {
+	if isBusy != s.isBusy {
+		s.isBusy = isBusy
+		s.hasUnreportedChange = true
+	}
+}
+
+// isOnlyFailed reports whether the member remembers the stream only to drop its events until one is at the position.
+func (s *memberStream) isOnlyFailed() bool { return s.chain.firstFailed != 0 && s.job == nil }
 
 func (c *chain) hasFailedBy(order uint64) bool { return c.firstFailed != 0 && c.firstFailed <= order }
 

@@ -33,7 +33,11 @@ func reconnect(m *member, id string) {
 func span(streamID, start, end uint64) Event {
 	cursor := fmt.Appendf(nil, "%d:%d", streamID, end)
 	sent := delivery{cursor: cursor, end: end, weight: end - start, reportAfter: 100}
-	return Event{StreamID: streamID, delivery: sent}
+	event := Event{StreamID: streamID, delivery: sent}
+	for seqNum := start; seqNum < end; seqNum++ {
+		event.Records = append(event.Records, Record{SeqNum: seqNum})
+	}
+	return event
 }
 
 func atPosition(event Event) Event {
@@ -156,7 +160,7 @@ func TestCommitIsDueAfterAFailureOrWhenTheServerWaits(t *testing.T) {
 	expect(t, m.isCommitDue, true)
 }
 
-func TestFailureDropsItsStreamUntilThatRestartsEvenInANewSession(t *testing.T) {
+func TestFailureDropsItsStreamUntilThatRestarts(t *testing.T) {
 	m := joined(1)
 	deliver(m, span(1, 0, 1), span(1, 1, 2), span(1, 2, 3), span(2, 0, 1))
 	m.ack(take(m))
@@ -165,7 +169,6 @@ func TestFailureDropsItsStreamUntilThatRestartsEvenInANewSession(t *testing.T) {
 	expect(t, takeAll(m), "2:1")
 	expect(t, m.session.finished, 5)
 	expect(t, commit(m), "1:1 !1:2")
-	reconnect(m, "first")
 	deliver(m, span(1, 4, 5))
 	expect(t, takeAll(m), "")
 	deliver(m, atPosition(span(1, 1, 2)), span(1, 2, 3))

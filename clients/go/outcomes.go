@@ -20,6 +20,9 @@ const (
 	reasonBytesMax   = 256
 )
 
+// errUnstarted is the cause with which a busy member returns an event. It does not raise the attempt.
+var errUnstarted = errors.New("the event was not started")
+
 // outcomes holds a member's acknowledgements and failures until they are committed. They are grouped by session,
 // because a restore of the server invalidates all cursors of a session together.
 type outcomes map[uint64]map[outcomeKey]outcome
@@ -70,8 +73,8 @@ func (o outcomes) addAck(event Event) {
 // addFailure replaces the stream's pending failure. The cause may be nil.
 func (o outcomes) addFailure(event Event, cause error) {
 	failed := event.delivery
-	failure := &millracepb.EventFailure{Cursor: failed.cursor}
-	if cause != nil {
+	failure := &millracepb.EventFailure{Cursor: failed.cursor, Unstarted: cause == errUnstarted}
+	if cause != nil && !failure.Unstarted {
 		reason := cause.Error()
 		// A request with invalid UTF-8 cannot be encoded.
 		failure.Reason = strings.ToValidUTF8(reason[:min(len(reason), reasonBytesMax)], "?")

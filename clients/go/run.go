@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"math"
 	"runtime/debug"
+	"sync"
 	"time"
 
 	"millrace.example/clients/go/millracepb"
@@ -31,13 +32,15 @@ type Batch struct {
 	// Attempt is 1, plus the number of times that the first record has failed. It starts again when the stream's leader
 	// changes.
 	Attempt int
+	// RetryCause is the reason why the previous attempt has failed, or empty.
+	RetryCause RetryCause
 }
 
 // A Handler processes one batch. If it returns nil, the batch is committed.
 //
 // If it returns an error or panics, the stream is delivered again from that batch, after a growing delay or that of a
 // [*RetryLater]. Operators see the error's text. No record is ever skipped: to give up on one, store it elsewhere once
-// [Batch.Attempt] is high, and return nil.
+// [Batch.Attempt] is high and [Batch.RetryCause] is not [RetryMemberLost], and return nil.
 type Handler func(ctx context.Context, batch Batch) error
 
 // RunOptions are the settings of [Client.Run]. The zero value is valid.
@@ -61,6 +64,9 @@ func (c *Client) Run(ctx context.Context, basin, consumer string, handler Handle
 	if options.Concurrency < 0 || options.Concurrency > concurrencyMax || options.JobTimeMax < 0 {
 		return localError(ErrInvalid, "RunOptions.Concurrency must be 0 to 1,000, and JobTimeMax must not be negative")
 	}
+	if options.BatchRecordsMax < 0 {
+		return localError(ErrInvalid, "BatchRecordsMax must not be negative")
+	}
 	source := &millracepb.SubscribeRequest_Consumer{Consumer: consumer}
 	request := &millracepb.SubscribeRequest{Basin: basin, Source: source, Concurrency: uint32(options.Concurrency)}
 	s := c.newSubscription(request, options.SubscribeOptions)
@@ -73,7 +79,7 @@ func (c *Client) Run(ctx context.Context, basin, consumer string, handler Handle
 	}
 	ticks := time.Tick(supervisionInterval)
 	r.dispatch(ctx, ticks)
-	s.update(func(m *member) { m.isStopping = true })
+	s.update((*member).stop)
 	r.awaitJobs(ticks)
 	if s.ctx.Err() != nil {
 		return s.err()
@@ -86,10 +92,11 @@ type runner struct {
 	subscription *Subscription
 	handler      Handler
 	// It has the values of the caller's context, and never ends.
-	ctx         context.Context
-	jobTimeMax  time.Duration
-	logger      *slog.Logger
-	hasJobEnded signal
+	ctx          context.Context
+	jobTimeMax   time.Duration
+	logger       *slog.Logger
+	hasJobEnded  signal
+	limitWarning sync.Once
 }
 
 // dispatch starts jobs until the context or the subscription ends.
@@ -101,6 +108,7 @@ func (r *runner) dispatch(ctx context.Context, ticks <-chan time.Time) {
 		case <-s.canStart:
 		case <-ticks:
 			r.cancelJobs()
+			r.releaseStreams()
 			r.leaveWhileStuck(ctx)
 		case <-ctx.Done():
 		case <-s.ctx.Done():
@@ -128,8 +136,7 @@ func (r *runner) startJobs() {
 	r.subscription.update(func(m *member) {
 		now := time.Now()
 		if m.isOverloaded(now) {
-			m.endSession()
-			go r.restartSession(r.subscription.cancelSession)
+			r.restartSession(m, "handler has become slow; returning the queued events")
 		}
 		for m.canStart() {
 			started := m.startJob(now)
@@ -140,12 +147,26 @@ func (r *runner) startJobs() {
 	})
 }
 
-// restartSession shrinks the window, by replacing the session. The commit keeps the next one from repeating work.
-func (r *runner) restartSession(cancelSession context.CancelFunc) {
-	defer cancelSession()
-	r.logger.Info("handler has become slow; returning the queued events")
-	// After an error, the outcomes stay pending for the periodic commit.
-	r.subscription.commitPending(r.subscription.ctx, new(error))
+// releaseStreams returns the waiting streams of a busy member, and bounds the number of those that it remembers.
+func (r *runner) releaseStreams() {
+	r.subscription.update(func(m *member) {
+		m.returnStreamsIfBusy(time.Now())
+		if m.hasTooManyFailedStreams() {
+			r.restartSession(m, "too many streams have failed or were returned; restarting the session")
+		}
+	})
+}
+
+// restartSession replaces the session, which shrinks the window. The caller holds the subscription's lock.
+func (r *runner) restartSession(m *member, message string) {
+	m.endSession()
+	cancelSession := r.subscription.cancelSession
+	go func() {
+		defer cancelSession()
+		r.logger.Info(message)
+		// This keeps the next session from repeating work. After an error, the outcomes stay pending.
+		r.subscription.commitPending(r.subscription.ctx, new(error))
+	}()
 }
 
 // cancelJobs cancels the handlers that have exceeded their time, or all of them if the subscription has ended.
@@ -206,8 +227,19 @@ func (r *runner) handle(ctx context.Context, event Event) error {
 		r.logger.Warn("records were trimmed before they were delivered",
 			"stream", event.Stream, "start_seq_num", event.Trimmed.Start, "end_seq_num", event.Trimmed.End)
 	case len(event.Records) > 0:
-		batch := Batch{Stream: event.Stream, StreamID: event.StreamID, Records: event.Records, Attempt: event.Attempt}
-		return r.handler(ctx, batch)
+		r.checkRecordLimit(event)
+		return r.handler(ctx, Batch{
+			Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
+			Attempt: event.Attempt, RetryCause: event.RetryCause,
+		})
 	}
 	return nil
+}
+
+func (r *runner) checkRecordLimit(event Event) {
+	if limit := int(r.subscription.request.BatchRecordsMax); limit > 0 && len(event.Records) > limit {
+		r.limitWarning.Do(func() {
+			r.logger.Warn("the server ignores the record limit for batches; upgrade the server", "limit", limit)
+		})
+	}
 }

@@ -25,6 +25,9 @@ type SubscribeOptions struct {
 	// CommitTimeout is the time after which a consumer's event fails unless it is acknowledged. [Client.Run] extends it
 	// while a handler runs. It is rounded up to seconds. The default is five minutes.
 	CommitTimeout time.Duration
+	// BatchRecordsMax is the maximum number of records in an event of a consumer. With 1, each record is committed on
+	// its own, which suits long jobs. By default, there is no such limit. A server of version 0.7.0 ignores it.
+	BatchRecordsMax int
 	// IncludeCommands adds command records, such as fences and trims, to the events.
 	IncludeCommands bool
 	// EncryptionKey, in base64, decrypts all streams.
@@ -68,6 +71,9 @@ func (c *Client) Subscribe(ctx context.Context, basin, prefix string, options Su
 //
 // After a failure it resumes from those positions, so events can repeat. The context applies only to this call.
 func (c *Client) Consume(ctx context.Context, basin, consumer string, options SubscribeOptions) (*Subscription, error) {
+	if options.BatchRecordsMax < 0 {
+		return nil, localError(ErrInvalid, "BatchRecordsMax must not be negative")
+	}
 	source := &millracepb.SubscribeRequest_Consumer{Consumer: consumer}
 	return c.newSubscription(&millracepb.SubscribeRequest{Basin: basin, Source: source}, options).open(ctx)
 }
@@ -120,6 +126,9 @@ func (c *Client) newSubscription(request *millracepb.SubscribeRequest, options S
 	request.MemberName = options.MemberName
 	request.CommitTimeoutSecs = uint32(min(math.Ceil(max(options.CommitTimeout, 0).Seconds()), math.MaxUint32))
 	request.IncludeCommands = options.IncludeCommands
+	if request.GetConsumer() != "" {
+		request.BatchRecordsMax = uint32(min(options.BatchRecordsMax, math.MaxInt32))
+	}
 	s := &Subscription{
 		route: &route{client: c, encryptionKey: options.EncryptionKey}, request: request, started: make(chan struct{}),
 		canStart: newSignal(), canReceive: newSignal(), isReportDue: newSignal(), isCommitDue: newSignal(),

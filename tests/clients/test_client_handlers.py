@@ -6,9 +6,12 @@ bodies that make the handler fail or wait.
 
 import collections
 import contextlib
+import itertools
 import signal
+import threading
 import time
 
+import grpc
 import pytest
 
 from harness.clients.official_clients import PATIENT, Scenario
@@ -23,6 +26,7 @@ pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone, pytest.mark.xdi
 ENDLESS_JOB = "sleep:3600000"
 
 Line = collections.namedtuple("Line", "stream seq_num attempt")
+Start = collections.namedtuple("Start", "attempt retry_cause records_count")
 
 
 @pytest.fixture
@@ -58,6 +62,11 @@ def fill(basin, prefix, count, *bodies):
 def lines_of(member, kind):
     """Returns the `start` or `record` lines of the mode `run`."""
     return [Line(line[1], int(line[2]), int(line[3])) for line in member.lines if line[0] == kind]
+
+
+def starts_of(member):
+    """Returns what the `start` lines show about their batches."""
+    return [Start(int(line[3]), line[5], int(line[6])) for line in member.lines if line[0] == "start"]
 
 
 def wait_for_count(member, kind, count):
@@ -186,6 +195,77 @@ def test_long_jobs_outlast_the_commit_timeout_and_a_joining_member(start, basin)
     assert lines_of(second, "start") == []
 
 
+@pytest.mark.rule("Busy members")
+def test_instant_jobs_behind_a_long_job_move_to_a_member_with_room(start, basin):
+    """With this many streams, some of them still belong to the first member after the second has joined."""
+    (long,) = fill(basin, "long", 1, ENDLESS_JOB)
+    first = start()
+    wait_for_count(first, "start", 1)
+    names = fill(basin, "s", 16, "instant")
+    second = start()
+    wait_for_count(second, "record", len(names))
+    assert sorted(lines_of(second, "record")) == sorted((name, 0, 1) for name in names)
+    assert lines_of(first, "start") == [(long, 0, 1)] and lines_of(first, "record") == []
+    assert lines_of(second, "start") == []
+
+
+@pytest.mark.rule("Busy members")
+def test_only_member_handles_its_returned_streams_once_and_in_order(language, start, basin, tmp_path):
+    responses = []
+
+    def record_responses(_, forward):
+        for response in forward():
+            responses.append(response)
+            yield response
+
+    gate = tmp_path / "gate"
+    basin.create_stream(name="long").append("gate:20", "later")
+    with scripted_proxy(language, basin.target, Subscribe=itertools.repeat(record_responses)) as proxy:
+        member = start("--gate", str(gate), "--no-routing", endpoint=proxy.target)
+        wait_for_count(member, "start", 1)
+        returned = basin.create_stream(name="returned-stream")
+        returned.append("first")
+        wait_until(lambda: sum(b"returned-stream" in each for each in responses) >= 2, "the stream is back", 90)
+        returned.append(*["later"] * 4)
+        counts = {"long": 2, "returned-stream": 5} | dict.fromkeys(fill(basin, "s", 3, *["record"] * 5), 5)
+        gate.touch()
+        wait_for_count(member, "record", sum(counts.values()))
+        wait_until_committed(basin)
+        assert member.finish() == 0
+    # The sort is stable, so it keeps the order within each stream.
+    handled = sorted(lines_of(member, "record"), key=lambda line: line.stream)
+    assert handled == [(name, seq_num, 1) for name in sorted(counts) for seq_num in range(counts[name])]
+
+
+@pytest.mark.rule("Record limit")
+@pytest.mark.parametrize("limit", [1, 3])
+def test_no_batch_exceeds_the_record_limit(start, basin, limit):
+    basin.create_stream(name="s").append(*["sleep:0"] * 40)
+    member = start("--batch-records-max", str(limit))
+    wait_for_count(member, "record", 40)
+    assert member.finish() == 0
+    assert lines_of(member, "record") == [("s", seq_num, 1) for seq_num in range(40)]
+    assert max(each.records_count for each in starts_of(member)) <= limit
+    assert not any("record limit" in line for line in member.log)
+
+
+@pytest.mark.rule("Retry causes")
+def test_retry_after_an_error_has_the_cause_reported(start, basin):
+    basin.create_stream(name="s").append("retry:1:10", "sleep:0")
+    member = start("--batch-records-max", "1")
+    wait_for_count(member, "record", 2)
+    assert starts_of(member) == [(1, "none", 1), (2, "reported", 1), (1, "none", 1)]
+
+
+@pytest.mark.rule("Retry causes")
+def test_retry_after_a_crash_has_the_cause_member_lost(start, basin):
+    basin.create_stream(name="s").append("crash:1")
+    assert start().process.wait(90) == 3
+    second = start()
+    wait_for_count(second, "record", 1)
+    assert starts_of(second) == [(2, "member_lost", 1)]
+
+
 @pytest.mark.rule("Job limit")
 def test_handler_is_cancelled_at_its_limit(start, basin):
     basin.create_stream(name="s").append(ENDLESS_JOB)
@@ -209,6 +289,46 @@ def test_handler_continues_across_a_reconnection_and_runs_once(start, basin):
         stream.append("later")
         wait_until_committed(basin)
         assert member.finish() == 0
+    assert [line.seq_num for line in lines_of(member, "record")] == [0, 1]
+
+
+@pytest.mark.rule("Repeats")
+def test_finished_job_does_not_run_again_when_its_event_arrives_later(language, start, basin):
+    """The session breaks after the job has finished, and before its commit has reached the server."""
+    has_finished = threading.Event()
+    is_repeated = threading.Event()
+
+    def break_after_the_job(context, forward):
+        for response in forward():
+            yield response
+            if b"long-job" in response:
+                has_finished.wait(90)
+                context.abort(grpc.StatusCode.UNAVAILABLE, "scripted")
+
+    def watch_for_the_repeat(_, forward):
+        for response in forward():
+            yield response
+            if b"long-job" in response:
+                is_repeated.set()
+
+    def hold_until_the_repeat(_, forward):
+        is_repeated.wait(90)
+        return forward()
+
+    stream = basin.create_stream(name="long-job")
+    stream.append("sleep:1200")
+    sessions = itertools.chain([break_after_the_job], itertools.repeat(watch_for_the_repeat))
+    commits = itertools.repeat(hold_until_the_repeat)
+    with scripted_proxy(language, basin.target, Subscribe=sessions, Commit=commits) as proxy:
+        member = start("--no-routing", endpoint=proxy.target)
+        wait_for_count(member, "record", 1)
+        has_finished.set()
+        assert is_repeated.wait(90)
+        stream.append("later")
+        member.wait_for(lambda lines: lines[-1][-1] == "later", "the next record")
+        wait_until_committed(basin)
+        assert member.finish() == 0
+    assert lines_of(member, "start") == [("long-job", 0, 1)]
     assert [line.seq_num for line in lines_of(member, "record")] == [0, 1]
 
 

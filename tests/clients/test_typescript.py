@@ -48,6 +48,11 @@ def test_types_and_formatting():
     run("npm", "run", "check", cwd=TYPESCRIPT)
 
 
+def test_member_state_machine():
+    output = run("node", "--test", "--test-reporter=spec", "test/member.test.mjs", cwd=TYPESCRIPT)
+    assert re.search(r"ℹ pass [1-9]", output)
+
+
 def test_api(server, tmp_path):
     install_typescript_client(tmp_path)
     suite = shutil.copy(TYPESCRIPT / "test/api.test.mjs", tmp_path)

@@ -20,7 +20,7 @@ def work(job: str, batch: millrace.Batch) -> None:
 
 
 def handle(batch: millrace.Batch) -> None:
-    if batch.attempt > 3:
+    if batch.attempt > 3 and batch.retry_cause != "member_lost":
         dead_letters.append(*batch.records)
         return
     for record in batch.records:
@@ -31,4 +31,4 @@ def handle(batch: millrace.Batch) -> None:
 with client:
     consumer = basin.consumer("worker")
     signal.signal(signal.SIGTERM, lambda *_: consumer.stop())
-    consumer.run(handle, concurrency=32, job_time_max=600)
+    consumer.run(handle, concurrency=32, batch_records_max=1, job_time_max=600)

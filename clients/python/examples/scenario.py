@@ -18,7 +18,7 @@ from typing import Any
 
 import millrace
 
-COMMAND = re.compile(r"(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?")
+COMMAND = re.compile(r"(fail|retry|panic|crash|sleep|gate):(\d+)(?::(\d+))?")
 """A record that controls the handler. docs/contributors/client-rules.md lists them."""
 
 
@@ -30,6 +30,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--token-file", type=pathlib.Path)
     parser.add_argument("--no-routing", action="store_true", help="ignored, because this client never routes")
     parser.add_argument("--commit-timeout-secs", type=int)
+    parser.add_argument("--batch-records-max", type=int)
+    parser.add_argument("--gate", type=pathlib.Path, help="the file for which the record `gate:MS` waits")
     parser.add_argument("--streams", type=int, default=0, help="produce each line to STREAM-0, STREAM-1 and so on")
     numbers = {"retry-secs": 30, "silence-ms": 1000, "concurrency": 1, "record-ms": 0, "job-secs": 3600}
     for name, default in numbers.items():
@@ -256,9 +258,12 @@ async def subscribe(basin: millrace.Basin, key: str | None) -> None:
                 await print_batch(event)
 
 
-async def obey(word: str, number: int, delay_ms: int, attempt: int) -> None:
+async def obey(word: str, number: int, delay_ms: int, attempt: int, gate: pathlib.Path) -> None:
     if word == "sleep":
         await asyncio.sleep(number / 1000)
+    elif word == "gate":
+        while not gate.exists():
+            await asyncio.sleep(number / 1000)
     elif attempt > number:
         return
     elif word == "crash":
@@ -274,11 +279,12 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
         for record in batch.records:
             place = (batch.stream, record.seq_num, batch.attempt)
             if command := COMMAND.fullmatch(record.text):
-                emit("start", *place, int(time.time() * 1000), record.text)
+                details = (batch.retry_cause or "none", len(batch.records))
+                emit("start", *place, int(time.time() * 1000), *details, record.text)
             if arguments.record_ms:
                 await asyncio.sleep(arguments.record_ms / 1000)
             if command:
-                await obey(command[1], int(command[2]), int(command[3] or 0), batch.attempt)
+                await obey(command[1], int(command[2]), int(command[3] or 0), batch.attempt, arguments.gate)
             emit("record", *place, int(time.time() * 1000), record.text)
 
     emit("ready")
@@ -286,6 +292,7 @@ async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> Non
         handle if arguments.mode == "run" else print_batch,
         concurrency=arguments.concurrency,
         job_time_max=arguments.job_secs,
+        batch_records_max=arguments.batch_records_max,
         member_name=arguments.name,
         commit_timeout=arguments.commit_timeout_secs,
     )

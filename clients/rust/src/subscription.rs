@@ -6,6 +6,7 @@ mod handler;
 mod jobs;
 mod member;
 mod pending;
+mod repeats;
 mod run;
 mod shared_member;
 #[cfg(test)]
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 pub use self::committer::Committer;
-pub use self::event::{Event, EventKind};
+pub use self::event::{Event, EventKind, RetryCause};
 pub use self::handler::{Batch, HandlerError, RetryAfter, RetryLater};
 use self::jobs::Jobs;
 use self::member::Member;
@@ -48,6 +49,7 @@ pub struct SubscribeOptions {
     member_name: String,
     commit_timeout_secs: u32,
     concurrency: u32,
+    batch_records_max: Option<usize>,
     includes_commands: bool,
     encryption_key: Option<EncryptionKey>,
 }
@@ -77,6 +79,14 @@ impl SubscribeOptions {
         Self { commit_timeout_secs, ..self }
     }
 
+    /// Sets the maximum number of records in an event of a consumer, which is at least 1. By default, there is no such
+    /// limit.
+    ///
+    /// With 1, each record is committed on its own, which suits long jobs. A server of version 0.7.0 ignores the limit.
+    pub fn batch_records_max(self, records_count: usize) -> Self {
+        Self { batch_records_max: Some(records_count.max(1)), ..self }
+    }
+
     /// Includes command records, such as fences and trims, in the batches.
     pub fn include_commands(self) -> Self {
         Self { includes_commands: true, ..self }
@@ -93,6 +103,7 @@ impl SubscribeOptions {
             member_name: String::new(),
             commit_timeout_secs: 0,
             concurrency: 1,
+            batch_records_max: None,
             includes_commands: false,
             encryption_key: None,
         }
@@ -150,6 +161,7 @@ impl Subscription {
             member_name,
             commit_timeout_secs,
             concurrency,
+            batch_records_max,
             includes_commands,
             encryption_key,
         } = options;
@@ -164,6 +176,7 @@ impl Subscription {
         if let Some(key) = encryption_key {
             key.add_to(&mut caller.headers);
         }
+        let batch_records_max = batch_records_max.map_or(0, |limit| u32::try_from(limit).unwrap_or(u32::MAX));
         let request = SubscribeRequest {
             basin,
             source: Some(source),
@@ -172,6 +185,7 @@ impl Subscription {
             commit_timeout_secs,
             include_commands: includes_commands,
             concurrency: if is_named { concurrency } else { 0 },
+            batch_records_max: if is_named { batch_records_max } else { 0 },
         };
         let attempts = caller
             .attempts(Idempotency::ReadOnly)

@@ -1,14 +1,14 @@
 // Connects the client to standard input and output, for the fault tests that all of Millrace's clients share.
 
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 import { parseArgs } from "node:util";
 import { Client, MillraceError, RetryLater, SignedOut } from "@millrace/client";
 
 /** A record that controls the handler. docs/contributors/client-rules.md lists them. */
-const COMMAND = /^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$/;
-const TEXT_FLAGS = ["endpoints", "basin", "stream", "consumer", "token", "token-file", "ca", "key", "name"];
+const COMMAND = /^(fail|retry|panic|crash|sleep|gate):(\d+)(?::(\d+))?$/;
+const TEXT_FLAGS = ["endpoints", "basin", "stream", "consumer", "token", "token-file", "ca", "key", "name", "gate"];
 const NUMBER_FLAGS = [
   "streams",
   "retry-secs",
@@ -17,6 +17,7 @@ const NUMBER_FLAGS = [
   "record-ms",
   "job-secs",
   "commit-timeout-secs",
+  "batch-records-max",
 ];
 
 const options = Object.fromEntries([...TEXT_FLAGS, ...NUMBER_FLAGS].map((name) => [name, { type: "string" }]));
@@ -227,18 +228,23 @@ async function subscribe() {
   }
 }
 
+async function waitForGate(intervalMs, signal) {
+  while (!existsSync(flags.gate)) await sleep(intervalMs, undefined, { signal });
+}
+
 async function obey([, word, amount, delayMs], attempt, signal) {
   if (word === "sleep") return sleep(Number(amount), undefined, { signal });
+  if (word === "gate") return waitForGate(Number(amount), signal);
   if (attempt > Number(amount)) return;
   if (word === "crash") process.exit(3);
   if (word === "retry") throw new RetryLater(Number(delayMs), "scripted failure");
   throw word === "panic" ? "scripted panic" : new Error("scripted failure");
 }
 
-async function handle({ stream, records, attempt }, signal) {
+async function handle({ stream, records, attempt, retryCause = "none" }, signal) {
   for (const { seqNum, text } of records) {
     const command = COMMAND.exec(text);
-    if (command) print("start", stream, seqNum, attempt, Date.now(), text);
+    if (command) print("start", stream, seqNum, attempt, Date.now(), retryCause, records.length, text);
     if (number("record-ms")) await sleep(number("record-ms"), undefined, { signal });
     if (command) await obey(command, attempt, signal);
     print("record", stream, seqNum, attempt, Date.now(), text);
@@ -252,6 +258,7 @@ async function run(handler = handle) {
     signal,
     concurrency: number("concurrency"),
     jobTimeMaxMs: number("job-secs", 1000),
+    batchRecordsMax: number("batch-records-max"),
     memberName: flags.name,
     commitTimeoutMs: number("commit-timeout-secs", 1000),
   });

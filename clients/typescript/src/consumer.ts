@@ -107,7 +107,8 @@ export class Consumer {
    *
    * Each record is handled at least once, and the records of each stream in order. A batch is committed when the
    * handler's promise is fulfilled. After an error, only that stream is retried, after a growing delay or that of a
-   * `RetryLater`. No record is ever skipped: to give up on one, store it elsewhere once `Batch.attempt` is high.
+   * `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.attempt` is high,
+   * unless `Batch.retryCause` is `member_lost`.
    *
    * @throws {MillraceError} No retry can help, as after `consumer_not_found`, or the last commit has failed.
    */

@@ -20,7 +20,7 @@ export { Producer } from "./producer.js";
 export type { ProducerOptions, Ticket } from "./producer.js";
 export type { ReadOptions } from "./reader.js";
 export { StoredRecord } from "./records.js";
-export type { Ack, Batch, Bytes, NewRecord, StreamError, SubscriptionEvent, Trimmed } from "./records.js";
+export type { Ack, Batch, Bytes, NewRecord, RetryCause, StreamError, SubscriptionEvent, Trimmed } from "./records.js";
 export type { Handler, RunOptions } from "./runner.js";
 export type { CallOptions, ClientOptions, Logger, TlsOptions } from "./settings.js";
 export { Stream } from "./stream.js";

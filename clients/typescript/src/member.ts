@@ -2,8 +2,9 @@
 //
 // This is a state machine without I/O or a clock. docs/contributors/client-rules.md lists its rules.
 
-import { type Outcome, Outcomes } from "./outcomes.js";
+import { type FailureCause, type Outcome, Outcomes, UNSTARTED } from "./outcomes.js";
 import type { SubscriptionEvent } from "./records.js";
+import { HandledSpans, type Span } from "./repeats.js";
 import type { Commit, LongJob, StreamEvent } from "./wire.js";
 
 const LONG_JOB_MS = 1000;
@@ -12,6 +13,10 @@ const QUEUE_WAIT_MS_MAX = 10_000;
 const INITIAL_WINDOW_RECORDS = 4;
 /** A cancelled handler that has not returned after this time is stuck. */
 const CANCELLATION_MS = 500;
+/** A busy member returns a stream whose first event has waited for this time. */
+const RETURN_WAIT_MS = 2000;
+/** A failed or returned stream may never come back. Beyond this number, the member restarts its session. */
+const FAILED_STREAMS_MAX = 10_000;
 
 /** An event that has a cursor. */
 export interface Arrival extends StreamEvent {
@@ -33,7 +38,8 @@ interface QueuedEvent extends Arrival {
   session: number;
   order: number;
   arrivedAt: number;
-  lastTimestamp: number;
+  /** An event without records has none. */
+  span?: Span;
   chain: Chain;
 }
 
@@ -55,12 +61,22 @@ class MemberSession {
   finished = 0;
   reported = 0;
   reportAfter = 1;
-  hasUnreportedJobs = false;
+  /** The flag of the latest event. Without it, the server rejects `busy` and `unstarted`. */
+  mayReturn = false;
+  /** True while long jobs occupy all slots, and the member returns its other streams. */
+  isBusy = false;
+  /** True if the server does not know of the running jobs yet, or of a change of `isBusy`. */
+  hasUnreportedChange = false;
 
   constructor(
     readonly number: number,
     readonly serverId: number,
   ) {}
+
+  setBusy(isBusy: boolean): void {
+    if (isBusy !== this.isBusy) this.hasUnreportedChange = true;
+    this.isBusy = isBusy;
+  }
 }
 
 /** Times are milliseconds of a monotonic clock. */
@@ -71,7 +87,6 @@ export class Member {
   readonly outcomes = new Outcomes();
   queuedBytes = 0;
   isCommitDue = false;
-  /** True once no further job starts. The reports then give up all streams but those of the running jobs. */
   isStopping = false;
   /** The first session with this ID. The failures and long jobs of earlier ones are those of another member. */
   #firstSession = 0;
@@ -79,6 +94,7 @@ export class Member {
   readonly #streams = new Map<string, MemberStream>();
   /** The first queued event of each stream without a job, oldest first. */
   #ready: QueuedEvent[] = [];
+  #handled = new HandledSpans();
   #eventsCount = 0;
   #queuedWeight = 0;
 
@@ -87,27 +103,37 @@ export class Member {
   startSession(memberId: string, serverId: number): void {
     this.session = new MemberSession(this.session.number + 1, serverId);
     this.session.isOpen = true;
-    this.session.hasUnreportedJobs = this.jobs.size > 0;
-    if (memberId !== this.id) this.#firstSession = this.session.number;
+    this.session.hasUnreportedChange = this.jobs.size > 0;
+    if (memberId === this.id) return;
     this.id = memberId;
+    this.#firstSession = this.session.number;
+    this.#handled = new HandledSpans();
   }
 
   /** Drops the queued events and those that still arrive. Counting them as finished would only bring more. */
   endSession(): void {
     this.session.isOpen = false;
+    this.session.setBusy(false);
     this.#ready = [];
     this.#queuedWeight = 0;
     this.queuedBytes = 0;
     for (const stream of this.#streams.values()) {
       stream.queue = [];
-      this.#refresh(stream);
+      // A failed stream needs no state any more, because the next session starts each stream at its position.
+      if (!stream.job) this.#streams.delete(stream.id);
     }
   }
 
-  /** Queues an event of the current session, unless it follows a failed one. */
+  /** Starts no further job. The reports then give up all streams but those of the running jobs. */
+  stop(): void {
+    this.isStopping = true;
+    this.session.setBusy(false);
+  }
+
+  /** Queues an event of the current session, unless it follows a failed one or repeats a successful one. */
   receive(arrival: Arrival, now: number): void {
     if (!this.session.isOpen) return;
-    const { stream_id: id, delivery, content } = arrival;
+    const { stream_id: id, delivery } = arrival;
     const stream: MemberStream = this.#streams.get(id) ?? { id, queue: [], chain: { hasFailed: false } };
     this.#streams.set(id, stream);
     if (delivery.at_position) {
@@ -116,18 +142,20 @@ export class Member {
       stream.chain = { hasFailed: false };
     }
     this.session.reportAfter = delivery.report_after;
+    this.session.mayReturn = delivery.may_return ?? false;
+    if (!delivery.may_return) this.session.setBusy(false);
     const event = {
       ...arrival,
       session: this.session.number,
       order: this.#eventsCount++,
       arrivedAt: now,
-      lastTimestamp: content?.type === "batch" ? content.records.at(-1)!.timestamp : 0,
+      span: spanOf(arrival),
       chain: stream.chain,
     };
     if (stream.chain.hasFailed) {
-      this.#finish(stream, event);
+      this.#freeWindow(event);
     } else if (stream.job?.abandonedAt !== undefined) {
-      this.#finish(stream, event, new Error("an earlier handler of this stream ignores its cancellation"));
+      this.#fail(stream, event, new Error("an earlier handler of this stream ignores its cancellation"));
     } else {
       stream.queue.push(event);
       this.#queuedWeight += delivery.weight;
@@ -150,23 +178,43 @@ export class Member {
   /** Applies the result of a handler. That of an abandoned job is ignored. */
   endJob(job: Job, error?: Error): void {
     const { stream, event } = job;
-    if (job.abandonedAt === undefined) {
-      this.#finish(stream, event, error);
-      while (!error && stream.queue[0] && this.#isRepeat(stream.queue[0], event)) {
-        this.#finish(stream, this.#dequeue(stream));
-      }
+    if (job.abandonedAt !== undefined) {
+      // Its event has failed already.
+    } else if (error) {
+      this.#fail(stream, event, error);
+    } else {
+      this.#ack(event);
+      if (event.span && this.#owns(event.session)) this.#handled.add(stream.id, event.span);
     }
     this.jobs.delete(job);
+    this.session.setBusy(false);
     stream.job = undefined;
     this.#refresh(stream);
+  }
+
+  /** Checks whether long jobs occupy all slots. If so, returns the streams that have waited for a slot. */
+  returnStreamsIfBusy(now: number): void {
+    const { session } = this;
+    const longJobs = [...this.jobs].filter(
+      (job) => job.abandonedAt !== undefined || now - job.startedAt >= LONG_JOB_MS,
+    );
+    session.setBusy(session.isOpen && session.mayReturn && !this.isStopping && longJobs.length >= this.concurrency);
+    if (!session.isBusy) return;
+    const isDue = (event: QueuedEvent) => event.delivery.may_return && now - event.arrivedAt >= RETURN_WAIT_MS;
+    const returned = this.#ready.filter(isDue);
+    this.#ready = this.#ready.filter((event) => !isDue(event));
+    for (const event of returned) {
+      const stream = this.#streams.get(event.stream_id)!;
+      this.#fail(stream, this.#dequeue(stream), UNSTARTED);
+    }
   }
 
   /** Fails the event of a job, which keeps its slot and its stream until it ends. */
   abandonJob(job: Job, error: Error, now: number): void {
     job.abandonedAt = now;
-    this.#finish(job.stream, job.event, error);
+    this.#fail(job.stream, job.event, error);
     // Events are left if the stream has started again meanwhile.
-    if (job.stream.queue.length > 0) this.#finish(job.stream, this.#dequeue(job.stream), error);
+    if (job.stream.queue.length > 0) this.#fail(job.stream, this.#dequeue(job.stream), error);
   }
 
   stuckJobsCount(now: number): number {
@@ -179,16 +227,21 @@ export class Member {
     return waitedMs > QUEUE_WAIT_MS_MAX && this.#queuedWeight > this.concurrency + INITIAL_WINDOW_RECORDS;
   }
 
+  hasTooManyFailedStreams(): boolean {
+    if (this.#streams.size <= FAILED_STREAMS_MAX) return false;
+    return [...this.#streams.values()].filter(({ chain, job }) => chain.hasFailed && !job).length > FAILED_STREAMS_MAX;
+  }
+
   /** True if the server needs a report before the next periodic one. */
   get isReportDue(): boolean {
-    const { isOpen, finished, reported, reportAfter, hasUnreportedJobs } = this.session;
-    return isOpen && (finished - reported >= Math.max(reportAfter, 1) || hasUnreportedJobs);
+    const { isOpen, finished, reported, reportAfter, hasUnreportedChange } = this.session;
+    return isOpen && (finished - reported >= Math.max(reportAfter, 1) || hasUnreportedChange);
   }
 
   /** Returns a commit with only a report, and notes that it is sent. */
   startReport(now: number): Commit {
     this.session.reported = this.session.finished;
-    this.session.hasUnreportedJobs = false;
+    this.session.hasUnreportedChange = false;
     return this.commitBody([], now);
   }
 
@@ -204,31 +257,34 @@ export class Member {
         finished: this.session.finished,
         long_jobs: this.#longJobs(now),
         stopping: this.isStopping,
+        // Version 0.7.0 rejects this field.
+        ...(this.session.isBusy && { busy: true }),
       },
     };
   }
 
-  /** Frees the room of an event in the window, and records its outcome unless its chain has failed earlier. */
-  #finish(stream: MemberStream, event: QueuedEvent, error?: Error): void {
-    this.session.finished += this.#sessionWeight(event);
+  #ack(event: QueuedEvent): void {
+    this.#freeWindow(event);
     if (event.chain.hasFailed) return;
-    if (!error) {
-      this.outcomes.addAck(event.session, event);
-      if (event.delivery.commit_now) this.isCommitDue = true;
-      return;
-    }
+    this.outcomes.addAck(event.session, event);
+    if (event.delivery.commit_now) this.isCommitDue = true;
+  }
+
+  /** Fails an event, and drops the rest of its chain. Only the first failure of a chain is reported. */
+  #fail(stream: MemberStream, event: QueuedEvent, cause: FailureCause): void {
+    this.#freeWindow(event);
+    if (event.chain.hasFailed) return;
     event.chain.hasFailed = true;
     // If the stream has started again from its position, that is already the retry, or a seek has skipped the event.
     if (stream.chain !== event.chain) return;
     this.#dropQueue(stream);
-    this.outcomes.addFailure(event.session, event, error);
+    this.outcomes.addFailure(event.session, event, cause);
     this.isCommitDue = true;
   }
 
-  /** The timestamps count too, because a restore can give the same sequence numbers to newer records. */
-  #isRepeat(queued: QueuedEvent, handled: QueuedEvent): boolean {
-    const isCovered = queued.end_seq_num <= handled.end_seq_num && queued.lastTimestamp <= handled.lastTimestamp;
-    return isCovered && queued.delivery.generation === handled.delivery.generation && this.#owns(handled.session);
+  /** Counts an event as finished. This happens once for each event, whether it is handled, failed or dropped. */
+  #freeWindow(event: QueuedEvent): void {
+    this.session.finished += this.#sessionWeight(event);
   }
 
   #longJobs(now: number): LongJob[] {
@@ -257,15 +313,23 @@ export class Member {
   }
 
   #dropQueue(stream: MemberStream): void {
-    if (!stream.job && stream.queue[0]) this.#ready.splice(this.#ready.indexOf(stream.queue[0]), 1);
-    while (stream.queue.length > 0) this.session.finished += this.#sessionWeight(this.#dequeue(stream));
+    const readyIndex = !stream.job && stream.queue[0] ? this.#ready.indexOf(stream.queue[0]) : -1;
+    if (readyIndex >= 0) this.#ready.splice(readyIndex, 1);
+    while (stream.queue.length > 0) this.#freeWindow(this.#dequeue(stream));
   }
 
-  /** Lists the first event of a stream as ready, or removes the stream if there is nothing to remember. */
+  /** Acknowledges the repeats of an idle stream. Then lists it as ready, or removes it if it has no state. */
   #refresh(stream: MemberStream): void {
     if (stream.job) return;
+    while (stream.queue[0] && this.#handled.covers(stream.id, stream.queue[0].span)) this.#ack(this.#dequeue(stream));
     const [first] = stream.queue;
     if (first) this.#ready.splice(this.#ready.findLastIndex((event) => event.order < first.order) + 1, 0, first);
     else if (!stream.chain.hasFailed) this.#streams.delete(stream.id);
   }
+}
+
+function spanOf({ content, delivery, end_seq_num: end }: Arrival): Span | undefined {
+  if (content?.type !== "batch") return undefined;
+  const { records } = content;
+  return { generation: delivery.generation, first: records[0]!.seqNum, end, lastTimestamp: records.at(-1)!.timestamp };
 }

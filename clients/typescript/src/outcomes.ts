@@ -9,6 +9,11 @@ const COMMIT_ENTRIES_MAX = 1000;
 const RETRY_DELAY_MS_MAX = 3_600_000;
 const REASON_BYTES_MAX = 256;
 
+/** The cause with which a busy member returns an event. It does not raise the attempt. */
+export const UNSTARTED = Symbol("unstarted");
+
+export type FailureCause = Error | typeof UNSTARTED;
+
 /** The outcomes of one stream are committed in this order. */
 enum Kind {
   Furthest,
@@ -36,13 +41,8 @@ export class Outcomes {
     this.#pending.set(keyOf(ack), ack);
   }
 
-  addFailure(session: number, event: StreamEvent, error: Error): void {
-    const reason = toText(toBytes(describe(error)).subarray(0, REASON_BYTES_MAX));
-    const failure: Failure = { cursor: event.cursor, reason };
-    if (error instanceof RetryLater) {
-      failure.delay_ms = Math.ceil(Math.min(Math.max(0, error.delayMs), RETRY_DELAY_MS_MAX));
-    }
-    const outcome = { ...newOutcome(session, event, Kind.Failed), failure };
+  addFailure(session: number, event: StreamEvent, cause: FailureCause): void {
+    const outcome = { ...newOutcome(session, event, Kind.Failed), failure: newFailure(event.cursor, cause) };
     this.#pending.set(keyOf(outcome), outcome);
   }
 
@@ -75,6 +75,13 @@ export class Outcomes {
       if (this.#pending.get(keyOf(outcome)) === outcome) this.#pending.delete(keyOf(outcome));
     }
   }
+}
+
+function newFailure(cursor: string, cause: FailureCause): Failure {
+  if (cause === UNSTARTED) return { cursor, unstarted: true };
+  const reason = toText(toBytes(describe(cause)).subarray(0, REASON_BYTES_MAX));
+  if (!(cause instanceof RetryLater)) return { cursor, reason };
+  return { cursor, reason, delay_ms: Math.ceil(Math.min(Math.max(0, cause.delayMs), RETRY_DELAY_MS_MAX)) };
 }
 
 function newOutcome(session: number, event: StreamEvent, kind: Kind): Outcome {

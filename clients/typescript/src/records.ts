@@ -77,6 +77,16 @@ export interface Ack {
 
 export type SubscriptionEvent = Batch | Trimmed | StreamError;
 
+/**
+ * Why the previous attempt of a batch has failed. A newer server can send other values.
+ *
+ * - `reported`: The handler has failed, or has exceeded its time limit.
+ * - `timed_out`: The batch was not committed in time.
+ * - `member_lost`: A member was lost while it had this batch. Another record may have caused that.
+ * - `crashed`: A member was lost while this record was the only suspect.
+ */
+export type RetryCause = "reported" | "timed_out" | "member_lost" | "crashed" | (string & {});
+
 /** The next records of one stream, from a subscription or for the handler of a consumer. */
 export interface Batch {
   type: "batch";
@@ -86,6 +96,8 @@ export interface Batch {
   records: StoredRecord[];
   /** 1, plus the number of times that the first record has failed. It starts again when the leader changes. */
   attempt: number;
+  /** Why the previous attempt has failed. Absent in the first attempt, and until an upgrade from 0.7.0 is finalized. */
+  retryCause?: RetryCause;
 }
 
 /** Records from `start` up to `end`, exclusive, were trimmed before they were delivered. */
@@ -137,7 +149,9 @@ export function decodeEvent({ name, data }: ServerEvent<SubscriptionEvents>): Su
     case "batch": {
       if (!data.records?.length) return undefined;
       const records = data.records.map((record) => new StoredRecord(streamId, record));
-      return { type: "batch", stream, streamId, records, attempt: data.delivery?.attempt ?? 1 };
+      const batch: Batch = { type: "batch", stream, streamId, records, attempt: data.delivery?.attempt ?? 1 };
+      if (data.delivery?.retry_cause) batch.retryCause = data.delivery.retry_cause;
+      return batch;
     }
     case "trimmed":
       return { type: "trimmed", stream, streamId, start: data.start_seq_num, end: data.end_seq_num };

@@ -28,6 +28,11 @@ export interface RunOptions {
   concurrency?: number;
   /** The milliseconds after which a handler is cancelled, and its batch fails. The default is one hour. */
   jobTimeMaxMs?: number;
+  /**
+   * The maximum number of records in a batch. With 1, each record is committed on its own, which suits long jobs. By
+   * default, there is no such limit. A server of version 0.7.0 ignores it.
+   */
+  batchRecordsMax?: number;
   /** The name that operators see. In Node, the default is the host name and the process ID. */
   memberName?: string;
   /** @deprecated Use `memberName`. */
@@ -42,6 +47,7 @@ const RUN_OPTIONS: Names<RunOptions> = {
   signal: true,
   concurrency: true,
   jobTimeMaxMs: true,
+  batchRecordsMax: true,
   memberName: true,
   name: true,
   commitTimeoutMs: true,
@@ -59,6 +65,7 @@ export class Runner {
   readonly #mayReceive = new Condition(() => !this.#hasLeft && this.#member.queuedBytes < QUEUE_BYTES_MAX);
   #session?: Scope;
   #hasLeft = false;
+  #hasWarnedOfLimit = false;
   #sliceEndsAt = Infinity;
 
   constructor(
@@ -68,15 +75,18 @@ export class Runner {
     private readonly options: RunOptions,
   ) {
     checkNames(options, RUN_OPTIONS);
-    const { concurrency = 1, jobTimeMaxMs = 3_600_000, commitTimeoutMs = 0 } = options;
+    const { concurrency = 1, jobTimeMaxMs = 3_600_000, commitTimeoutMs = 0, batchRecordsMax } = options;
     check(typeof handler === "function", "the handler must be a function");
     check(Number.isInteger(concurrency) && concurrency >= 1 && concurrency <= 1000, "concurrency must be 1 to 1,000");
     check(jobTimeMaxMs > 0, "jobTimeMaxMs must be positive");
+    const isLimitValid = batchRecordsMax === undefined || (Number.isInteger(batchRecordsMax) && batchRecordsMax >= 1);
+    check(isLimitValid, "batchRecordsMax must be an integer of at least 1");
     const { name, headers } = consumer;
     const path = `/consumers/${segment(name)}/commit`;
     this.#query = {
       consumer: name,
       concurrency,
+      batch_records_max: batchRecordsMax,
       member_name: options.memberName ?? options.name ?? defaultName(),
       commit_timeout_secs: Math.ceil(commitTimeoutMs / 1000),
       include_commands: options.includeCommands,
@@ -102,7 +112,7 @@ export class Runner {
     } catch (caught) {
       throw AttemptError.from(caught).final();
     } finally {
-      this.#member.isStopping = true;
+      this.#member.stop();
       this.#scope.end();
       // After an error, other members get these streams.
       this.#cancelJobs(0, "the member has stopped after an error");
@@ -116,10 +126,17 @@ export class Runner {
     while (!(member.isStopping && this.#isIdle())) {
       await sleep(SUPERVISION_INTERVAL_MS, this.#scope.signal);
       this.#cancelJobs(this.#jobTimeMaxMs, "the handler did not finish within its time limit");
+      member.returnStreamsIfBusy(performance.now());
       this.#dispatch();
       if (member.isStopping) continue;
       await this.#leaveWhileStuck();
-      if (member.isOverloaded(performance.now())) await this.#restartWindow();
+      if (member.isOverloaded(performance.now())) {
+        this.#logger.info("handler has become slow; returning the queued events");
+        await this.#restartSession();
+      } else if (member.hasTooManyFailedStreams()) {
+        this.#logger.info("too many streams have failed or were returned; restarting the session");
+        await this.#restartSession();
+      }
     }
     this.#hasLeft = true;
     const error = await this.#committer.leave();
@@ -139,8 +156,7 @@ export class Runner {
     await this.#committer.leave();
   }
 
-  async #restartWindow(): Promise<void> {
-    this.#logger.info("handler has become slow; returning the queued events");
+  async #restartSession(): Promise<void> {
     const session = this.#session;
     this.#member.endSession();
     // This keeps the next session from repeating work. After an error, the outcomes stay pending.
@@ -187,8 +203,16 @@ export class Runner {
     } else if (name === "batch" || name === "trimmed") {
       const { stream, stream_id, end_seq_num, cursor, delivery } = data;
       const arrival = { stream, stream_id, end_seq_num, cursor, delivery, bytes, content: decodeEvent(event) };
+      if (arrival.content?.type === "batch") this.#checkRecordLimit(arrival.content);
       this.#member.receive(arrival, performance.now());
     }
+  }
+
+  #checkRecordLimit(batch: Batch): void {
+    const { batchRecordsMax = Infinity } = this.options;
+    if (batch.records.length <= batchRecordsMax || this.#hasWarnedOfLimit) return;
+    this.#hasWarnedOfLimit = true;
+    this.#logger.warn(`the server ignores the record limit of ${batchRecordsMax} for batches; upgrade the server`);
   }
 
   #endSession(): void {
@@ -200,7 +224,7 @@ export class Runner {
   /** Must follow each change of the member. It starts jobs, and wakes the loops that have work. */
   #dispatch(): void {
     while (performance.now() < this.#sliceEndsAt) {
-      if (this.options.signal?.aborted) this.#member.isStopping = true;
+      if (this.options.signal?.aborted) this.#member.stop();
       const job = this.#member.startJob(performance.now());
       if (!job) break;
       if (this.#sliceEndsAt === Infinity) this.#startSlice();

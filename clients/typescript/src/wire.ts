@@ -45,6 +45,8 @@ export interface StreamEvent {
     generation: number;
     at_position?: boolean;
     commit_now?: boolean;
+    retry_cause?: string;
+    may_return?: boolean;
   };
 }
 
@@ -83,8 +85,9 @@ export interface WireConsumer extends WireResource {
 
 export interface Failure {
   cursor: string;
-  reason: string;
+  reason?: string;
   delay_ms?: number;
+  unstarted?: true;
 }
 
 export interface LongJob {
@@ -96,6 +99,6 @@ export interface Commit {
   cursors: string[];
   member_id?: string;
   failures?: Failure[];
-  report?: { session_id: number; finished: number; long_jobs: LongJob[]; stopping: boolean };
+  report?: { session_id: number; finished: number; long_jobs: LongJob[]; stopping: boolean; busy?: true };
   leave?: boolean;
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -22,11 +23,13 @@ var (
 	commitTimeoutSecs = flag.Int("commit-timeout-secs", 0, "seconds after which an uncommitted event fails")
 	jobSecs           = flag.Int("job-secs", 0, "seconds after which a handler is cancelled")
 	name              = flag.String("name", "", "name of the member")
+	batchRecordsMax   = flag.Int("batch-records-max", 0, "maximum number of records in a batch")
+	gate              = flag.String("gate", "", "file for which the record gate:MS waits")
 )
 
 var (
 	errScripted    = errors.New("scripted failure")
-	commandPattern = regexp.MustCompile(`^(fail|retry|panic|crash|sleep):(\d+)(?::(\d+))?$`)
+	commandPattern = regexp.MustCompile(`^(fail|retry|panic|crash|sleep|gate):(\d+)(?::(\d+))?$`)
 )
 
 // A command is a record that controls the handler. docs/contributors/client-rules.md lists them.
@@ -41,6 +44,7 @@ func run(ctx context.Context, client *millrace.Client) error {
 	defer stop()
 	options := millrace.RunOptions{Concurrency: *concurrency, JobTimeMax: time.Duration(*jobSecs) * time.Second}
 	options.MemberName = *name
+	options.BatchRecordsMax = *batchRecordsMax
 	options.CommitTimeout = time.Duration(*commitTimeoutSecs) * time.Second
 	fmt.Println("ready")
 	return client.Run(ctx, *basin, *consumer, handle, options)
@@ -50,7 +54,8 @@ func handle(ctx context.Context, batch millrace.Batch) error {
 	for _, record := range batch.Records {
 		scripted := parseCommand(record.Body)
 		if scripted.word != "" {
-			printRecord("start", batch, record)
+			fmt.Println("start", batch.Stream, record.SeqNum, batch.Attempt, time.Now().UnixMilli(),
+				cmp.Or(batch.RetryCause, "none"), len(batch.Records), string(record.Body))
 		}
 		if err := sleep(ctx, *recordMs); err != nil {
 			return err
@@ -58,13 +63,9 @@ func handle(ctx context.Context, batch millrace.Batch) error {
 		if err := scripted.obey(ctx, batch.Attempt); err != nil {
 			return err
 		}
-		printRecord("record", batch, record)
+		fmt.Println("record", batch.Stream, record.SeqNum, batch.Attempt, time.Now().UnixMilli(), string(record.Body))
 	}
 	return nil
-}
-
-func printRecord(kind string, batch millrace.Batch, record millrace.Record) {
-	fmt.Println(kind, batch.Stream, record.SeqNum, batch.Attempt, time.Now().UnixMilli(), string(record.Body))
 }
 
 // parseCommand returns the zero value for an ordinary record.
@@ -81,6 +82,9 @@ func parseCommand(body []byte) command {
 func (c command) obey(ctx context.Context, attempt int) error {
 	if c.word == "sleep" {
 		return sleep(ctx, c.number)
+	}
+	if c.word == "gate" {
+		return waitForGate(ctx, c.number)
 	}
 	if attempt > c.number {
 		return nil
@@ -104,6 +108,17 @@ func mustFail(event millrace.Event) bool {
 		scripted := parseCommand(record.Body)
 		return scripted.word == "fail" && event.Attempt <= scripted.number
 	})
+}
+
+func waitForGate(ctx context.Context, intervalMs int) error {
+	for {
+		if _, err := os.Stat(*gate); err == nil {
+			return nil
+		}
+		if err := sleep(ctx, intervalMs); err != nil {
+			return err
+		}
+	}
 }
 
 func sleep(ctx context.Context, ms int) error {

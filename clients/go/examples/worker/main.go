@@ -39,7 +39,7 @@ func run(ctx context.Context) error {
 
 	deadLetters := client.Stream(basin, "dead-letters")
 	handler := func(ctx context.Context, batch millrace.Batch) error {
-		if batch.Attempt > 3 {
+		if batch.Attempt > 3 && batch.RetryCause != millrace.RetryMemberLost {
 			_, err := deadLetters.Append(ctx, batch.Records...)
 			return err
 		}
@@ -52,6 +52,7 @@ func run(ctx context.Context) error {
 		return nil
 	}
 	options := millrace.RunOptions{Concurrency: 32, JobTimeMax: 10 * time.Minute}
+	options.BatchRecordsMax = 1
 	return client.Run(ctx, basin, "worker", handler, options)
 }
 

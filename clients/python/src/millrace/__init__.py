@@ -13,7 +13,7 @@ from .errors import ConditionFailed, Error, Outcome, OutcomeUnknown, RetryLater,
 from .listing import BasinInfo, ConsumerInfo, ConsumerLag, Listing, StreamDescription, StreamInfo
 from .producer import Producer, Ticket
 from .reader import Reader
-from .records import Ack, Batch, Record, StoredRecord, StreamError, Trimmed
+from .records import Ack, Batch, Record, RetryCause, StoredRecord, StreamError, Trimmed
 from .subscription import Subscription
 
 # Code that is generated for the gRPC API is in `millrace.v1`, in another directory. This package must not hide it.
@@ -39,6 +39,7 @@ __all__ = [
     "Producer",
     "Reader",
     "Record",
+    "RetryCause",
     "RetryLater",
     "Scope",
     "SignedOut",

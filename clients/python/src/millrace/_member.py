@@ -11,7 +11,8 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from ._outcomes import EventOutcome, Outcomes
+from ._outcomes import EventOutcome, Outcomes, Unstarted
+from ._repeats import HandledSpans, Span
 from .records import Batch, StreamError, Trimmed
 
 P = ParamSpec("P")
@@ -23,6 +24,10 @@ _QUEUE_WAIT_MAX = 10.0
 _INITIAL_WINDOW = 4
 _CANCELLATION_TIME = 0.5
 """A cancelled handler that has not returned after this many seconds is stuck."""
+_RETURN_WAIT = 2.0
+"""A busy member returns a stream whose first event has waited for this many seconds."""
+_FAILED_STREAMS_MAX = 10_000
+"""A failed or returned stream may never come back. Beyond this number, the member restarts its session."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -46,11 +51,19 @@ class Delivery:
     generation: int = 0
     at_position: bool = False
     commit_now: bool = False
+    may_return: bool = False
+    span: Span | None = dataclasses.field(init=False, default=None)
+    """None if the event has no records."""
     # `Member.receive` sets the remaining fields.
     session: int = 0
     order: int = 0
     arrived_at: float = 0.0
     chain: Chain = dataclasses.field(default_factory=Chain)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.content, Batch):
+            records = self.content.records
+            self.span = Span(self.generation, records[0].seq_num, self.end, records[-1].timestamp)
 
     @classmethod
     def decode(cls, content: Batch | Trimmed | StreamError | None, data: Mapping[str, Any], size_bytes: int) -> Self:
@@ -68,11 +81,8 @@ class Delivery:
             generation=delivery["generation"],
             at_position=delivery.get("at_position", False),
             commit_now=delivery.get("commit_now", False),
+            may_return=delivery.get("may_return", False),
         )
-
-    @property
-    def last_timestamp(self) -> int:
-        return self.content.records[-1].timestamp if isinstance(self.content, Batch) else 0
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -95,7 +105,12 @@ class MemberSession:
     finished: int = 0
     reported: int = 0
     report_after: int = 1
-    has_unreported_jobs: bool = False
+    may_return: bool = False
+    """The flag of the latest event. Without it, the server rejects `busy` and `unstarted`."""
+    is_busy: bool = False
+    """True while long jobs occupy all slots, and the member returns its other streams."""
+    has_unreported_change: bool = False
+    """True if the server does not know of the running jobs yet, or of a change of `is_busy`."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -127,38 +142,47 @@ class Member:
         self.queued_bytes = 0
         self.is_commit_due = False
         self.is_stopping = False
-        """True once no further job starts. The reports then give up all streams but those of the running jobs."""
         # The first session with this ID. The failures and long jobs of earlier ones are those of another member.
         self._first_session = 0
         # The streams that have queued events, a job or a failure.
         self._streams: dict[int, _Stream] = {}
         # A heap of the order and the stream ID of events that can start. `_oldest_ready` skips outdated entries.
         self._ready: list[tuple[int, int]] = []
+        self._handled = HandledSpans()
         self._events_count = 0
         self._queued_weight = 0
 
     @_locked
     def start_session(self, member_id: str, server_id: int) -> None:
         number = self.session.number + 1
-        self.session = MemberSession(number, server_id, is_open=True, has_unreported_jobs=bool(self.jobs))
+        self.session = MemberSession(number, server_id, is_open=True, has_unreported_change=bool(self.jobs))
         if member_id != self.id:
             self.id = member_id
             self._first_session = number
+            self._handled = HandledSpans()
 
     @_locked
     def end_session(self) -> None:
         """Drops the queued events and those that still arrive. Counting them as finished would only bring more."""
         self.session.is_open = False
+        self._set_busy(False)
         self._ready.clear()
         self._queued_weight = 0
         self.queued_bytes = 0
-        for stream_id, stream in list(self._streams.items()):
+        # Failed streams need no state any more, because the next session starts each stream at its position.
+        self._streams = {stream_id: stream for stream_id, stream in self._streams.items() if stream.job}
+        for stream in self._streams.values():
             stream.queue.clear()
-            self._refresh(stream_id)
+
+    @_locked
+    def stop(self) -> None:
+        """Starts no further job. The reports then give up all streams but those of the running jobs."""
+        self.is_stopping = True
+        self._set_busy(False)
 
     @_locked
     def receive(self, event: Delivery, now: float) -> None:
-        """Queues an event of the current session, unless it follows a failed one."""
+        """Queues an event of the current session, unless it follows a failed one or repeats a successful one."""
         if not self.session.is_open:
             return
         stream = self._streams.get(event.stream_id)
@@ -166,18 +190,22 @@ class Member:
             stream = self._streams[event.stream_id] = _Stream()
         elif event.at_position:
             self._drop_queue(stream)
-            self.outcomes.remove_failure(event.stream_id)
             stream.chain = Chain()
+        if event.at_position:
+            self.outcomes.remove_failure(event.stream_id)
         self._events_count += 1
         event.session = self.session.number
         event.order = self._events_count
         event.arrived_at = now
         event.chain = stream.chain
         self.session.report_after = event.report_after
+        self.session.may_return = event.may_return
+        if not event.may_return:
+            self._set_busy(False)
         if stream.chain.has_failed:
-            self._finish(event, None)
+            self._free_window(event)
         elif stream.job and stream.job.abandoned_at is not None:
-            self._finish(event, TimeoutError("an earlier handler of this stream ignores its cancellation"))
+            self._fail(event, TimeoutError("an earlier handler of this stream ignores its cancellation"))
         else:
             stream.queue.append(event)
             self._queued_weight += event.weight
@@ -197,14 +225,34 @@ class Member:
     @_locked
     def end_job(self, job: Job, error: BaseException | None) -> None:
         """Applies the result of a handler. That of an abandoned job is ignored."""
-        stream = self._streams[job.event.stream_id]
-        if job.abandoned_at is None:
-            self._finish(job.event, error)
-            while error is None and stream.queue and self._is_repeat(stream.queue[0], job.event):
-                self._finish(self._dequeue(stream), None)
+        event = job.event
+        if job.abandoned_at is not None:
+            pass
+        elif error is not None:
+            self._fail(event, error)
+        else:
+            self._ack(event)
+            if event.span and self._owns(event.session):
+                self._handled.add(event.stream_id, event.span)
         self.jobs.remove(job)
-        stream.job = None
-        self._refresh(job.event.stream_id)
+        self._set_busy(False)
+        self._streams[event.stream_id].job = None
+        self._refresh(event.stream_id)
+
+    @_locked
+    def return_streams_if_busy(self, now: float) -> None:
+        """Checks whether long jobs occupy all slots. If so, returns the streams that have waited for a slot."""
+        long_count = sum(job.abandoned_at is not None or now - job.started_at >= _LONG_JOB_TIME for job in self.jobs)
+        may_be_busy = self.session.is_open and self.session.may_return and not self.is_stopping
+        self._set_busy(may_be_busy and long_count >= self.concurrency)
+        if not self.session.is_busy:
+            return
+        for stream in self._streams.values():
+            first = stream.queue[0] if stream.queue and not stream.job else None
+            if first and first.may_return and now - first.arrived_at >= _RETURN_WAIT:
+                self._fail(self._dequeue(stream), Unstarted())
+        # No job can start, so nothing else removes the entries of the returned streams.
+        self._oldest_ready()
 
     @_locked
     def abandon_jobs(self, now: float, time_max: float) -> list[Job]:
@@ -213,11 +261,11 @@ class Member:
         error = TimeoutError("the handler did not finish within its time limit")
         for job in overdue:
             job.abandoned_at = now
-            self._finish(job.event, error)
+            self._fail(job.event, error)
             # Events are left if the stream has started again meanwhile.
             stream = self._streams[job.event.stream_id]
             if stream.queue:
-                self._finish(self._dequeue(stream), error)
+                self._fail(self._dequeue(stream), error)
         return overdue
 
     @_locked
@@ -232,17 +280,25 @@ class Member:
         return now - stream.queue[0].arrived_at > _QUEUE_WAIT_MAX
 
     @_locked
+    def has_too_many_failed_streams(self) -> bool:
+        if len(self._streams) <= _FAILED_STREAMS_MAX:
+            return False
+        return (
+            sum(stream.chain.has_failed and not stream.job for stream in self._streams.values()) > _FAILED_STREAMS_MAX
+        )
+
+    @_locked
     def is_report_due(self) -> bool:
         """Returns true if the server needs a report before the next periodic one."""
         session = self.session
         has_progress = session.finished - session.reported >= max(session.report_after, 1)
-        return session.is_open and (has_progress or session.has_unreported_jobs)
+        return session.is_open and (has_progress or session.has_unreported_change)
 
     @_locked
     def start_report(self, now: float) -> dict[str, Any]:
         """Returns the body of a commit with only a report, and notes that it is sent."""
         self.session.reported = self.session.finished
-        self.session.has_unreported_jobs = False
+        self.session.has_unreported_change = False
         return self.commit_body([], now)
 
     @_locked
@@ -257,16 +313,21 @@ class Member:
                 "long_jobs": [self._long_job(job.event) for job in self.jobs if self._is_long(job, now)],
                 "stopping": self.is_stopping,
             }
+            # Version 0.7.0 rejects this field.
+            if self.session.is_busy:
+                body["report"]["busy"] = True
         return body
 
-    def _finish(self, event: Delivery, error: BaseException | None) -> None:
-        """Frees the room of an event in the window, and records its outcome unless its chain has failed earlier."""
-        self.session.finished += self._session_weight(event)
-        if event.chain.has_failed:
-            return
-        if error is None:
+    def _ack(self, event: Delivery) -> None:
+        self._free_window(event)
+        if not event.chain.has_failed:
             self.outcomes.add_ack(event.session, event.stream_id, event.cursor, event.end)
             self.is_commit_due |= event.commit_now
+
+    def _fail(self, event: Delivery, error: BaseException) -> None:
+        """Fails an event, and drops the rest of its chain. Only the first failure of a chain is reported."""
+        self._free_window(event)
+        if event.chain.has_failed:
             return
         event.chain.has_failed = True
         stream = self._streams[event.stream_id]
@@ -276,10 +337,14 @@ class Member:
             self.outcomes.add_failure(event.session, event.stream_id, event.cursor, error)
             self.is_commit_due = True
 
-    def _is_repeat(self, queued: Delivery, handled: Delivery) -> bool:
-        """The timestamps count too, because a restore can give the same sequence numbers to newer records."""
-        is_covered = queued.end <= handled.end and queued.last_timestamp <= handled.last_timestamp
-        return is_covered and queued.generation == handled.generation and self._owns(handled.session)
+    def _free_window(self, event: Delivery) -> None:
+        """Counts an event as finished. This happens once for each event, whether it is handled, failed or dropped."""
+        self.session.finished += self._session_weight(event)
+
+    def _set_busy(self, is_busy: bool) -> None:
+        if is_busy != self.session.is_busy:
+            self.session.is_busy = is_busy
+            self.session.has_unreported_change = True
 
     def _is_long(self, job: Job, now: float) -> bool:
         is_long = self.is_stopping or now - job.started_at >= _LONG_JOB_TIME
@@ -312,13 +377,15 @@ class Member:
 
     def _drop_queue(self, stream: _Stream) -> None:
         while stream.queue:
-            self.session.finished += self._session_weight(self._dequeue(stream))
+            self._free_window(self._dequeue(stream))
 
     def _refresh(self, stream_id: int) -> None:
-        """Lists a stream as ready, or removes it if there is nothing to remember."""
+        """Acknowledges the repeats of an idle stream. Then lists it as ready, or removes it if it has no state."""
         stream = self._streams[stream_id]
         if stream.job:
             return
+        while stream.queue and self._handled.covers(stream_id, stream.queue[0].span):
+            self._ack(self._dequeue(stream))
         if stream.queue:
             heapq.heappush(self._ready, (stream.queue[0].order, stream_id))
         elif not stream.chain.has_failed:

@@ -17,6 +17,10 @@ _REPLAYED = 1
 _FAILED = 2
 
 
+class Unstarted(Exception):
+    """The cause with which a busy member returns an event. It does not raise the attempt."""
+
+
 @dataclasses.dataclass(slots=True)
 class EventOutcome:
     session: int
@@ -40,8 +44,11 @@ class Outcomes:
         self._acks[session, stream_id, kind] = EventOutcome(session, stream_id, kind, cursor, end)
 
     def add_failure(self, session: int, stream_id: int, cursor: str, error: BaseException) -> None:
-        reason = describe(error).encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
-        failure: dict[str, Any] = {"cursor": cursor, "reason": reason}
+        failure: dict[str, Any] = {"cursor": cursor}
+        if isinstance(error, Unstarted):
+            failure["unstarted"] = True
+        else:
+            failure["reason"] = describe(error).encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
         if isinstance(error, RetryLater):
             failure["delay_ms"] = int(min(max(0, error.delay), _RETRY_DELAY_MAX) * 1000)
         self._failures[stream_id] = EventOutcome(session, stream_id, _FAILED, cursor, failure=failure)

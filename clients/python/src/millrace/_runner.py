@@ -39,6 +39,7 @@ class RunOptions:
     query: Mapping[str, Any]
     concurrency: int
     job_time_max: float
+    batch_records_max: int | None
 
 
 class MemberThread:
@@ -84,6 +85,7 @@ class _Runner:
         path = f"/consumers/{quote(options.consumer)}"
         self._committer = Committer(transport, path, options.headers, self._member, self._end_session)
         self._has_left = False
+        self._has_warned_of_limit = False
         self._is_dispatch_scheduled = False
         # It is set while the member may open a session, and has room for its events.
         self._may_receive = asyncio.Event()
@@ -97,7 +99,7 @@ class _Runner:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
         finally:
-            self._member.is_stopping = True
+            self._member.stop()
             self._end_session()
             for task in tasks:
                 task.cancel()
@@ -113,17 +115,17 @@ class _Runner:
         while not (member.is_stopping and self._is_idle()):
             await asyncio.sleep(_SUPERVISION_INTERVAL)
             self._cancel_jobs(0 if self._thread.abort.is_set() else self._options.job_time_max)
+            member.return_streams_if_busy(time.monotonic())
             self._dispatch()
             if member.is_stopping:
                 continue
-            is_stuck = member.stuck_jobs_count(time.monotonic()) == member.concurrency
-            if is_stuck and not self._has_left:
-                logger.warning("all handlers ignore their cancellation; leaving the consumer until one returns")
-                # After an error, the outcomes stay pending.
-                await self._leave()
-            self._has_left = is_stuck
+            await self._leave_while_stuck()
             if member.is_overloaded(time.monotonic()):
-                await self._restart_window()
+                logger.info("handler has become slow; returning the queued events")
+                await self._restart_session()
+            elif member.has_too_many_failed_streams():
+                logger.info("too many streams have failed or were returned; restarting the session")
+                await self._restart_session()
         if error := await self._leave():
             raise error.final("unknown") from error.__cause__
 
@@ -131,13 +133,20 @@ class _Runner:
         with self._member.lock:
             return self._member.stuck_jobs_count(time.monotonic()) == len(self._member.jobs)
 
+    async def _leave_while_stuck(self) -> None:
+        is_stuck = self._member.stuck_jobs_count(time.monotonic()) == self._member.concurrency
+        if is_stuck and not self._has_left:
+            logger.warning("all handlers ignore their cancellation; leaving the consumer until one returns")
+            # After an error, the outcomes stay pending.
+            await self._leave()
+        self._has_left = is_stuck
+
     async def _leave(self) -> AttemptError | None:
         self._has_left = True
         self._dispatch()
         return await self._committer.leave()
 
-    async def _restart_window(self) -> None:
-        logger.info("handler has become slow; returning the queued events")
+    async def _restart_session(self) -> None:
         session = self._session
         self._member.end_session()
         # This keeps the next session from repeating work. After an error, the outcomes stay pending.
@@ -186,7 +195,15 @@ class _Runner:
         elif event.name == "ping" and "member_id" in event.data and not self._has_left:
             self._member.start_session(event.data["member_id"], event.data["session_id"])
         elif event.name in ("batch", "trimmed"):
+            if isinstance(content, Batch):
+                self._check_record_limit(content)
             self._member.receive(Delivery.decode(content, event.data, event.size_bytes), time.monotonic())
+
+    def _check_record_limit(self, batch: Batch) -> None:
+        limit = self._options.batch_records_max
+        if limit and len(batch.records) > limit and not self._has_warned_of_limit:
+            self._has_warned_of_limit = True
+            logger.warning("the server ignores the record limit of %d for batches; upgrade the server", limit)
 
     def _end_session(self) -> None:
         self._member.end_session()
@@ -209,7 +226,7 @@ class _Runner:
         """The caller holds the member's lock, so that the handlers start in order."""
         member = self._member
         if self._thread.stop.is_set() or self._thread.abort.is_set():
-            member.is_stopping = True
+            member.stop()
         while job := member.start_job(time.monotonic()):
             content = job.event.content
             if isinstance(content, Batch):

@@ -94,6 +94,7 @@ class Consumer:
         *,
         concurrency: int = 1,
         job_time_max: float = JOB_TIME_MAX,
+        batch_records_max: int | None = None,
         member_name: str | None = None,
         name: str | None = None,
         commit_timeout: float | None = None,
@@ -103,7 +104,8 @@ class Consumer:
 
         Each record is handled at least once, and the records of each stream in order. A batch is committed when the
         handler returns. If it raises an exception, only that stream is retried, after a growing delay or that of a
-        `RetryLater`. No record is ever skipped: to give up on one, store it elsewhere once `Batch.attempt` is high.
+        `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.attempt` is high,
+        unless `Batch.retry_cause` is `member_lost`.
 
         A cancellation lets the running handlers finish, commits, and leaves the consumer. A second one cancels them.
 
@@ -111,6 +113,8 @@ class Consumer:
             handler: An async function runs in the caller's event loop, and any other function in a thread.
             concurrency: The number of streams that are handled at the same time, at most 1,000.
             job_time_max: The seconds after which a handler is cancelled, and its batch fails.
+            batch_records_max: The maximum number of records in a batch. With 1, each record is committed on its own,
+                which suits long jobs. A server of version 0.7.0 ignores it.
             member_name: The name that operators see. The default is the host name and the process ID.
             name: The name of `member_name` in version 0.7.0.
             commit_timeout: The seconds after which the server fails a batch that is neither committed nor running.
@@ -123,17 +127,20 @@ class Consumer:
         """
         if not 1 <= concurrency <= 1000 or not job_time_max > 0:
             raise Error("invalid", "concurrency must be from 1 to 1,000, and job_time_max must be positive")
+        if batch_records_max is not None and (type(batch_records_max) is not int or batch_records_max < 1):
+            raise Error("invalid", "batch_records_max must be an integer of at least 1")
         transport = self._transports.current()
         if transport.is_closed:
             raise Error("closed", "the client is closed")
         query = {
             "consumer": self.name,
             "concurrency": concurrency,
+            "batch_records_max": batch_records_max,
             "member_name": member_name or name or f"{socket.gethostname()[:100]}:{os.getpid()}",
             "commit_timeout_secs": None if commit_timeout is None else math.ceil(commit_timeout),
             "include_commands": "true" if include_commands else None,
         }
-        options = RunOptions(self.name, self._headers, query, concurrency, job_time_max)
+        options = RunOptions(self.name, self._headers, query, concurrency, job_time_max, batch_records_max)
         handlers = Handlers(handler, concurrency, asyncio.get_running_loop())
         member = MemberThread(self._transports.settings, options, handlers)
         result = asyncio.wrap_future(member.result)

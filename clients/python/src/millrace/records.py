@@ -5,12 +5,21 @@ import json
 import threading
 from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from .errors import Error
 
 BATCH_RECORDS_MAX = 1000
 BATCH_BYTES_MAX = 1 << 20
+
+RetryCause = Literal["reported", "timed_out", "member_lost", "crashed"] | str
+"""Why the previous attempt of a batch has failed. A newer server can send other values.
+
+- `reported`: The handler has failed, or has exceeded its time limit.
+- `timed_out`: The batch was not committed in time.
+- `member_lost`: A member was lost while it had this batch. Another record may have caused that.
+- `crashed`: A member was lost while this record was the only suspect.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,6 +83,8 @@ class Batch:
     """At least one record. After a handler has failed, the records of that batch return one at a time."""
     attempt: int = 1
     """1, plus the number of times that the first record has failed. It starts again when the leader changes."""
+    retry_cause: RetryCause | None = None
+    """Why the previous attempt has failed. None in the first attempt, and until an upgrade from 0.7.0 is finalized."""
     _lazy: dict[str, threading.Event] = dataclasses.field(default_factory=dict, repr=False, compare=False)
 
     @property
@@ -146,8 +157,9 @@ def decode_records(records: Sequence[Mapping[str, Any]]) -> list[StoredRecord]:
 def decode_event(name: str, data: Mapping[str, Any]) -> Batch | Trimmed | StreamError | None:
     """Decodes an event of a subscription. Returns None if it has nothing for the application."""
     if name == "batch" and data.get("records"):
-        attempt = data["delivery"]["attempt"] if "delivery" in data else 1
-        return Batch(data["stream"], int(data["stream_id"]), decode_records(data["records"]), attempt)
+        records = decode_records(data["records"])
+        delivery = data.get("delivery", {"attempt": 1})
+        return Batch(data["stream"], int(data["stream_id"]), records, delivery["attempt"], delivery.get("retry_cause"))
     if name == "trimmed":
         return Trimmed(data["stream"], int(data["stream_id"]), data["start_seq_num"], data["end_seq_num"])
     if name == "stream_error":

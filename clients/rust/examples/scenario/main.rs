@@ -4,7 +4,8 @@
 //!
 //! The options are `--stream S`, `--consumer C`, `--token T`, `--token-file FILE`, which is read for each request,
 //! `--ca FILE`, `--retry-secs N`, `--silence-ms N` and `--no-routing`. The mode `run` also has `--concurrency N`,
-//! `--record-ms N`, `--commit-timeout-secs N`, `--job-secs N` and `--name NAME`.
+//! `--record-ms N`, `--commit-timeout-secs N`, `--job-secs N`, `--batch-records-max N`, `--gate FILE` and
+//! `--name NAME`.
 //!
 //! | Mode | Action | Output |
 //! |---|---|---|
@@ -23,7 +24,8 @@
 //! The client's log goes to standard error. SIGTERM also ends `run`.
 //!
 //! The handler of `run` prints `record` for each record that it has handled. If the body is one of these commands, it
-//! first prints `start`. The mode `subscribe` obeys only `fail`.
+//! first prints `start`, with the retry cause and the batch's number of records before the body. The mode `subscribe`
+//! obeys only `fail`.
 //!
 //! | Body | Action |
 //! |---|---|
@@ -32,19 +34,22 @@
 //! | `panic:N` | Panics up to attempt N |
 //! | `crash:N` | Exits with status 3 up to attempt N |
 //! | `sleep:MS` | Sleeps for MS milliseconds |
+//! | `gate:MS` | Waits until the file of `--gate` exists, and checks that every MS milliseconds |
 
 mod calls;
 mod manage;
 
 use std::collections::HashMap;
 use std::num::ParseIntError;
+use std::path::Path;
 use std::process::{self, ExitCode};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{env, fs, io, mem, thread};
 
 use millrace_client::{
-    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryLater, RunOptions,
-    SequencedRecord, SignedOut, Start, StreamClient, SubscribeOptions, Tls,
+    BasinClient, Batch, Client, HandlerError, LeaseOptions, ProducerOptions, Result, RetryCause, RetryLater,
+    RunOptions, SequencedRecord, SignedOut, Start, StreamClient, SubscribeOptions, Tls,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{self, Receiver};
@@ -77,9 +82,10 @@ async fn main() -> Result<ExitCode, Box<dyn std::error::Error>> {
         "subscribe" => subscribe(basin, flag("--consumer"), lines).await,
         "run" => {
             let record_time = Duration::from_millis(number(&flags, "--record-ms")?);
+            let script = Script { record_time, gate: Path::new(flag("--gate")).into() };
             let options = run_options(&flags)?;
             let terminated = signal(SignalKind::terminate())?;
-            run(basin, options, record_time, lines, terminated).await
+            run(basin, options, script, lines, terminated).await
         }
         "lease" => lease(stream, Duration::ZERO, lines).await,
         "mixed" => Box::pin(mixed(basin, stream, lines)).await,
@@ -131,6 +137,9 @@ fn run_options(flags: &HashMap<String, String>) -> Result<RunOptions, Box<dyn st
     }
     if let seconds @ 1.. = number(flags, "--job-secs")? {
         options = options.job_time_max(Duration::from_secs(seconds));
+    }
+    if let limit @ 1.. = number(flags, "--batch-records-max")? {
+        options = options.batch_records_max(usize::try_from(limit)?);
     }
     Ok(options)
 }
@@ -213,10 +222,17 @@ async fn subscribe(basin: BasinClient, consumer: &str, mut lines: Receiver<Strin
     subscription.close().await
 }
 
+/// The flags that control the handler of `run`.
+#[derive(Clone)]
+struct Script {
+    record_time: Duration,
+    gate: Arc<Path>,
+}
+
 async fn run(
     basin: BasinClient,
     options: RunOptions,
-    record_time: Duration,
+    script: Script,
     mut lines: Receiver<String>,
     mut terminated: Signal,
 ) -> Result<()> {
@@ -227,16 +243,17 @@ async fn run(
         }
     };
     println!("ready");
-    basin.run(options, move |batch| handle(batch, record_time), stop).await
+    basin.run(options, move |batch| handle(batch, script.clone()), stop).await
 }
 
-async fn handle(batch: Batch, record_time: Duration) -> Result<(), HandlerError> {
+async fn handle(batch: Batch, Script { record_time, gate }: Script) -> Result<(), HandlerError> {
     // Lines are collected for speed, but printed before anything that can end the handler.
     let mut output = String::new();
     for record in &batch.records {
         let command = Command::parse(record);
         if command.is_some() {
-            output += &handler_line("start", &batch, record);
+            let cause = batch.retry_cause.map_or("none", RetryCause::name);
+            output += &handler_line("start", &batch, record, &format!("{cause} {} ", batch.records.len()));
         }
         if command.is_some() || !record_time.is_zero() {
             print!("{}", mem::take(&mut output));
@@ -245,18 +262,18 @@ async fn handle(batch: Batch, record_time: Duration) -> Result<(), HandlerError>
             sleep(record_time).await;
         }
         if let Some(command) = command {
-            command.obey(batch.attempt).await?;
+            command.obey(batch.attempt, &gate).await?;
         }
-        output += &handler_line("record", &batch, record);
+        output += &handler_line("record", &batch, record, "");
     }
     print!("{output}");
     Ok(())
 }
 
-fn handler_line(word: &str, batch: &Batch, record: &SequencedRecord) -> String {
+fn handler_line(word: &str, batch: &Batch, record: &SequencedRecord, details: &str) -> String {
     let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let body = String::from_utf8_lossy(&record.body);
-    format!("{word} {} {} {} {unix_ms} {body}\n", batch.stream, record.seq_num, batch.attempt)
+    format!("{word} {} {} {} {unix_ms} {details}{body}\n", batch.stream, record.seq_num, batch.attempt)
 }
 
 /// The body of a record that scripts its handler. Most apply only to the first `attempts`.
@@ -267,6 +284,7 @@ enum Command {
     Panic { attempts: u32 },
     Crash { attempts: u32 },
     Sleep(Duration),
+    Gate { interval: Duration },
 }
 
 impl Command {
@@ -282,11 +300,12 @@ impl Command {
             "panic" => Some(Self::Panic { attempts: numbers.parse().ok()? }),
             "crash" => Some(Self::Crash { attempts: numbers.parse().ok()? }),
             "sleep" => Some(Self::Sleep(Duration::from_millis(numbers.parse().ok()?))),
+            "gate" => Some(Self::Gate { interval: Duration::from_millis(numbers.parse().ok()?) }),
             _ => None,
         }
     }
 
-    async fn obey(self, attempt: u32) -> Result<(), HandlerError> {
+    async fn obey(self, attempt: u32, gate: &Path) -> Result<(), HandlerError> {
         match self {
             Self::Fail { attempts } if attempt <= attempts => Err(FAILURE_REASON.into()),
             Self::Retry { attempts, delay } if attempt <= attempts => {
@@ -297,6 +316,12 @@ impl Command {
             Self::Fail { .. } | Self::Retry { .. } | Self::Panic { .. } | Self::Crash { .. } => Ok(()),
             Self::Sleep(time) => {
                 sleep(time).await;
+                Ok(())
+            }
+            Self::Gate { interval } => {
+                while !gate.exists() {
+                    sleep(interval).await;
+                }
                 Ok(())
             }
         }
@@ -340,7 +365,7 @@ async fn end_of_input(lines: &mut Receiver<String>) {
     while lines.recv().await.is_some() {}
 }
 
-const FLAGS_WITH_VALUE: [&str; 14] = [
+const FLAGS_WITH_VALUE: [&str; 16] = [
     "--endpoints",
     "--basin",
     "--stream",
@@ -354,6 +379,8 @@ const FLAGS_WITH_VALUE: [&str; 14] = [
     "--record-ms",
     "--commit-timeout-secs",
     "--job-secs",
+    "--batch-records-max",
+    "--gate",
     "--name",
 ];
 const FAILURE_REASON: &str = "scripted failure";

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
+use super::repeats::Span;
 use crate::error::{Error, Outcome};
 use crate::error_code::ErrorCode;
 use crate::proto::{Delivery, SubscribeResponse, subscribe_response};
@@ -26,6 +27,8 @@ pub struct Event {
     pub omitted_commands: u32,
     /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
     pub attempt: u32,
+    /// Why the previous attempt has failed.
+    pub retry_cause: Option<RetryCause>,
     /// `None` if the event cannot be committed.
     pub(super) receipt: Option<Receipt>,
 }
@@ -41,6 +44,46 @@ pub enum EventKind {
     Unreadable(Error),
 }
 
+/// Why the previous attempt of an event has failed.
+///
+/// There is none in the first attempt, and until an upgrade from version 0.7.0 is finalized.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum RetryCause {
+    /// The handler has failed, or has exceeded its time limit.
+    Reported,
+    /// The event was not committed in time.
+    TimedOut,
+    /// A member was lost while it had this event. Another record may have caused that.
+    MemberLost,
+    /// A member was lost while this record was the only suspect.
+    Crashed,
+    /// A cause that this version of the client does not know.
+    Unknown,
+}
+
+impl RetryCause {
+    /// Returns the name that the API uses, such as `member_lost`.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Reported => "reported",
+            Self::TimedOut => "timed_out",
+            Self::MemberLost => "member_lost",
+            Self::Crashed => "crashed",
+            Self::Unknown => "unknown",
+        }
+    }
+
+    pub(super) fn of(delivery: &Delivery) -> Option<Self> {
+        if delivery.retry_cause.is_empty() {
+            return None;
+        }
+        let known = [Self::Reported, Self::TimedOut, Self::MemberLost, Self::Crashed];
+        Some(known.into_iter().find(|cause| cause.name() == delivery.retry_cause).unwrap_or(Self::Unknown))
+    }
+}
+
 impl Event {
     /// Returns the records of a batch. Other kinds of events have none.
     #[must_use]
@@ -54,7 +97,8 @@ impl Event {
     /// Returns `None` for a heartbeat, and for a kind that this version does not know.
     pub(super) fn new(response: SubscribeResponse, receipt: Option<Receipt>) -> Option<Self> {
         let SubscribeResponse { stream, stream_id, event, end_seq_num, omitted_commands, delivery, .. } = response;
-        let attempt = delivery.map_or(1, |delivery| delivery.attempt);
+        let attempt = delivery.as_ref().map_or(1, |delivery| delivery.attempt);
+        let retry_cause = delivery.as_ref().and_then(RetryCause::of);
         let kind = match event? {
             subscribe_response::Event::Batch(batch) => EventKind::Batch(ReadBatch::from_proto(batch)),
             subscribe_response::Event::Trimmed(range) => EventKind::Trimmed(range.start_seq_num..range.end_seq_num),
@@ -65,7 +109,7 @@ impl Event {
             )),
             subscribe_response::Event::Heartbeat(_) => return None,
         };
-        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, attempt, receipt })
+        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, attempt, retry_cause, receipt })
     }
 }
 
@@ -76,6 +120,8 @@ pub(super) struct Receipt {
     pub(super) end_seq_num: u64,
     pub(super) cursor: Bytes,
     pub(super) delivery: Delivery,
+    /// `None` if the event has no records.
+    pub(super) span: Option<Span>,
     /// The number of sessions that had started when the event arrived.
     pub(super) session: u64,
     /// Orders the events of a subscription, because cursors are opaque.

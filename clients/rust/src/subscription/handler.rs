@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::event::EventKind;
+use super::event::{EventKind, RetryCause};
 use super::jobs::Job;
 use super::pending::Retry;
 use super::shared_member::SharedMember;
@@ -28,6 +28,8 @@ pub struct Batch {
     /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
     /// From attempt 3 on, a batch has one record.
     pub attempt: u32,
+    /// Why the previous attempt has failed. Do not give up on a record after [`RetryCause::MemberLost`].
+    pub retry_cause: Option<RetryCause>,
 }
 
 /// The error of a handler. Operators see the first 256 bytes of its text.
@@ -67,7 +69,8 @@ where
         let records = records_of(&stream, kind);
         let mut result = Ok(());
         if !records.is_empty() {
-            let batch = Batch { stream: stream.clone(), stream_id, records, attempt };
+            let retry_cause = RetryCause::of(&receipt.delivery);
+            let batch = Batch { stream: stream.clone(), stream_id, records, attempt, retry_cause };
             result = call(&*handler, batch, job_time_max).await;
         }
         if let Err(retry) = &result {

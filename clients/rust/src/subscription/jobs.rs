@@ -85,21 +85,37 @@ impl Jobs {
         Some(job)
     }
 
-    /// Removes the next job of a stream if the running job, `handled`, has covered all of its records.
-    pub(super) fn pop_repeat(&mut self, handled: &Receipt) -> Option<Receipt> {
-        let next = &self.queues.get(&handled.stream_id)?.front()?.receipt;
-        if next.delivery.generation != handled.delivery.generation || next.end_seq_num > handled.end_seq_num {
+    /// Removes the next job of a stream without a running one, if `condition` holds for it.
+    pub(super) fn skip_if(&mut self, stream_id: u64, condition: impl FnOnce(&Receipt) -> bool) -> Option<Receipt> {
+        let next = &self.first_queued(stream_id)?.receipt;
+        if !condition(next) || self.is_running(stream_id) {
             return None;
         }
-        self.pop(handled.stream_id).map(|job| job.receipt)
+        let skipped = self.pop(stream_id)?.receipt;
+        self.ready.remove(&skipped.number);
+        self.mark_ready(stream_id);
+        Some(skipped)
     }
 
     /// Ends the running job of a stream, so that its next one can start.
     pub(super) fn end(&mut self, stream_id: u64) {
         self.running.remove(&stream_id);
-        if let Some(next) = self.queues.get(&stream_id).and_then(VecDeque::front) {
-            self.ready.insert(next.receipt.number, stream_id);
-        }
+        self.mark_ready(stream_id);
+    }
+
+    pub(super) fn is_running(&self, stream_id: u64) -> bool {
+        self.running.contains_key(&stream_id)
+    }
+
+    pub(super) fn are_all_slots_long(&self) -> bool {
+        self.running.values().filter(|job| job.is_long).count() >= self.concurrency as usize
+    }
+
+    /// Returns the first event of each stream that a busy member should return, because it has waited for a slot.
+    pub(super) fn returnable(&self, now: Instant) -> Vec<Receipt> {
+        let waiting = self.ready.values().filter_map(|&stream_id| self.first_queued(stream_id));
+        let due = waiting.filter(|job| job.receipt.delivery.may_return && now - job.arrived_at >= RETURN_WAIT);
+        due.map(|job| job.receipt.clone()).collect()
     }
 
     /// Marks the jobs that have become long. Returns true if there is such a job.
@@ -132,8 +148,18 @@ impl Jobs {
         if self.queued_weight <= u64::from(self.concurrency) + INITIAL_WINDOW {
             return false;
         }
-        let next = self.ready.values().next().and_then(|stream_id| self.queues.get(stream_id)?.front());
+        let next = self.ready.values().next().and_then(|&stream_id| self.first_queued(stream_id));
         next.is_some_and(|job| now - job.arrived_at > WAIT_MAX)
+    }
+
+    fn first_queued(&self, stream_id: u64) -> Option<&Job> {
+        self.queues.get(&stream_id)?.front()
+    }
+
+    fn mark_ready(&mut self, stream_id: u64) {
+        if let Some(next) = self.first_queued(stream_id) {
+            self.ready.insert(next.receipt.number, stream_id);
+        }
     }
 
     fn pop(&mut self, stream_id: u64) -> Option<Job> {
@@ -153,6 +179,8 @@ fn weight_of(queue: &VecDeque<Job>) -> u64 {
 
 /// The time after which a running job is reported, so that it keeps its stream and does not hold up the others.
 const LONG_JOB_TIME: Duration = Duration::from_secs(1);
+/// The time after which a busy member returns a stream whose first event has not started.
+const RETURN_WAIT: Duration = Duration::from_secs(2);
 /// Five times the work that the server intends to queue.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The number of records that a new session sends before its first report.

@@ -5,6 +5,8 @@
 //! - **Failures.** After a failure, the member drops the events of that stream until one starts at the committed
 //!   position. It therefore never commits past a failed record, even if the server has not received the failure.
 //! - **Jobs.** With `run`, the member queues its events for the handlers. Otherwise it returns them to the application.
+//! - **Busy members.** While long jobs occupy all handlers, the member returns its other streams to the server. That
+//!   works like a failure, but does not raise the attempt.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -15,6 +17,7 @@ use tokio::time::Instant;
 use super::event::{Chain, Event, Receipt};
 use super::jobs::{Job, Jobs};
 use super::pending::{Chunk, Pending, Retry};
+use super::repeats::{HandledSpans, Span};
 use crate::proto::{CommitRequest, Delivery, Heartbeat, MemberReport, SubscribeResponse};
 
 /// The state of a member over all of its sessions. An unnamed subscription has one without an ID.
@@ -35,6 +38,7 @@ pub(super) struct Member {
     failed_streams: HashSet<u64>,
     pending: Pending,
     jobs: Option<Jobs>,
+    handled: HandledSpans,
     is_commit_due: bool,
     /// True once no further job may start.
     is_stopping: bool,
@@ -58,9 +62,21 @@ struct SessionProgress {
     /// The value of `finished` in the latest request that had only a report. A commit can wait, so it does not count.
     reported: u64,
     report_after: u64,
-    has_unreported_long_job: bool,
+    /// The flag of the latest event. Without it, the server does not support busy members.
+    may_return: bool,
+    /// True while long jobs occupy all handlers, and the member returns its other streams.
+    is_busy: bool,
+    /// True if the server does not know of a long job yet, or of a change of `is_busy`.
+    has_unreported_change: bool,
     /// True if the session has failed, or must be replaced.
     is_over: bool,
+}
+
+impl SessionProgress {
+    const fn set_busy(&mut self, is_busy: bool) {
+        self.has_unreported_change |= is_busy != self.is_busy;
+        self.is_busy = is_busy;
+    }
 }
 
 impl Member {
@@ -90,16 +106,21 @@ impl Member {
             self.id = heartbeat.member_id;
             self.first_session = self.session.number;
             self.pending.clear_failures();
+            // The ID changes at a restore, after which the same sequence numbers can have other records.
+            self.handled = HandledSpans::default();
         }
-        self.session.has_unreported_long_job = !self.report().long_jobs.is_empty();
+        self.session.has_unreported_change = !self.report().long_jobs.is_empty();
     }
 
     /// Drops the queued events, and those that the session still delivers. Running jobs continue.
     pub(super) fn end_session(&mut self) {
         self.session.is_over = true;
+        self.session.set_busy(false);
         if let Some(jobs) = &mut self.jobs {
             jobs.drop_all_queues();
         }
+        // Failed streams need no state any more, because the next session starts each stream at its position.
+        self.failed_streams.retain(|&stream_id| self.jobs.as_ref().is_some_and(|jobs| jobs.is_running(stream_id)));
     }
 
     /// Ends the session with this number, unless another has replaced it.
@@ -118,8 +139,10 @@ impl Member {
         if self.session.is_over {
             return None;
         }
-        let Some(delivery) = response.delivery else { return Event::new(response, None) };
+        let Some(delivery) = response.delivery.clone() else { return Event::new(response, None) };
         self.session.report_after = u64::from(delivery.report_after);
+        self.session.may_return = delivery.may_return;
+        self.session.set_busy(self.session.is_busy && delivery.may_return);
         if delivery.at_position {
             self.restart_stream(response.stream_id);
         }
@@ -133,8 +156,9 @@ impl Member {
             self.current = Some(receipt.clone());
             return Event::new(response, Some(receipt));
         };
-        let Event { stream, kind, .. } = Event::new(response, None)?;
+        let Event { stream, stream_id, kind, .. } = Event::new(response, None)?;
         jobs.push(Job { stream, kind, receipt, arrived_at: now });
+        self.ack_repeats(stream_id);
         None
     }
 
@@ -194,26 +218,36 @@ impl Member {
         match result {
             Ok(()) => {
                 self.ack(receipt);
-                self.ack_repeats(receipt);
+                if self.has_same_id(receipt) {
+                    self.handled.add(receipt);
+                }
             }
             Err(retry) => self.fail(receipt, retry),
         }
         if let Some(jobs) = &mut self.jobs {
             jobs.end(receipt.stream_id);
         }
+        self.session.set_busy(false);
+        self.ack_repeats(receipt.stream_id);
     }
 
-    /// Finds long jobs, and a queue that has waited too long.
+    /// Finds long jobs, returns the streams of a busy member, and ends a session that holds too much.
     pub(super) fn tick(&mut self, now: Instant) {
-        self.session.has_unreported_long_job |= self.jobs.as_mut().is_some_and(|jobs| jobs.mark_long_jobs(now));
-        if !self.is_stopping {
-            self.end_session_if_overfull(now);
+        self.session.has_unreported_change |= self.jobs.as_mut().is_some_and(|jobs| jobs.mark_long_jobs(now));
+        if self.is_stopping {
+            return;
+        }
+        self.return_streams_if_busy(now);
+        self.end_session_if_overfull(now);
+        if self.failed_streams.len() > FAILED_STREAMS_MAX {
+            self.end_session();
         }
     }
 
     /// Starts no further job. The next report gives up all streams but those of the running jobs.
     pub(super) fn stop(&mut self) {
         self.is_stopping = true;
+        self.session.set_busy(false);
         if let Some(jobs) = &mut self.jobs {
             jobs.mark_all_long();
         }
@@ -227,13 +261,13 @@ impl Member {
     pub(super) fn is_report_due(&self) -> bool {
         let session = &self.session;
         let has_progressed = session.finished - session.reported >= session.report_after.max(1);
-        !self.id.is_empty() && (has_progressed || session.has_unreported_long_job)
+        !self.id.is_empty() && (has_progressed || session.has_unreported_change)
     }
 
     /// Returns a request with only the report, or `None` if the member has no ID.
     pub(super) fn take_report(&mut self) -> Option<Request> {
         self.session.reported = self.session.finished;
-        self.session.has_unreported_long_job = false;
+        self.session.has_unreported_change = false;
         (!self.id.is_empty()).then(|| self.request(&Chunk::default()))
     }
 
@@ -281,6 +315,7 @@ impl Member {
             finished: self.session.finished,
             long_jobs: long_jobs.unwrap_or_default(),
             stopping: self.is_stopping,
+            busy: self.session.is_busy,
         }
     }
 
@@ -290,6 +325,7 @@ impl Member {
             stream_id: response.stream_id,
             end_seq_num: response.end_seq_num,
             cursor: mem::take(&mut response.cursor),
+            span: Span::of(response, delivery.generation),
             delivery,
             session: self.session.number,
             number: self.events_count,
@@ -309,15 +345,24 @@ impl Member {
         self.session.finished += self.jobs.as_mut().map_or(0, |jobs| jobs.drop_queue(stream_id));
     }
 
-    /// Acknowledges the queued events that a reconnection or an election has repeated while `handled` was running.
-    fn ack_repeats(&mut self, handled: &Receipt) {
-        // The ID changes at a restore, after which the same sequence numbers can have other records.
-        if !self.has_same_id(handled) {
-            return;
-        }
-        while let Some(repeat) = self.jobs.as_mut().and_then(|jobs| jobs.pop_repeat(handled)) {
+    /// Acknowledges the first events of a stream without a running job, while a handler has had all of their records.
+    fn ack_repeats(&mut self, stream_id: u64) {
+        while let Some(jobs) = &mut self.jobs
+            && let Some(repeat) = jobs.skip_if(stream_id, |next| self.handled.covers(next))
+        {
             self.finish(&repeat);
             self.ack(&repeat);
+        }
+    }
+
+    fn return_streams_if_busy(&mut self, now: Instant) {
+        let Some(jobs) = &self.jobs else { return };
+        self.session.set_busy(self.session.may_return && !self.session.is_over && jobs.are_all_slots_long());
+        if self.session.is_busy {
+            for first in jobs.returnable(now) {
+                // This drops the whole queue, including the first event.
+                self.fail(&first, Retry::UNSTARTED);
+            }
         }
     }
 
@@ -344,6 +389,9 @@ impl Member {
         }
     }
 }
+
+/// A failed or returned stream may never come back. Beyond this number, `run` restarts its session.
+const FAILED_STREAMS_MAX: usize = 10_000;
 
 #[cfg(test)]
 #[path = "member_tests.rs"]

@@ -4,6 +4,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::*;
+use crate::proto::{EventFailure, subscribe_response};
+use crate::subscription::RetryCause;
+use crate::subscription::repeats::HANDLED_STREAMS_MAX;
 use crate::subscription::test_events::{batch, cursors, deliver, failures, finished, heartbeat, joined, report};
 
 fn with_delivery(mut response: SubscribeResponse, change: impl FnOnce(&mut Delivery)) -> SubscribeResponse {
@@ -148,7 +151,7 @@ fn failure_whose_report_is_lost_survives_a_reconnection_until_the_stream_restart
     drop(bad);
     member.prune();
     member.start_session(heartbeat("first", 2));
-    assert!(deliver(&mut member, batch(1, 1..2)).is_none());
+    assert!(member.failed_streams.is_empty());
     assert_eq!(failed_cursors(&member), ["1:1"]);
     assert!(deliver(&mut member, at_position(1, 0..1)).is_some());
     assert!(member.pending().is_empty());
@@ -346,4 +349,142 @@ fn stopping_member_starts_no_job_and_keeps_its_session_and_window() {
     member.tick(after_secs(11));
     assert!(start(&mut member).is_none() && !member.is_session_over());
     assert_eq!(finished(&member), 0);
+}
+
+/// Runs the queued jobs successfully, and returns their cursors.
+fn handle_all(member: &mut Member) -> Vec<String> {
+    let mut handled = Vec::new();
+    while let Some(receipt) = start(member) {
+        handled.push(String::from_utf8_lossy(&receipt.cursor).into_owned());
+        member.end_job(&receipt, Ok(()));
+    }
+    handled
+}
+
+fn returnable(response: SubscribeResponse) -> SubscribeResponse {
+    with_delivery(response, |delivery| delivery.may_return = true)
+}
+
+fn is_busy_at(member: &mut Member, now: Instant) -> bool {
+    member.tick(now);
+    member.take_report().unwrap().message.report.unwrap().busy
+}
+
+#[test]
+fn repeat_that_arrives_later_is_committed_without_a_handler_task() {
+    let mut member = with_jobs([batch(1, 0..4)]);
+    handle_all(&mut member);
+    commit(&mut member);
+    member.start_session(heartbeat("first", 2));
+    deliver(&mut member, at_position(1, 0..2));
+    deliver(&mut member, batch(1, 2..4));
+    assert_eq!(cursors(&member), ["1:4"]);
+    assert_eq!(finished(&member), 4);
+    assert!(!member.has_work());
+}
+
+#[test]
+fn later_event_is_handled_unless_it_is_covered_wholly() {
+    let mut newer = at_position(1, 5..6);
+    let Some(subscribe_response::Event::Batch(content)) = &mut newer.event else { unreachable!() };
+    content.records[0].timestamp = 1;
+    let cases = [
+        ("first", after_seek(1, 5..6)),
+        ("first", at_position(1, 5..7)),
+        ("first", at_position(1, 4..6)),
+        ("first", at_position(2, 5..6)),
+        ("first", newer),
+        ("second", at_position(1, 5..6)),
+    ];
+    for (member_id, response) in cases {
+        let mut member = with_jobs([batch(1, 5..6)]);
+        handle_all(&mut member);
+        member.start_session(heartbeat(member_id, 2));
+        deliver(&mut member, response);
+        assert_eq!(handle_all(&mut member).len(), 1);
+    }
+}
+
+#[test]
+fn success_that_ends_earlier_does_not_replace_the_remembered_one() {
+    let mut member = with_jobs([batch(1, 1..2)]);
+    handle_all(&mut member);
+    deliver(&mut member, at_position(1, 0..1));
+    deliver(&mut member, batch(1, 1..2));
+    assert_eq!(handle_all(&mut member), ["1:1"]);
+}
+
+#[test]
+fn oldest_of_too_many_successes_is_forgotten() {
+    let count = HANDLED_STREAMS_MAX as u64;
+    let mut member = with_jobs([]);
+    for response in (0..count).map(|stream_id| batch(stream_id, 0..1)).chain([batch(0, 1..2), batch(count, 0..1)]) {
+        deliver(&mut member, response);
+        handle_all(&mut member);
+    }
+    for response in [at_position(0, 1..2), at_position(1, 0..1), at_position(2, 0..1)] {
+        deliver(&mut member, response);
+    }
+    assert_eq!(handle_all(&mut member), ["1:1"]);
+}
+
+#[test]
+fn busy_member_returns_waiting_streams_and_takes_them_again() {
+    let now = Instant::now();
+    let after_ms = |ms| now + Duration::from_millis(ms);
+    let mut member = with_jobs([]);
+    for response in [batch(1, 0..1), batch(1, 1..2), batch(2, 0..1), batch(2, 1..2)] {
+        member.receive(returnable(response), now);
+    }
+    let running = member.start_job(now).unwrap().receipt;
+    assert!(!is_busy_at(&mut member, after_ms(999)));
+    assert!(is_busy_at(&mut member, after_ms(1000)) && !member.take_commit_due());
+    assert!(is_busy_at(&mut member, after_ms(2000)) && member.take_commit_due());
+    member.receive(returnable(batch(2, 2..3)), now);
+    assert_eq!(failures(&member), [EventFailure { cursor: "2:1".into(), unstarted: true, ..Default::default() }]);
+    assert_eq!(finished(&member), 3);
+
+    member.receive(returnable(at_position(2, 0..1)), after_ms(2000));
+    assert!(is_busy_at(&mut member, after_ms(3000)) && !member.is_report_due());
+    member.end_job(&running, Ok(()));
+    assert!(member.is_report_due() && !report(&member).busy);
+    assert_eq!(handle_all(&mut member), ["1:2", "2:1"]);
+}
+
+#[test]
+fn member_that_is_not_busy_returns_nothing() {
+    let changes: [fn(&mut Member); 4] = [
+        |member| drop(deliver(member, batch(3, 0..1))),
+        |member| member.jobs.as_mut().unwrap().end(1),
+        Member::stop,
+        |member| member.start_session(heartbeat("first", 2)),
+    ];
+    for change in changes {
+        let mut member = with_jobs([batch(1, 0..1), batch(2, 0..1)].map(returnable));
+        start(&mut member);
+        change(&mut member);
+        assert!(!is_busy_at(&mut member, after_secs(5)) && member.pending().is_empty());
+    }
+}
+
+#[test]
+fn session_is_replaced_if_too_many_streams_have_failed() {
+    let mut member = with_jobs([]);
+    for stream_id in 0..=FAILED_STREAMS_MAX as u64 {
+        assert!(!member.is_session_over());
+        deliver(&mut member, batch(stream_id, 0..1));
+        let receipt = start(&mut member).unwrap();
+        member.end_job(&receipt, Err(retry()));
+        member.tick(Instant::now());
+    }
+    assert!(member.is_session_over() && member.failed_streams.is_empty());
+}
+
+#[test]
+fn event_has_any_retry_cause() {
+    let cases = [("", None), ("member_lost", Some(RetryCause::MemberLost)), ("future", Some(RetryCause::Unknown))];
+    for (name, expected) in cases {
+        let response = with_delivery(batch(1, 0..1), |delivery| delivery.retry_cause = name.to_owned());
+        assert_eq!(joined(None).receive(response, Instant::now()).unwrap().retry_cause, expected);
+    }
 }

@@ -29,6 +29,7 @@ pub(super) struct Chunk {
 pub(super) struct Retry {
     pub(super) reason: String,
     pub(super) delay_ms: Option<u32>,
+    pub(super) is_unstarted: bool,
 }
 
 /// Identifies the cursors that can be compared, although they are opaque.
@@ -89,7 +90,8 @@ impl Pending {
     /// Adds a failure, unless its stream has one.
     pub(super) fn add_failure(&mut self, receipt: &Receipt, retry: Retry) {
         let Receipt { stream_id, number, .. } = *receipt;
-        let failure = EventFailure { cursor: copy_cursor(receipt), delay_ms: retry.delay_ms, reason: retry.reason };
+        let Retry { reason, delay_ms, is_unstarted } = retry;
+        let failure = EventFailure { cursor: copy_cursor(receipt), delay_ms, reason, unstarted: is_unstarted };
         self.failures.entry(stream_id).or_insert(FailedEvent { stream_id, number, failure });
     }
 
@@ -143,6 +145,9 @@ impl Chunk {
 }
 
 impl Retry {
+    /// A busy member returns an event with this. It does not raise the attempt.
+    pub(super) const UNSTARTED: Self = Self { reason: String::new(), delay_ms: None, is_unstarted: true };
+
     /// Shortens the reason and the delay to the server's limits, so that it cannot reject the failure.
     pub(super) fn new(reason: &str, delay: Option<Duration>) -> Self {
         let mut end = reason.len().min(REASON_BYTES_MAX);
@@ -150,7 +155,7 @@ impl Retry {
             end -= 1;
         }
         let delay_ms = delay.map(|delay| u32::try_from(delay.as_millis()).unwrap_or(u32::MAX).min(DELAY_MS_MAX));
-        Self { reason: reason[..end].to_owned(), delay_ms }
+        Self { reason: reason[..end].to_owned(), delay_ms, is_unstarted: false }
     }
 }
 
@@ -177,6 +182,7 @@ mod tests {
             end_seq_num,
             cursor: Bytes::from_static(b"cursor"),
             delivery: Delivery::default(),
+            span: None,
             session,
             number,
             chain: Arc::default(),
@@ -210,6 +216,6 @@ mod tests {
     #[test]
     fn reason_and_delay_are_shortened_to_the_limits_of_the_server() {
         let retry = Retry::new(&"€".repeat(100), Some(Duration::MAX));
-        assert_eq!(retry, Retry { reason: "€".repeat(85), delay_ms: Some(3_600_000) });
+        assert_eq!(retry, Retry { reason: "€".repeat(85), delay_ms: Some(3_600_000), is_unstarted: false });
     }
 }

@@ -1,7 +1,7 @@
 //! `run`: a member of a consumer that calls a handler for each batch, on a fixed number of tasks.
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -45,6 +45,11 @@ impl RunOptions {
         Self { job_time_max, ..self }
     }
 
+    /// See [`SubscribeOptions::batch_records_max`].
+    pub fn batch_records_max(self, records_count: usize) -> Self {
+        Self { subscription: self.subscription.batch_records_max(records_count), ..self }
+    }
+
     /// See [`SubscribeOptions::member_name`].
     pub fn member_name(self, name: impl Into<String>) -> Self {
         Self { subscription: self.subscription.member_name(name), ..self }
@@ -79,6 +84,7 @@ where
 {
     let RunOptions { subscription: options, job_time_max } = options;
     let concurrency = options.concurrency;
+    let handler = with_limit_warning(handler, options.batch_records_max);
     let mut stop = pin!(async move {
         stop.await;
     });
@@ -108,6 +114,17 @@ where
     tasks.shutdown().await;
     result?;
     subscription.close().await
+}
+
+/// Returns a handler that also logs the first batch with more than `limit` records.
+fn with_limit_warning<F>(handler: impl Fn(Batch) -> F, limit: Option<usize>) -> impl Fn(Batch) -> F {
+    let warning = Once::new();
+    move |batch| {
+        if limit.is_some_and(|limit| batch.records.len() > limit) {
+            warning.call_once(|| warn!(limit, "the server ignores the record limit for batches; upgrade the server"));
+        }
+        handler(batch)
+    }
 }
 
 /// Drives the session, which queues the jobs, until it fails permanently.
