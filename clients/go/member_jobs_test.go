@@ -57,12 +57,12 @@ func TestLaterEventIsHandledUnlessItIsCoveredWholly(t *testing.T) {
 	}
 }
 
-func TestSuccessThatEndsEarlierDoesNotReplaceTheRememberedOne(t *testing.T) {
+func TestSuccessRunsAgainAfterAnEarlierEventHasRunAgain(t *testing.T) {
 	m := joined(1)
 	deliver(m, span(1, 1, 2))
 	handleAll(m)
 	deliver(m, atPosition(span(1, 0, 1)), span(1, 1, 2))
-	expect(t, handleAll(m), []string{"1:1"})
+	expect(t, handleAll(m), []string{"1:1", "1:2"})
 }
 
 func TestOldestOfTooManySuccessesIsForgotten(t *testing.T) {

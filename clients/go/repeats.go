@@ -31,11 +31,7 @@ func (h *handledSpans) add(span recordSpan) {
 		element = h.byAge.PushBack(&recordSpan{})
 		h.byStream[span.streamID] = element
 	}
-	known := element.Value.(*recordSpan)
-	if known.generation == span.generation && span.end < known.end {
-		return
-	}
-	*known = span
+	*element.Value.(*recordSpan) = span
 	h.byAge.MoveToBack(element)
 	if h.byAge.Len() > handledStreamsMax {
 		oldest := h.byAge.Remove(h.byAge.Front()).(*recordSpan)

@@ -174,13 +174,13 @@ def test_later_event_is_handled_unless_it_is_covered_wholly(member_id, change):
     assert handle_all(member) == ["again"]
 
 
-def test_success_that_ends_earlier_does_not_replace_the_remembered_one():
+def test_success_runs_again_after_an_earlier_event_has_run_again():
     member = started_member()
     deliver(member, 1, 1)
     handle_all(member)
     deliver(member, 1, 0, at_position=True)
     deliver(member, 1, 1)
-    assert handle_all(member) == ["1:0"] and commit(member)[0][0] == "1:1"
+    assert handle_all(member) == ["1:0", "1:1"]
 
 
 def test_oldest_of_too_many_successes_is_forgotten():

@@ -21,8 +21,6 @@ export class HandledSpans {
   readonly #spans = new Map<string, Span>();
 
   add(streamId: string, span: Span): void {
-    const known = this.#spans.get(streamId);
-    if (known?.generation === span.generation && span.end < known.end) return;
     this.#spans.delete(streamId);
     this.#spans.set(streamId, span);
     if (this.#spans.size > STREAMS_MAX) this.#spans.delete(this.#spans.keys().next().value!);

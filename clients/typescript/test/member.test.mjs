@@ -90,13 +90,13 @@ test("a later event is handled unless it is covered wholly", () => {
   }
 });
 
-test("a success that ends earlier does not replace the remembered one", () => {
+test("a success runs again after an earlier event has run again", () => {
   const member = startedMember();
   deliver(member, 1, 1);
   handleAll(member);
   deliver(member, 1, 0, { at_position: true });
   deliver(member, 1, 1);
-  assert.deepEqual(handleAll(member), ["1:0"]);
+  assert.deepEqual(handleAll(member), ["1:0", "1:1"]);
 });
 
 test("the oldest of too many successes is forgotten", () => {

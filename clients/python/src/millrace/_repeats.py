@@ -28,9 +28,6 @@ class HandledSpans:
         self._spans: collections.OrderedDict[int, Span] = collections.OrderedDict()
 
     def add(self, stream_id: int, span: Span) -> None:
-        known = self._spans.get(stream_id)
-        if known and known.generation == span.generation and span.end < known.end:
-            return
         self._spans[stream_id] = span
         self._spans.move_to_end(stream_id)
         if len(self._spans) > STREAMS_MAX:

@@ -406,12 +406,12 @@ fn later_event_is_handled_unless_it_is_covered_wholly() {
 }
 
 #[test]
-fn success_that_ends_earlier_does_not_replace_the_remembered_one() {
+fn success_runs_again_after_an_earlier_event_has_run_again() {
     let mut member = with_jobs([batch(1, 1..2)]);
     handle_all(&mut member);
     deliver(&mut member, at_position(1, 0..1));
     deliver(&mut member, batch(1, 1..2));
-    assert_eq!(handle_all(&mut member), ["1:1"]);
+    assert_eq!(handle_all(&mut member), ["1:1", "1:2"]);
 }
 
 #[test]

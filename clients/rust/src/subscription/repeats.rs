@@ -51,9 +51,6 @@ impl HandledSpans {
     pub(super) fn add(&mut self, receipt: &Receipt) {
         let Some(span) = receipt.span else { return };
         if let Some(known) = self.by_stream.get(&receipt.stream_id) {
-            if known.span.generation == span.generation && span.end_seq_num < known.span.end_seq_num {
-                return;
-            }
             self.by_age.remove(&known.number);
         }
         self.successes_count += 1;
