@@ -4,6 +4,7 @@ The tests that use only the Kafka API of a shared broker also pass against Apach
 """
 
 import shutil
+import socket
 import subprocess
 import uuid
 
@@ -11,11 +12,12 @@ import confluent_kafka
 import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
+from harness.kafka.kafka_servers import KafkaNode
 from harness.kafka.raw_kafka import record_batch
 from harness.protocols.raw_http import unique
 from harness.servers.millrace_process import binary, wait_until
 
-OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC, INVALID_TOPIC, TOPIC_DENIED = 1, 3, 17, 29
+OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC, REQUEST_TIMED_OUT, INVALID_TOPIC, TOPIC_DENIED = 1, 3, 7, 17, 29
 ALREADY_EXISTS, INVALID_PARTITIONS, INVALID_FACTOR, INVALID_ASSIGNMENT, INVALID_CONFIG = 36, 37, 38, 39, 40
 INVALID_REQUEST, POLICY_VIOLATION, SECURITY_DISABLED, UNKNOWN_TOPIC_ID = 42, 44, 54, 100
 TOPIC, BROKER = 2, 4
@@ -435,3 +437,17 @@ def test_partitions_that_a_restore_lacks_are_created_again(start_node, tmp_path)
     assert restored.metadata("late").topics[0].partitions[0].leader_epoch > epoch
     wait_until(lambda: len(restored.basin().send("GET", "/streams?prefix=late").json()["streams"]) == 8, "they exist")
     assert [restored.produce("late", [b"x"], partition) for partition in range(8)] == [[0]] * 8
+
+
+def test_a_frozen_broker_neither_creates_nor_deletes_a_topic_for_a_client_that_has_left(tmp_path, driver):
+    with KafkaNode(tmp_path, driver) as node:
+        old = node.create_topic()
+        with node.connect() as creator, node.connect() as deleter:
+            with node.frozen():
+                creation = creator.send("CreateTopics", 7, topics=[new_topic("new")], timeout_ms=30_000)
+                deletion = deleter.send("DeleteTopics", 5, topic_names=[old], timeout_ms=30_000)
+                for connection in (creator, deleter):
+                    connection.socket.shutdown(socket.SHUT_WR)
+            assert creator.receive(creation).topics[0].error_code == REQUEST_TIMED_OUT
+            assert deleter.receive(deletion).responses[0].error_code == REQUEST_TIMED_OUT
+        assert settings_of(node, old) and not settings_of(node, "new")

@@ -56,10 +56,8 @@ pub fn serve(
     peer: SocketAddr,
 ) -> ConnectionFuture {
     let state = Rc::new(ConnectionState::new(Rc::clone(&guard.connection), peer, listener));
-    match stream {
-        ClientStream::Plain(stream) => Box::pin(serve_stream(kafka, stream, guard, state)),
-        ClientStream::Tls(stream) => Box::pin(serve_stream(kafka, stream, guard, state)),
-    }
+    let stream = guard.connection.share_stream(stream);
+    Box::pin(serve_stream(kafka, stream, guard, state))
 }
 
 async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin>(

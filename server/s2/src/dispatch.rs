@@ -611,6 +611,15 @@ async fn serve_records(
     Ok((Some(row), response))
 }
 
+/// Returns true if a request creates or deletes a basin, a stream or a consumer.
+fn creates_or_deletes(route: &Route<'_>, method: &Method) -> bool {
+    let is_resource = matches!(
+        route,
+        Route::Basins | Route::Basin(_) | Route::Streams | Route::Stream(_) | Route::Consumers | Route::Consumer(_)
+    );
+    is_resource && [Method::POST, Method::PUT, Method::DELETE].contains(method)
+}
+
 async fn serve_control_plane(
     worker: &Rc<Worker>,
     connection: &Rc<ClientConnection>,
@@ -639,6 +648,9 @@ async fn serve_control_plane(
             read_body(worker, connection, &budget_client, body, encoding, limit).await?;
         (bytes, Some(charge))
     };
+    if creates_or_deletes(&route, &parts.method) {
+        connection.check_client_waits().await?;
+    }
     // Check the token here, because a request that is served from memory skips the check on the shard path.
     access.check()?;
     let metered = operation::metered_operation(&route, &parts.method);

@@ -14,11 +14,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use node::connection::recv_buffer::HTTP1_BUFFER_BYTES_MAX;
-use node::connection::stream::{ClientStream, ConnectionFuture};
+use node::connection::stream::{ClientStream, ConnectionFuture, SharedStream};
 use node::connection::timeouts::{ClientConnection, ConnectionGuard};
 use node::shutdown_phase::ShutdownPhase;
 use node::worker::Worker;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::socket::MonitoredSocket;
 use super::dispatch::{self, Dispatcher, HEAD_BYTES_MAX};
@@ -57,14 +56,12 @@ impl HttpServer {
 
     /// Serves a connection until it closes.
     pub fn serve(self: Rc<Self>, stream: ClientStream, watched: ConnectionGuard) -> ConnectionFuture {
-        match stream {
-            ClientStream::Plain(stream) => Box::pin(run(self, stream, watched)),
-            ClientStream::Tls(stream) => Box::pin(run(self, stream, watched)),
-        }
+        let stream = watched.connection.share_stream(stream);
+        Box::pin(run(self, stream, watched))
     }
 }
 
-async fn run<S: AsyncRead + AsyncWrite + Unpin + 'static>(server: Rc<HttpServer>, stream: S, watched: ConnectionGuard) {
+async fn run(server: Rc<HttpServer>, stream: SharedStream, watched: ConnectionGuard) {
     let connection = Rc::clone(&watched.connection);
     let io = TokioIo::new(MonitoredSocket::new(stream, &watched));
     let service = {

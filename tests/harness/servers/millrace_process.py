@@ -217,6 +217,16 @@ class Millrace:
                 pass  # The connection opened just before the drain and was closed as idle, so retry.
         raise RuntimeError(f"the server did not start draining:\n{self.log_end()}")
 
+    @contextlib.contextmanager
+    def frozen(self):
+        """Stops all threads of the server during the block. The kernel still accepts connections and data for it."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOWAIT)
+        try:
+            yield
+        finally:
+            self.process.send_signal(signal.SIGCONT)
+
     def resident_bytes(self):
         """Returns the current resident set size in bytes."""
         for line in pathlib.Path(f"/proc/{self.pid}/status").read_text().splitlines():

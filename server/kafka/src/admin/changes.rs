@@ -161,6 +161,10 @@ async fn submit(
     let change = change.clone()?;
     let id = change.id;
     let validate_only = change.validate_only;
+    let is_creation_or_deletion = matches!(operation, Operation::CreateStream | Operation::DeleteStream);
+    if is_creation_or_deletion && cx.connection.client.check_client_waits().await.is_err() {
+        return Err(KafkaError::new(ErrorCode::RequestTimedOut, "the client has closed its connection"));
+    }
     cx.access.check()?;
     cx.services().meters.record_basin(cx.basin.id, &cx.basin.name, Meter::operation(operation), 1);
     match deadline.run(cx.caller().registry_request(RegistryRequest::Topic(change))).await? {

@@ -160,5 +160,6 @@ fn not_found(version: i16, id: &str) -> DescribedGroup {
 
 async fn delete(cx: &RequestContext, id: &str) -> Result<(), ErrorCode> {
     let group = Group::resolve(cx, id, DELETE_GROUP)?;
+    cx.connection.client.check_client_waits().await.map_err(|_| ErrorCode::RequestTimedOut)?;
     group.call(calls::delete()).await
 }

@@ -4,7 +4,7 @@
 //! closes the connections that have exceeded a timeout. Sessions may stay idle indefinitely; TCP keepalive detects
 //! their dead clients.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use api::ApiError;
+use api::{ApiError, Code};
 use model::BasinId;
 use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
@@ -23,6 +23,7 @@ use crate::connection::h2_flood_guard::ReceivedFrames;
 use crate::connection::recv_buffer::RecvBuffer;
 use crate::connection::send_fairness::SendScheduler;
 use crate::connection::share::ConnectionShare;
+use crate::connection::stream::{ClientStream, SharedStream, SocketProbe, SocketState};
 use crate::connection::unauthenticated::{Progress, Unauthenticated, UnauthenticatedEntry};
 use crate::memory::eviction::{EvictionCandidate, select_victims};
 use crate::memory::{
@@ -51,6 +52,8 @@ const FLOOD_LOG_INTERVAL_SECS: u32 = 10;
 const EVICTION_LOG_INTERVAL_SECS: u32 = 10;
 /// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
 const FRAMES_PER_POLL_MAX: u32 = 256;
+/// Number of times that a request lets its HTTP/2 connection read, in search of its cancellation.
+const CANCELLATION_POLLS_MAX: usize = 16;
 /// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Grace period after a request head in which related frames may still arrive.
@@ -80,6 +83,7 @@ pub struct ConnectionMonitor {
 pub struct ClientConnection {
     id: u64,
     peer: Option<SocketAddr>,
+    socket: OnceCell<SocketProbe>,
     seconds_at_start: u32,
     is_h2: Cell<bool>,
     /// HTTP/2 frames read in the current poll of the connection's task.
@@ -330,6 +334,7 @@ impl ClientConnection {
         Self {
             id,
             peer: None,
+            socket: OnceCell::new(),
             seconds_at_start: now,
             is_h2: Cell::new(false),
             frames_this_poll: Cell::new(0),
@@ -356,6 +361,40 @@ impl ClientConnection {
             budget_client,
             token_cache: TokenCache::default(),
         }
+    }
+
+    /// Returns the stream for this connection's protocol, which lets [`Self::check_client_waits`] inspect its socket.
+    pub fn share_stream(&self, stream: ClientStream) -> SharedStream {
+        let (stream, probe) = SharedStream::new(stream);
+        let _ = self.socket.set(probe);
+        stream
+    }
+
+    /// Checks that the client still waits for a request that creates or deletes something.
+    ///
+    /// A node that was frozen finds requests whose clients have long repeated them elsewhere. Running one would undo
+    /// whatever the client has done since. If an HTTP/2 client has reset the request's stream, hyper drops this future.
+    ///
+    /// # Errors
+    /// 499 `client_hangup` if the client has closed its side of the connection.
+    pub async fn check_client_waits(&self) -> Result<(), ApiError> {
+        let Some(socket) = self.socket.get() else { return Ok(()) };
+        let mut state = socket.state();
+        if self.is_h2() {
+            for _ in 0..CANCELLATION_POLLS_MAX {
+                tokio::task::yield_now().await;
+                if state != SocketState::Unread {
+                    break;
+                }
+                state = socket.state();
+            }
+        }
+        if state == SocketState::Closed {
+            let reason = "the client has closed its side of the connection, so the request was not started; keep it \
+                          open until the response arrives";
+            return Err(ApiError::new(Code::ClientHangup, reason));
+        }
+        Ok(())
     }
 
     /// Returns the budget client for a request on this connection with `access`, in `basin`.

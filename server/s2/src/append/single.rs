@@ -94,6 +94,9 @@ impl SingleRequest<'_> {
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
         check_not_deleting(&basin)?;
         let create = self.stream_to_create(&basin, &name, intent)?;
+        if create.is_some() {
+            self.connection.check_client_waits().await?;
+        }
         let client = services.shard_client.authorized(&access).routed(is_routed);
         let stream = client.locate(services.router.target(&basin, name), create).await?;
         let (leader, replicas) = services.shard_client.replica_addresses(&stream);

@@ -117,6 +117,9 @@ impl ControlRequest<'_> {
         check_not_deleting(basin)?;
         let config = stream_config_header(&self.parts.headers)?;
         let create = should_create_stream(basin, &name, &self.access).then(|| stream_spec(basin, &config));
+        if create.is_some() {
+            self.connection.check_client_waits().await?;
+        }
         let services = &self.worker.services;
         let client = services.shard_client.authorized(&self.access);
         let stream = client.locate(services.router.target(basin, name), create).await?;
