@@ -25,9 +25,9 @@ pub use self::compaction::{
     ActiveSegment, CompactionRequest, PassFilter, PassId, PassOutcome, PassPlan, PassSummary, ScanCursor, ScanResult,
 };
 pub use self::consumer::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstalledConsumer,
-    Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice, StreamRange,
-    StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
+    AttachmentId, Availability, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent,
+    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, SeekPage,
+    SessionNotice, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

@@ -219,7 +219,11 @@ fn ops() -> Vec<Op> {
                 turns_max: 7,
                 slow_turns_max: 3,
                 notices_seen: 9,
-                extension: crate::event::Extension { long_jobs: Vec::new(), covers_all: true, is_stopping: true },
+                extension: crate::event::Extension {
+                    long_jobs: Vec::new(),
+                    covers_all: true,
+                    availability: crate::event::Availability::Stopping,
+                },
             }),
         ),
         Op::AwaitApplied { group: GroupId(0), index: 6 },

@@ -57,6 +57,25 @@ def failure_of(basin, name):
     return wait_until(lambda: streams_of(basin)[name].get("failure"), f"{name} is failing")
 
 
+def test_a_retry_has_its_cause_and_starts_after_the_cursor_of_the_same_commit(basin):
+    append(basin, "s", "good", "bad")
+    with Subscription(basin, consumer="c", batch_records_max=1) as session:
+        good, bad = session.next(), session.next()
+        assert (bodies_of(good), good["delivery"].get("retry_cause")) == (["good"], None)
+        assert session.commit(good, failures=[{"cursor": bad["cursor"], "delay_ms": 0}]).status == 200
+        retry = session.next()
+        assert (bodies_of(retry), attempt_of(retry), retry["delivery"]["retry_cause"]) == (["bad"], 2, "reported")
+
+
+def test_a_returned_event_comes_back_without_a_failure(session):
+    event = deliver(session, "s", "a")
+    assert event["delivery"]["may_return"]
+    assert session.fail(event, unstarted=True).status == 200
+    again = session.next()
+    assert (bodies_of(again), attempt_of(again), again["delivery"]["at_position"]) == (["a"], 1, True)
+    assert lag(session.basin)["failing_streams"] == 0
+
+
 def test_a_failed_event_returns_record_by_record_until_it_is_passed(basin):
     append(basin, "s", *map(str, range(1000)))
     with Subscription(basin, consumer="c") as session:

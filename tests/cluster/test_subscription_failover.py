@@ -1,6 +1,7 @@
 """Tests that subscriptions continue when a node of their cluster fails, joins or leaves."""
 
 import concurrent.futures
+import contextlib
 import itertools
 
 import pytest
@@ -124,3 +125,25 @@ def test_a_session_on_a_node_that_is_cut_off_ends_and_resumes_on_another(tmp_pat
             append_to_all(basin, 1)
             with Subscription(basin, consumer="c", member_id=session.member_id) as successor:
                 follow(successor, next_seq_nums, 2)
+
+
+@pytest.mark.full
+def test_every_member_continues_while_other_groups_have_no_quorum(tmp_path, driver):
+    cluster = Cluster(tmp_path, driver, nodes=5)
+    cluster.groups_count = 12
+    with cluster, contextlib.ExitStack() as stack:
+        groups = cluster.wait_until_settled().data_groups()
+        victims = max(itertools.combinations(cluster.nodes, 2), key=lambda pair: len(groups[pair[0]] & groups[pair[1]]))
+        mine = next(node for node in cluster.nodes if node not in victims)
+        basin = RetryingBasin.create(mine.target, config={"create_stream_on_append": True})
+        for number in range(60):
+            assert basin.stream(f"s{number}").append(*["x"] * 20).status == 200
+        sessions = []
+        for number in range(12):
+            create_consumer(basin, f"c{number}", start="earliest")
+            sessions.append(stack.enter_context(Subscription(basin, consumer=f"c{number}")))
+        for node in victims:
+            node.kill_running()
+        # A session sends only four records without a report.
+        with concurrent.futures.ThreadPoolExecutor(len(sessions)) as pool:
+            list(pool.map(lambda session: session.take(40), sessions))

@@ -3,6 +3,7 @@
 mod commit;
 mod cursor;
 
+use std::num::NonZeroU32;
 use std::ops::Range;
 
 use base64::Engine as _;
@@ -51,6 +52,8 @@ pub struct MemberOptions {
     pub name: String,
     commit_timeout_s: u32,
     concurrency: u32,
+    /// The most records in one event.
+    pub batch_records_max: Option<NonZeroU32>,
 }
 
 impl MemberOptions {
@@ -96,6 +99,7 @@ impl SubscribeQuery {
         let mut name = None;
         let mut commit_timeout_s = None;
         let mut concurrency = None;
+        let mut batch_records_max = None;
         let mut includes_commands = None;
         for pair in pairs(query) {
             let (key, value) = pair?;
@@ -106,6 +110,7 @@ impl SubscribeQuery {
                 "member_name" => set_once(&mut name, "member_name", &value)?,
                 "commit_timeout_secs" => set_once(&mut commit_timeout_s, "commit_timeout_secs", &value)?,
                 "concurrency" => set_once(&mut concurrency, "concurrency", &value)?,
+                "batch_records_max" => set_once(&mut batch_records_max, "batch_records_max", &value)?,
                 "include_commands" => set_once(&mut includes_commands, "include_commands", &value)?,
                 "part" | "parts" => return Err(invalid(NO_PARTS)),
                 _ => {}
@@ -116,6 +121,7 @@ impl SubscribeQuery {
             name: name.unwrap_or_default(),
             commit_timeout_s: commit_timeout_s.unwrap_or(0),
             concurrency: concurrency.unwrap_or(0),
+            batch_records_max: batch_records_max.and_then(NonZeroU32::new),
         };
         Self::new(prefix, consumer, member, includes_commands.unwrap_or(false))
     }
@@ -132,11 +138,17 @@ impl SubscribeQuery {
             member_name,
             commit_timeout_secs,
             concurrency,
+            batch_records_max,
             include_commands,
             ..
         } = request;
-        let member =
-            MemberOptions { id: member_id, name: member_name, commit_timeout_s: commit_timeout_secs, concurrency };
+        let member = MemberOptions {
+            id: member_id,
+            name: member_name,
+            commit_timeout_s: commit_timeout_secs,
+            concurrency,
+            batch_records_max: NonZeroU32::new(batch_records_max),
+        };
         match source {
             Some(v1::subscribe_request::Source::Prefix(prefix)) => {
                 Self::new(Some(prefix), None, member, include_commands)
@@ -189,6 +201,11 @@ impl SubscribeQuery {
                 json!({ "type": "integer", "minimum": 0, "maximum": MEMBER_CONCURRENCY_MAX, "default": 1 }),
             ),
             Parameter::optional(
+                "batch_records_max",
+                "With `consumer`: the most records in one event. With 0, only the window limits an event.",
+                json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX, "default": 0 }),
+            ),
+            Parameter::optional(
                 "include_commands",
                 "Deliver command records too, such as fences and trims.",
                 schema::boolean("Default: false."),
@@ -205,7 +222,8 @@ impl SubscribeQuery {
         let source = match (prefix, consumer) {
             (Some(_), None) if member != MemberOptions::default() => {
                 return Err(invalid(
-                    "`member_id`, `member_name`, `commit_timeout_secs` and `concurrency` need a `consumer`",
+                    "`member_id`, `member_name`, `commit_timeout_secs`, `concurrency` and `batch_records_max` need a \
+                     `consumer`",
                 ));
             }
             (Some(prefix), None) => check_prefix(&prefix).map(|()| Source::Prefix(prefix))?,
@@ -359,14 +377,21 @@ pub fn sse_ping(now_ms: u64, ids: Option<&SessionIds>) -> String {
 }
 
 fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
-    let Delivery { attempt, weight, report_after, is_at_position, is_urgent, generation } = *delivery;
+    let Delivery { attempt, retry_cause, may_return, weight, report_after, is_at_position, is_urgent, generation } =
+        *delivery;
     let values = [attempt, weight, report_after, is_at_position.into(), is_urgent.into(), generation];
     out.extend([(10 << 3) | LENGTH_DELIMITED, 0]);
     let start = out.len();
     for (field, value) in (1..).zip(values).filter(|(_, value)| *value != 0) {
         put_number(out, field, value.into());
     }
-    out[start - 1] = u8::try_from(out.len() - start).expect("six small fields need a length of one byte");
+    if let Some(cause) = retry_cause {
+        put_bytes(out, 7, cause.label().as_bytes());
+    }
+    if may_return {
+        put_number(out, 8, 1);
+    }
+    out[start - 1] = u8::try_from(out.len() - start).expect("eight small fields need a length of one byte");
 }
 
 fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
@@ -379,6 +404,12 @@ fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
     }
     if delivery.is_urgent {
         json.raw(r#","commit_now":true"#);
+    }
+    if let Some(cause) = delivery.retry_cause {
+        json.raw(r#","retry_cause":"#).string(cause.label());
+    }
+    if delivery.may_return {
+        json.raw(r#","may_return":true"#);
     }
     json.raw("},");
 }

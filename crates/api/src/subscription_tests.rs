@@ -14,8 +14,16 @@ const TAIL: Position = Position { seq_num: 2, timestamp: 9 };
 const POSITION: StreamPosition = StreamPosition { stream: StreamId(1 << 40), seq_num: 2, generation: 6, since_s: 7 };
 const ORIGIN: EventOrigin =
     EventOrigin { member: MemberId(8), session: 9, offset: 10, start_seq_num: 1, attempt: 2, is_probe: true };
-const DELIVERY: Delivery =
-    Delivery { attempt: 2, weight: 300, report_after: 4, is_at_position: true, is_urgent: false, generation: u32::MAX };
+const DELIVERY: Delivery = Delivery {
+    attempt: 2,
+    retry_cause: Some(model::consumer::RetryCause::MemberLost),
+    may_return: true,
+    weight: 300,
+    report_after: 4,
+    is_at_position: true,
+    is_urgent: false,
+    generation: u32::MAX,
+};
 const CURSOR: Cursor = Cursor { group: GroupId(3), position: POSITION, term: 5, origin: ORIGIN, mac: [0xfb; 16] };
 
 fn batch(runs: &[Bytes]) -> EventContent<'_> {
@@ -39,6 +47,8 @@ fn decoded(content: EventContent<'_>) -> Event {
         at_position: true,
         commit_now: false,
         generation: u32::MAX,
+        retry_cause: "member_lost".to_owned(),
+        may_return: true,
     };
     assert_eq!(response.delivery, Some(delivery));
     response.event.expect("an event")
@@ -68,7 +78,10 @@ fn cursor_of_a_server_sent_event_can_be_committed() {
     assert_eq!(data["records"][0]["body"], "hi");
     let body = serde_json::json!({ "cursors": [data["cursor"]] }).to_string();
     assert_eq!(Commit::parse(body.as_bytes()).map(|commit| commit.cursors), Ok(vec![CURSOR]));
-    let delivery = serde_json::json!({ "attempt": 2, "weight": 300, "report_after": 4, "generation": u32::MAX, "at_position": true });
+    let delivery = serde_json::json!({
+        "attempt": 2, "weight": 300, "report_after": 4, "generation": u32::MAX, "at_position": true,
+        "retry_cause": "member_lost", "may_return": true,
+    });
     assert_eq!(data["delivery"], delivery);
 }
 
@@ -103,6 +116,7 @@ fn query_needs_one_source_and_options_that_fit_it() {
         "consumer=b&parts=2",
         "consumer=b&concurrency=1001",
         "prefix=&concurrency=2",
+        "prefix=&batch_records_max=1",
         "consumer=b&member_name=%0A",
         "consumer=b&commit_timeout_secs=86401",
     ] {

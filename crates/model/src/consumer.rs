@@ -159,6 +159,10 @@ impl StreamPosition {
 pub struct Delivery {
     /// 1, plus the number of times that the event's first record has failed.
     pub attempt: u32,
+    /// The reason why the previous attempt has failed, if that is known.
+    pub retry_cause: Option<RetryCause>,
+    /// True if the member may return the event unstarted while it is busy.
+    pub may_return: bool,
     /// The work that the event counts as: its number of records, but at least 1.
     pub weight: u32,
     /// The finished weight after which the member should report early.
@@ -287,6 +291,42 @@ pub enum FailureCause {
     MemberLost,
     /// The stream cannot be read.
     Unreadable,
+}
+
+/// The reason why the previous attempt of a record has failed, as its handler sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RetryCause {
+    /// A member has reported the failure.
+    Reported,
+    /// The record was not committed within the commit timeout.
+    TimedOut,
+    /// A member has died or expired with the record. Another record may have caused that.
+    MemberLost,
+    /// A member has died or expired while the record was its only suspect.
+    Crashed,
+}
+
+impl RetryCause {
+    /// Returns the name that clients receive.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Reported => "reported",
+            Self::TimedOut => "timed_out",
+            Self::MemberLost => "member_lost",
+            Self::Crashed => "crashed",
+        }
+    }
+}
+
+impl From<RetryCause> for FailureCause {
+    fn from(cause: RetryCause) -> Self {
+        match cause {
+            RetryCause::Reported => Self::Reported,
+            RetryCause::TimedOut => Self::TimedOut,
+            RetryCause::MemberLost | RetryCause::Crashed => Self::MemberLost,
+        }
+    }
 }
 
 /// The description of a failure: untrusted text of at most [`FAILURE_REASON_BYTES_MAX`] bytes, on one line.

@@ -33,6 +33,8 @@ pub enum Feature {
     ReceiveWindows,
     /// A stream's row lists the records that were marked as lost, and a replica reports the extent of its corruption.
     LostRecords,
+    /// A turn has the cause of its retry and can be an exclusive probe, and a busy member gives up its other streams.
+    LongJobs,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -80,13 +82,14 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::SkipTimes,
         Self::LocateInOneRound,
         Self::UploadPositions,
         Self::CatalogDeltas,
         Self::ReceiveWindows,
         Self::LostRecords,
+        Self::LongJobs,
         Self::LocalErasure,
     ];
 
@@ -100,7 +103,8 @@ impl Feature {
             | Self::LocalErasure
             | Self::CatalogDeltas
             | Self::ReceiveWindows
-            | Self::LostRecords => FeatureLevel(4),
+            | Self::LostRecords
+            | Self::LongJobs => FeatureLevel(4),
         }
     }
 
@@ -118,6 +122,7 @@ impl Feature {
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::ReceiveWindows => "protection of nearly full logs against bursts of appends",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
+            Self::LongJobs => "for consumers, the cause of each retry, and the handover of streams from busy members",
         }
     }
 }

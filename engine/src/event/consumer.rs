@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use model::consumer::{
     ConsumerKey, ConsumerLag, ConsumerStart, EventOrigin, FailureReason, InstallState, MemberId, MemberStatus,
-    StreamLag, StreamPosition,
+    RetryCause, StreamLag, StreamPosition,
 };
 use model::{GroupId, Holder, NamePrefix, Position, StreamId, StreamName};
 
@@ -171,8 +171,8 @@ pub struct MemberReport {
     pub finished: Option<u64>,
     /// The events whose handlers had been running for long when it stated `finished`.
     pub long_jobs: Vec<LongJob>,
-    /// True once it only finishes those jobs.
-    pub is_stopping: bool,
+    /// Whether it can start further events.
+    pub availability: Availability,
     /// The highest [`EventOrigin::offset`] of the events that it has committed or failed.
     pub committed_offset: u64,
     /// The same for the probes among them.
@@ -199,14 +199,36 @@ impl MemberReport {
 
     /// Adds another report of the same session. Reports may arrive in any order.
     pub fn merge(&mut self, other: Self) {
+        let is_stopping = [self.availability, other.availability].contains(&Availability::Stopping);
         if other.finished.is_some() && other.finished >= self.finished {
             self.finished = other.finished;
             self.long_jobs = other.long_jobs;
+            self.availability = other.availability;
         }
-        self.is_stopping |= other.is_stopping;
+        if is_stopping {
+            self.availability = Availability::Stopping;
+        }
         self.committed_offset = self.committed_offset.max(other.committed_offset);
         self.probed_offset = self.probed_offset.max(other.probed_offset);
     }
+}
+
+/// Whether a member can start further events. A stream goes to the most available member, which is the lowest value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Availability {
+    /// It has a free handler, or will soon have one.
+    #[default]
+    Ready,
+    /// All of its handlers have long jobs. It gets streams only while no member is ready.
+    Busy,
+    /// It only finishes its long jobs, and gets no streams. This is final for its session.
+    Stopping,
+}
+
+impl Availability {
+    /// The time in microseconds after which a leader forgets that a member is busy, unless a poll repeats it. A delayed
+    /// poll could otherwise keep a ready member from its streams.
+    pub const BUSY_US_MAX: u64 = 10_000_000;
 }
 
 /// An event whose handler has been running for long.
@@ -220,19 +242,24 @@ pub struct LongJob {
     pub weight: u64,
 }
 
-/// An event that a member has failed to handle.
+/// An event that a member has failed to handle, or returns unstarted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedEvent {
     /// The position that its cursor would commit.
     pub end: StreamPosition,
     /// The first sequence number that it covers.
     pub start_seq_num: u64,
-    /// The attempt with which it was delivered.
+    /// The attempt with which it was delivered, or [`Self::UNSTARTED`].
     pub attempt: u32,
     /// The delay before the next attempt in milliseconds, if the member has chosen one.
     pub delay_ms: Option<u32>,
     /// The member's reason.
     pub reason: FailureReason,
+}
+
+impl FailedEvent {
+    /// The attempt of an event that a busy member returns. It does not count as a failure.
+    pub const UNSTARTED: u32 = 0;
 }
 
 /// The ID of the state that a leader keeps in memory for one session. The session chooses it at random, and uses it
@@ -257,19 +284,19 @@ pub struct TurnPoll {
     pub slow_turns_max: u32,
     /// The [`SessionNotice::number`] of the latest notice that the session has received, or 0.
     pub notices_seen: u64,
-    /// The events that must not time out yet.
+    /// The events that must not time out yet, and the member's availability.
     pub extension: Extension,
 }
 
-/// Restarts the commit timeouts of some events of a member.
+/// Restarts the commit timeouts of some events of a member, and tells a group whether to give it streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extension {
     /// The ends of the member's long jobs in this group. A new leader learns from them which streams it holds.
     pub long_jobs: Vec<StreamPosition>,
     /// True if the member's other events are waiting for a handler, so that none of them may time out.
     pub covers_all: bool,
-    /// True if the member starts no further event, so that it must give up all other streams.
-    pub is_stopping: bool,
+    /// Every poll of a busy member repeats that it is busy. One poll suffices to announce that it is stopping.
+    pub availability: Availability,
 }
 
 impl TurnPoll {
@@ -341,8 +368,33 @@ pub struct Retry {
     pub failures_count: u32,
     /// If present, the turn delivers at most one record, and covers no sequence number from this one on.
     pub single_below: Option<u64>,
-    /// True if the stream is suspected of killing members. A session delivers one such *probe* at a time.
-    pub is_probe: bool,
+    /// Present if the stream is suspected of killing members.
+    pub probe: Option<ProbeKind>,
+    /// The cause of the latest failure of the turn's first record.
+    pub cause: Option<RetryCause>,
+}
+
+impl Retry {
+    /// Returns true if the stream is suspected of killing members.
+    #[must_use]
+    pub const fn is_probe(&self) -> bool {
+        self.probe.is_some()
+    }
+
+    /// Returns the rules without what needs [`Feature::LongJobs`](model::Feature::LongJobs).
+    #[must_use]
+    pub fn at_base_level(self) -> Self {
+        Self { probe: self.probe.map(|_| ProbeKind::Staggered), cause: None, ..self }
+    }
+}
+
+/// The way in which a session keeps a *probe*, which is the turn of a suspect stream, apart from other probes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ProbeKind {
+    /// The next probe starts after this one is committed, or has run for several seconds.
+    Staggered,
+    /// No other probe runs at the same time, however long this one takes.
+    Exclusive,
 }
 
 /// News for a session from the leader of one group. A later notice replaces an earlier one.

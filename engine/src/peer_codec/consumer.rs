@@ -2,14 +2,14 @@
 
 use model::consumer::{
     ConsumerId, ConsumerKey, ConsumerLag, ConsumerStart, FailureCause, FailureReason, MemberId, MemberStatus,
-    StreamFailure, StreamLag,
+    RetryCause, StreamFailure, StreamLag,
 };
 
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent, InstallState,
-    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, Retry, SeekPage, SessionNotice,
-    StreamPosition, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
+    AttachmentId, Availability, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent,
+    InstallState, InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, SeekPage,
+    SessionNotice, StreamPosition, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 use crate::format::codec::Malformed;
 
@@ -47,6 +47,8 @@ choices!(ConsumerReply {
     7 Detached;
     8 UnusedClass;
 });
+// Version 0.7.0 has a flag here.
+choices!(Availability { 0 Ready; 1 Stopping; 2 Busy; });
 choices!(ConsumerStart { 1 Now; 2 Earliest; });
 choices!(Expiry { 1 Replaced; 2 Silent; 3 Stuck; });
 choices!(FailureCause { 1 Reported; 2 TimedOut; 3 MemberLost; 4 Unreadable; });
@@ -76,11 +78,10 @@ fields!(StreamRange { stream, name, first_seq_num, tail, is_behind });
 fields!(TurnPoll { member, attachment, received, progress, turns_max, slow_turns_max, notices_seen, extension });
 fields!(Turn { number, stream, name, seq_num, tail_seq_num, term, generation, uncommitted_count, lane, retry });
 fields!(TurnProgress { turn, end });
-fields!(Extension { long_jobs, covers_all, is_stopping });
+fields!(Extension { long_jobs, covers_all, availability });
 fields!(FailedEvent { end, start_seq_num, attempt, delay_ms, reason });
 fields!(LongJob { group, end, weight });
-fields!(MemberReport { session, finished, long_jobs, is_stopping, committed_offset, probed_offset });
-fields!(Retry { failures_count, single_below, is_probe });
+fields!(MemberReport { session, finished, long_jobs, availability, committed_offset, probed_offset });
 fields!(SessionNotice { number, recalled_below, report });
 fields!(StreamFailure { cause, attempts, retry_in_ms, reason });
 numbers!(ConsumerId(u64), MemberId(u64), AttachmentId(u64));
@@ -94,3 +95,35 @@ impl Wire for FailureReason {
         from.head.str().map(Self::new)
     }
 }
+
+/// The last byte has the index in [`PROBES`] in its lower four bits, and that in [`CAUSES`] in the upper ones. Version
+/// 0.7.0 has a flag there.
+impl Wire for Retry {
+    fn put(&self, out: &mut Encoder) {
+        self.failures_count.put(out);
+        self.single_below.put(out);
+        out.head.u8(tag_of(&PROBES, &self.probe) | tag_of(&CAUSES, &self.cause) << 4);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let failures_count = Wire::get(from)?;
+        let single_below = Wire::get(from)?;
+        let tags = usize::from(from.head.u8()?);
+        let probe = *PROBES.get(tags & 0xf).ok_or(Malformed)?;
+        let cause = *CAUSES.get(tags >> 4).ok_or(Malformed)?;
+        Ok(Self { failures_count, single_below, probe, cause })
+    }
+}
+
+fn tag_of<T: PartialEq>(values: &[T], value: &T) -> u8 {
+    (0..).zip(values).find_map(|(tag, other)| (other == value).then_some(tag)).expect("every value has a tag")
+}
+
+const PROBES: [Option<ProbeKind>; 3] = [None, Some(ProbeKind::Staggered), Some(ProbeKind::Exclusive)];
+const CAUSES: [Option<RetryCause>; 5] = [
+    None,
+    Some(RetryCause::Reported),
+    Some(RetryCause::TimedOut),
+    Some(RetryCause::MemberLost),
+    Some(RetryCause::Crashed),
+];

@@ -14,6 +14,7 @@
 mod attachment;
 mod events;
 mod member;
+mod probes;
 mod sweeps;
 mod temporary;
 #[cfg(test)]
@@ -21,11 +22,12 @@ mod tests;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU32;
 
 use model::claim::CreateToken;
 use model::consumer::{Delivery, EventOrigin, FailureReason};
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, StreamId, Unavailable};
+use model::{BasinId, BasinName, Failure, FeatureLevel, GroupId, Holder, NamePrefix, Rejected, StreamId, Unavailable};
 
 use self::attachment::{Change, SessionAttachment};
 pub use self::attachment::{Request, RequestId};
@@ -49,6 +51,8 @@ pub struct SubscriptionConfig {
     pub source: SubscriptionSource,
     /// True if the events include command records, such as fences and trims.
     pub includes_commands: bool,
+    /// The most records in one event of a member, if it has set a limit.
+    pub event_records_max: Option<NonZeroU32>,
     /// A random number, from which the IDs of the attachments and temporary consumers count up.
     pub first_id: u64,
 }
@@ -61,6 +65,9 @@ pub enum SubscriptionSource {
     /// The streams whose names have this prefix, from now on.
     Unnamed(NamePrefix),
 }
+
+/// The IDs of streams are unique only within their group.
+type StreamKey = (GroupId, StreamId);
 
 /// The reason why a session has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,7 +130,7 @@ impl TurnRead {
         ReadLimits { count: limits.count.into_iter().chain(self.records_max).min(), ..limits }
     }
 
-    const fn stream_key(&self) -> (GroupId, StreamId) {
+    const fn stream_key(&self) -> StreamKey {
         (self.target.group, self.target.stream_id.expect("a turn has the ID of its stream"))
     }
 
@@ -169,8 +176,9 @@ impl Subscription {
     /// Creates a session that follows the streams of `groups`.
     #[must_use]
     pub fn new(now_us: u64, config: SubscriptionConfig, groups: &[GroupId]) -> Self {
+        let event_records_max = config.event_records_max.map_or(u64::MAX, |count| count.get().into());
         let flow = match &config.source {
-            SubscriptionSource::Named(member) => Some(MemberFlow::new(now_us, member)),
+            SubscriptionSource::Named(member) => Some(MemberFlow::new(now_us, member, event_records_max)),
             SubscriptionSource::Unnamed(_) => None,
         };
         let mut subscription = Self {
@@ -201,6 +209,11 @@ impl Subscription {
         self.group_turns_max = turns_max.clamp(1, TurnPoll::OPEN_TURNS_MAX);
         self.sweeps = SweepScheduler::new(GROUP_TURNS_MIN.min(self.group_turns_max));
         self
+    }
+
+    /// Sets the deployment's feature level, which is the base level at first.
+    pub fn set_feature_level(&mut self, level: FeatureLevel) {
+        self.flow.iter_mut().for_each(|flow| flow.set_feature_level(level));
     }
 
     /// Follows `group` too, unless the session does already. An unnamed subscription is lost instead, because it cannot
@@ -288,6 +301,7 @@ impl Subscription {
             attachment.restart(now_us + REATTACH_DELAY_US, AttachmentId(self.next_id));
             self.next_id = self.next_id.wrapping_add(1);
         }
+        attachment.set_busy(now_us, self.flow.as_ref().is_some_and(MemberFlow::is_busy));
         self.queued_count += attachment.queued_count();
         self.uncommitted_count += attachment.uncommitted_count();
         let has_started = attachment.has_started();
@@ -472,12 +486,17 @@ impl Subscription {
 
     fn on_report(&mut self, now_us: u64, report: MemberReport) {
         let Some(flow) = &mut self.flow else { return };
-        match flow.on_report(now_us, report) {
+        let result = flow.on_report(now_us, report);
+        let is_busy = flow.is_busy();
+        match result {
             Ok(groups) => groups.into_iter().for_each(|group| self.extend(now_us, group)),
             Err(end) => self.finish(end),
         }
         for (group, attachment) in &mut self.groups {
-            self.wakeups.extend(attachment.unpark().then_some((now_us, *group)));
+            self.queued_count -= attachment.queued_count();
+            let has_news = attachment.set_busy(now_us, is_busy);
+            self.queued_count += attachment.queued_count();
+            self.wakeups.extend((attachment.unpark() || has_news).then_some((now_us, *group)));
         }
     }
 
@@ -493,12 +512,13 @@ impl Subscription {
         let late_us = now_us - self.tick_at_us;
         self.tick_at_us = now_us + TICK_US;
         let Some(flow) = &mut self.flow else { return };
-        match flow.tick(now_us) {
-            Ok(true) => {
-                self.groups.keys().copied().collect::<Vec<_>>().into_iter().for_each(|it| self.extend(now_us, it))
+        if let Err(end) = flow.tick(now_us) {
+            return self.finish(end);
+        }
+        if flow.take_due_extension(now_us) {
+            for group in self.groups.keys().copied().collect::<Vec<_>>() {
+                self.extend(now_us, group);
             }
-            Ok(false) => {}
-            Err(end) => self.finish(end),
         }
         // A class shard needs no other node. A node that was paused has not tried to reach any.
         if self.groups.iter().any(|(group, attachment)| !group.is_class_group() && attachment.is_reachable()) {

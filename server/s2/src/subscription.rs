@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use api::ApiError;
-use api::subscription::{Commit, CommitResponse, SubscribeQuery};
+use api::subscription::{Commit, CommitResponse, Source, SubscribeQuery};
 use engine::event::BasinInfo;
 use engine::tasks::subscription::{Subscription, SubscriptionConfig};
 use http::HeaderMap;
@@ -63,6 +63,10 @@ pub(crate) async fn open(
     let services = &worker.services;
     encryption::check_header(headers)?;
     check_not_deleting(basin)?;
+    let event_records_max = match &query.source {
+        Source::Prefix(_) => None,
+        Source::Consumer(_, options) => options.batch_records_max,
+    };
     let source = SessionSource::authorize(Caller { services, access }, basin, query.source, headers).await?;
     services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Read), 1);
     let slot = worker.sessions.register(&worker.connections, connection, &source.access)?;
@@ -78,9 +82,11 @@ pub(crate) async fn open(
         basin: basin.name.clone(),
         source: source.to_engine(),
         includes_commands: query.includes_commands,
+        event_records_max,
         first_id: random()?,
     };
-    let subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
+    let mut subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
+    subscription.set_feature_level(services.router.cluster_directory().feature_level());
     let outbox = Rc::new(RefCell::new(Outbox::new(wire, &budget_client)));
     worker.spawn_isolated("subscription", Driver::new(worker, source, subscription, &outbox, charge).run());
     let session =

@@ -42,6 +42,8 @@ pub struct Report {
     pub long_jobs: Vec<(Cursor, u64)>,
     /// True if the member only finishes its long jobs.
     pub is_stopping: bool,
+    /// True while all of its handlers have long jobs.
+    pub is_busy: bool,
 }
 
 /// An event that a member has failed to handle.
@@ -53,6 +55,8 @@ pub struct EventFailure {
     pub delay_ms: Option<u32>,
     /// The member's reason.
     pub reason: FailureReason,
+    /// True if the member returns the event without having started it.
+    pub is_unstarted: bool,
 }
 
 /// The result of a commit. The cursors that it does not list are committed.
@@ -163,14 +167,25 @@ fn decode_list<I, T>(
 fn decode_report(report: &v1::MemberReport) -> Result<Report, ApiError> {
     let with_weight = |cursor, job: &v1::LongJob| Ok((cursor, job.weight));
     let long_jobs = decode_list(CursorList::LongJobs, &report.long_jobs, |job| &job.cursor, with_weight)?;
-    Ok(Report { session: report.session_id, finished: report.finished, long_jobs, is_stopping: report.stopping })
+    Ok(Report {
+        session: report.session_id,
+        finished: report.finished,
+        long_jobs,
+        is_stopping: report.stopping,
+        is_busy: report.busy,
+    })
 }
 
 fn decode_failure(cursor: Cursor, failure: &v1::EventFailure) -> Result<EventFailure, ApiError> {
     if failure.delay_ms > Some(RETRY_DELAY_MS_MAX) {
         return Err(invalid(&format!("`delay_ms` must be at most {RETRY_DELAY_MS_MAX}, which is one hour")));
     }
-    Ok(EventFailure { cursor, delay_ms: failure.delay_ms, reason: FailureReason::new(&failure.reason) })
+    Ok(EventFailure {
+        cursor,
+        delay_ms: failure.delay_ms,
+        reason: FailureReason::new(&failure.reason),
+        is_unstarted: failure.unstarted,
+    })
 }
 
 /// The cursors to commit, and the progress of a member.
@@ -216,6 +231,10 @@ struct ReportJson {
     /// their streams. The others go to the remaining members after a few seconds, and do not count as failed.
     #[serde(default)]
     stopping: bool,
+    /// True while all of the member's handlers have long jobs. Streams then go to the members that are not busy, if
+    /// there are any. Send it only after an event with `may_return`, and report at once when it ends.
+    #[serde(default)]
+    busy: bool,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
@@ -244,6 +263,10 @@ struct FailureJson {
     delay_ms: Option<u64>,
     /// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
     reason: Option<String>,
+    /// True if a busy member returns the event without having started it. The stream is delivered again at once, and
+    /// its attempt stays the same. The event must have `may_return`, and be the first unfinished one of its stream.
+    #[serde(default)]
+    unstarted: bool,
     #[serde(flatten)]
     _unknown: NoUnknownFields,
 }
@@ -258,11 +281,13 @@ impl From<CommitRequest> for v1::CommitRequest {
             finished: report.finished,
             long_jobs: report.long_jobs.iter().map(long_job).collect(),
             stopping: report.stopping,
+            busy: report.busy,
         });
         let failure = |failure: FailureJson| v1::EventFailure {
             cursor: bytes_of(&failure.cursor),
             delay_ms: failure.delay_ms.map(|delay_ms| u32::try_from(delay_ms).unwrap_or(u32::MAX)),
             reason: failure.reason.unwrap_or_default(),
+            unstarted: failure.unstarted,
         };
         Self {
             cursors: json.cursors.iter().map(bytes_of).collect(),

@@ -2,10 +2,13 @@
 //!
 //! All of this is in the leader's memory. After an election, the sessions attach again, and continue at the committed
 //! positions.
+//!
+//! Start with [`delivery`], which defines the terms and the states of a stream.
 
 mod assignment;
 mod attachment;
 mod backlog;
+mod delivery;
 mod failures;
 mod locate;
 mod members;
@@ -290,6 +293,7 @@ impl Subscriptions {
         if let ConsumerOp::Commit(positions) | ConsumerOp::Seek(positions) = change {
             let changed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
             notices.woken.extend(changed.filter_map(|stream| members.offer(stream)));
+            members.schedule_retry(&mut notices);
         }
         self.pass_on(group.slot, consumer, notices, effects);
     }
@@ -342,7 +346,9 @@ impl Subscriptions {
     fn serve(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey) {
         let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
         let mut notices = Notices::default();
-        let visited_count = members.serve(&step.groups[slot], step.now.mono_us, member.id, &mut notices);
+        let group = &step.groups[slot];
+        let visited_count =
+            members.serve(group, group.feature_level(step.cx), step.now.mono_us, member.id, &mut notices);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
         self.pass_on(slot, member.consumer, notices, step.effects);
     }

@@ -53,6 +53,7 @@ impl FormatReport {
             | Feature::UploadPositions
             | Feature::LocalErasure
             | Feature::CatalogDeltas
+            | Feature::LongJobs
             | Feature::ReceiveWindows => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);

@@ -15,7 +15,7 @@ use model::{BasinId, Failure, GroupId};
 use super::temporary::TemporaryConsumer;
 use super::{SubscriptionEnd, SubscriptionSource, TurnRead};
 use crate::event::{
-    AttachmentId, ConsumerAction, ConsumerReply, Extension, Lane, MemberReport, MemberSession, Op, Reply,
+    AttachmentId, Availability, ConsumerAction, ConsumerReply, Extension, Lane, MemberReport, MemberSession, Op, Reply,
     SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 
@@ -82,6 +82,8 @@ pub(super) struct SessionAttachment {
     recalled_below: u64,
     /// The extension for the next poll, if one is due.
     extension: Option<Extension>,
+    /// The time at which the group was told that the member is busy, while the polls repeat that.
+    busy_us: Option<u64>,
     /// The turns whose streams must wait for the member, each with the time at which it is given back anyway.
     parked: VecDeque<(u64, TurnProgress)>,
     /// The ends of turns that are reported later, by time and turn number.
@@ -143,6 +145,7 @@ impl SessionAttachment {
             notices_seen: 0,
             recalled_below: 0,
             extension: None,
+            busy_us: None,
             parked: VecDeque::new(),
             postponed: BTreeMap::new(),
             reports: VecDeque::new(),
@@ -206,7 +209,7 @@ impl SessionAttachment {
     /// Returns the number of turns that are held in the slow lane, apart from the queued probes.
     pub(super) fn tiered_turns_count(&self) -> usize {
         let LaneTurns { queued, reading_count } = &self.lanes[Lane::Slow as usize];
-        reading_count + queued.iter().filter(|turn| !turn.retry.is_probe).count()
+        reading_count + queued.iter().filter(|turn| !turn.retry.is_probe()).count()
     }
 
     /// Removes the next turn. The caller must pass it to [`Self::start_read`] or [`Self::park`].
@@ -232,8 +235,28 @@ impl SessionAttachment {
 
     /// Sends an extension with the next poll, unless it is empty. Returns true if a poll is due for it.
     pub(super) fn extend(&mut self, extension: Extension) -> bool {
-        self.extension = (extension != Extension::default()).then_some(extension);
+        if extension != Extension::default() || self.extension.is_some() {
+            self.extension = Some(extension);
+        }
         self.extension.is_some()
+    }
+
+    /// Records whether the member is busy. Returns true if a poll is due for that.
+    ///
+    /// The group is told only if it has granted turns, so a long job costs nothing in the other groups. It then gets
+    /// those turns back, and grants them again if no other member is ready.
+    pub(super) fn set_busy(&mut self, now_us: u64, is_busy: bool) -> bool {
+        if !is_busy && self.busy_us.take().is_some() {
+            self.extension.get_or_insert_default();
+            return true;
+        }
+        let is_known = self.busy_us.is_some_and(|told_us| now_us < told_us + Availability::BUSY_US_MAX / 2);
+        if !is_busy || is_known || self.queued_count() == 0 {
+            return false;
+        }
+        self.busy_us = Some(now_us);
+        self.reports.extend(self.lanes.iter_mut().flat_map(|lane| lane.queued.drain(..)).map(|turn| unread(&turn)));
+        true
     }
 
     /// Returns true if the leader has recalled a turn, so that it must yield no events.
@@ -375,6 +398,10 @@ impl SessionAttachment {
         };
         let slow_max = if self.temporary.is_some() { 0 } else { turns_max.min(SLOW_TURNS_MAX) };
         let fast_max = turns_max.min(TurnPoll::OPEN_TURNS_MAX - slow_max);
+        let mut extension = self.extension.take().unwrap_or_default();
+        if self.busy_us.is_some() {
+            extension.availability = extension.availability.max(Availability::Busy);
+        }
         TurnPoll {
             member: self.member.key,
             attachment: self.id,
@@ -383,7 +410,7 @@ impl SessionAttachment {
             turns_max: room(Lane::Fast, fast_max, self.postponed.len()),
             slow_turns_max: room(Lane::Slow, slow_max, 0),
             notices_seen: self.notices_seen,
-            extension: self.extension.take().unwrap_or_default(),
+            extension,
         }
     }
 

@@ -1,74 +1,93 @@
-//! The part of a session that only a member has: its window, its long jobs and its probe (ADR 0100).
+//! Flow control for the session of a consumer's member (ADR 0100).
+//!
+//! The leaders decide which streams a member gets. Its session decides when it sends their records, from the reports
+//! in the member's commits:
+//!
+//! ```text
+//! a leader grants a turn --> admit --> the caller reads it --> deliver --> the member's handler
+//!                              ^                                                   |
+//!                              +------------- on_report <--- a commit -------------+
+//! ```
+//!
+//! A turn is admitted if the [`Window`] has room, its stream has no long job, and the [`Probes`] permit it. A *long job*
+//! is a handler that has run for a second. It would exceed the commit timeout, so the session keeps sending the leaders
+//! an [`Extension`] for it.
 
 use std::collections::BTreeSet;
 
 use model::consumer::{Delivery, EventOrigin, MemberId};
-use model::{GroupId, StreamId};
+use model::{Feature, FeatureLevel, GroupId};
 
 use super::events::Event;
+use super::probes::Probes;
 use super::window::{LongJobs, Window};
-use super::{SubscriptionEnd, TurnRead};
-use crate::event::{Expiry, Extension, Lane, MemberReport, MemberSession, Turn};
+use super::{StreamKey, SubscriptionEnd, TurnRead};
+use crate::event::{Availability, Expiry, Extension, Lane, MemberReport, MemberSession, Turn};
 
 /// The progress of a member, and the rules for what its session may send.
 #[derive(Debug)]
 pub(super) struct MemberFlow {
     id: MemberId,
     commit_timeout_us: u64,
+    /// The member's limit on the records of one event.
+    event_records_max: u64,
+    level: FeatureLevel,
     window: Window,
+    probes: Probes,
     /// The merged reports from all groups.
     report: MemberReport,
     /// The streams of the long jobs in `report`.
-    paused: BTreeSet<(GroupId, StreamId)>,
-    probe: Option<Probe>,
+    long_jobs: BTreeSet<StreamKey>,
     /// The last time at which the member made progress, had a long job, or had room in its window.
     active_us: u64,
-    /// The time at which the groups next learn of the events that must not time out.
+    /// The time at which the groups next get their extensions.
     extend_at_us: u64,
 }
 
-/// The turn of a suspect stream, until its events are committed.
-#[derive(Debug, Clone, Copy)]
-struct Probe {
-    stream: (GroupId, StreamId),
-    /// The offset of its last event, once that is sent.
-    offset: Option<u64>,
-    since_us: u64,
-}
-
 impl MemberFlow {
-    pub(super) fn new(now_us: u64, session: &MemberSession) -> Self {
+    pub(super) fn new(now_us: u64, session: &MemberSession, event_records_max: u64) -> Self {
         Self {
             id: session.key.id,
             commit_timeout_us: u64::from(session.commit_timeout_s) * 1_000_000,
+            event_records_max,
+            level: FeatureLevel::BASE,
             window: Window::new(session.concurrency),
+            probes: Probes::default(),
             report: MemberReport::new(session.session),
-            paused: BTreeSet::new(),
-            probe: None,
+            long_jobs: BTreeSet::new(),
             active_us: now_us,
             extend_at_us: 0,
         }
     }
 
-    /// Returns true if a read may start in a lane.
+    pub(super) const fn set_feature_level(&mut self, level: FeatureLevel) {
+        self.level = level;
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.report.availability == Availability::Busy
+    }
+
+    /// Returns true if [`Self::admit`] may accept a turn of this lane.
     pub(super) fn is_open(&self, lane: Lane) -> bool {
-        // The lane waits for a short probe. That is cheaper than giving back the turns of all other suspects.
-        let awaits_probe = self.probe.is_some_and(|probe| !self.paused.contains(&probe.stream));
-        self.window.room(lane) > 0 && (lane == Lane::Fast || !awaits_probe) && !self.report.is_stopping
+        // The slow lane waits for a short probe. That is cheaper than giving back the turns of all other suspects.
+        let awaits_probe = lane == Lane::Slow && self.probes.current().is_some_and(|it| !self.long_jobs.contains(&it));
+        self.window.room(lane) > 0 && !awaits_probe && !self.is_stopping()
     }
 
     /// Reserves the window for a turn. Returns the most records that it may deliver, or `None` if its stream must wait.
     pub(super) fn admit(&mut self, now_us: u64, group: GroupId, turn: &Turn) -> Option<u64> {
         let stream = (group, turn.stream);
         let backlog = if turn.retry.single_below.is_some() { 1 } else { turn.tail_seq_num - turn.seq_num };
-        let records_max = self.window.turn_max(turn.lane, turn.uncommitted_count).min(backlog);
-        if records_max == 0 || self.paused.contains(&stream) || (turn.retry.is_probe && self.probe.is_some()) {
+        let room = self.window.turn_max(turn.lane, turn.uncommitted_count);
+        let records_max = backlog.min(room).min(self.event_records_max);
+        if records_max == 0 || self.long_jobs.contains(&stream) {
+            return None;
+        }
+        if turn.retry.probe.is_some_and(|kind| !self.probes.try_start(now_us, stream, kind)) {
             return None;
         }
         self.window.reserve(turn.lane, records_max);
-        if turn.retry.is_probe {
-            self.probe = Some(Probe { stream, offset: None, since_us: now_us });
-        }
         Some(records_max)
     }
 
@@ -82,39 +101,15 @@ impl MemberFlow {
             deliveries.push(self.describe(read, event, start_seq_num));
             start_seq_num = event.next_seq_num();
         }
-        let is_own =
-            |probe: &mut Probe| read.retry.is_probe && probe.stream == read.stream_key() && probe.offset.is_none();
-        if let Some(probe) = self.probe.take_if(is_own) {
-            let offset = Some(self.window.sent());
-            self.probe = (!events.is_empty()).then_some(Probe { offset, since_us: now_us, ..probe });
+        if read.retry.is_probe() {
+            let last_offset = deliveries.last().map(|(_, origin)| origin.offset);
+            self.probes.on_read(now_us, read.stream_key(), last_offset);
         }
         deliveries
     }
 
-    fn describe(&self, read: &TurnRead, event: &Event, start_seq_num: u64) -> (Delivery, EventOrigin) {
-        let is_first = start_seq_num == read.seq_num;
-        let attempt = if is_first { read.retry.failures_count.saturating_add(1) } else { 1 };
-        let delivery = Delivery {
-            attempt,
-            weight: event.weight(),
-            report_after: self.window.report_after(),
-            is_at_position: is_first && read.is_at_position,
-            // The commit clears the stream before anything else can kill the member.
-            is_urgent: read.retry.is_probe || attempt > 1,
-            generation: read.generation,
-        };
-        let origin = EventOrigin {
-            member: self.id,
-            session: self.report.session,
-            offset: self.window.sent(),
-            start_seq_num,
-            attempt,
-            is_probe: read.retry.is_probe,
-        };
-        (delivery, origin)
-    }
-
-    /// Applies a report. Returns the groups in which the member has new long jobs.
+    /// Applies a report. Returns the groups in which the member has new long jobs, and which therefore need an
+    /// extension.
     ///
     /// # Errors
     /// The end of the session, if the member claims to have finished more than it was sent.
@@ -123,23 +118,26 @@ impl MemberFlow {
         now_us: u64,
         report: MemberReport,
     ) -> Result<BTreeSet<GroupId>, SubscriptionEnd> {
-        if report.is_stopping && !self.report.is_stopping {
+        if report.availability == Availability::Stopping && !self.is_stopping() {
             self.extend_at_us = now_us;
         }
+        let was_busy = self.is_busy();
         self.report.merge(report);
-        let MemberReport { finished, long_jobs, committed_offset, probed_offset, .. } = &self.report;
-        let finished = finished.unwrap_or(*committed_offset);
+        // A member that sends no `finished` handles its events in order, so its commits show its progress.
+        let finished = self.report.finished.unwrap_or(self.report.committed_offset);
         if finished > self.window.sent() {
             return Err(SubscriptionEnd::FalseReport { finished, sent: self.window.sent() });
         }
-        self.probe.take_if(|probe| probe.offset.is_some_and(|offset| offset <= *probed_offset));
-        let paused: BTreeSet<_> = long_jobs.iter().map(|job| (job.group, job.end.stream)).collect();
-        let weight = long_jobs.iter().map(|job| job.weight).fold(0, u64::saturating_add);
-        if self.window.on_report(now_us, finished, LongJobs { count: paused.len() as u64, weight }) {
+        self.probes.on_committed(self.report.probed_offset);
+        let groups = self.update_long_jobs();
+        let weight = self.report.long_jobs.iter().map(|job| job.weight).fold(0, u64::saturating_add);
+        let long_jobs = LongJobs { count: self.long_jobs.len() as u64, weight };
+        if was_busy || self.is_busy() {
+            self.window.shrink();
+        }
+        if self.window.on_report(now_us, finished, long_jobs) {
             self.active_us = now_us;
         }
-        let groups = paused.difference(&self.paused).map(|(group, _)| *group).collect();
-        self.paused = paused;
         Ok(groups)
     }
 
@@ -151,35 +149,77 @@ impl MemberFlow {
         }
     }
 
-    /// Checks the timeouts. Returns true if the groups are due to get their [`Self::extension_for`].
+    /// Checks the timeouts. It must be called a few times a second.
     ///
     /// # Errors
     /// The end of the session, if the member is stuck. Its streams must then go to the others.
-    pub(super) fn tick(&mut self, now_us: u64) -> Result<bool, SubscriptionEnd> {
+    pub(super) fn tick(&mut self, now_us: u64) -> Result<(), SubscriptionEnd> {
         self.window.end_round_if_due(now_us);
-        // The probe may be a long job, the member may have dropped it, or its stream may be deleted.
-        self.probe.take_if(|it| now_us >= it.since_us + PROBE_US_MAX);
-        if !self.window.is_full() || !self.paused.is_empty() {
+        self.probes.expire(now_us, &self.long_jobs, self.window.is_congested());
+        if !self.window.is_full() || !self.long_jobs.is_empty() {
             self.active_us = now_us;
         } else if now_us >= self.active_us + self.commit_timeout_us + STUCK_GRACE_US {
             return Err(SubscriptionEnd::Expired(Expiry::Stuck));
         }
-        let has_extension = !self.paused.is_empty() || self.window.is_congested() || self.report.is_stopping;
-        let is_due = has_extension && now_us >= self.extend_at_us;
+        Ok(())
+    }
+
+    /// Returns true if all groups must get their extensions now. That is due four times in each commit timeout.
+    pub(super) fn take_due_extension(&mut self, now_us: u64) -> bool {
+        let is_needed = !self.long_jobs.is_empty() || self.window.is_congested() || self.is_stopping();
+        let is_due = is_needed && now_us >= self.extend_at_us;
         if is_due {
             self.extend_at_us = now_us + self.commit_timeout_us / 4;
         }
-        Ok(is_due)
+        is_due
     }
 
-    /// Returns the events of a group that must not time out.
+    /// Returns the extension for a group. The attachment decides whether the group learns that the member is busy.
     pub(super) fn extension_for(&self, group: GroupId) -> Extension {
         let long_jobs = self.report.long_jobs.iter().filter(|job| job.group == group).map(|job| job.end).collect();
-        Extension { long_jobs, covers_all: self.window.is_congested(), is_stopping: self.report.is_stopping }
+        let availability = if self.is_stopping() { Availability::Stopping } else { Availability::Ready };
+        Extension { long_jobs, covers_all: self.window.is_congested(), availability }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.report.availability == Availability::Stopping
+    }
+
+    /// Takes the long jobs from the report. Returns the groups of the new ones.
+    fn update_long_jobs(&mut self) -> BTreeSet<GroupId> {
+        let reported: BTreeSet<_> = self.report.long_jobs.iter().map(|job| (job.group, job.end.stream)).collect();
+        let groups = reported.difference(&self.long_jobs).map(|(group, _)| *group).collect();
+        self.long_jobs = reported;
+        groups
+    }
+
+    /// Returns the fields that an event carries, and those that its cursor brings back.
+    fn describe(&self, read: &TurnRead, event: &Event, start_seq_num: u64) -> (Delivery, EventOrigin) {
+        // The failures of a turn are those of its first record.
+        let is_first = start_seq_num == read.seq_num;
+        let attempt = if is_first { read.retry.failures_count.saturating_add(1) } else { 1 };
+        let delivery = Delivery {
+            attempt,
+            retry_cause: read.retry.cause.filter(|_| is_first),
+            may_return: self.level.enables(Feature::LongJobs),
+            weight: event.weight(),
+            report_after: self.window.report_after(),
+            is_at_position: is_first && read.is_at_position,
+            // The commit clears the stream before anything else can kill the member.
+            is_urgent: read.retry.is_probe() || attempt > 1,
+            generation: read.generation,
+        };
+        let origin = EventOrigin {
+            member: self.id,
+            session: self.report.session,
+            offset: self.window.sent(),
+            start_seq_num,
+            attempt,
+            is_probe: read.retry.is_probe(),
+        };
+        (delivery, origin)
     }
 }
 
-/// The time after which the next probe starts without a commit of the last one.
-const PROBE_US_MAX: u64 = 10_000_000;
 /// The time by which the session outlasts the commit timeout. The groups first record which events have timed out.
 const STUCK_GRACE_US: u64 = 5_000_000;

@@ -25,7 +25,14 @@ struct Session {
 impl Session {
     fn new(source: SubscriptionSource, groups: &[GroupId]) -> Self {
         let basin = BasinName::try_from("my-basin").unwrap();
-        let config = SubscriptionConfig { basin_id: BasinId(1), basin, source, includes_commands: false, first_id: 7 };
+        let config = SubscriptionConfig {
+            basin_id: BasinId(1),
+            basin,
+            source,
+            includes_commands: false,
+            event_records_max: None,
+            first_id: 7,
+        };
         Self { subscription: Subscription::new(0, config, groups), now_us: 0 }
     }
 

@@ -113,6 +113,12 @@ impl Window {
         self.start_round(now_us, (0, 0));
     }
 
+    /// Lets only one event wait for a busy member. It returns events unstarted, so its reports do not show its rate.
+    pub(super) const fn shrink(&mut self) {
+        self.limit = 1;
+        self.round = None;
+    }
+
     /// Lets one more record pass, like the zero window probe of TCP.
     pub(super) const fn add_spare(&mut self) {
         self.has_spare = true;

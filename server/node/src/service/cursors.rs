@@ -9,16 +9,18 @@
 //! A member ID has a MAC too, which covers the principal. No other client can therefore end a member's session, or keep
 //! a dead member alive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure, MAC_BYTES};
+use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure, MAC_BYTES, Report};
 use api::{ApiError, Code};
 use engine::call;
-use engine::event::{ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, StreamPosition};
+use engine::event::{
+    Availability, ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, StreamPosition,
+};
 use futures_util::future::join_all;
 use model::consumer::{EventOrigin, MemberId};
-use model::{Failure, GroupId, Principal, Unavailable};
+use model::{Failure, Feature, GroupId, Principal, Unavailable};
 use registry::Consumer;
 use ring::hmac;
 use tokio::time::timeout;
@@ -101,14 +103,27 @@ impl Services {
     /// Returns the group that receives the heartbeats of a member. The members spread over all data groups.
     #[must_use]
     pub fn home_of(&self, member: MemberId) -> GroupId {
-        self.home_at(member, 0)
+        let count = self.router.data_groups().count() as u64;
+        let index = usize::try_from(member.0 % count).expect("below the number of groups");
+        self.router.data_groups().nth(index).expect("the index is in range")
     }
 
-    /// Returns the data group that lies `distance` groups after a member's home.
-    fn home_at(&self, member: MemberId, distance: u64) -> GroupId {
-        let count = self.router.data_groups().count() as u64;
-        let index = usize::try_from((member.0 % count + distance) % count).expect("below the number of groups");
-        self.router.data_groups().nth(index).expect("the index is in range")
+    /// Returns the groups that can relay a report instead of `home`, in two lists. The first has one group of each
+    /// leader, because the groups of one node tend to fail together. The second has all others.
+    fn relays_for(&self, home: GroupId) -> [Vec<GroupId>; 2] {
+        let mut groups: Vec<_> = self.subscription_groups().into_iter().filter(|group| *group != home).collect();
+        let before_count = groups.partition_point(|group| *group < home);
+        groups.rotate_left(before_count);
+        let mut leaders = BTreeSet::new();
+        let has_new_leader = |group: &GroupId| {
+            !group.is_class_group() && self.router.leaders().leader_of(*group).is_some_and(|node| leaders.insert(node))
+        };
+        groups.into_iter().partition::<Vec<_>, _>(has_new_leader).into()
+    }
+
+    /// Returns true if the leaders accept the reports and the returned events of busy members.
+    fn supports_busy_members(&self) -> bool {
+        self.router.cluster_directory().feature_level().enables(Feature::LongJobs)
     }
 }
 
@@ -116,8 +131,8 @@ impl Caller<'_> {
     /// Shows that `member` is alive, and passes the progress in a commit on to its session. Without a member, the
     /// progress goes to the session of the last cursor. The cursors must have been checked.
     ///
-    /// If the member's home group is unavailable, a few others relay the progress. Otherwise that group would stop the
-    /// streams of all groups.
+    /// If the member's home group is unavailable, other groups relay the progress, and in the end all of them. The member
+    /// therefore continues as long as any group has its session.
     ///
     /// # Errors
     /// 409 `session_expired` if `member` has no session. A client that reads slowly would otherwise learn that only
@@ -129,16 +144,24 @@ impl Caller<'_> {
         commit: &Commit,
     ) -> Result<(), ApiError> {
         let Some(id) = member.or_else(|| commit.cursors.last().map(|it| it.origin.member)) else { return Ok(()) };
-        let report = report_of(commit, id);
+        let report = report_of(commit, id, self.services.supports_busy_members());
         let has_report = report.is_some();
         let key = MemberKey { consumer: consumer.key(), id };
         let heartbeat = ConsumerAction::Heartbeat { member: key, is_own: member.is_some(), report };
-        let send = |distance| self.notify(consumer, self.services.home_at(id, distance), heartbeat.clone());
-        match send(0).await {
+        let home = self.services.home_of(id);
+        let send = |group| self.notify(consumer, group, heartbeat.clone());
+        match send(home).await {
             Some(Some(ConsumerReply::Detached)) if member.is_some() => {
                 return Err(ApiError::new(Code::SessionExpired, NO_SESSION));
             }
-            None if has_report => _ = join_all((1..=RELAYS_COUNT).map(send)).await,
+            None if has_report => {
+                for relays in self.services.relays_for(home) {
+                    // A group that has passed the report on replies without a value.
+                    if join_all(relays.into_iter().map(send)).await.contains(&Some(None)) {
+                        break;
+                    }
+                }
+            }
             Some(_) | None => {}
         }
         Ok(())
@@ -176,10 +199,15 @@ impl Caller<'_> {
         let Cursor { group, origin, .. } = chunk[0].cursor;
         let member = MemberKey { consumer: consumer.key(), id: origin.member };
         let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
+        let may_return = self.services.supports_busy_members();
         let event_of = |failure: &&EventFailure| FailedEvent {
             end: failure.cursor.position,
             start_seq_num: failure.cursor.origin.start_seq_num,
-            attempt: failure.cursor.origin.attempt,
+            attempt: if failure.is_unstarted && may_return {
+                FailedEvent::UNSTARTED
+            } else {
+                failure.cursor.origin.attempt
+            },
             delay_ms: failure.delay_ms,
             reason: failure.reason.clone(),
         };
@@ -257,7 +285,7 @@ impl Caller<'_> {
 }
 
 /// Returns the progress that a commit shows for one session of a member, if it shows any.
-fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
+fn report_of(commit: &Commit, member: MemberId, may_be_busy: bool) -> Option<MemberReport> {
     let cursors = commit.cursors.iter().chain(commit.failures.iter().map(|failure| &failure.cursor));
     let origins = cursors.map(|cursor| &cursor.origin).filter(|origin| origin.member == member);
     let mut report = match &commit.report {
@@ -268,11 +296,15 @@ fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
                 weight: *weight,
             };
             let long_jobs = report.long_jobs.iter().map(long_job).collect();
-            let is_stopping = report.is_stopping;
+            let availability = match report {
+                Report { is_stopping: true, .. } => Availability::Stopping,
+                Report { is_busy: true, .. } if may_be_busy => Availability::Busy,
+                Report { .. } => Availability::Ready,
+            };
             MemberReport {
                 finished: Some(report.finished),
                 long_jobs,
-                is_stopping,
+                availability,
                 ..MemberReport::new(report.session)
             }
         }
@@ -294,8 +326,6 @@ fn commit_error(failure: Failure) -> ApiError {
 
 const NO_SESSION: &str = "the member's session has ended; the cursors are committed, so drop the buffered events, and \
                           subscribe again";
-/// The number of groups that relay a report if the member's home group is unavailable.
-const RELAYS_COUNT: u64 = 3;
 /// The time for which a commit waits for a group to accept failures, before it sends the cursors.
 const FAILURES_TIME_MAX: Duration = Duration::from_millis(500);
 /// The time for which a commit waits for a group. After 3 s, the official clients would blame this node instead. A

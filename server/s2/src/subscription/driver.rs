@@ -198,13 +198,14 @@ impl Driver {
         })
     }
 
-    /// Notices deletions and new groups, meters the session, and sends a heartbeat if one is due.
+    /// Notices deletions, new groups and a finalization, meters the session, and sends a heartbeat if one is due.
     fn tick(&mut self, now_us: u64) -> Result<(), ApiError> {
         self.tick_at_us = now_us + TICK_US;
         let services = &self.worker.services;
         for group in self.source.groups(services)? {
             self.subscription.add_group(now_us, group);
         }
+        self.subscription.set_feature_level(services.router.cluster_directory().feature_level());
         let minute = services.meters.minute();
         if std::mem::replace(&mut self.counted_minute, minute) != minute {
             self.source.meter(services, Meter::READ_STREAMING, 1);

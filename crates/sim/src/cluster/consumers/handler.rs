@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use engine::event::{FailedEvent, LongJob, MemberReport, StreamPosition};
+use engine::event::{Availability, FailedEvent, LongJob, MemberReport, StreamPosition};
 use engine::tasks::subscription::{SessionEvent, TurnRead};
 use model::GroupId;
 use model::consumer::{Delivery, EventOrigin, FailureReason};
@@ -44,6 +44,8 @@ pub(super) struct Job {
 pub(super) enum Outcome {
     Handled(Job),
     Failed(Job),
+    /// The job has waited behind a long job of another stream, and has not started.
+    Returned(Job),
     Crashed,
 }
 
@@ -89,7 +91,7 @@ impl Handler {
         let mut duration_us = || weight * self.record_us + if is_long(rng) { LONG_JOB_US } else { 0 };
         let (_, end_us) = *self.running.get_or_insert_with(|| (now_us, now_us + duration_us()));
         if now_us < end_us {
-            return None;
+            return self.return_waiting(now_us).map(Outcome::Returned);
         }
         let job = self.queue.pop_front()?;
         self.running = None;
@@ -114,12 +116,33 @@ impl Handler {
         if !self.reports_finished {
             return self.report.clone();
         }
-        let is_long = self.running.is_some_and(|(start_us, _)| now_us >= start_us + 1_000_000);
-        let long_job = self.queue.front().filter(|_| is_long).map(|job| {
+        let availability = if self.is_busy(now_us) { Availability::Busy } else { Availability::Ready };
+        let long_job = self.long_job(now_us).map(|job| {
             let own = self.queue.iter().filter(|other| other.group == job.group && other.end.stream == job.end.stream);
             LongJob { group: job.group, end: job.end, weight: own.map(|it| u64::from(it.delivery.weight)).sum() }
         });
-        MemberReport { finished: Some(self.finished), long_jobs: long_job.into_iter().collect(), ..self.report.clone() }
+        let long_jobs = long_job.into_iter().collect();
+        MemberReport { finished: Some(self.finished), long_jobs, availability, ..self.report.clone() }
+    }
+
+    fn long_job(&self, now_us: u64) -> Option<&Job> {
+        self.queue.front().filter(|_| self.running.is_some_and(|(start_us, _)| now_us >= start_us + 1_000_000))
+    }
+
+    fn is_busy(&self, now_us: u64) -> bool {
+        self.reports_finished && self.long_job(now_us).is_some_and(|job| job.delivery.may_return)
+    }
+
+    /// Removes an event of another stream than that of the long job, if the member is busy. Only a member that may fail
+    /// does so, because the oracle expects no repeats from the others.
+    fn return_waiting(&mut self, now_us: u64) -> Option<Job> {
+        let running = self.long_job(now_us).filter(|_| self.may_fail && self.is_busy(now_us))?;
+        let is_other = |job: &Job| (job.group, job.end.stream) != (running.group, running.end.stream);
+        let job = self.queue.remove(self.queue.iter().position(is_other)?)?;
+        self.finished += u64::from(job.delivery.weight);
+        self.unfinished -= u64::from(job.delivery.weight);
+        self.report.add_event(&job.origin);
+        Some(job)
     }
 }
 

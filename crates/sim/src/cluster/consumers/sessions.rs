@@ -1,6 +1,6 @@
 //! The driver of subscription sessions. Each runs the production [`Subscription`] on the worker of one node.
 
-use engine::event::{ConsumerAction, Lane, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply};
+use engine::event::{ConsumerAction, FailedEvent, Lane, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply};
 use engine::read::view::records_of;
 use engine::tasks::subscription::{
     Event, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, SubscriptionSource, TurnRead,
@@ -105,8 +105,14 @@ impl ConsumerWorkload {
         // The Kafka producers write too much for small reads.
         let records_max = self.rng.pick(&[Some(1), Some(1), Some(4), None]).filter(|_| basin.id == self.basin.id);
         let first_id = self.rng.below(u64::MAX);
-        let config =
-            SubscriptionConfig { basin_id: basin.id, basin: basin.name, source, includes_commands: true, first_id };
+        let config = SubscriptionConfig {
+            basin_id: basin.id,
+            basin: basin.name,
+            source,
+            includes_commands: true,
+            event_records_max: None,
+            first_id,
+        };
         let turns_max = self.rng.pick(&[1, 1, 3, usize::MAX]);
         let session = Session {
             node,
@@ -172,6 +178,7 @@ impl ConsumerWorkload {
                 }
                 Some(Outcome::Handled(_)) => {}
                 Some(Outcome::Failed(job)) => self.fail(cluster, number, &job),
+                Some(Outcome::Returned(job)) => self.return_event(cluster, number, &job),
                 Some(Outcome::Crashed) => return self.close_session(cluster, number),
                 None => break,
             }
@@ -211,6 +218,18 @@ impl ConsumerWorkload {
         cluster.submit_for(session.node, Destination::Leader, caller, op);
     }
 
+    /// Returns an event that a busy member has not started. The client is as careless as after a failure.
+    fn return_event(&mut self, cluster: &mut Cluster, number: u64, job: &Job) {
+        let session = &self.sessions[&number];
+        let Some(subscriber) = self.history.subscribers.get_mut(&session.subscriber()) else { return };
+        let event = FailedEvent { attempt: FailedEvent::UNSTARTED, ..job.failure(None) };
+        subscriber.retried.insert((job.group, event.end.stream));
+        let member = session.member.as_ref().expect("only a member has a handler").key;
+        let op = Op::consumer(job.group, ConsumerAction::Fail { member, events: vec![event], term: job.term });
+        let token = cluster.next_token(session.node);
+        cluster.submit_to(session.node, Destination::Leader, token, op);
+    }
+
     /// Ends the sessions of a member for its client. If `may_linger`, their nodes sometimes do not notice that.
     pub(super) fn abandon_sessions(&mut self, cluster: &mut Cluster, member: MemberId, may_linger: bool) {
         if may_linger && self.rng.one_in(2) {
@@ -226,6 +245,7 @@ impl ConsumerWorkload {
         let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_alive(cluster)) else { return Ok(()) };
         let node = session.node;
         let now_us = cluster.now_us;
+        session.machine.set_feature_level(cluster.nodes[node].directory.level.active);
         while let Some(request) = session.machine.next_request(now_us) {
             match attached_by(&request.op) {
                 Some(group) if session.member.is_some() => self.history.on_attach(&mut session.delivery, group),

@@ -1,12 +1,14 @@
 //! The assignment of a group's streams to the members of a consumer (ADR 0096).
 //!
 //! A stream's *assignee* is the member with the highest rendezvous hash (Thaler and Ravishankar, 1998), so a change of
-//! the members moves only the streams that must move. Pulsar's `Key_Shared` subscriptions work alike.
+//! the members moves only the streams that must move. Pulsar's `Key_Shared` subscriptions work alike. A busy member
+//! counts only if all are busy, and a stopping member never.
 //!
 //! A member *holds* a stream while it has received records of it that are not committed. No other member gets turns of
 //! a held stream, which keeps the stream in order. If the holder is no longer the assignee, it gets no new records
 //! either, and the stream is handed over with the commit of the last ones, or with their failure.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -14,6 +16,7 @@ use model::consumer::{ConsumerId, MemberId, StreamPosition};
 use model::planted_bugs::planted;
 use model::{GroupId, StreamId};
 
+use crate::event::Availability;
 use crate::stream::state::{Lifecycle, Stream};
 
 /// The members that can get streams in one group, and the streams that they hold.
@@ -36,8 +39,7 @@ struct Candidate {
     tenure: Tenure,
     member: MemberId,
     holds_count: u64,
-    /// True if its member only finishes its long jobs, and gets no turns.
-    is_stopping: bool,
+    availability: Availability,
     end: Option<TenureEnd>,
 }
 
@@ -95,7 +97,7 @@ impl Assignment {
             tenure: self.last_tenure,
             member,
             holds_count: 0,
-            is_stopping: false,
+            availability: Availability::Ready,
             end: None,
         });
         self.last_tenure
@@ -109,9 +111,9 @@ impl Assignment {
         self.candidates.retain(Candidate::is_needed);
     }
 
-    pub(super) fn set_stopping(&mut self, tenure: Tenure, is_stopping: bool) {
+    pub(super) fn set_availability(&mut self, tenure: Tenure, availability: Availability) {
         if let Some(candidate) = self.candidate_mut(tenure) {
-            candidate.is_stopping = is_stopping;
+            candidate.availability = availability;
         }
     }
 
@@ -140,7 +142,7 @@ impl Assignment {
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);
-        let is_stopping = || self.candidate(tenure).is_some_and(|candidate| candidate.is_stopping);
+        let is_stopping = || self.candidate(tenure).is_some_and(|it| it.availability == Availability::Stopping);
         match planted!(self.holds.get(&stream), StreamHasTwoMembers => None::<&Hold>) {
             // A member that has reconnected must receive its records again, or it could never commit them.
             Some(hold) if hold.tenure == tenure => (seq_num < hold.end_seq_num && !is_stopping()) || is_assignee(),
@@ -259,7 +261,9 @@ impl Assignment {
     }
 
     fn assignee(&self, stream: StreamId) -> Option<&Candidate> {
-        self.candidates.iter().filter(|it| it.end.is_none() && !it.is_stopping).max_by_key(|it| self.rank(it, stream))
+        let candidates =
+            self.candidates.iter().filter(|it| it.end.is_none() && it.availability != Availability::Stopping);
+        candidates.max_by_key(|it| (Reverse(it.availability), self.rank(it, stream)))
     }
 
     /// Returns a candidate's rendezvous hash for a stream. The hashes of different members are never equal.

@@ -16,7 +16,7 @@ use model::planted_bugs::planted;
 
 use super::assignment::{Assignment, Tenure};
 use super::backlog::{Place, SlowQueue};
-use super::failures::Failures;
+use super::delivery::{DeliveryState, Route, SharedStreams, Tracked, TurnState};
 use crate::event::{
     AttachmentId, Lane, MemberReport, ReplyTo, Retry, SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
@@ -24,13 +24,6 @@ use crate::shard::groups::group::Group;
 use crate::stream::positions::ConsumerPosition;
 use crate::stream::state::{Lifecycle, Stream};
 use crate::stream::table::{StreamTable, slot_of};
-
-/// The state of a consumer's streams that all of its members in one group share.
-#[derive(Debug)]
-pub(super) struct SharedStreams {
-    pub(super) assignment: Assignment,
-    pub(super) failures: Failures,
-}
 
 /// One session in one group.
 #[derive(Debug)]
@@ -47,6 +40,8 @@ pub(super) struct Attachment {
     slow_queue: SlowQueue,
     /// The table slot at which the walk through the backlog continues, if any of it is left.
     walk_from: Option<u32>,
+    /// True if another walk follows the current one.
+    is_walk_repeated: bool,
     /// True if the last visit went to the queue.
     is_walk_next: bool,
     /// The turns that have not ended, by number.
@@ -65,42 +60,6 @@ pub(super) struct WaitingPoll {
     pub(super) notices_seen: u64,
 }
 
-/// A stream whose delivery cannot be derived from its row.
-#[derive(Debug, Clone, Copy, Default)]
-struct Tracked {
-    /// The first sequence number that has not been delivered.
-    next_seq_num: u64,
-    /// The generation of the position from which the delivery has started.
-    generation: u32,
-    state: TurnState,
-    route: Route,
-}
-
-/// The way to its next turn for a stream whose next record may be in the tier.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Route {
-    /// The record must be looked up first.
-    #[default]
-    Lookup,
-    /// The record is still on disk, so the turn is in the fast lane.
-    Local,
-    /// The last turn has delivered nothing. At the front of its sweep, the stream might take every turn.
-    Unordered,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum TurnState {
-    /// Nothing can be delivered now.
-    #[default]
-    Idle,
-    Queued,
-    Open,
-    /// A turn is open, but the stream has failed since its grant. Whatever it delivers does not count.
-    Obsolete,
-    /// The session has dropped the stream.
-    Dropped,
-}
-
 impl Attachment {
     pub(super) fn new(id: AttachmentId, consumer: ConsumerId) -> Self {
         Self {
@@ -112,6 +71,7 @@ impl Attachment {
             queue: VecDeque::new(),
             slow_queue: SlowQueue::default(),
             walk_from: Some(0),
+            is_walk_repeated: false,
             is_walk_next: false,
             open: BTreeMap::new(),
             granted_count: 0,
@@ -122,6 +82,13 @@ impl Attachment {
     /// Starts the walk through the backlog again.
     pub(super) const fn search_backlog(&mut self) {
         self.walk_from = Some(0);
+    }
+
+    /// Like [`Self::search_backlog`], but lets a walk in progress end first. A walk that often started again would never
+    /// reach the last streams.
+    pub(super) fn search_backlog_again(&mut self) {
+        self.is_walk_repeated = self.walk_from.is_some_and(|from| from > 0);
+        self.walk_from.get_or_insert(0);
     }
 
     /// Passes a report on to the session.
@@ -322,9 +289,10 @@ impl Attachment {
     }
 
     fn next_in_backlog<'a>(&mut self, streams: &'a StreamTable, from: u32) -> Option<&'a Stream> {
-        let stream = streams.behind_from(self.consumer, from).next()?;
-        self.walk_from = slot_of(stream.id).checked_add(1);
-        Some(stream)
+        let stream = streams.behind_from(self.consumer, from).next();
+        let next = stream.and_then(|stream| slot_of(stream.id).checked_add(1));
+        self.walk_from = next.or_else(|| std::mem::take(&mut self.is_walk_repeated).then_some(0));
+        stream
     }
 
     fn dequeue<'a>(&mut self, streams: &'a StreamTable, id: StreamId) -> Option<&'a Stream> {
@@ -338,10 +306,10 @@ impl Attachment {
         let tracked = self.streams.get_mut(&stream.id)?;
         let seq_num = tracked.next_seq_num;
         let may_be_tiered = !self.consumer.is_temporary() && may_be_in_tier(group, stream, seq_num);
-        let is_slow = retry.is_probe || (may_be_tiered && tracked.route != Route::Local);
+        let is_slow = retry.is_probe() || (may_be_tiered && tracked.route != Route::Local);
         if is_slow && lane == Lane::Fast {
             tracked.state = TurnState::Queued;
-            if retry.is_probe || tracked.route == Route::Unordered {
+            if retry.is_probe() || tracked.route == Route::Unordered {
                 self.slow_queue.push_unordered(stream.id);
             } else {
                 self.slow_queue.push_unlocated(stream.id);
@@ -372,26 +340,11 @@ impl Attachment {
     fn prepare_turn(&mut self, stream: &Stream, shared: &SharedStreams) -> Option<Retry> {
         let tenure = self.tenure?;
         let mut tracked = self.streams.get(&stream.id).copied().unwrap_or_default();
-        if planted!(tracked.state == TurnState::Queued || tracked.state.has_open_turn(), TurnsOverlap =>
-            tracked.state == TurnState::Queued)
-        {
-            return None;
-        }
-        if let Some(position) = stream.position_of(self.consumer).filter(|it| it.invalidates(tracked.generation)) {
-            tracked = Tracked { generation: position.generation, ..Tracked::default() };
-        }
-        let committed = stream.committed_by(self.consumer);
-        // A commit or a seek can pass the records that could not be read.
-        if tracked.state == TurnState::Dropped && committed <= tracked.next_seq_num {
-            return None;
-        }
-        tracked.state = TurnState::Idle;
-        // The session may have read beyond the tail, from a replica that is further along.
-        tracked.next_seq_num = stream.skipped.next_unskipped(tracked.next_seq_num.max(committed));
-        let is_deliverable = tracked.next_seq_num < stream.tail.seq_num
-            && !stream.config.is_restoring
-            && shared.assignment.permits(tenure, stream.id, tracked.next_seq_num);
-        let retry = shared.failures.retry_of(stream, tracked.next_seq_num).filter(|_| is_deliverable);
+        let retry = match tracked.refresh(self.consumer, tenure, stream, shared) {
+            DeliveryState::Queued | DeliveryState::InTurn | DeliveryState::Dropped => return None,
+            DeliveryState::Due(retry) => Some(retry),
+            DeliveryState::Delivered | DeliveryState::Delayed | DeliveryState::Reassigned => None,
+        };
         if retry.is_some() || shared.assignment.is_holder(tenure, stream.id) {
             self.streams.insert(stream.id, tracked);
         } else {
@@ -408,12 +361,6 @@ impl Attachment {
         if let Some(tracked) = self.streams.get_mut(&id) {
             tracked.state = state;
         }
-    }
-}
-
-impl TurnState {
-    const fn has_open_turn(self) -> bool {
-        matches!(self, Self::Open | Self::Obsolete)
     }
 }
 

@@ -7,22 +7,25 @@
 //! |---|---|---|
 //! | The member reports it | Its choice, or from 1 s | One record each, and none beyond the failed event |
 //! | The commit timeout passes | From 1 s | One record from the third attempt on |
-//! | The member is lost, once or twice | None | After the second time, probes |
-//! | The member is lost again | From 30 s | Probes of one record each |
+//! | The member is lost, once or twice | None | After the second time, staggered probes |
+//! | The member is lost again | From 30 s | Exclusive probes of one record each |
 //! | The stream is unreadable | From 1 s | Unchanged |
 //!
-//! A lost member usually holds many streams, and at most one of them has killed it. A session delivers one *probe* at a
-//! time and waits for its commit, so the next loss points to a single stream.
+//! A lost member usually holds many streams, and at most one of them has killed it. Their next turns are *probes*, which
+//! a session keeps apart, so that a further loss points to a single stream.
+//!
+//! A member sends a failure together with the cursor of the event before it, and the failure arrives first. The retry
+//! therefore also waits for that cursor. The same holds for an event that a busy member returns.
 //!
 //! A stream has at most one entry, and only while the consumer has a position in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::StreamId;
-use model::consumer::{ConsumerId, FailureCause, FailureReason, StreamFailure, StreamPosition};
+use model::consumer::{ConsumerId, FailureCause, FailureReason, RetryCause, StreamFailure, StreamPosition};
 use model::planted_bugs::planted;
 
-use crate::event::{FailedEvent, Retry};
+use crate::event::{FailedEvent, ProbeKind, Retry};
 use crate::stream::state::{Lifecycle, Stream};
 
 /// The failures of one consumer in one group.
@@ -30,7 +33,7 @@ use crate::stream::state::{Lifecycle, Stream};
 pub(super) struct Failures {
     consumer: ConsumerId,
     by_stream: BTreeMap<StreamId, Failure>,
-    /// The streams that wait, by the end of their delay in microseconds.
+    /// The streams that wait, by [`Failure::resume_at_us`].
     delays: BTreeSet<(u64, StreamId)>,
     /// The number of entries for which [`Failure::is_failing`] holds.
     failing_count: u64,
@@ -46,7 +49,7 @@ struct Failure {
     seq_num: u64,
     attempts: u32,
     /// The cause of the latest of these attempts.
-    cause: Option<FailureCause>,
+    cause: Option<RetryCause>,
     /// The number of consecutive reads that have failed.
     failed_reads_count: u32,
     /// The text of the latest report or failed read.
@@ -60,8 +63,17 @@ struct Failure {
     fence: Option<u64>,
     /// The end of the delay in microseconds, while the stream waits.
     retry_at_us: Option<u64>,
+    awaited_cursor: Option<AwaitedCursor>,
     /// True if the record `seq_num` had not been trimmed when it failed.
     was_retained: bool,
+}
+
+/// The commit of the records before a failed or returned event. Without it, the retry would repeat those.
+#[derive(Debug, Clone, Copy)]
+struct AwaitedCursor {
+    seq_num: u64,
+    /// The time at which the retry starts without it.
+    until_us: u64,
 }
 
 impl Failures {
@@ -86,9 +98,10 @@ impl Failures {
     /// Describes a stream for operators, if it is failing.
     pub(super) fn status_of(&self, now_us: u64, stream: StreamId) -> Option<StreamFailure> {
         let failure = self.by_stream.get(&stream).filter(|failure| failure.is_failing())?;
-        let delay_us = failure.retry_at_us.map_or(0, |at_us| at_us.saturating_sub(now_us));
+        let delay_us = failure.resume_at_us().map_or(0, |at_us| at_us.saturating_sub(now_us));
+        let cause = failure.cause.filter(|_| failure.failed_reads_count == 0);
         Some(StreamFailure {
-            cause: failure.cause.filter(|_| failure.failed_reads_count == 0).unwrap_or(FailureCause::Unreadable),
+            cause: cause.map_or(FailureCause::Unreadable, FailureCause::from),
             attempts: failure.attempts,
             retry_in_ms: u32::try_from(delay_us.div_ceil(1000)).unwrap_or(u32::MAX),
             reason: failure.reason.clone().unwrap_or_default(),
@@ -98,17 +111,17 @@ impl Failures {
     /// Returns the rules for a turn that starts at `seq_num`, or `None` if it must wait for a delay or a commit.
     pub(super) fn retry_of(&self, stream: &Stream, seq_num: u64) -> Option<Retry> {
         let Some(failure) = self.by_stream.get(&stream.id) else { return Some(Retry::default()) };
-        let is_probe = failure.losses_count >= 2;
-        let awaits_commit = (is_probe && seq_num > stream.committed_by(self.consumer))
+        let probe = failure.probe();
+        let awaits_commit = (probe.is_some() && seq_num > stream.committed_by(self.consumer))
             || failure.fence.is_some_and(|fence| seq_num >= fence);
-        if awaits_commit || failure.retry_at_us.is_some() {
+        if awaits_commit || failure.resume_at_us().is_some() {
             return None;
         }
         let failures_count = if seq_num == failure.seq_num { failure.attempts } else { 0 };
         // A handler that gives up after several attempts must not discard other records with the bad one.
         let is_single = seq_num < failure.single_end || failures_count >= 2;
         let single_below = is_single.then(|| failure.fence.unwrap_or(u64::MAX));
-        Some(Retry { failures_count, single_below, is_probe })
+        Some(Retry { failures_count, single_below, probe, cause: failure.cause.filter(|_| failures_count > 0) })
     }
 
     /// Returns true if a commit of this position would skip a failed event.
@@ -138,14 +151,16 @@ impl Failures {
             return;
         }
         let reason = self.share(&event.reason);
+        let awaited_cursor = self.cursor_before(now_us, stream, event);
         self.change(stream, |failure| {
             let known_attempts = if failure.seq_num == event.start_seq_num { failure.attempts } else { 0 };
-            if failure.cause == Some(FailureCause::Reported) && event.attempt <= known_attempts {
+            if failure.cause == Some(RetryCause::Reported) && event.attempt <= known_attempts {
                 return;
             }
             failure.seq_num = event.start_seq_num;
             failure.attempts = known_attempts.max(event.attempt);
-            failure.cause = Some(FailureCause::Reported);
+            failure.cause = Some(RetryCause::Reported);
+            failure.awaited_cursor = awaited_cursor;
             failure.reason = reason;
             failure.single_end = failure.single_end.max(event.end.seq_num);
             failure.fence = Some(event.end.seq_num);
@@ -155,11 +170,18 @@ impl Failures {
         });
     }
 
+    /// Records that a member has returned an event without starting it.
+    pub(super) fn on_returned(&mut self, now_us: u64, stream: &Stream, event: &FailedEvent) {
+        if let Some(cursor) = self.cursor_before(now_us, stream, event) {
+            self.change(stream, |failure| _ = failure.awaited_cursor.get_or_insert(cursor));
+        }
+    }
+
     /// Records that the record at the position was not committed in time.
     pub(super) fn on_timed_out(&mut self, now_us: u64, stream: &Stream) {
         let committed = stream.committed_by(self.consumer);
         self.change(stream, |failure| {
-            failure.add_attempt(committed, FailureCause::TimedOut);
+            failure.add_attempt(committed, RetryCause::TimedOut);
             failure.retry_at_us = Some(now_us + backoff_us(DELAY_US_MIN, failure.attempts));
         });
     }
@@ -168,12 +190,13 @@ impl Failures {
     pub(super) fn on_member_lost(&mut self, now_us: u64, stream: &Stream, end_seq_num: u64) {
         let committed = stream.committed_by(self.consumer);
         self.change(stream, |failure| {
-            failure.add_attempt(committed, FailureCause::MemberLost);
+            let was_alone = failure.is_prime_suspect() && committed < failure.single_end;
+            failure.add_attempt(committed, if was_alone { RetryCause::Crashed } else { RetryCause::MemberLost });
             failure.losses_count = failure.losses_count.saturating_add(1);
             failure.suspect_end = failure.suspect_end.max(end_seq_num);
-            if failure.is_culprit() {
+            if failure.is_prime_suspect() {
                 failure.single_end = failure.single_end.max(end_seq_num);
-                failure.retry_at_us = Some(now_us + backoff_us(CULPRIT_DELAY_US_MIN, failure.losses_count - 2));
+                failure.retry_at_us = Some(now_us + backoff_us(SUSPECT_DELAY_US_MIN, failure.losses_count - 2));
             }
         });
     }
@@ -216,10 +239,17 @@ impl Failures {
     pub(super) fn end_delay(&mut self, now_us: u64, attended_us: u64) -> Option<StreamId> {
         let (_, stream) = self.delays.first().copied().filter(|(at_us, _)| *at_us <= now_us)?;
         let mut failure = self.take(stream).expect("a delay belongs to an entry");
-        let earliest_us = attended_us + CULPRIT_WAIT_US;
-        failure.retry_at_us = (failure.is_culprit() && now_us < earliest_us).then_some(earliest_us);
+        let earliest_us = attended_us + SUSPECT_WAIT_US;
+        failure.awaited_cursor = None;
+        failure.retry_at_us = (failure.is_prime_suspect() && now_us < earliest_us).then_some(earliest_us);
         self.put(stream, failure);
         Some(stream)
+    }
+
+    /// Returns the cursor of the records before an event, unless they are committed.
+    fn cursor_before(&self, now_us: u64, stream: &Stream, event: &FailedEvent) -> Option<AwaitedCursor> {
+        let is_pending = stream.skipped.next_unskipped(stream.committed_by(self.consumer)) < event.start_seq_num;
+        is_pending.then_some(AwaitedCursor { seq_num: event.start_seq_num, until_us: now_us + CURSOR_WAIT_US_MAX })
     }
 
     /// Changes or creates the entry of a stream, if the consumer is behind on it.
@@ -235,7 +265,7 @@ impl Failures {
     fn take(&mut self, stream: StreamId) -> Option<Failure> {
         let failure = self.by_stream.remove(&stream)?;
         self.failing_count -= u64::from(failure.is_failing());
-        if let Some(at_us) = failure.retry_at_us {
+        if let Some(at_us) = failure.resume_at_us() {
             self.delays.remove(&(at_us, stream));
         }
         Some(failure)
@@ -245,7 +275,7 @@ impl Failures {
     fn put(&mut self, stream: StreamId, failure: Failure) {
         if failure.has_effect() {
             self.failing_count += u64::from(failure.is_failing());
-            self.delays.extend(failure.retry_at_us.map(|at_us| (at_us, stream)));
+            self.delays.extend(failure.resume_at_us().map(|at_us| (at_us, stream)));
             self.by_stream.insert(stream, failure);
         }
     }
@@ -265,20 +295,35 @@ impl Failures {
 impl Failure {
     /// Returns false after a single lost member, which is an ordinary crash, and while a retry makes progress.
     fn is_failing(&self) -> bool {
-        let is_first_loss = self.cause == Some(FailureCause::MemberLost) && self.attempts == 1 && !self.is_culprit();
+        let is_first_loss =
+            self.cause == Some(RetryCause::MemberLost) && self.attempts == 1 && !self.is_prime_suspect();
         self.failed_reads_count > 0 || (self.attempts > 0 && !is_first_loss)
     }
 
     /// Returns true if a member was lost during a probe of this stream.
-    const fn is_culprit(&self) -> bool {
+    const fn is_prime_suspect(&self) -> bool {
         self.losses_count >= 3
     }
 
-    const fn has_effect(&self) -> bool {
-        self.attempts > 0 || self.failed_reads_count > 0 || self.losses_count > 0 || self.seq_num < self.single_end
+    const fn probe(&self) -> Option<ProbeKind> {
+        match self.losses_count {
+            0 | 1 => None,
+            2 => Some(ProbeKind::Staggered),
+            _ => Some(ProbeKind::Exclusive),
+        }
     }
 
-    fn add_attempt(&mut self, seq_num: u64, cause: FailureCause) {
+    /// Returns the time in microseconds until which the stream gets no turn.
+    fn resume_at_us(&self) -> Option<u64> {
+        self.retry_at_us.max(self.awaited_cursor.map(|cursor| cursor.until_us))
+    }
+
+    const fn has_effect(&self) -> bool {
+        let has_failed = self.attempts > 0 || self.failed_reads_count > 0 || self.losses_count > 0;
+        has_failed || self.seq_num < self.single_end || self.awaited_cursor.is_some()
+    }
+
+    fn add_attempt(&mut self, seq_num: u64, cause: RetryCause) {
         self.attempts = if self.seq_num == seq_num { self.attempts.saturating_add(1) } else { 1 };
         self.seq_num = seq_num;
         self.cause = Some(cause);
@@ -287,6 +332,7 @@ impl Failure {
 
     /// Forgets whatever concerns only the records below `committed`.
     fn advance_to(&mut self, committed: u64) {
+        self.awaited_cursor.take_if(|cursor| cursor.seq_num <= committed);
         if committed <= self.seq_num {
             return;
         }
@@ -299,6 +345,7 @@ impl Failure {
             losses_count: if is_suspect { self.losses_count } else { 0 },
             suspect_end: self.suspect_end,
             single_end: self.single_end,
+            awaited_cursor: self.awaited_cursor,
             fence: self.fence.and_then(|fence| [fence, self.single_end].into_iter().find(|end| committed < *end)),
             ..Self::default()
         };
@@ -310,13 +357,15 @@ fn backoff_us(first_us: u64, failures_count: u32) -> u64 {
     (first_us << failures_count.saturating_sub(1).min(16)).min(DELAY_US_MAX)
 }
 
+/// The time for which a commit waits for a group before it fails.
+const CURSOR_WAIT_US_MAX: u64 = 2_000_000;
 const DELAY_US_MIN: u64 = 1_000_000;
 const DELAY_US_MAX: u64 = 300_000_000;
 /// A failed read costs little, and the stream should continue soon after a repair.
 const UNREADABLE_DELAY_US_MAX: u64 = 30_000_000;
 /// Each further attempt of a stream that kills members interrupts all other streams, so its delay starts longer.
-const CULPRIT_DELAY_US_MIN: u64 = 30_000_000;
+const SUSPECT_DELAY_US_MIN: u64 = 30_000_000;
 /// The time for which a consumer must have had members before such a stream is retried.
-const CULPRIT_WAIT_US: u64 = 10_000_000;
+const SUSPECT_WAIT_US: u64 = 10_000_000;
 /// The distinct reasons of one consumer in one group. Further failures are recorded without theirs.
 const REASONS_MAX: usize = 64;

@@ -7,28 +7,27 @@
 //! | sends no heartbeat | once its *home* group has ended the session, after [`MEMBER_SILENCE_SECS_MAX`] |
 //! | announces that it leaves | at once, and without a failure |
 //! | reports that it is stopping | after [`LAST_COMMIT_US`], apart from those of its long jobs |
+//! | reports that it is busy | at once, if one of them is ready. It keeps those that it holds, until it returns them |
 //!
 //! Only the home group receives heartbeats, so an idle member costs one request for each, not one for each group.
 //!
-//! A member's *attachment* is this leader's state for its session. The session keeps a *poll* waiting, and the leader
-//! replies with *turns*: streams to read, each with a position. A member has a *tenure* while it can get streams, and
-//! *holds* a stream while it has uncommitted records of it. [`Assignment`] decides which member gets which stream,
-//! and [`Failures`] when a failed stream is retried.
+//! See [`delivery`](super::delivery) for the terms, and for the states of a stream.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus};
 use model::planted_bugs::planted;
-use model::{Holder, StreamId};
+use model::{Feature, FeatureLevel, Holder, StreamId};
 use smallvec::SmallVec;
 
 use super::assignment::{Assignment, HoldStatus, TenureEnd};
-use super::attachment::{Attachment, SharedStreams, WaitingPoll};
+use super::attachment::{Attachment, WaitingPoll};
+use super::delivery::SharedStreams;
 use super::failures::Failures;
 use crate::event::{
-    AttachmentId, ConsumerReply, Expiry, Extension, FailedEvent, InstallState, MemberReport, MemberSession, ReplyTo,
-    TurnPoll, TurnProgress,
+    AttachmentId, Availability, ConsumerReply, Expiry, Extension, FailedEvent, InstallState, MemberReport,
+    MemberSession, ReplyTo, TurnPoll, TurnProgress,
 };
 use crate::shard::groups::group::Group;
 use crate::stream::state::Stream;
@@ -82,8 +81,9 @@ struct Member {
     extended_us: u64,
     /// The time at which the member announced that it leaves.
     left_us: u64,
-    /// The time since which it only finishes its long jobs.
-    stopping_us: Option<u64>,
+    availability: Availability,
+    /// The last time at which the session announced that it is busy, or the first time that it is stopping.
+    announced_us: u64,
 }
 
 impl Members {
@@ -176,12 +176,13 @@ impl Members {
             earlier.end_poll(ConsumerReply::Detached, notices);
             interrupted = earlier.attachment.abandon_turns(&group.applied.streams, &mut self.shared.assignment);
             member.succeed(&earlier);
-            // A session that is still stopping repeats that with its first poll.
-            earlier.attachment.tenure.into_iter().for_each(|tenure| self.shared.assignment.set_stopping(tenure, false));
         }
         let has_tenure = member.attachment.tenure.is_some();
         self.by_id.insert(id, member);
-        if !has_tenure {
+        if has_tenure {
+            // A session that is still busy or stopping repeats that.
+            self.set_availability(now_us, id, Availability::Ready, notices);
+        } else {
             self.admit(id, notices);
         }
         notices.woken.extend(interrupted.into_iter().filter_map(|stream| self.offer(stream)));
@@ -248,7 +249,7 @@ impl Members {
         }
     }
 
-    /// Restarts the timeouts of some events of a member. If it is stopping, the others get its remaining streams.
+    /// Restarts the timeouts of some events of a member, and records its availability.
     pub(super) fn extend(
         &mut self,
         now_us: u64,
@@ -267,15 +268,12 @@ impl Members {
                 self.shared.assignment.extend(tenure, self.consumer.id, stream, *end);
             }
         }
-        if extension.is_stopping && member.stopping_us.is_none() {
-            member.stopping_us = Some(now_us);
-            member.attachment.recall_turns();
-            self.shared.assignment.set_stopping(tenure, true);
-            self.search_backlogs(notices);
+        if member.availability != Availability::Stopping {
+            self.set_availability(now_us, id, extension.availability, notices);
         }
     }
 
-    /// Handles a member's report of a failed event.
+    /// Handles a member's report of a failed or returned event.
     ///
     /// The member now drops the stream's events until one starts at the position. The delivery therefore starts again
     /// even if the report is a repetition.
@@ -291,7 +289,11 @@ impl Members {
         if is_sought || self.shared.assignment.holder(stream.id).is_some_and(|holder| holder != id) {
             return;
         }
-        self.shared.failures.on_reported(now_us, stream, event);
+        if event.attempt == FailedEvent::UNSTARTED {
+            self.shared.failures.on_returned(now_us, stream, event);
+        } else {
+            self.shared.failures.on_reported(now_us, stream, event);
+        }
         self.rewind(stream, id, notices);
     }
 
@@ -301,6 +303,11 @@ impl Members {
             member.attachment.recall_turns();
             notices.woken.extend(member.wake().then_some(*id));
         }
+    }
+
+    /// Schedules a sweep for the end of the earliest delay.
+    pub(super) fn schedule_retry(&self, notices: &mut Notices) {
+        self.shared.failures.next_retry_us().into_iter().for_each(|at_us| notices.check_at(at_us));
     }
 
     /// Passes a stream that has changed to the member that has it. Returns that member if its poll must be served.
@@ -360,14 +367,24 @@ impl Members {
     }
 
     /// Replies to the waiting poll of a member, if there is news for it. Returns the number of streams visited.
-    pub(super) fn serve(&mut self, group: &Group, now_us: u64, id: MemberId, notices: &mut Notices) -> usize {
+    pub(super) fn serve(
+        &mut self,
+        group: &Group,
+        level: FeatureLevel,
+        now_us: u64,
+        id: MemberId,
+        notices: &mut Notices,
+    ) -> usize {
         let Some(member) = self.by_id.get_mut(&id) else { return 0 };
         let mut visited_count = 0;
         if let Some(notice) = member.attachment.unseen_notice().cloned() {
             member.reply_to_poll(now_us, ConsumerReply::Notice(notice), notices);
         } else if self.has_started {
-            let (turns, count) = member.attachment.take_turns(group, &mut self.shared);
+            let (mut turns, count) = member.attachment.take_turns(group, &mut self.shared);
             visited_count = count;
+            if !level.enables(Feature::LongJobs) {
+                turns.iter_mut().for_each(|turn| turn.retry = turn.retry.at_base_level());
+            }
             if !turns.is_empty() {
                 member.reply_to_poll(now_us, ConsumerReply::Turns(turns), notices);
             }
@@ -406,6 +423,10 @@ impl Members {
         if has_freed_streams {
             self.search_backlogs(notices);
         }
+        let outdated = self.by_id.iter().filter(|(_, member)| member.may_be_ready(now_us));
+        for id in outdated.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.set_availability(now_us, id, Availability::Ready, notices);
+        }
     }
 
     /// Checks a slice of the holds, and ends the delays that are over. Returns the number of streams visited. If that
@@ -426,7 +447,7 @@ impl Members {
             }
             visited_count += 1;
         }
-        self.shared.failures.next_retry_us().into_iter().for_each(|at_us| notices.check_at(at_us));
+        self.schedule_retry(notices);
         visited_count
     }
 
@@ -475,14 +496,33 @@ impl Members {
             member.attachment.rewind(stream.id);
         }
         notices.woken.extend(self.offer(stream));
-        self.shared.failures.next_retry_us().into_iter().for_each(|at_us| notices.check_at(at_us));
+        self.schedule_retry(notices);
     }
 
     /// Lets a member get streams. The others give back the turns that wait in their sessions.
     fn admit(&mut self, id: MemberId, notices: &mut Notices) {
         let member = self.by_id.get_mut(&id).expect("the member exists");
         member.attachment.tenure = Some(self.shared.assignment.add(id));
+        member.availability = Availability::Ready;
         self.recall_turns(notices);
+    }
+
+    /// Records the availability of a member. A change moves the streams that no member holds.
+    fn set_availability(&mut self, now_us: u64, id: MemberId, availability: Availability, notices: &mut Notices) {
+        let Some(member) = self.by_id.get_mut(&id) else { return };
+        let Some(tenure) = member.attachment.tenure else { return };
+        member.announced_us = now_us;
+        if std::mem::replace(&mut member.availability, availability) == availability {
+            return;
+        }
+        self.shared.assignment.set_availability(tenure, availability);
+        for (id, member) in &mut self.by_id {
+            if member.availability != Availability::Ready {
+                member.attachment.recall_turns();
+            }
+            member.attachment.search_backlog_again();
+            notices.woken.extend(member.wake().then_some(*id));
+        }
     }
 
     /// Makes every member look for streams that it did not have before.
@@ -506,7 +546,8 @@ impl Member {
             heartbeat_us: now_us,
             extended_us: 0,
             left_us: 0,
-            stopping_us: None,
+            availability: Availability::Ready,
+            announced_us: 0,
         }
     }
 
@@ -515,6 +556,7 @@ impl Member {
         self.holder = earlier.holder;
         self.attachment.tenure = earlier.attachment.tenure;
         self.extended_us = earlier.extended_us;
+        self.availability = earlier.availability;
         if self.session.session == earlier.session.session {
             self.heartbeat_us = earlier.heartbeat_us;
         }
@@ -551,7 +593,12 @@ impl Member {
 
     /// Returns true if the member is stopping, and has had time to commit what it has finished.
     fn has_stopped(&self, now_us: u64) -> bool {
-        self.stopping_us.is_some_and(|since_us| now_us >= since_us + LAST_COMMIT_US)
+        self.availability == Availability::Stopping && now_us >= self.announced_us + LAST_COMMIT_US
+    }
+
+    /// Returns true if the member counts as busy, but its session has not repeated that for long.
+    fn may_be_ready(&self, now_us: u64) -> bool {
+        self.availability == Availability::Busy && now_us >= self.announced_us + Availability::BUSY_US_MAX
     }
 
     /// Returns true if the commit timeout has passed for a stream without progress since `since_us`.

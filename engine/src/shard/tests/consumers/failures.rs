@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use model::consumer::{FailureCause, FailureReason, StreamFailure};
+use model::FeatureLevel;
+use model::consumer::{FailureCause, FailureReason, RetryCause, StreamFailure};
 
 use super::members::{JOINER, Waiting, during_handover};
 use super::*;
@@ -189,7 +190,7 @@ fn a_stopping_member_keeps_only_the_streams_of_its_long_jobs_and_raises_no_attem
     append(&mut rig, "waiting", 2);
     session.receive_all(&mut rig);
     let long_jobs = vec![StreamPosition::new(row(&rig, "s").id, 1)];
-    let extension = Extension { long_jobs, covers_all: false, is_stopping: true };
+    let extension = Extension { long_jobs, covers_all: false, availability: Availability::Stopping };
     Waiting::start(&mut rig, TurnPoll { extension, ..poll_of(1, 2, &[]) });
     let mut other = Session::join(&mut rig, 2);
     other.wait_for_turn(&mut rig);
@@ -228,14 +229,92 @@ fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
     let mut session = session.crash(&mut rig);
     assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(0..5, 2)], None));
     let mut session = session.crash(&mut rig);
-    let probe = Retry { failures_count: 2, single_below: Some(u64::MAX), is_probe: true };
+    let probe = Retry {
+        failures_count: 2,
+        single_below: Some(u64::MAX),
+        probe: Some(ProbeKind::Staggered),
+        cause: Some(RetryCause::MemberLost),
+    };
     assert_eq!([(); 2].map(|()| session.receive(&mut rig)), [Some((0..1, probe)), None]);
     commit(&mut rig, "s", 1);
-    assert_eq!(session.receive(&mut rig), Some((1..5, Retry { is_probe: true, ..Retry::default() })));
+    assert_eq!(session.receive(&mut rig), Some((1..5, Retry { probe: probe.probe, ..Retry::default() })));
     let mut session = session.crash(&mut rig);
     assert_eq!(failure(&mut rig).map(|it| it.cause), Some(FailureCause::MemberLost));
     assert!((29..=31).contains(&session.wait_for_turn(&mut rig)));
-    assert_eq!(session.receive_all(&mut rig), [(1..2, 2)]);
+    let exclusive = Retry { failures_count: 1, probe: Some(ProbeKind::Exclusive), ..probe };
+    assert_eq!([(); 2].map(|()| session.receive(&mut rig)), [Some((1..2, exclusive)), None]);
+    let mut session = session.crash(&mut rig);
+    session.wait_for_turn(&mut rig);
+    let guilty = Retry { failures_count: 2, cause: Some(RetryCause::Crashed), ..exclusive };
+    assert_eq!(session.receive(&mut rig), Some((1..2, guilty)));
+}
+
+#[test]
+fn a_retry_has_no_cause_before_finalization() {
+    for (level, cause) in [(FeatureLevel::BASE, None), (FeatureLevel::LATEST, Some(RetryCause::Reported))] {
+        let (mut rig, mut session) = delivered();
+        rig.shard.cx.feature_level = level;
+        fail(&mut rig, 1, "s", 0..5, 1);
+        session.wait_for_turn(&mut rig);
+        assert_eq!(session.receive(&mut rig).map(|(_, retry)| retry.cause), Some(cause));
+    }
+}
+
+#[test]
+fn a_retry_waits_a_little_for_the_cursor_before_the_failed_event() {
+    for (is_committed, wait_ms, first) in [(true, 0, 2..3), (false, 600, 0..1)] {
+        let (mut rig, mut session) = delivered();
+        fail(&mut rig, 1, "s", 2..5, 1);
+        rig.advance_time(1_500);
+        assert!(session.receive_all(&mut rig).is_empty());
+        if is_committed {
+            commit(&mut rig, "s", 2);
+        }
+        rig.advance_time(200 + wait_ms);
+        assert_eq!(session.receive(&mut rig).map(|(range, _)| range), Some(first));
+    }
+}
+
+/// Makes member 1 busy with the first record of `s`. It has received `received` turns.
+fn announce_busy(rig: &mut Rig, received: u64) -> Waiting {
+    let long_jobs = vec![StreamPosition::new(row(rig, "s").id, 1)];
+    let extension = Extension { long_jobs, covers_all: true, availability: Availability::Busy };
+    Waiting::start(rig, TurnPoll { extension, ..poll_of(1, received, &[]) })
+}
+
+#[test]
+fn a_busy_member_keeps_its_streams_until_it_returns_them_and_that_raises_no_attempt() {
+    let (mut rig, mut session) = delivered();
+    append(&mut rig, "waiting", 3);
+    session.receive_all(&mut rig);
+    announce_busy(&mut rig, 2);
+    let mut other = Session::join(&mut rig, 2);
+    (0..20).for_each(|number| append(&mut rig, &format!("new{number}"), 1));
+    assert_eq!(other.receive_all(&mut rig), vec![(0..1, 1); 20]);
+    fail(&mut rig, 1, "waiting", 1..3, FailedEvent::UNSTARTED);
+    assert!(other.receive_all(&mut rig).is_empty(), "the first record is handled, but not committed yet");
+    commit(&mut rig, "waiting", 1);
+    assert_eq!((other.receive_all(&mut rig), failure(&mut rig)), (vec![(1..3, 1)], None));
+}
+
+#[test]
+fn a_busy_member_gets_streams_while_no_member_is_ready() {
+    let (mut rig, _session) = delivered();
+    let busy = announce_busy(&mut rig, 1);
+    append(&mut rig, "new", 1);
+    assert_eq!(busy.turns(&mut rig), ["new@0"]);
+}
+
+#[test]
+fn a_member_that_does_not_repeat_that_it_is_busy_gets_streams_again() {
+    let (mut rig, _session) = delivered();
+    let busy = announce_busy(&mut rig, 1);
+    rig.request(attach(2));
+    Waiting::start(&mut rig, TurnPoll { turns_max: 0, ..poll_of(2, 0, &[]) });
+    create_streams(&mut rig, 20);
+    assert!(busy.turns(&mut rig).is_empty());
+    rig.advance_time(12_000);
+    assert!(!busy.turns(&mut rig).is_empty());
 }
 
 #[test]

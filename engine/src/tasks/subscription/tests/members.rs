@@ -1,7 +1,7 @@
 //! The window, the long jobs and the probes of a member's session.
 
 use super::*;
-use crate::event::{LongJob, SessionNotice};
+use crate::event::{Availability, LongJob, ProbeKind, SessionNotice};
 
 /// A member's session with one group.
 struct Member {
@@ -67,6 +67,16 @@ fn committed(origin: &EventOrigin) -> MemberReport {
     report
 }
 
+/// Returns the report of a member whose first event is a long job.
+fn with_long_job() -> MemberReport {
+    let job = LongJob { group: FIRST, end: StreamPosition::new(StreamId(0), 11), weight: 1 };
+    MemberReport { long_jobs: vec![job], ..finished(0) }
+}
+
+fn probe(number: u64, kind: ProbeKind) -> Turn {
+    Turn { lane: Lane::Slow, retry: Retry { probe: Some(kind), ..Retry::default() }, ..turn(number) }
+}
+
 #[test]
 fn four_records_are_sent_and_then_only_what_the_member_makes_room_for() {
     let mut member = Member::start(1, (0..100).map(turn));
@@ -128,8 +138,7 @@ fn a_member_that_finishes_nothing_expires_after_its_commit_timeout() {
 
 #[test]
 fn the_next_probe_waits_for_the_commit_of_the_last_one() {
-    let probe = |number| Turn { lane: Lane::Slow, retry: Retry { is_probe: true, ..Retry::default() }, ..turn(number) };
-    let mut member = Member::start(100, [probe(0), probe(1)]);
+    let mut member = Member::start(100, [probe(0, ProbeKind::Staggered), probe(1, ProbeKind::Staggered)]);
     let first = member.receive();
     member.report(finished(1));
     assert_eq!((first.len(), member.receive().len()), (1, 0));
@@ -139,18 +148,57 @@ fn the_next_probe_waits_for_the_commit_of_the_last_one() {
 
 #[test]
 fn a_probe_that_is_a_long_job_delays_the_next_one_by_ten_seconds() {
-    let probe = |number| Turn { lane: Lane::Slow, retry: Retry { is_probe: true, ..Retry::default() }, ..turn(number) };
-    let mut member = Member::start(100, [probe(0), probe(1)]);
+    let mut member = Member::start(100, [probe(0, ProbeKind::Staggered), probe(1, ProbeKind::Staggered)]);
     member.receive();
-    let job = LongJob { group: FIRST, end: StreamPosition::new(StreamId(0), 11), weight: 1 };
-    member.report(MemberReport { long_jobs: vec![job], ..finished(0) });
+    member.report(with_long_job());
     member.run_until(11);
     assert_eq!(member.receive().len(), 1);
 }
 
 #[test]
+fn an_exclusive_probe_never_runs_beside_another_probe() {
+    for kinds in [[ProbeKind::Exclusive, ProbeKind::Staggered], [ProbeKind::Staggered, ProbeKind::Exclusive]] {
+        let mut member = Member::start(100, [probe(0, kinds[0]), probe(1, kinds[1])]);
+        let first = member.receive();
+        member.report(with_long_job());
+        member.run_until(100);
+        assert!(member.receive().is_empty(), "{kinds:?}");
+        member.report(MemberReport { finished: Some(1), ..committed(&first[0]) });
+        member.run_until(101);
+        member.reply(ConsumerReply::Turns(vec![probe(2, kinds[1])]));
+        assert_eq!(member.receive().len(), 1, "{kinds:?}");
+    }
+}
+
+#[test]
+fn a_busy_member_gives_its_turns_back_once_and_announces_when_it_is_ready() {
+    let mut member = Member::start(1, (0..6).map(turn));
+    member.receive();
+    member.report(MemberReport { availability: Availability::Busy, ..with_long_job() });
+    assert_eq!(member.newest_poll().extension.availability, Availability::Busy);
+    assert_eq!(member.session.subscription.queued_count(), 0);
+    member.report(MemberReport { availability: Availability::Busy, finished: Some(3), ..with_long_job() });
+    member.reply(ConsumerReply::Turns((6..9).map(turn).collect()));
+    assert_eq!(member.receive().len(), 1, "no other member is ready, so one event waits");
+    member.report(finished(4));
+    assert_eq!(member.newest_poll().extension.availability, Availability::Ready);
+    assert_eq!(member.receive().len(), 1, "the end of a long job does not widen the window");
+}
+
+#[test]
+fn a_group_without_turns_is_not_told_that_the_member_is_busy() {
+    let mut member = Member::start(1, [turn(0)]);
+    member.receive();
+    member.report(MemberReport { availability: Availability::Busy, ..with_long_job() });
+    assert_eq!(member.newest_poll().extension.availability, Availability::Ready);
+    member.reply(ConsumerReply::Turns(vec![turn(1)]));
+    assert!(member.receive().is_empty());
+    assert_eq!(member.newest_poll().extension.availability, Availability::Busy);
+}
+
+#[test]
 fn a_retry_covers_nothing_beyond_the_failed_event_even_if_that_is_trimmed() {
-    let retry = Retry { failures_count: 1, single_below: Some(15), is_probe: false };
+    let retry = Retry { failures_count: 1, single_below: Some(15), ..Retry::default() };
     let mut member = Member::start(1, [Turn { retry, ..turn(0) }]);
     let read = member.session.reads().remove(0);
     let events = member.session.subscription.on_read(0, &read, records(&[30], 30, 31));
