@@ -26,8 +26,8 @@ pub use self::compaction::{
 };
 pub use self::consumer::{
     AttachmentId, Availability, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent,
-    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, SeekPage,
-    SessionNotice, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
+    InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, ReturnedEvent,
+    SeekPage, SessionNotice, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
 };
 pub use self::effect::{
     CheckpointPart, Effect, Effects, Event, GroupEnvelope, GroupMessage, LogReadId, Now, ReadFailure,

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.millrace_only
 
 @pytest.fixture
 def basin(server):
-    basin = raw_http.Account(server.target).create_basin({"create_stream_on_append": True})
+    basin = raw_http.Account(server.target).create_basin({"create_stream_on_append": True, "create_stream_on_read": True})
     basin.create_stream(name="old")
     create_consumer(basin, "old")
     return basin
@@ -44,6 +44,8 @@ def test_a_closed_connection_prevents_creations_and_deletions_but_not_appends(se
         ("POST", "/streams", b'{"stream": "new"}'),
         ("PUT", "/streams/new", b"{}"),
         ("POST", "/streams/new/locate"),
+        ("GET", "/streams/new/records?seq_num=0"),
+        ("GET", "/streams/new/records/tail"),
         ("DELETE", "/streams/old"),
         ("POST", "/consumers", b'{"consumer": "new"}'),
         ("DELETE", "/consumers/old"),

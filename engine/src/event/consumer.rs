@@ -92,6 +92,14 @@ pub enum ConsumerAction {
         /// The lowest [`Turn::term`] of their cursors.
         term: u32,
     },
+    /// Like [`Self::Fail`], for events that a busy member has not started. There is no delay, and no attempt is counted.
+    /// It needs [`Feature::LongJobs`](model::Feature::LongJobs).
+    Return {
+        /// The member that has received the events.
+        member: MemberKey,
+        /// At most [`StreamPosition::PER_COMMIT_MAX`] events.
+        events: Vec<ReturnedEvent>,
+    },
     /// Takes all streams from a member, without counting that as a failure. Replies with `Reply::Done`.
     Leave(MemberKey),
     /// Adds a member, or replaces its attachment. Replies with `Reply::Done`, [`ConsumerReply::AtLimit`] or
@@ -242,14 +250,14 @@ pub struct LongJob {
     pub weight: u64,
 }
 
-/// An event that a member has failed to handle, or returns unstarted.
+/// An event that a member has failed to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedEvent {
     /// The position that its cursor would commit.
     pub end: StreamPosition,
     /// The first sequence number that it covers.
     pub start_seq_num: u64,
-    /// The attempt with which it was delivered, or [`Self::UNSTARTED`].
+    /// The attempt with which it was delivered.
     pub attempt: u32,
     /// The delay before the next attempt in milliseconds, if the member has chosen one.
     pub delay_ms: Option<u32>,
@@ -257,9 +265,27 @@ pub struct FailedEvent {
     pub reason: FailureReason,
 }
 
-impl FailedEvent {
-    /// The attempt of an event that a busy member returns. It does not count as a failure.
-    pub const UNSTARTED: u32 = 0;
+/// An event that a busy member has dropped without starting it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReturnedEvent {
+    /// The position that its cursor would commit.
+    pub end: StreamPosition,
+    /// The first sequence number that it covers.
+    pub start_seq_num: u64,
+    /// See [`Turn::term`].
+    pub term: u32,
+    /// See [`EventOrigin::session`].
+    pub session: u64,
+    /// See [`EventOrigin::offset`]. It identifies the event within its session.
+    pub offset: u64,
+}
+
+impl ReturnedEvent {
+    /// Returns the event that a cursor with these fields stands for.
+    #[must_use]
+    pub const fn new(end: StreamPosition, term: u32, origin: &EventOrigin) -> Self {
+        Self { end, start_seq_num: origin.start_seq_num, term, session: origin.session, offset: origin.offset }
+    }
 }
 
 /// The ID of the state that a leader keeps in memory for one session. The session chooses it at random, and uses it

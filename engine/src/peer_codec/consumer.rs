@@ -8,8 +8,9 @@ use model::consumer::{
 use super::{Decoder, Encoder, Wire};
 use crate::event::{
     AttachmentId, Availability, ConsumerAction, ConsumerReply, ConsumerRequest, Expiry, Extension, FailedEvent,
-    InstallState, InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry, SeekPage,
-    SessionNotice, StreamPosition, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll, TurnProgress,
+    InstallState, InstalledConsumer, Lane, LongJob, MemberKey, MemberReport, MemberSession, ProbeKind, Retry,
+    ReturnedEvent, SeekPage, SessionNotice, StreamPosition, StreamRange, StreamSelection, Turn, TurnEnd, TurnPoll,
+    TurnProgress,
 };
 use crate::format::codec::Malformed;
 
@@ -30,6 +31,7 @@ choices!(ConsumerAction {
     17 Poll(poll);
     18 Detach(member, id, progress);
     19 Fail { member, events, term };
+    32 Return { member, events };
 });
 choices!(ConsumerReply {
     9 Installed { consumers, next };
@@ -82,6 +84,7 @@ fields!(Extension { long_jobs, covers_all, availability });
 fields!(FailedEvent { end, start_seq_num, attempt, delay_ms, reason });
 fields!(LongJob { group, end, weight });
 fields!(MemberReport { session, finished, long_jobs, availability, committed_offset, probed_offset });
+fields!(ReturnedEvent { end, start_seq_num, term, session, offset });
 fields!(SessionNotice { number, recalled_below, report });
 fields!(StreamFailure { cause, attempts, retry_in_ms, reason });
 numbers!(ConsumerId(u64), MemberId(u64), AttachmentId(u64));

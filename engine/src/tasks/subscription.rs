@@ -486,12 +486,16 @@ impl Subscription {
 
     fn on_report(&mut self, now_us: u64, report: MemberReport) {
         let Some(flow) = &mut self.flow else { return };
-        let result = flow.on_report(now_us, report);
-        let is_busy = flow.is_busy();
-        match result {
+        match flow.on_report(now_us, report) {
             Ok(groups) => groups.into_iter().for_each(|group| self.extend(now_us, group)),
             Err(end) => self.finish(end),
         }
+        self.follow_member(now_us);
+    }
+
+    /// Gives back the turns that have waited for a change of the member, and announces whether it is busy.
+    fn follow_member(&mut self, now_us: u64) {
+        let is_busy = self.flow.as_ref().is_some_and(MemberFlow::is_busy);
         for (group, attachment) in &mut self.groups {
             self.queued_count -= attachment.queued_count();
             let has_news = attachment.set_busy(now_us, is_busy);
@@ -512,13 +516,18 @@ impl Subscription {
         let late_us = now_us - self.tick_at_us;
         self.tick_at_us = now_us + TICK_US;
         let Some(flow) = &mut self.flow else { return };
+        let was_busy = flow.is_busy();
         if let Err(end) = flow.tick(now_us) {
             return self.finish(end);
         }
+        let has_changed = flow.is_busy() != was_busy;
         if flow.take_due_extension(now_us) {
             for group in self.groups.keys().copied().collect::<Vec<_>>() {
                 self.extend(now_us, group);
             }
+        }
+        if has_changed {
+            self.follow_member(now_us);
         }
         // A class shard needs no other node. A node that was paused has not tried to reach any.
         if self.groups.iter().any(|(group, attachment)| !group.is_class_group() && attachment.is_reachable()) {

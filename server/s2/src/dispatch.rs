@@ -39,6 +39,7 @@ use crate::limits::{
     BodyContent, BodyLimit, BufferedBody, COMMIT_BYTES_MAX, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, discard_body,
     head_bytes, read_body,
 };
+use crate::read::check_may_create;
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
 use crate::route::{AdminRoute, Route};
@@ -366,6 +367,7 @@ async fn serve_v1(
         Route::Tail(_) => {
             discard_body(body);
             let (basin, stream) = resolve_stream(worker, parts, route, names)?;
+            check_may_create(connection, &basin).await?;
             read::check_tail(Caller { services: &worker.services, access }, &basin, stream)
                 .await
                 .map(|response| (None, response))
@@ -606,6 +608,7 @@ async fn serve_records(
     } else {
         discard_body(body);
         let (basin, name) = stream?;
+        check_may_create(connection, &basin).await?;
         read::read(worker, connection, parts, &basin, name, access).await?
     };
     Ok((Some(row), response))

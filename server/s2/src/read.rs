@@ -87,6 +87,14 @@ pub(crate) fn start_session(
     ReadSession::new(worker, basin, slot, cursor, opened.record_cipher, wire)
 }
 
+/// Checks that the client still waits, if a read in `basin` can create its stream.
+///
+/// # Errors
+/// See [`ClientConnection::check_client_waits`].
+pub(crate) async fn check_may_create(connection: &ClientConnection, basin: &BasinInfo) -> Result<(), ApiError> {
+    if basin.config.create_stream_on_read { connection.check_client_waits().await } else { Ok(()) }
+}
+
 /// Resolves the start position and fetches the first reply. If this succeeds, the response is 200.
 ///
 /// A `target` with a stream ID is never created.

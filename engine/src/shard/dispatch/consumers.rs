@@ -70,6 +70,10 @@ impl Dispatcher {
                 }
                 Reply::Done
             }
+            ConsumerAction::Return { member, events } => {
+                self.subscriptions.take_back(step, slot, member, &events);
+                Reply::Done
+            }
             ConsumerAction::Leave(member) => {
                 self.subscriptions.leave(step, slot, member);
                 Reply::Done
@@ -224,6 +228,7 @@ fn check_request(group: GroupId, action: &ConsumerAction, is_draining: bool) -> 
             let positions_max = StreamPosition::PER_COMMIT_MAX;
             matches!(action, ConsumerAction::Commit { positions, .. } if positions.len() > positions_max)
                 || matches!(action, ConsumerAction::Fail { events, .. } if events.len() > positions_max)
+                || matches!(action, ConsumerAction::Return { events, .. } if events.len() > positions_max)
                 || matches!(action, ConsumerAction::Seek(_, page) if page.targets.len() > positions_max)
         };
     if group == GroupId::METADATA {

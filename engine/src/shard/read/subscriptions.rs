@@ -27,7 +27,7 @@ use self::locate::WaitingSearch;
 use self::members::{Members, Notices};
 use crate::event::{
     AttachmentId, ConsumerReply, Effects, Expiry, FailedEvent, InstallState, LogReadId, MemberKey, MemberReport,
-    MemberSession, Reply, ReplyTo, TurnPoll, TurnProgress,
+    MemberSession, Reply, ReplyTo, ReturnedEvent, TurnPoll, TurnProgress,
 };
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
@@ -138,6 +138,27 @@ impl Subscriptions {
             }
         }
         self.pass_on(slot, consumer, notices, step.effects);
+    }
+
+    /// Handles the events that a busy member has returned.
+    pub(crate) fn take_back(
+        &mut self,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
+        member: MemberKey,
+        events: &[ReturnedEvent],
+    ) {
+        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+        step.cx.work.add(events.len() as u64 * FAILURE_COST);
+        let group = &step.groups[slot];
+        let mut notices = Notices::default();
+        // A new leader has started all streams at their positions.
+        for event in events.iter().filter(|event| event.term == group.cursor_term()) {
+            if let Some(stream) = group.applied.streams.get(event.end.stream) {
+                members.take_back(step.now.mono_us, stream, member.id, event, &mut notices);
+            }
+        }
+        self.pass_on(slot, member.consumer, notices, step.effects);
     }
 
     /// Returns true if a commit of this position would skip a failed event.

@@ -102,6 +102,7 @@ pub(super) struct SessionAttachment {
 struct LaneTurns {
     queued: VecDeque<Turn>,
     reading_count: usize,
+    parked_count: usize,
 }
 
 impl SessionAttachment {
@@ -198,7 +199,7 @@ impl SessionAttachment {
     /// Returns true if a turn of a lane may be read now.
     pub(super) fn has_turn(&self, lane: Lane) -> bool {
         let is_full = self.temporary.as_ref().is_some_and(TemporaryConsumer::is_full);
-        let LaneTurns { queued, reading_count } = &self.lanes[lane as usize];
+        let LaneTurns { queued, reading_count, .. } = &self.lanes[lane as usize];
         !queued.is_empty() && *reading_count < READS_MAX && !is_full
     }
 
@@ -208,7 +209,7 @@ impl SessionAttachment {
 
     /// Returns the number of turns that are held in the slow lane, apart from the queued probes.
     pub(super) fn tiered_turns_count(&self) -> usize {
-        let LaneTurns { queued, reading_count } = &self.lanes[Lane::Slow as usize];
+        let LaneTurns { queued, reading_count, .. } = &self.lanes[Lane::Slow as usize];
         reading_count + queued.iter().filter(|turn| !turn.retry.is_probe()).count()
     }
 
@@ -224,12 +225,14 @@ impl SessionAttachment {
     /// Gives a turn back at `at_us`, or with [`Self::unpark`]. Its stream then gets a new turn with current numbers.
     pub(super) fn park(&mut self, at_us: u64, turn: &Turn) {
         self.parked.push_back((at_us, unread(turn)));
+        self.lanes[turn.lane as usize].parked_count += 1;
     }
 
     /// Gives back all parked turns. Returns true if there were any.
     pub(super) fn unpark(&mut self) -> bool {
         let has_parked = !self.parked.is_empty();
         self.reports.extend(self.parked.drain(..).map(|(_, progress)| progress));
+        self.lanes.iter_mut().for_each(|lane| lane.parked_count = 0);
         has_parked
     }
 
@@ -392,7 +395,7 @@ impl SessionAttachment {
         let progress: Vec<_> = self.reports.iter().take(TurnPoll::OPEN_TURNS_MAX).cloned().collect();
         self.sent_count = self.confirmed_count + progress.len() as u64;
         let room = |lane: Lane, turns_max: usize, returning_count: usize| {
-            let LaneTurns { queued, reading_count } = &self.lanes[lane as usize];
+            let LaneTurns { queued, reading_count, .. } = &self.lanes[lane as usize];
             let room = turns_max.saturating_sub(queued.len() + reading_count + returning_count);
             u32::try_from(room).expect("at most OPEN_TURNS_MAX")
         };
@@ -408,7 +411,8 @@ impl SessionAttachment {
             received: self.received_count,
             progress,
             turns_max: room(Lane::Fast, fast_max, self.postponed.len()),
-            slow_turns_max: room(Lane::Slow, slow_max, 0),
+            // Probes that wait for a long one would otherwise take the places of the fast lane.
+            slow_turns_max: room(Lane::Slow, slow_max, self.lanes[Lane::Slow as usize].parked_count),
             notices_seen: self.notices_seen,
             extension,
         }

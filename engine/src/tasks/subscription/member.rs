@@ -12,6 +12,9 @@
 //! A turn is admitted if the [`Window`] has room, its stream has no long job, and the [`Probes`] permit it. A *long job*
 //! is a handler that has run for a second. It would exceed the commit timeout, so the session keeps sending the leaders
 //! an [`Extension`] for it.
+//!
+//! A report also has the member's [`Availability`]. A *stopping* member gets nothing more. A *busy* one, all of whose
+//! handlers have long jobs, gets one event at a time, and the leaders prefer the other members.
 
 use std::collections::BTreeSet;
 
@@ -42,6 +45,8 @@ pub(super) struct MemberFlow {
     active_us: u64,
     /// The time at which the groups next get their extensions.
     extend_at_us: u64,
+    /// The time of the last report in which the member was busy.
+    busy_us: u64,
 }
 
 impl MemberFlow {
@@ -52,11 +57,12 @@ impl MemberFlow {
             event_records_max,
             level: FeatureLevel::BASE,
             window: Window::new(session.concurrency),
-            probes: Probes::default(),
+            probes: Probes::new(now_us),
             report: MemberReport::new(session.session),
             long_jobs: BTreeSet::new(),
             active_us: now_us,
             extend_at_us: 0,
+            busy_us: 0,
         }
     }
 
@@ -70,7 +76,8 @@ impl MemberFlow {
 
     /// Returns true if [`Self::admit`] may accept a turn of this lane.
     pub(super) fn is_open(&self, lane: Lane) -> bool {
-        // The slow lane waits for a short probe. That is cheaper than giving back the turns of all other suspects.
+        // The slow lane waits for a short probe, which is cheaper than giving back the turns of all other suspects. It
+        // must not wait for a long one, because it also has the streams that are in the tier.
         let awaits_probe = lane == Lane::Slow && self.probes.current().is_some_and(|it| !self.long_jobs.contains(&it));
         self.window.room(lane) > 0 && !awaits_probe && !self.is_stopping()
     }
@@ -121,6 +128,9 @@ impl MemberFlow {
         if report.availability == Availability::Stopping && !self.is_stopping() {
             self.extend_at_us = now_us;
         }
+        if report.availability == Availability::Busy {
+            self.busy_us = now_us;
+        }
         let was_busy = self.is_busy();
         self.report.merge(report);
         // A member that sends no `finished` handles its events in order, so its commits show its progress.
@@ -128,10 +138,11 @@ impl MemberFlow {
         if finished > self.window.sent() {
             return Err(SubscriptionEnd::FalseReport { finished, sent: self.window.sent() });
         }
-        self.probes.on_committed(self.report.probed_offset);
         let groups = self.update_long_jobs();
+        self.probes.on_report(now_us, self.report.probed_offset, &self.long_jobs);
         let weight = self.report.long_jobs.iter().map(|job| job.weight).fold(0, u64::saturating_add);
         let long_jobs = LongJobs { count: self.long_jobs.len() as u64, weight };
+        // Neither returned events nor the end of a long job show how fast the member is.
         if was_busy || self.is_busy() {
             self.window.shrink();
         }
@@ -154,6 +165,10 @@ impl MemberFlow {
     /// # Errors
     /// The end of the session, if the member is stuck. Its streams must then go to the others.
     pub(super) fn tick(&mut self, now_us: u64) -> Result<(), SubscriptionEnd> {
+        // A busy member reports every second. A delayed report may have replaced the one that has ended that.
+        if self.is_busy() && now_us >= self.busy_us + Availability::BUSY_US_MAX / 2 {
+            self.report.availability = Availability::Ready;
+        }
         self.window.end_round_if_due(now_us);
         self.probes.expire(now_us, &self.long_jobs, self.window.is_congested());
         if !self.window.is_full() || !self.long_jobs.is_empty() {
@@ -174,7 +189,8 @@ impl MemberFlow {
         is_due
     }
 
-    /// Returns the extension for a group. The attachment decides whether the group learns that the member is busy.
+    /// Returns the extension for a group. It never says that the member is busy, because only some groups learn that.
+    /// See [`SessionAttachment::set_busy`](super::attachment::SessionAttachment::set_busy).
     pub(super) fn extension_for(&self, group: GroupId) -> Extension {
         let long_jobs = self.report.long_jobs.iter().filter(|job| job.group == group).map(|job| job.end).collect();
         let availability = if self.is_stopping() { Availability::Stopping } else { Availability::Ready };
@@ -205,7 +221,7 @@ impl MemberFlow {
             weight: event.weight(),
             report_after: self.window.report_after(),
             is_at_position: is_first && read.is_at_position,
-            // The commit clears the stream before anything else can kill the member.
+            // Until its commit, the leader holds back the next records, and would blame this one for a lost member.
             is_urgent: read.retry.is_probe() || attempt > 1,
             generation: read.generation,
         };

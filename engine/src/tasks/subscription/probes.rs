@@ -16,12 +16,14 @@ use super::StreamKey;
 use crate::event::ProbeKind;
 
 /// The probes of one session.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Probes {
     /// The probe for which the next one waits.
     current: Option<Probe>,
-    /// The streams of earlier staggered probes that still run as long jobs.
+    /// The long jobs that are earlier staggered probes, or may be probes of the member's previous session.
     overtaken: BTreeSet<StreamKey>,
+    /// The time by which the member has reported the jobs of its previous session.
+    settled_us: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +36,10 @@ struct Probe {
 }
 
 impl Probes {
+    pub(super) const fn new(now_us: u64) -> Self {
+        Self { current: None, overtaken: BTreeSet::new(), settled_us: now_us + SETTLING_US }
+    }
+
     /// Returns the stream of the probe for which the next one waits.
     pub(super) fn current(&self) -> Option<StreamKey> {
         self.current.map(|probe| probe.stream)
@@ -41,7 +47,8 @@ impl Probes {
 
     /// Starts a probe. Returns false if it must wait for another one.
     pub(super) fn try_start(&mut self, now_us: u64, stream: StreamKey, kind: ProbeKind) -> bool {
-        let may_start = self.current.is_none() && (kind == ProbeKind::Staggered || self.overtaken.is_empty());
+        let is_alone = self.overtaken.is_empty() && now_us >= self.settled_us;
+        let may_start = self.current.is_none() && (kind == ProbeKind::Staggered || is_alone);
         if may_start {
             self.current = Some(Probe { stream, kind, offset: None, expires_us: now_us + PROBE_US_MAX });
         }
@@ -55,8 +62,11 @@ impl Probes {
         }
     }
 
-    /// Records that the member has committed or failed the probe with this offset.
-    pub(super) fn on_committed(&mut self, probed_offset: u64) {
+    /// Applies a report. `probed_offset` is that of the last probe that the member has committed or failed.
+    pub(super) fn on_report(&mut self, now_us: u64, probed_offset: u64, long_jobs: &BTreeSet<StreamKey>) {
+        if now_us < self.settled_us {
+            self.overtaken.extend(long_jobs);
+        }
         self.current.take_if(|probe| probe.offset.is_some_and(|offset| offset <= probed_offset));
     }
 
@@ -78,3 +88,5 @@ impl Probes {
 
 /// The time after which the next probe starts without a commit of the last one.
 const PROBE_US_MAX: u64 = 10_000_000;
+/// A member reports a job once that has run for a second, and reports every second.
+const SETTLING_US: u64 = 3_000_000;

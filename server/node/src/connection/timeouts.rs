@@ -53,7 +53,7 @@ const EVICTION_LOG_INTERVAL_SECS: u32 = 10;
 /// Number of HTTP/2 frames that a connection may read before it yields to other tasks.
 const FRAMES_PER_POLL_MAX: u32 = 256;
 /// Number of times that a request lets its HTTP/2 connection read, in search of its cancellation.
-const CANCELLATION_POLLS_MAX: usize = 16;
+const CANCELLATION_POLLS_MAX: usize = 8;
 /// Minimum interval between eviction passes, so that an attack cannot keep the worker busy with them.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(50);
 /// Grace period after a request head in which related frames may still arrive.
@@ -382,8 +382,9 @@ impl ClientConnection {
         let mut state = socket.state();
         if self.is_h2() {
             for _ in 0..CANCELLATION_POLLS_MAX {
+                let has_unread_frames = state == SocketState::Unread || self.should_yield();
                 tokio::task::yield_now().await;
-                if state != SocketState::Unread {
+                if !has_unread_frames {
                     break;
                 }
                 state = socket.state();

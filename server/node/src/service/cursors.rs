@@ -16,7 +16,8 @@ use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure
 use api::{ApiError, Code};
 use engine::call;
 use engine::event::{
-    Availability, ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, StreamPosition,
+    Availability, ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, ReturnedEvent,
+    StreamPosition,
 };
 use futures_util::future::join_all;
 use model::consumer::{EventOrigin, MemberId};
@@ -187,31 +188,28 @@ impl Caller<'_> {
 
     /// Reports the failures of a member to their groups. Returns the groups that have not confirmed them.
     async fn report_failures(&self, consumer: &Consumer, failures: &[EventFailure]) -> BTreeMap<GroupId, ApiError> {
-        let mut by_group = BTreeMap::<GroupId, Vec<&EventFailure>>::new();
-        failures.iter().for_each(|failure| by_group.entry(failure.cursor.group).or_default().push(failure));
-        let chunks = by_group.values().flat_map(|failures| failures.chunks(StreamPosition::PER_COMMIT_MAX));
+        let mut by_kind = BTreeMap::<(GroupId, bool), Vec<&EventFailure>>::new();
+        failures.iter().for_each(|it| by_kind.entry((it.cursor.group, it.is_unstarted)).or_default().push(it));
+        let chunks = by_kind.values().flat_map(|failures| failures.chunks(StreamPosition::PER_COMMIT_MAX));
         let results = join_all(chunks.map(|chunk| self.fail_in_group(consumer, chunk))).await;
         results.into_iter().filter_map(Result::err).collect()
     }
 
-    /// Reports some failures of one member in one group.
+    /// Reports some failures, or some returned events, of one member in one group.
     async fn fail_in_group(&self, consumer: &Consumer, chunk: &[&EventFailure]) -> Result<(), (GroupId, ApiError)> {
         let Cursor { group, origin, .. } = chunk[0].cursor;
         let member = MemberKey { consumer: consumer.key(), id: origin.member };
-        let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
-        let may_return = self.services.supports_busy_members();
-        let event_of = |failure: &&EventFailure| FailedEvent {
-            end: failure.cursor.position,
-            start_seq_num: failure.cursor.origin.start_seq_num,
-            attempt: if failure.is_unstarted && may_return {
-                FailedEvent::UNSTARTED
-            } else {
-                failure.cursor.origin.attempt
-            },
-            delay_ms: failure.delay_ms,
-            reason: failure.reason.clone(),
+        let action = if !chunk[0].is_unstarted {
+            let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
+            ConsumerAction::Fail { member, events: chunk.iter().copied().map(failed_event).collect(), term }
+        } else if self.services.supports_busy_members() {
+            let event_of =
+                |it: &&EventFailure| ReturnedEvent::new(it.cursor.position, it.cursor.term, &it.cursor.origin);
+            ConsumerAction::Return { member, events: chunk.iter().map(event_of).collect() }
+        } else {
+            // The node of the session may have learned of a finalization first.
+            return Err((group, ApiError::new(Code::Unavailable, NO_RETURNS)));
         };
-        let action = ConsumerAction::Fail { member, events: chunk.iter().map(event_of).collect(), term };
         let sent = self.shard_client().request_in_share(consumer.basin, group, call::ConsumerCall { group, action });
         let reply =
             timeout(FAILURES_TIME_MAX, sent).await.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into()));
@@ -314,6 +312,16 @@ fn report_of(commit: &Commit, member: MemberId, may_be_busy: bool) -> Option<Mem
     Some(report)
 }
 
+fn failed_event(failure: &EventFailure) -> FailedEvent {
+    FailedEvent {
+        end: failure.cursor.position,
+        start_seq_num: failure.cursor.origin.start_seq_num,
+        attempt: failure.cursor.origin.attempt,
+        delay_ms: failure.delay_ms,
+        reason: failure.reason.clone(),
+    }
+}
+
 fn commit_error(failure: Failure) -> ApiError {
     match failure {
         Failure::Unavailable(Unavailable::Halted(_)) | Failure::Rejected(_) | Failure::Corrupt(_) => failure.into(),
@@ -324,6 +332,8 @@ fn commit_error(failure: Failure) -> ApiError {
     }
 }
 
+const NO_RETURNS: &str =
+    "`unstarted` needs feature level 4; send it only for an event with `may_return`, and then repeat the commit";
 const NO_SESSION: &str = "the member's session has ended; the cursors are committed, so drop the buffered events, and \
                           subscribe again";
 /// The time for which a commit waits for a group to accept failures, before it sends the cursors.

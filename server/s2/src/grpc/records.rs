@@ -24,7 +24,7 @@ use super::{CallOutput, GrpcCall};
 use crate::append::single::{MetadataRefresh, SingleRequest};
 use crate::append::{APPEND_OPERATIONS, AppendRequestOptions};
 use crate::read::wire::ReadWire;
-use crate::read::{OpenedRead, UnaryRead, open_read, read_unary_batch, start_session};
+use crate::read::{OpenedRead, UnaryRead, check_may_create, open_read, read_unary_batch, start_session};
 use crate::request_body::RequestBody;
 
 /// A read request that the client is permitted to make.
@@ -89,6 +89,7 @@ impl GrpcCall<'_> {
         let request: v1::CheckTailRequest = decode(message)?;
         let name = self.full_stream_name(&request.stream)?;
         let (access, basin) = self.authorize_call(&[Operation::CheckTail], &request.basin, Some(&name))?;
+        check_may_create(self.connection, &basin).await?;
         let tail = self.caller_with(&access).check_tail(&basin, name.clone(), is_routed(self.headers())).await?;
         let leader = self.worker.services.shard_client.leader_hint(&self.worker.services.router.target(&basin, name));
         Ok(CallOutput::from_message(&v1::CheckTailResponse { tail: Some(tail.into()), leader }))
@@ -135,6 +136,7 @@ impl GrpcCall<'_> {
         query: ReadQuery,
         category: MemoryCategory,
     ) -> Result<OpenedRead, ApiError> {
+        check_may_create(self.connection, &read.basin).await?;
         let caller = self.caller_with(&read.access);
         let mut target = caller.services.router.target(&read.basin, read.name.clone());
         if read.stream_id != 0 {

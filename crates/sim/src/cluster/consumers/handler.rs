@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use engine::event::{Availability, FailedEvent, LongJob, MemberReport, StreamPosition};
+use engine::event::{Availability, FailedEvent, LongJob, MemberReport, ReturnedEvent, StreamPosition};
 use engine::tasks::subscription::{SessionEvent, TurnRead};
 use model::GroupId;
 use model::consumer::{Delivery, EventOrigin, FailureReason};
@@ -147,6 +147,10 @@ impl Handler {
 }
 
 impl Job {
+    pub(super) const fn returned(&self) -> ReturnedEvent {
+        ReturnedEvent::new(self.end, self.term, &self.origin)
+    }
+
     pub(super) fn failure(&self, delay_ms: Option<u32>) -> FailedEvent {
         let EventOrigin { start_seq_num, attempt, .. } = self.origin;
         FailedEvent { end: self.end, start_seq_num, attempt, delay_ms, reason: FailureReason::default() }

@@ -1,6 +1,6 @@
 //! The driver of subscription sessions. Each runs the production [`Subscription`] on the worker of one node.
 
-use engine::event::{ConsumerAction, FailedEvent, Lane, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply};
+use engine::event::{ConsumerAction, Lane, MemberSession, Op, ReadLimits, ReadReply, ReadStart, Reply};
 use engine::read::view::records_of;
 use engine::tasks::subscription::{
     Event, RequestId, Subscription, SubscriptionConfig, SubscriptionEnd, SubscriptionSource, TurnRead,
@@ -222,10 +222,10 @@ impl ConsumerWorkload {
     fn return_event(&mut self, cluster: &mut Cluster, number: u64, job: &Job) {
         let session = &self.sessions[&number];
         let Some(subscriber) = self.history.subscribers.get_mut(&session.subscriber()) else { return };
-        let event = FailedEvent { attempt: FailedEvent::UNSTARTED, ..job.failure(None) };
+        let event = job.returned();
         subscriber.retried.insert((job.group, event.end.stream));
         let member = session.member.as_ref().expect("only a member has a handler").key;
-        let op = Op::consumer(job.group, ConsumerAction::Fail { member, events: vec![event], term: job.term });
+        let op = Op::consumer(job.group, ConsumerAction::Return { member, events: vec![event] });
         let token = cluster.next_token(session.node);
         cluster.submit_to(session.node, Destination::Leader, token, op);
     }

@@ -18,7 +18,8 @@ use super::assignment::{Assignment, Tenure};
 use super::backlog::{Place, SlowQueue};
 use super::delivery::{DeliveryState, Route, SharedStreams, Tracked, TurnState};
 use crate::event::{
-    AttachmentId, Lane, MemberReport, ReplyTo, Retry, SessionNotice, Turn, TurnEnd, TurnPoll, TurnProgress,
+    AttachmentId, Availability, Lane, MemberReport, ReplyTo, Retry, SessionNotice, Turn, TurnEnd, TurnPoll,
+    TurnProgress,
 };
 use crate::shard::groups::group::Group;
 use crate::stream::positions::ConsumerPosition;
@@ -42,6 +43,8 @@ pub(super) struct Attachment {
     walk_from: Option<u32>,
     /// True if another walk follows the current one.
     is_walk_repeated: bool,
+    /// The table slot after that of the last delivered stream.
+    resume_slot: u32,
     /// True if the last visit went to the queue.
     is_walk_next: bool,
     /// The turns that have not ended, by number.
@@ -72,6 +75,7 @@ impl Attachment {
             slow_queue: SlowQueue::default(),
             walk_from: Some(0),
             is_walk_repeated: false,
+            resume_slot: 0,
             is_walk_next: false,
             open: BTreeMap::new(),
             granted_count: 0,
@@ -84,17 +88,25 @@ impl Attachment {
         self.walk_from = Some(0);
     }
 
-    /// Like [`Self::search_backlog`], but lets a walk in progress end first. A walk that often started again would never
-    /// reach the last streams.
-    pub(super) fn search_backlog_again(&mut self) {
-        self.is_walk_repeated = self.walk_from.is_some_and(|from| from > 0);
-        self.walk_from.get_or_insert(0);
+    /// Like [`Self::search_backlog`], but continues after the last delivered stream, and then wraps around. A member with
+    /// long jobs searches after each one, and would otherwise never reach the last streams.
+    ///
+    /// A walk in progress continues instead, unless `has_skipped` is true because the member could not get streams.
+    pub(super) fn search_backlog_in_turn(&mut self, has_skipped: bool) {
+        let from = self.walk_from.filter(|_| !has_skipped).unwrap_or(self.resume_slot);
+        self.walk_from = Some(from);
+        self.is_walk_repeated = from > 0;
+    }
+
+    /// Makes the next [`Self::search_backlog_in_turn`] start with this stream.
+    pub(super) const fn resume_at(&mut self, stream: StreamId) {
+        self.resume_slot = slot_of(stream);
     }
 
     /// Passes a report on to the session.
     pub(super) fn relay(&mut self, report: MemberReport) {
         // An older report from another group may have replaced the long jobs in the session.
-        let has_long_jobs = !report.long_jobs.is_empty();
+        let has_long_jobs = !report.long_jobs.is_empty() || report.availability == Availability::Busy;
         let earlier = self.notice.report.clone();
         self.notice.report.get_or_insert_with(|| MemberReport::new(report.session)).merge(report);
         self.notice.number += u64::from(has_long_jobs || self.notice.report != earlier);
@@ -196,6 +208,7 @@ impl Attachment {
             shared.failures.on_unreadable(now_us, stream, turn.seq_num, reason);
         } else if end_seq_num > turn.seq_num {
             shared.failures.on_read(stream);
+            self.resume_slot = slot_of(stream.id).wrapping_add(1);
         }
         planted!(Some(stream), AppendDuringTurnMissed => Some(stream).filter(|_| end_seq_num < turn.tail_seq_num))
     }
@@ -343,7 +356,7 @@ impl Attachment {
         let retry = match tracked.refresh(self.consumer, tenure, stream, shared) {
             DeliveryState::Queued | DeliveryState::InTurn | DeliveryState::Dropped => return None,
             DeliveryState::Due(retry) => Some(retry),
-            DeliveryState::Delivered | DeliveryState::Delayed | DeliveryState::Reassigned => None,
+            DeliveryState::Delivered | DeliveryState::Delayed | DeliveryState::Withheld => None,
         };
         if retry.is_some() || shared.assignment.is_holder(tenure, stream.id) {
             self.streams.insert(stream.id, tracked);

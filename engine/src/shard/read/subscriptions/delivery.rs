@@ -5,23 +5,24 @@
 //! No other member gets a turn meanwhile, which keeps the stream in order.
 //!
 //! ```text
-//!                      a poll has room              the session has read it
-//!   Due ----> Queued -------------------> InTurn ---------------------------+
-//!    ^                                                                      |
-//!    +------------------------ further records -----------------------------+
-//!    |                                                                      |
-//!    +-- an append ------------------- Delivered <-- no further records ----+
-//!    |                                                                      |
-//!    +-- the delay or the wait ends -- Delayed <---- a failure -------------+
-//!    |                                                                      |
-//!    +-- for the new assignee, after - Reassigned <- the assignee changes --+
-//!    |   the holder's last commit                                           |
-//!    |                                                                      |
-//!    +-- a commit or a seek ---------- Dropped <---- the session gives up --+
+//!                     +--> Delivered  -- an append ------------------------------+
+//!                     +--> Delayed    -- the end of the delay, or a commit ------+
+//!                     +--> Withheld   -- a handover, or a change of the members -+
+//!                     +--> Dropped    -- a commit or a seek ---------------------+
+//!                     |                                                          |
+//!   +--------> Tracked::refresh <------------------------------------------------+
+//!   |                 |      ^
+//!   |                 v      | a poll has room
+//!   |                Due --> Queued
+//!   |                 |
+//!   |                 | a waiting poll gets the turn
+//!   |                 v
+//!   +------------- InTurn
+//!     the session has sent records, or gives the turn back
 //! ```
 //!
-//! A failure, a timeout and the return of an event can happen in any state. They *rewind* the stream: the hold ends,
-//! and the next turn starts at the committed position.
+//! A failure, a timeout and the return of an event can happen in any state. They *rewind* the stream: its next turn
+//! starts at the committed position, and the hold ends as soon as no turn is open.
 //!
 //! | Part | Decides |
 //! |---|---|
@@ -49,10 +50,10 @@ pub(super) enum DeliveryState {
     InTurn,
     /// The session has sent all of its records. The member may not have committed them yet.
     Delivered,
-    /// It waits for the end of a delay, for the commit of a retry, or for the end of its restore.
+    /// It waits for the end of a delay, for the commit of earlier records, or for the end of its restore.
     Delayed,
-    /// Its next records are for another member.
-    Reassigned,
+    /// Another member is its assignee, or still holds it.
+    Withheld,
     /// The session has given up on it.
     Dropped,
 }
@@ -132,7 +133,7 @@ impl Tracked {
             return DeliveryState::Delivered;
         }
         if !shared.assignment.permits(tenure, stream.id, self.next_seq_num) {
-            return DeliveryState::Reassigned;
+            return DeliveryState::Withheld;
         }
         let retry = shared.failures.retry_of(stream, self.next_seq_num).filter(|_| !stream.config.is_restoring);
         retry.map_or(DeliveryState::Delayed, DeliveryState::Due)

@@ -151,7 +151,7 @@ impl Failures {
             return;
         }
         let reason = self.share(&event.reason);
-        let awaited_cursor = self.cursor_before(now_us, stream, event);
+        let awaited_cursor = self.cursor_at(now_us, stream, event.start_seq_num);
         self.change(stream, |failure| {
             let known_attempts = if failure.seq_num == event.start_seq_num { failure.attempts } else { 0 };
             if failure.cause == Some(RetryCause::Reported) && event.attempt <= known_attempts {
@@ -170,9 +170,9 @@ impl Failures {
         });
     }
 
-    /// Records that a member has returned an event without starting it.
-    pub(super) fn on_returned(&mut self, now_us: u64, stream: &Stream, event: &FailedEvent) {
-        if let Some(cursor) = self.cursor_before(now_us, stream, event) {
+    /// Records that a member has returned the event that starts at `seq_num`.
+    pub(super) fn on_returned(&mut self, now_us: u64, stream: &Stream, seq_num: u64) {
+        if let Some(cursor) = self.cursor_at(now_us, stream, seq_num) {
             self.change(stream, |failure| _ = failure.awaited_cursor.get_or_insert(cursor));
         }
     }
@@ -246,10 +246,10 @@ impl Failures {
         Some(stream)
     }
 
-    /// Returns the cursor of the records before an event, unless they are committed.
-    fn cursor_before(&self, now_us: u64, stream: &Stream, event: &FailedEvent) -> Option<AwaitedCursor> {
-        let is_pending = stream.skipped.next_unskipped(stream.committed_by(self.consumer)) < event.start_seq_num;
-        is_pending.then_some(AwaitedCursor { seq_num: event.start_seq_num, until_us: now_us + CURSOR_WAIT_US_MAX })
+    /// Returns the cursor of the records before `seq_num`, unless they are committed.
+    fn cursor_at(&self, now_us: u64, stream: &Stream, seq_num: u64) -> Option<AwaitedCursor> {
+        let is_pending = stream.skipped.next_unskipped(stream.committed_by(self.consumer)) < seq_num;
+        is_pending.then_some(AwaitedCursor { seq_num, until_us: now_us + CURSOR_WAIT_US_MAX })
     }
 
     /// Changes or creates the entry of a stream, if the consumer is behind on it.

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus};
+use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus, StreamPosition};
 use model::planted_bugs::planted;
 use model::{Feature, FeatureLevel, Holder, StreamId};
 use smallvec::SmallVec;
@@ -27,7 +27,7 @@ use super::delivery::SharedStreams;
 use super::failures::Failures;
 use crate::event::{
     AttachmentId, Availability, ConsumerReply, Expiry, Extension, FailedEvent, InstallState, MemberReport,
-    MemberSession, ReplyTo, TurnPoll, TurnProgress,
+    MemberSession, ReplyTo, ReturnedEvent, TurnPoll, TurnProgress,
 };
 use crate::shard::groups::group::Group;
 use crate::stream::state::Stream;
@@ -84,6 +84,8 @@ struct Member {
     availability: Availability,
     /// The last time at which the session announced that it is busy, or the first time that it is stopping.
     announced_us: u64,
+    /// The offsets of the events that the session has recently returned, with the time of each.
+    returns: BTreeMap<u64, u64>,
 }
 
 impl Members {
@@ -273,7 +275,7 @@ impl Members {
         }
     }
 
-    /// Handles a member's report of a failed or returned event.
+    /// Handles a member's report of a failed event.
     ///
     /// The member now drops the stream's events until one starts at the position. The delivery therefore starts again
     /// even if the report is a repetition.
@@ -285,16 +287,29 @@ impl Members {
         event: &FailedEvent,
         notices: &mut Notices,
     ) {
-        let is_sought = stream.position_of(self.consumer.id).is_some_and(|it| it.invalidates(event.end.generation));
-        if is_sought || self.shared.assignment.holder(stream.id).is_some_and(|holder| holder != id) {
-            return;
-        }
-        if event.attempt == FailedEvent::UNSTARTED {
-            self.shared.failures.on_returned(now_us, stream, event);
-        } else {
+        if self.may_rewind(stream, id, event.end) {
             self.shared.failures.on_reported(now_us, stream, event);
+            self.rewind(stream, id, notices);
         }
-        self.rewind(stream, id, notices);
+    }
+
+    /// Handles an event that a busy member has returned.
+    ///
+    /// A repetition is ignored. The member may have received the stream again, and may be running its handler.
+    pub(super) fn take_back(
+        &mut self,
+        now_us: u64,
+        stream: &Stream,
+        id: MemberId,
+        event: &ReturnedEvent,
+        notices: &mut Notices,
+    ) {
+        let Some(member) = self.by_id.get_mut(&id).filter(|it| it.session.session == event.session) else { return };
+        if member.returns.insert(event.offset, now_us).is_none() && self.may_rewind(stream, id, event.end) {
+            self.shared.failures.on_returned(now_us, stream, event.start_seq_num);
+            self.attachment_mut(id).into_iter().for_each(|attachment| attachment.resume_at(stream.id));
+            self.rewind(stream, id, notices);
+        }
     }
 
     /// Makes all sessions give back the turns that they have not delivered.
@@ -411,6 +426,7 @@ impl Members {
         }
         let has_others = self.by_id.len() > 1;
         for member in self.by_id.values_mut() {
+            member.returns.retain(|_, at_us| now_us < *at_us + RETURN_MEMORY_US);
             if has_others && member.session.home == Some(group.id) && member.is_silent(now_us) {
                 member.close(now_us, ConsumerReply::Expired(Expiry::Silent), &self.shared.assignment, notices);
             } else if member.attachment.poll.is_none() {
@@ -489,6 +505,12 @@ impl Members {
         }
     }
 
+    /// Returns false if a seek has moved a stream since the event that ends at `end`, or if another member holds it.
+    fn may_rewind(&self, stream: &Stream, id: MemberId, end: StreamPosition) -> bool {
+        let is_sought = stream.position_of(self.consumer.id).is_some_and(|it| it.invalidates(end.generation));
+        !is_sought && self.shared.assignment.holder(stream.id).is_none_or(|holder| holder == id)
+    }
+
     /// Takes a stream from a member, so that its delivery starts again at its position.
     fn rewind(&mut self, stream: &Stream, id: MemberId, notices: &mut Notices) {
         self.shared.assignment.rewind(stream.id);
@@ -516,12 +538,20 @@ impl Members {
             return;
         }
         self.shared.assignment.set_availability(tenure, availability);
-        for (id, member) in &mut self.by_id {
+        let with_tenure = self.by_id.values().filter(|member| member.attachment.tenure.is_some());
+        let best = with_tenure.map(|member| member.availability).min();
+        for (other_id, member) in &mut self.by_id {
             if member.availability != Availability::Ready {
                 member.attachment.recall_turns();
             }
-            member.attachment.search_backlog_again();
-            notices.woken.extend(member.wake().then_some(*id));
+            let gains_streams = match availability {
+                Availability::Ready => *other_id == id,
+                Availability::Busy | Availability::Stopping => Some(member.availability) == best,
+            };
+            if gains_streams {
+                member.attachment.search_backlog_in_turn(*other_id == id);
+            }
+            notices.woken.extend(member.wake().then_some(*other_id));
         }
     }
 
@@ -548,6 +578,7 @@ impl Member {
             left_us: 0,
             availability: Availability::Ready,
             announced_us: 0,
+            returns: BTreeMap::new(),
         }
     }
 
@@ -559,6 +590,7 @@ impl Member {
         self.availability = earlier.availability;
         if self.session.session == earlier.session.session {
             self.heartbeat_us = earlier.heartbeat_us;
+            self.returns.clone_from(&earlier.returns);
         }
     }
 
@@ -620,6 +652,8 @@ const CLOSED_US_MAX: u64 = 1_000_000;
 const LEAVING_US_MAX: u64 = 10_000_000;
 /// The time in which a stopping member commits the events that it has finished.
 const LAST_COMMIT_US: u64 = 1_500_000;
+/// The time for which a repetition of a return is recognized. It far exceeds the time for which clients repeat a request.
+const RETURN_MEMORY_US: u64 = 30_000_000;
 /// The time for which an event may wait behind others in its member's window. The commit timeout starts after it.
 const WAITING_US: u64 = 2_000_000;
 /// The pause between two checks of all holds. It grows with their number, which limits the share of the shard's time.

@@ -282,6 +282,22 @@ fn announce_busy(rig: &mut Rig, received: u64) -> Waiting {
     Waiting::start(rig, TurnPoll { extension, ..poll_of(1, received, &[]) })
 }
 
+/// Returns the event of member 1 that has this offset.
+fn give_back(rig: &mut Rig, name: &str, event: Range<u64>, offset: u64) {
+    let end = StreamPosition::new(row(rig, name).id, event.end);
+    let events = vec![ReturnedEvent { end, start_seq_num: event.start, term: 1, session: 0, offset }];
+    rig.request(op(ConsumerAction::Return { member: session(1).key, events }));
+}
+
+#[test]
+fn a_repeated_return_does_not_take_the_stream_from_its_member_again() {
+    let (mut rig, mut session) = delivered();
+    give_back(&mut rig, "s", 0..5, 5);
+    assert_eq!(session.receive_all(&mut rig), [(0..5, 1)]);
+    give_back(&mut rig, "s", 0..5, 5);
+    assert!(session.receive_all(&mut rig).is_empty());
+}
+
 #[test]
 fn a_busy_member_keeps_its_streams_until_it_returns_them_and_that_raises_no_attempt() {
     let (mut rig, mut session) = delivered();
@@ -291,7 +307,7 @@ fn a_busy_member_keeps_its_streams_until_it_returns_them_and_that_raises_no_atte
     let mut other = Session::join(&mut rig, 2);
     (0..20).for_each(|number| append(&mut rig, &format!("new{number}"), 1));
     assert_eq!(other.receive_all(&mut rig), vec![(0..1, 1); 20]);
-    fail(&mut rig, 1, "waiting", 1..3, FailedEvent::UNSTARTED);
+    give_back(&mut rig, "waiting", 1..3, 8);
     assert!(other.receive_all(&mut rig).is_empty(), "the first record is handled, but not committed yet");
     commit(&mut rig, "waiting", 1);
     assert_eq!((other.receive_all(&mut rig), failure(&mut rig)), (vec![(1..3, 1)], None));

@@ -159,6 +159,7 @@ fn a_probe_that_is_a_long_job_delays_the_next_one_by_ten_seconds() {
 fn an_exclusive_probe_never_runs_beside_another_probe() {
     for kinds in [[ProbeKind::Exclusive, ProbeKind::Staggered], [ProbeKind::Staggered, ProbeKind::Exclusive]] {
         let mut member = Member::start(100, [probe(0, kinds[0]), probe(1, kinds[1])]);
+        member.run_until(4);
         let first = member.receive();
         member.report(with_long_job());
         member.run_until(100);
@@ -168,6 +169,25 @@ fn an_exclusive_probe_never_runs_beside_another_probe() {
         member.reply(ConsumerReply::Turns(vec![probe(2, kinds[1])]));
         assert_eq!(member.receive().len(), 1, "{kinds:?}");
     }
+}
+
+#[test]
+fn an_exclusive_probe_waits_for_the_jobs_of_the_previous_session() {
+    let mut member = Member::start(100, [probe(0, ProbeKind::Exclusive)]);
+    let job = LongJob { group: FIRST, end: StreamPosition::new(StreamId(7), 11), weight: 0 };
+    member.report(MemberReport { long_jobs: vec![job], ..finished(0) });
+    member.run_until(60);
+    assert!(member.receive().is_empty());
+}
+
+#[test]
+fn a_member_that_does_not_repeat_its_report_is_no_longer_busy() {
+    let mut member = Member::start(1, (0..6).map(turn));
+    member.receive();
+    member.report(MemberReport { availability: Availability::Busy, ..finished(0) });
+    member.reply(ConsumerReply::Turns(Vec::new()));
+    member.run_until(6);
+    assert_eq!(member.newest_poll().extension.availability, Availability::Ready);
 }
 
 #[test]
