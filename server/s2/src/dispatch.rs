@@ -39,6 +39,7 @@ use crate::limits::{
     BodyContent, BodyLimit, BufferedBody, COMMIT_BYTES_MAX, CONTROL_BYTES_MAX, DRAIN_BYTES_MAX, discard_body,
     head_bytes, read_body,
 };
+use crate::read::check_may_create;
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
 use crate::route::{AdminRoute, Route};
@@ -366,6 +367,7 @@ async fn serve_v1(
         Route::Tail(_) => {
             discard_body(body);
             let (basin, stream) = resolve_stream(worker, parts, route, names)?;
+            check_may_create(connection, &basin).await?;
             read::check_tail(Caller { services: &worker.services, access }, &basin, stream)
                 .await
                 .map(|response| (None, response))
@@ -606,9 +608,19 @@ async fn serve_records(
     } else {
         discard_body(body);
         let (basin, name) = stream?;
+        check_may_create(connection, &basin).await?;
         read::read(worker, connection, parts, &basin, name, access).await?
     };
     Ok((Some(row), response))
+}
+
+/// Returns true if a request creates or deletes a basin, a stream or a consumer.
+fn creates_or_deletes(route: &Route<'_>, method: &Method) -> bool {
+    let is_resource = matches!(
+        route,
+        Route::Basins | Route::Basin(_) | Route::Streams | Route::Stream(_) | Route::Consumers | Route::Consumer(_)
+    );
+    is_resource && [Method::POST, Method::PUT, Method::DELETE].contains(method)
 }
 
 async fn serve_control_plane(
@@ -639,6 +651,9 @@ async fn serve_control_plane(
             read_body(worker, connection, &budget_client, body, encoding, limit).await?;
         (bytes, Some(charge))
     };
+    if creates_or_deletes(&route, &parts.method) {
+        connection.check_client_waits().await?;
+    }
     // Check the token here, because a request that is served from memory skips the check on the shard path.
     access.check()?;
     let metered = operation::metered_operation(&route, &parts.method);

@@ -2,10 +2,13 @@
 //!
 //! All of this is in the leader's memory. After an election, the sessions attach again, and continue at the committed
 //! positions.
+//!
+//! Start with [`delivery`], which defines the terms and the states of a stream.
 
 mod assignment;
 mod attachment;
 mod backlog;
+mod delivery;
 mod failures;
 mod locate;
 mod members;
@@ -24,7 +27,7 @@ use self::locate::WaitingSearch;
 use self::members::{Members, Notices};
 use crate::event::{
     AttachmentId, ConsumerReply, Effects, Expiry, FailedEvent, InstallState, LogReadId, MemberKey, MemberReport,
-    MemberSession, Reply, ReplyTo, TurnPoll, TurnProgress,
+    MemberSession, Reply, ReplyTo, ReturnedEvent, TurnPoll, TurnProgress,
 };
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
@@ -135,6 +138,27 @@ impl Subscriptions {
             }
         }
         self.pass_on(slot, consumer, notices, step.effects);
+    }
+
+    /// Handles the events that a busy member has returned.
+    pub(crate) fn take_back(
+        &mut self,
+        step: &mut Step<'_>,
+        slot: GroupSlot,
+        member: MemberKey,
+        events: &[ReturnedEvent],
+    ) {
+        let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
+        step.cx.work.add(events.len() as u64 * FAILURE_COST);
+        let group = &step.groups[slot];
+        let mut notices = Notices::default();
+        // A new leader has started all streams at their positions.
+        for event in events.iter().filter(|event| event.term == group.cursor_term()) {
+            if let Some(stream) = group.applied.streams.get(event.end.stream) {
+                members.take_back(step.now.mono_us, stream, member.id, event, &mut notices);
+            }
+        }
+        self.pass_on(slot, member.consumer, notices, step.effects);
     }
 
     /// Returns true if a commit of this position would skip a failed event.
@@ -290,6 +314,7 @@ impl Subscriptions {
         if let ConsumerOp::Commit(positions) | ConsumerOp::Seek(positions) = change {
             let changed = positions.iter().filter_map(|position| group.applied.streams.get(position.stream));
             notices.woken.extend(changed.filter_map(|stream| members.offer(stream)));
+            members.schedule_retry(&mut notices);
         }
         self.pass_on(group.slot, consumer, notices, effects);
     }
@@ -342,7 +367,9 @@ impl Subscriptions {
     fn serve(&mut self, step: &mut Step<'_>, slot: GroupSlot, member: MemberKey) {
         let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
         let mut notices = Notices::default();
-        let visited_count = members.serve(&step.groups[slot], step.now.mono_us, member.id, &mut notices);
+        let group = &step.groups[slot];
+        let visited_count =
+            members.serve(group, group.feature_level(step.cx), step.now.mono_us, member.id, &mut notices);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
         self.pass_on(slot, member.consumer, notices, step.effects);
     }

@@ -9,16 +9,19 @@
 //! A member ID has a MAC too, which covers the principal. No other client can therefore end a member's session, or keep
 //! a dead member alive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure, MAC_BYTES};
+use api::subscription::{Commit, CommitResponse, Cursor, CursorList, EventFailure, MAC_BYTES, Report};
 use api::{ApiError, Code};
 use engine::call;
-use engine::event::{ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, StreamPosition};
+use engine::event::{
+    Availability, ConsumerAction, ConsumerReply, FailedEvent, LongJob, MemberKey, MemberReport, ReturnedEvent,
+    StreamPosition,
+};
 use futures_util::future::join_all;
 use model::consumer::{EventOrigin, MemberId};
-use model::{Failure, GroupId, Principal, Unavailable};
+use model::{Failure, Feature, GroupId, Principal, Unavailable};
 use registry::Consumer;
 use ring::hmac;
 use tokio::time::timeout;
@@ -101,14 +104,27 @@ impl Services {
     /// Returns the group that receives the heartbeats of a member. The members spread over all data groups.
     #[must_use]
     pub fn home_of(&self, member: MemberId) -> GroupId {
-        self.home_at(member, 0)
+        let count = self.router.data_groups().count() as u64;
+        let index = usize::try_from(member.0 % count).expect("below the number of groups");
+        self.router.data_groups().nth(index).expect("the index is in range")
     }
 
-    /// Returns the data group that lies `distance` groups after a member's home.
-    fn home_at(&self, member: MemberId, distance: u64) -> GroupId {
-        let count = self.router.data_groups().count() as u64;
-        let index = usize::try_from((member.0 % count + distance) % count).expect("below the number of groups");
-        self.router.data_groups().nth(index).expect("the index is in range")
+    /// Returns the groups that can relay a report instead of `home`, in two lists. The first has one group of each
+    /// leader, because the groups of one node tend to fail together. The second has all others.
+    fn relays_for(&self, home: GroupId) -> [Vec<GroupId>; 2] {
+        let mut groups: Vec<_> = self.subscription_groups().into_iter().filter(|group| *group != home).collect();
+        let before_count = groups.partition_point(|group| *group < home);
+        groups.rotate_left(before_count);
+        let mut leaders = BTreeSet::new();
+        let has_new_leader = |group: &GroupId| {
+            !group.is_class_group() && self.router.leaders().leader_of(*group).is_some_and(|node| leaders.insert(node))
+        };
+        groups.into_iter().partition::<Vec<_>, _>(has_new_leader).into()
+    }
+
+    /// Returns true if the leaders accept the reports and the returned events of busy members.
+    fn supports_busy_members(&self) -> bool {
+        self.router.cluster_directory().feature_level().enables(Feature::LongJobs)
     }
 }
 
@@ -116,8 +132,8 @@ impl Caller<'_> {
     /// Shows that `member` is alive, and passes the progress in a commit on to its session. Without a member, the
     /// progress goes to the session of the last cursor. The cursors must have been checked.
     ///
-    /// If the member's home group is unavailable, a few others relay the progress. Otherwise that group would stop the
-    /// streams of all groups.
+    /// If the member's home group is unavailable, other groups relay the progress, and in the end all of them. The member
+    /// therefore continues as long as any group has its session.
     ///
     /// # Errors
     /// 409 `session_expired` if `member` has no session. A client that reads slowly would otherwise learn that only
@@ -129,16 +145,24 @@ impl Caller<'_> {
         commit: &Commit,
     ) -> Result<(), ApiError> {
         let Some(id) = member.or_else(|| commit.cursors.last().map(|it| it.origin.member)) else { return Ok(()) };
-        let report = report_of(commit, id);
+        let report = report_of(commit, id, self.services.supports_busy_members());
         let has_report = report.is_some();
         let key = MemberKey { consumer: consumer.key(), id };
         let heartbeat = ConsumerAction::Heartbeat { member: key, is_own: member.is_some(), report };
-        let send = |distance| self.notify(consumer, self.services.home_at(id, distance), heartbeat.clone());
-        match send(0).await {
+        let home = self.services.home_of(id);
+        let send = |group| self.notify(consumer, group, heartbeat.clone());
+        match send(home).await {
             Some(Some(ConsumerReply::Detached)) if member.is_some() => {
                 return Err(ApiError::new(Code::SessionExpired, NO_SESSION));
             }
-            None if has_report => _ = join_all((1..=RELAYS_COUNT).map(send)).await,
+            None if has_report => {
+                for relays in self.services.relays_for(home) {
+                    // A group that has passed the report on replies without a value.
+                    if join_all(relays.into_iter().map(send)).await.contains(&Some(None)) {
+                        break;
+                    }
+                }
+            }
             Some(_) | None => {}
         }
         Ok(())
@@ -164,26 +188,28 @@ impl Caller<'_> {
 
     /// Reports the failures of a member to their groups. Returns the groups that have not confirmed them.
     async fn report_failures(&self, consumer: &Consumer, failures: &[EventFailure]) -> BTreeMap<GroupId, ApiError> {
-        let mut by_group = BTreeMap::<GroupId, Vec<&EventFailure>>::new();
-        failures.iter().for_each(|failure| by_group.entry(failure.cursor.group).or_default().push(failure));
-        let chunks = by_group.values().flat_map(|failures| failures.chunks(StreamPosition::PER_COMMIT_MAX));
+        let mut by_kind = BTreeMap::<(GroupId, bool), Vec<&EventFailure>>::new();
+        failures.iter().for_each(|it| by_kind.entry((it.cursor.group, it.is_unstarted)).or_default().push(it));
+        let chunks = by_kind.values().flat_map(|failures| failures.chunks(StreamPosition::PER_COMMIT_MAX));
         let results = join_all(chunks.map(|chunk| self.fail_in_group(consumer, chunk))).await;
         results.into_iter().filter_map(Result::err).collect()
     }
 
-    /// Reports some failures of one member in one group.
+    /// Reports some failures, or some returned events, of one member in one group.
     async fn fail_in_group(&self, consumer: &Consumer, chunk: &[&EventFailure]) -> Result<(), (GroupId, ApiError)> {
         let Cursor { group, origin, .. } = chunk[0].cursor;
         let member = MemberKey { consumer: consumer.key(), id: origin.member };
-        let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
-        let event_of = |failure: &&EventFailure| FailedEvent {
-            end: failure.cursor.position,
-            start_seq_num: failure.cursor.origin.start_seq_num,
-            attempt: failure.cursor.origin.attempt,
-            delay_ms: failure.delay_ms,
-            reason: failure.reason.clone(),
+        let action = if !chunk[0].is_unstarted {
+            let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
+            ConsumerAction::Fail { member, events: chunk.iter().copied().map(failed_event).collect(), term }
+        } else if self.services.supports_busy_members() {
+            let event_of =
+                |it: &&EventFailure| ReturnedEvent::new(it.cursor.position, it.cursor.term, &it.cursor.origin);
+            ConsumerAction::Return { member, events: chunk.iter().map(event_of).collect() }
+        } else {
+            // The node of the session may have learned of a finalization first.
+            return Err((group, ApiError::new(Code::Unavailable, NO_RETURNS)));
         };
-        let action = ConsumerAction::Fail { member, events: chunk.iter().map(event_of).collect(), term };
         let sent = self.shard_client().request_in_share(consumer.basin, group, call::ConsumerCall { group, action });
         let reply =
             timeout(FAILURES_TIME_MAX, sent).await.unwrap_or_else(|_| Err(Unavailable::LeaderUnreachable.into()));
@@ -257,7 +283,7 @@ impl Caller<'_> {
 }
 
 /// Returns the progress that a commit shows for one session of a member, if it shows any.
-fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
+fn report_of(commit: &Commit, member: MemberId, may_be_busy: bool) -> Option<MemberReport> {
     let cursors = commit.cursors.iter().chain(commit.failures.iter().map(|failure| &failure.cursor));
     let origins = cursors.map(|cursor| &cursor.origin).filter(|origin| origin.member == member);
     let mut report = match &commit.report {
@@ -268,11 +294,15 @@ fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
                 weight: *weight,
             };
             let long_jobs = report.long_jobs.iter().map(long_job).collect();
-            let is_stopping = report.is_stopping;
+            let availability = match report {
+                Report { is_stopping: true, .. } => Availability::Stopping,
+                Report { is_busy: true, .. } if may_be_busy => Availability::Busy,
+                Report { .. } => Availability::Ready,
+            };
             MemberReport {
                 finished: Some(report.finished),
                 long_jobs,
-                is_stopping,
+                availability,
                 ..MemberReport::new(report.session)
             }
         }
@@ -280,6 +310,16 @@ fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
     };
     origins.for_each(|origin| report.add_event(origin));
     Some(report)
+}
+
+fn failed_event(failure: &EventFailure) -> FailedEvent {
+    FailedEvent {
+        end: failure.cursor.position,
+        start_seq_num: failure.cursor.origin.start_seq_num,
+        attempt: failure.cursor.origin.attempt,
+        delay_ms: failure.delay_ms,
+        reason: failure.reason.clone(),
+    }
 }
 
 fn commit_error(failure: Failure) -> ApiError {
@@ -292,10 +332,10 @@ fn commit_error(failure: Failure) -> ApiError {
     }
 }
 
+const NO_RETURNS: &str =
+    "`unstarted` needs feature level 4; send it only for an event with `may_return`, and then repeat the commit";
 const NO_SESSION: &str = "the member's session has ended; the cursors are committed, so drop the buffered events, and \
                           subscribe again";
-/// The number of groups that relay a report if the member's home group is unavailable.
-const RELAYS_COUNT: u64 = 3;
 /// The time for which a commit waits for a group to accept failures, before it sends the cursors.
 const FAILURES_TIME_MAX: Duration = Duration::from_millis(500);
 /// The time for which a commit waits for a group. After 3 s, the official clients would blame this node instead. A
