@@ -6,9 +6,15 @@ import pytest
 
 from harness.protocols import raw_h2, raw_http
 from harness.protocols.raw_subscription import create_consumer
-from harness.servers.millrace_process import wait_until
+from harness.servers.millrace_process import Millrace, wait_until
 
 pytestmark = pytest.mark.millrace_only
+
+
+@pytest.fixture
+def server(tmp_path, driver):
+    with Millrace(tmp_path / "data", driver) as server:
+        yield server
 
 
 @pytest.fixture
@@ -64,6 +70,8 @@ def test_a_closed_connection_prevents_creations_and_deletions_but_not_appends(se
 def test_a_reset_http2_stream_creates_nothing_and_its_neighbours_do(server, basin):
     headers = {"s2-basin": basin.name}
     with raw_h2.Connection(server.target) as connection:
+        # Nagle's algorithm would hold the resets back until the server has continued.
+        connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         assert connection.get("/ping") == 200
         connection.next_id = 3
         with server.frozen():

@@ -62,7 +62,7 @@ impl Dispatcher {
         {
             step.cx.work.add(READ_COST);
             match next {
-                SalvageStep::Read(to, read, copies) => self.read_in_mode(step, to, read, ReadMode::Holes(copies)),
+                SalvageStep::Read(to, read, copies) => self.read_in_mode(step, to, *read, ReadMode::Holes(copies)),
                 SalvageStep::Done(salvage) => self.on_salvage_done(step, *salvage),
             }
             self.salvages.collect_replies(step.now, step.effects);

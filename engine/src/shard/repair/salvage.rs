@@ -67,7 +67,7 @@ pub(crate) struct Salvage {
 
 /// The next step of a salvage.
 pub(crate) enum SalvageStep {
-    Read(ReplyTo, Read, Copies),
+    Read(ReplyTo, Box<Read>, Copies),
     Done(Box<Salvage>),
 }
 
@@ -103,7 +103,7 @@ impl Salvages {
         let (&token, job) = self.jobs.iter_mut().find(|(_, job)| job.ready_at_us == Some(ready_at_us))?;
         job.ready_at_us = None;
         Some(match job.next_read(groups) {
-            Some(read) => SalvageStep::Read(ReplyTo { worker: SALVAGE_WORKER, token }, read, job.copies),
+            Some(read) => SalvageStep::Read(ReplyTo { worker: SALVAGE_WORKER, token }, Box::new(read), job.copies),
             None => SalvageStep::Done(Box::new(self.jobs.remove(&token)?)),
         })
     }
