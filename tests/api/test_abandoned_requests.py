@@ -19,7 +19,8 @@ def server(tmp_path, driver):
 
 @pytest.fixture
 def basin(server):
-    basin = raw_http.Account(server.target).create_basin({"create_stream_on_append": True, "create_stream_on_read": True})
+    config = {"create_stream_on_append": True, "create_stream_on_read": True}
+    basin = raw_http.Account(server.target).create_basin(config)
     basin.create_stream(name="old")
     create_consumer(basin, "old")
     return basin

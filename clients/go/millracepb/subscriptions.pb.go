@@ -481,9 +481,10 @@ type Delivery struct {
 	// Changes with every seek of the stream. Of two events with the same generation, the second repeats the first if it
 	// does not end later.
 	Generation uint32 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
-	// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had other
-	// events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the first
-	// attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not know.
+	// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had
+	// other events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the
+	// first attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not
+	// know.
 	RetryCause string `protobuf:"bytes,7,opt,name=retry_cause,json=retryCause,proto3" json:"retry_cause,omitempty"`
 	// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
 	MayReturn     bool `protobuf:"varint,8,opt,name=may_return,json=mayReturn,proto3" json:"may_return,omitempty"`
@@ -995,9 +996,9 @@ type EventFailure struct {
 	DelayMs *uint32 `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// True if a busy member returns the event without having started it. The stream is delivered again at once, usually to
-	// another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished one
-	// of its stream.
+	// True if a busy member returns the event without having started it. The stream is delivered again at once, usually
+	// to another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished
+	// one of its stream.
 	Unstarted     bool `protobuf:"varint,4,opt,name=unstarted,proto3" json:"unstarted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

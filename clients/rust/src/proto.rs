@@ -6059,9 +6059,10 @@ pub struct Delivery {
     /// does not end later.
     #[prost(uint32, tag = "6")]
     pub generation: u32,
-    /// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had other
-    /// events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the first
-    /// attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not know.
+    /// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had
+    /// other events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the
+    /// first attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not
+    /// know.
     #[prost(string, tag = "7")]
     pub retry_cause: ::prost::alloc::string::String,
     /// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
@@ -6171,9 +6172,9 @@ pub struct EventFailure {
     /// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// True if a busy member returns the event without having started it. The stream is delivered again at once, usually to
-    /// another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished one
-    /// of its stream.
+    /// True if a busy member returns the event without having started it. The stream is delivered again at once, usually
+    /// to another member, and its attempt stays the same. The event must have `may_return`, and be the first unfinished
+    /// one of its stream.
     #[prost(bool, tag = "4")]
     pub unstarted: bool,
 }

@@ -92,8 +92,8 @@ pub enum ConsumerAction {
         /// The lowest [`Turn::term`] of their cursors.
         term: u32,
     },
-    /// Like [`Self::Fail`], for events that a busy member has not started. There is no delay, and no attempt is counted.
-    /// It needs [`Feature::LongJobs`](model::Feature::LongJobs).
+    /// Like [`Self::Fail`], for events that a busy member has not started. There is no delay, and no attempt is
+    /// counted. It needs [`Feature::LongJobs`](model::Feature::LongJobs).
     Return {
         /// The member that has received the events.
         member: MemberKey,
@@ -314,7 +314,7 @@ pub struct TurnPoll {
     pub extension: Extension,
 }
 
-/// Restarts the commit timeouts of some events of a member, and tells a group whether to give it streams.
+/// Restarts the commit timeouts of some events of a member, and carries its availability.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extension {
     /// The ends of the member's long jobs in this group. A new leader learns from them which streams it holds.

@@ -7,6 +7,7 @@ import base64
 import http.client
 import json
 import socket
+import ssl
 import urllib.parse
 import uuid
 
@@ -160,6 +161,8 @@ class Conversation:
         self.host = f"{host}:{port}"
         self.socket = socket.create_connection((host, port), timeout=timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if target.startswith("https:"):
+            self.socket = ssl.create_default_context().wrap_socket(self.socket, server_hostname=host)
         self.received = b""
         self.status = None
         self.headers = {}

@@ -2,8 +2,8 @@
 //!
 //! Any node may have corrupt records, but each record is corrupt on at most one. The checks are:
 //!
-//! - No replica reports a record without an intact copy, unless it is behind, or the run has also lost a disk or rewound
-//!   a group.
+//! - No replica reports a record without an intact copy, unless it is behind, or the run has also lost a disk or
+//!   rewound a group.
 //! - Only the corrupt records fail reads.
 //! - After the faults, one pass repairs everything, without the help of a reader.
 

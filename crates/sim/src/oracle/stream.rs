@@ -233,7 +233,8 @@ impl StreamOracle {
 
     /// Checks a moved frame against the batches that it copies.
     ///
-    /// The cleaner copies one frame. A repair writes the result of a read, which joins batches and omits trimmed records.
+    /// The cleaner copies one frame. A repair writes the result of a read, which joins batches and omits trimmed
+    /// records.
     pub(super) fn apply_moved_frame(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
         let (first, end) = (frame.first_seq_num, frame.end_seq_num());
         if end <= self.trim_point {

@@ -82,7 +82,7 @@ pub(super) struct SessionAttachment {
     recalled_below: u64,
     /// The extension for the next poll, if one is due.
     extension: Option<Extension>,
-    /// The time at which the group was told that the member is busy, while the polls repeat that.
+    /// The time at which the session announced that the member is busy, while the polls repeat that.
     busy_us: Option<u64>,
     /// The turns whose streams must wait for the member, each with the time at which it is given back anyway.
     parked: VecDeque<(u64, TurnProgress)>,
@@ -246,14 +246,14 @@ impl SessionAttachment {
 
     /// Records whether the member is busy. Returns true if a poll is due for that.
     ///
-    /// The group is told only if it has granted turns, so a long job costs nothing in the other groups. It then gets
-    /// those turns back, and grants them again if no other member is ready.
+    /// The session announces that to the group only if it has granted turns, so a long job costs nothing in the other
+    /// groups. It then gets those turns back, and grants them again if no other member is ready.
     pub(super) fn set_busy(&mut self, now_us: u64, is_busy: bool) -> bool {
         if !is_busy && self.busy_us.take().is_some() {
             self.extension.get_or_insert_default();
             return true;
         }
-        let is_known = self.busy_us.is_some_and(|told_us| now_us < told_us + Availability::BUSY_US_MAX / 2);
+        let is_known = self.busy_us.is_some_and(|announced_us| now_us < announced_us + Availability::BUSY_US_MAX / 2);
         if !is_busy || is_known || self.queued_count() == 0 {
             return false;
         }

@@ -9,9 +9,9 @@
 //!                              +------------- on_report <--- a commit -------------+
 //! ```
 //!
-//! A turn is admitted if the [`Window`] has room, its stream has no long job, and the [`Probes`] permit it. A *long job*
-//! is a handler that has run for a second. It would exceed the commit timeout, so the session keeps sending the leaders
-//! an [`Extension`] for it.
+//! A turn is admitted if the [`Window`] has room, its stream has no long job, and the [`Probes`] permit it. A *long
+//! job* is a handler that has run for a second. It would exceed the commit timeout, so the session keeps sending the
+//! leaders an [`Extension`] for it.
 //!
 //! A report also has the member's [`Availability`]. A *stopping* member gets nothing more. A *busy* one, all of whose
 //! handlers have long jobs, gets one event at a time, and the leaders prefer the other members.
@@ -189,7 +189,7 @@ impl MemberFlow {
         is_due
     }
 
-    /// Returns the extension for a group. It never says that the member is busy, because only some groups learn that.
+    /// Returns the extension for a group. It omits that the member is busy, because only some groups learn that.
     /// See [`SessionAttachment::set_busy`](super::attachment::SessionAttachment::set_busy).
     pub(super) fn extension_for(&self, group: GroupId) -> Extension {
         let long_jobs = self.report.long_jobs.iter().filter(|job| job.group == group).map(|job| job.end).collect();

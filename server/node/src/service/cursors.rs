@@ -132,8 +132,8 @@ impl Caller<'_> {
     /// Shows that `member` is alive, and passes the progress in a commit on to its session. Without a member, the
     /// progress goes to the session of the last cursor. The cursors must have been checked.
     ///
-    /// If the member's home group is unavailable, other groups relay the progress, and in the end all of them. The member
-    /// therefore continues as long as any group has its session.
+    /// If the member's home group is unavailable, other groups relay the progress, and in the end all of them. The
+    /// member therefore continues as long as any group has its session.
     ///
     /// # Errors
     /// 409 `session_expired` if `member` has no session. A client that reads slowly would otherwise learn that only

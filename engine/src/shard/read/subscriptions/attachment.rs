@@ -88,8 +88,8 @@ impl Attachment {
         self.walk_from = Some(0);
     }
 
-    /// Like [`Self::search_backlog`], but continues after the last delivered stream, and then wraps around. A member with
-    /// long jobs searches after each one, and would otherwise never reach the last streams.
+    /// Like [`Self::search_backlog`], but continues after the last delivered stream, and then wraps around. A member
+    /// with long jobs searches after each one, and would otherwise never reach the last streams.
     ///
     /// A walk in progress continues instead, unless `has_skipped` is true because the member could not get streams.
     pub(super) fn search_backlog_in_turn(&mut self, has_skipped: bool) {

@@ -11,8 +11,8 @@
 //! | The member is lost again | From 30 s | Exclusive probes of one record each |
 //! | The stream is unreadable | From 1 s | Unchanged |
 //!
-//! A lost member usually holds many streams, and at most one of them has killed it. Their next turns are *probes*, which
-//! a session keeps apart, so that a further loss points to a single stream.
+//! A lost member usually holds many streams, and at most one of them has killed it. Their next turns are *probes*,
+//! which a session keeps apart, so that a further loss points to a single stream.
 //!
 //! A member sends a failure together with the cursor of the event before it, and the failure arrives first. The retry
 //! therefore also waits for that cursor. The same holds for an event that a busy member returns.

@@ -652,7 +652,8 @@ const CLOSED_US_MAX: u64 = 1_000_000;
 const LEAVING_US_MAX: u64 = 10_000_000;
 /// The time in which a stopping member commits the events that it has finished.
 const LAST_COMMIT_US: u64 = 1_500_000;
-/// The time for which a repetition of a return is recognized. It far exceeds the time for which clients repeat a request.
+/// The time for which a repetition of a return is recognized. It far exceeds the time for which clients repeat a
+/// request.
 const RETURN_MEMORY_US: u64 = 30_000_000;
 /// The time for which an event may wait behind others in its member's window. The commit timeout starts after it.
 const WAITING_US: u64 = 2_000_000;

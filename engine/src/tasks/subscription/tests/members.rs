@@ -206,7 +206,7 @@ fn a_busy_member_gives_its_turns_back_once_and_announces_when_it_is_ready() {
 }
 
 #[test]
-fn a_group_without_turns_is_not_told_that_the_member_is_busy() {
+fn a_group_without_turns_does_not_learn_that_the_member_is_busy() {
     let mut member = Member::start(1, [turn(0)]);
     member.receive();
     member.report(MemberReport { availability: Availability::Busy, ..with_long_job() });
