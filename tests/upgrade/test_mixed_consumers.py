@@ -30,7 +30,7 @@ def test_retries_cross_versions_and_have_a_cause_only_after_finalization(deploym
     new, old, other = deployment.nodes
     procedure.upgrade(deployment, new)
     for leader, gateway in [(new, old), (old, new)]:
-        situations.lead(deployment, leader)
+        situations.take_leadership(deployment, leader)
         assert not {"retry_cause", "may_return"} & set(retry_through(gateway, "mixed"))
     for node in (old, other):
         procedure.upgrade(deployment, node)

@@ -265,5 +265,8 @@ class _Runner:
         for job in self._member.abandon_jobs(now, time_max):
             batch = job.event.content
             assert isinstance(batch, Batch)
-            logger.warning("handler is cancelled for stream %r after %.1f s", batch.stream, now - job.started_at)
+            reason = "it has exceeded job_time_max" if time_max else "the member is stopping"
+            logger.warning(
+                "handler is cancelled for stream %r after %.1f s: %s", batch.stream, now - job.started_at, reason
+            )
             self._handlers.cancel(batch)

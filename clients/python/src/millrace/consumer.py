@@ -70,6 +70,8 @@ class Consumer:
                 if another seek has superseded this one. That can be an attempt of this call whose response was lost.
             Error: Nothing has moved.
         """
+        if to not in (None, "earliest", "now"):
+            raise Error("invalid", '`to` must be "earliest" or "now"; pass a number as `seq_num` or `timestamp`')
         transport = self._transports.current()
         # All attempts have the same revision, so none can run after a later seek, or reach a newer consumer.
         revision = await _call.query(
