@@ -93,6 +93,8 @@ type job struct {
 	startedAt time.Time
 	// The time at which the job exceeded its limit and its event failed, or zero.
 	abandonedAt time.Time
+	// True if other streams were returned while it ran. Its stream must then not go ahead of them.
+	mustYield bool
 	// The state machine does not use it.
 	cancel func(cause error)
 }
@@ -260,6 +262,9 @@ func (m *member) endJob(ended *job, err error) {
 	m.session.setBusy(false)
 	stream.job = nil
 	m.ackRepeats(stream)
+	if ended.mustYield && len(stream.queue) > 0 && stream.queue[0].delivery.mayReturn {
+		m.fail(stream.queue[0], errUnstarted)
+	}
 	m.refresh(stream)
 }
 
@@ -275,11 +280,15 @@ func (m *member) returnStreamsIfBusy(now time.Time) {
 	if !m.session.isBusy {
 		return
 	}
+	readyCount := len(m.ready)
 	for _, stream := range slices.Clone(m.ready) {
 		if first := stream.queue[0]; first.delivery.mayReturn && now.Sub(first.delivery.arrivedAt) >= returnWait {
 			// This drops the whole queue, including the first event.
 			m.fail(first, errUnstarted)
 		}
+	}
+	for running := range m.jobs {
+		running.mustYield = running.mustYield || len(m.ready) < readyCount
 	}
 }
 

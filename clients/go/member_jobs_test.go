@@ -65,6 +65,14 @@ func TestSuccessRunsAgainAfterAnEarlierEventHasRunAgain(t *testing.T) {
 	expect(t, handleAll(m), []string{"1:1", "1:2"})
 }
 
+func TestSuccessIsRememberedAlthoughLaterEventsHaveRun(t *testing.T) {
+	m := joined(1)
+	for _, expected := range []int{3, 0} {
+		deliver(m, atPosition(span(1, 0, 1)), span(1, 1, 2), span(1, 2, 3))
+		expect(t, len(handleAll(m)), expected)
+	}
+}
+
 func TestOldestOfTooManySuccessesIsForgotten(t *testing.T) {
 	m := joined(1)
 	for streamID := range uint64(handledStreamsMax) {
@@ -98,7 +106,8 @@ func TestBusyMemberReturnsWaitingStreamsAndTakesThemAgain(t *testing.T) {
 	m.endJob(running, nil)
 	expect(t, m.isReportDue(), true)
 	expect(t, m.reportRequest(epoch).Report.Busy, false)
-	expect(t, handleAll(m), []string{"1:2", "2:1"})
+	expect(t, commit(m), "1:1 !1:2")
+	expect(t, handleAll(m), []string{"2:1"})
 }
 
 func TestMemberThatIsNotBusyReturnsNothing(t *testing.T) {

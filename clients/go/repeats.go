@@ -1,17 +1,23 @@
 package millrace
 
-import linked "container/list"
+import (
+	linked "container/list"
+	"slices"
+)
 
 // Beyond this, the stream with the oldest success is forgotten, so its records can be handled again.
 const handledStreamsMax = 10_000
 
-// handledSpans has the last successful event of each recent stream, to detect events that the server repeats.
+// For each stream. The quick jobs behind a long one can end before its repeat arrives.
+const handledSpansMax = 8
+
+// handledSpans has the last successful events of each recent stream, to detect events that the server repeats.
 //
 // A reconnection or an election restarts a stream at its committed position. A long job has often ended by then, but
 // its commit has not arrived yet. See the rule "Repeats" in docs/contributors/client-rules.md.
 type handledSpans struct {
 	byStream map[uint64]*linked.Element
-	// The values are of type *recordSpan, oldest first.
+	// The values are of type *[]recordSpan, oldest first.
 	byAge linked.List
 }
 
@@ -25,29 +31,32 @@ type recordSpan struct {
 
 func newHandledSpans() *handledSpans { return &handledSpans{byStream: map[uint64]*linked.Element{}} }
 
+// add records a success. Once an earlier event has run again, the later ones must do so too.
 func (h *handledSpans) add(span recordSpan) {
 	element := h.byStream[span.streamID]
 	if element == nil {
-		element = h.byAge.PushBack(&recordSpan{})
+		element = h.byAge.PushBack(&[]recordSpan{})
 		h.byStream[span.streamID] = element
 	}
-	*element.Value.(*recordSpan) = span
+	known := element.Value.(*[]recordSpan)
+	if count := len(*known); count > 0 && !span.follows((*known)[count-1]) {
+		*known = (*known)[:0]
+	} else if count == handledSpansMax {
+		*known = slices.Delete(*known, 0, 1)
+	}
+	*known = append(*known, span)
 	h.byAge.MoveToBack(element)
 	if h.byAge.Len() > handledStreamsMax {
-		oldest := h.byAge.Remove(h.byAge.Front()).(*recordSpan)
-		delete(h.byStream, oldest.streamID)
+		oldest := *h.byAge.Remove(h.byAge.Front()).(*[]recordSpan)
+		delete(h.byStream, oldest[0].streamID)
 	}
 }
 
-// covers reports whether the stream's last successful event had all of these records. It is false for no records.
+// covers reports whether one of the stream's last successful events had all of these records. It is false for no
+// records.
 func (h *handledSpans) covers(span recordSpan) bool {
 	element := h.byStream[span.streamID]
-	if element == nil || span.isEmpty() {
-		return false
-	}
-	known := element.Value.(*recordSpan)
-	isWithin := span.first >= known.first && span.end <= known.end
-	return isWithin && span.generation == known.generation && span.lastTimestamp <= known.lastTimestamp
+	return element != nil && !span.isEmpty() && slices.ContainsFunc(*element.Value.(*[]recordSpan), span.isCoveredBy)
 }
 
 // spanOf returns an empty span for an event without records.
@@ -62,3 +71,12 @@ func spanOf(event Event) recordSpan {
 }
 
 func (s recordSpan) isEmpty() bool { return s.end <= s.first }
+
+func (s recordSpan) follows(earlier recordSpan) bool {
+	return s.generation == earlier.generation && s.first >= earlier.end
+}
+
+func (s recordSpan) isCoveredBy(known recordSpan) bool {
+	isWithin := s.first >= known.first && s.end <= known.end
+	return isWithin && s.generation == known.generation && s.lastTimestamp <= known.lastTimestamp
+}

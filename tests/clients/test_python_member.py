@@ -183,6 +183,15 @@ def test_success_runs_again_after_an_earlier_event_has_run_again():
     assert handle_all(member) == ["1:0", "1:1"]
 
 
+def test_success_is_remembered_although_later_events_have_run():
+    member = started_member()
+    for _ in range(2):
+        for seq_num in range(3):
+            deliver(member, 1, seq_num, at_position=seq_num == 0)
+        handled = handle_all(member)
+    assert handled == []
+
+
 def test_oldest_of_too_many_successes_is_forgotten():
     member = started_member()
     for stream_id in range(10_000):
@@ -214,7 +223,7 @@ def test_busy_member_returns_waiting_streams_and_takes_them_again():
     assert is_busy_at(member, 3) and not member.is_report_due()
     member.end_job(job, None)
     assert member.is_report_due() and "busy" not in member.start_report(now=3)["report"]
-    assert handle_all(member) == ["1:1", "2:0"]
+    assert handle_all(member) == ["2:0"] and commit(member)[1] == [{"cursor": "1:1", "unstarted": True}]
 
 
 @pytest.mark.parametrize("reason", ["old server", "free slot", "stopping", "new session"])

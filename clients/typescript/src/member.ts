@@ -31,6 +31,8 @@ export interface Job {
   startedAt: number;
   /** The time at which the job exceeded its limit, and its event failed. */
   abandonedAt?: number;
+  /** True if other streams were returned while it ran. Its stream must then not go ahead of them. */
+  mustYield?: boolean;
   cancellation: AbortController;
 }
 
@@ -190,6 +192,11 @@ export class Member {
     this.session.setBusy(false);
     stream.job = undefined;
     this.#refresh(stream);
+    const [next] = stream.queue;
+    if (job.mustYield && next?.delivery.may_return) {
+      this.#ready.splice(this.#ready.indexOf(next), 1);
+      this.#fail(stream, this.#dequeue(stream), UNSTARTED);
+    }
   }
 
   /** Checks whether long jobs occupy all slots. If so, returns the streams that have waited for a slot. */
@@ -207,6 +214,7 @@ export class Member {
       const stream = this.#streams.get(event.stream_id)!;
       this.#fail(stream, this.#dequeue(stream), UNSTARTED);
     }
+    for (const job of this.jobs) job.mustYield ||= returned.length > 0;
   }
 
   /** Fails the event of a job, which keeps its slot and its stream until it ends. */

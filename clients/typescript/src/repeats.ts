@@ -5,6 +5,8 @@
 
 /** Beyond this, the stream with the oldest success is forgotten, so its records can be handled again. */
 const STREAMS_MAX = 10_000;
+/** For each stream. The quick jobs behind a long one can end before its repeat arrives. */
+const SPANS_MAX = 8;
 
 /** Identifies the records of an event within their stream. */
 export interface Span {
@@ -15,22 +17,28 @@ export interface Span {
   lastTimestamp: number;
 }
 
-/** The last successful event of each recent stream. */
+/** The last successful events of each recent stream. */
 export class HandledSpans {
   /** By stream ID, oldest first. */
-  readonly #spans = new Map<string, Span>();
+  readonly #spans = new Map<string, Span[]>();
 
+  /** Once an earlier event has run again, the later ones must do so too. */
   add(streamId: string, span: Span): void {
+    const known = this.#spans.get(streamId) ?? [];
+    const last = known.at(-1);
+    const continues = last?.generation === span.generation && last.end <= span.first;
     this.#spans.delete(streamId);
-    this.#spans.set(streamId, span);
+    this.#spans.set(streamId, continues ? [...known.slice(1 - SPANS_MAX), span] : [span]);
     if (this.#spans.size > STREAMS_MAX) this.#spans.delete(this.#spans.keys().next().value!);
   }
 
-  /** Returns true if the stream's last successful event had all of these records. */
+  /** Returns true if one of the stream's last successful events had all of these records. */
   covers(streamId: string, span: Span | undefined): boolean {
-    const known = this.#spans.get(streamId);
-    if (!known || !span) return false;
-    const isWithin = span.first >= known.first && span.end <= known.end;
-    return isWithin && span.generation === known.generation && span.lastTimestamp <= known.lastTimestamp;
+    return span !== undefined && (this.#spans.get(streamId)?.some((known) => isCovered(span, known)) ?? false);
   }
+}
+
+function isCovered(span: Span, known: Span): boolean {
+  const isWithin = span.first >= known.first && span.end <= known.end;
+  return isWithin && span.generation === known.generation && span.lastTimestamp <= known.lastTimestamp;
 }

@@ -99,6 +99,14 @@ test("a success runs again after an earlier event has run again", () => {
   assert.deepEqual(handleAll(member), ["1:0", "1:1"]);
 });
 
+test("a success is remembered although later events have run", () => {
+  const member = startedMember();
+  for (const expected of [["1:0", "1:1", "1:2"], []]) {
+    for (const seqNum of [0, 1, 2]) deliver(member, 1, seqNum, { at_position: seqNum === 0 });
+    assert.deepEqual(handleAll(member), expected);
+  }
+});
+
 test("the oldest of too many successes is forgotten", () => {
   const member = startedMember();
   for (let streamId = 0; streamId < 10_000; streamId++) deliver(member, streamId, 0);
@@ -127,7 +135,8 @@ test("a busy member returns waiting streams and takes them again", () => {
   assert(isBusyAt(member, 3000) && !member.isReportDue);
   member.endJob(job);
   assert(member.isReportDue && !("busy" in member.startReport(3000).report));
-  assert.deepEqual(handleAll(member), ["1:1", "2:0"]);
+  assert.deepEqual(handleAll(member), ["2:0"]);
+  assert.deepEqual(commit(member).at(-1), { cursor: "1:1", unstarted: true });
 });
 
 test("a member that is not busy returns nothing", () => {

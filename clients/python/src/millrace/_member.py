@@ -93,6 +93,8 @@ class Job:
     started_at: float
     abandoned_at: float | None = None
     """The time at which the job exceeded its limit, and its event failed."""
+    must_yield: bool = False
+    """True if other streams were returned while it ran. Its stream must then not go ahead of them."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -236,8 +238,11 @@ class Member:
                 self._handled.add(event.stream_id, event.span)
         self.jobs.remove(job)
         self._set_busy(False)
-        self._streams[event.stream_id].job = None
+        stream = self._streams[event.stream_id]
+        stream.job = None
         self._refresh(event.stream_id)
+        if job.must_yield and stream.queue and stream.queue[0].may_return:
+            self._fail(self._dequeue(stream), Unstarted())
 
     @_locked
     def return_streams_if_busy(self, now: float) -> None:
@@ -247,10 +252,14 @@ class Member:
         self._set_busy(may_be_busy and long_count >= self.concurrency)
         if not self.session.is_busy:
             return
+        has_returned = False
         for stream in self._streams.values():
             first = stream.queue[0] if stream.queue and not stream.job else None
             if first and first.may_return and now - first.arrived_at >= _RETURN_WAIT:
                 self._fail(self._dequeue(stream), Unstarted())
+                has_returned = True
+        for job in self.jobs:
+            job.must_yield |= has_returned
         # No job can start, so nothing else removes the entries of the returned streams.
         self._oldest_ready()
 

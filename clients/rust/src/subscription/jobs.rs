@@ -39,6 +39,8 @@ struct RunningJob {
     receipt: Receipt,
     started_at: Instant,
     is_long: bool,
+    /// True if other streams were returned while it ran. Its stream must then not go ahead of them.
+    must_yield: bool,
 }
 
 impl Jobs {
@@ -81,7 +83,10 @@ impl Jobs {
     pub(super) fn start(&mut self, now: Instant) -> Option<Job> {
         let (_, stream_id) = self.ready.pop_first()?;
         let job = self.pop(stream_id)?;
-        self.running.insert(stream_id, RunningJob { receipt: job.receipt.clone(), started_at: now, is_long: false });
+        self.running.insert(
+            stream_id,
+            RunningJob { receipt: job.receipt.clone(), started_at: now, is_long: false, must_yield: false },
+        );
         Some(job)
     }
 
@@ -97,10 +102,21 @@ impl Jobs {
         Some(skipped)
     }
 
-    /// Ends the running job of a stream, so that its next one can start.
-    pub(super) fn end(&mut self, stream_id: u64) {
-        self.running.remove(&stream_id);
+    /// Ends the running job of a stream, so that its next one can start. Returns true if the stream must yield instead.
+    pub(super) fn end(&mut self, stream_id: u64) -> bool {
+        let ended = self.running.remove(&stream_id);
         self.mark_ready(stream_id);
+        ended.is_some_and(|job| job.must_yield)
+    }
+
+    /// Makes the streams of the running jobs yield to those that have been returned.
+    pub(super) fn mark_all_yielding(&mut self) {
+        self.running.values_mut().for_each(|job| job.must_yield = true);
+    }
+
+    /// Returns the first queued event of a stream, if the server accepts its return.
+    pub(super) fn first_returnable(&self, stream_id: u64) -> Option<Receipt> {
+        self.first_queued(stream_id).map(|job| job.receipt.clone()).filter(|receipt| receipt.delivery.may_return)
     }
 
     pub(super) fn is_running(&self, stream_id: u64) -> bool {

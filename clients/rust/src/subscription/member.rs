@@ -218,17 +218,18 @@ impl Member {
         match result {
             Ok(()) => {
                 self.ack(receipt);
-                if self.has_same_id(receipt) {
-                    self.handled.add(receipt);
+                if let Some(span) = receipt.span.filter(|_| self.has_same_id(receipt)) {
+                    self.handled.add(receipt.stream_id, span);
                 }
             }
             Err(retry) => self.fail(receipt, retry),
         }
-        if let Some(jobs) = &mut self.jobs {
-            jobs.end(receipt.stream_id);
-        }
+        let must_yield = self.jobs.as_mut().is_some_and(|jobs| jobs.end(receipt.stream_id));
         self.session.set_busy(false);
         self.ack_repeats(receipt.stream_id);
+        if must_yield && let Some(next) = self.jobs.as_ref().and_then(|jobs| jobs.first_returnable(receipt.stream_id)) {
+            self.fail(&next, Retry::UNSTARTED);
+        }
     }
 
     /// Finds long jobs, returns the streams of a busy member, and ends a session that holds too much.
@@ -348,7 +349,8 @@ impl Member {
     /// Acknowledges the first events of a stream without a running job, while a handler has had all of their records.
     fn ack_repeats(&mut self, stream_id: u64) {
         while let Some(jobs) = &mut self.jobs
-            && let Some(repeat) = jobs.skip_if(stream_id, |next| self.handled.covers(next))
+            && let Some(repeat) =
+                jobs.skip_if(stream_id, |next| next.span.is_some_and(|it| self.handled.covers(stream_id, it)))
         {
             self.finish(&repeat);
             self.ack(&repeat);
@@ -356,13 +358,15 @@ impl Member {
     }
 
     fn return_streams_if_busy(&mut self, now: Instant) {
-        let Some(jobs) = &self.jobs else { return };
+        let Some(jobs) = &mut self.jobs else { return };
         self.session.set_busy(self.session.may_return && !self.session.is_over && jobs.are_all_slots_long());
-        if self.session.is_busy {
-            for first in jobs.returnable(now) {
-                // This drops the whole queue, including the first event.
-                self.fail(&first, Retry::UNSTARTED);
-            }
+        let returned = if self.session.is_busy { jobs.returnable(now) } else { Vec::new() };
+        if !returned.is_empty() {
+            jobs.mark_all_yielding();
+        }
+        for first in returned {
+            // This drops the whole queue, including the first event.
+            self.fail(&first, Retry::UNSTARTED);
         }
     }
 

@@ -415,6 +415,17 @@ fn success_runs_again_after_an_earlier_event_has_run_again() {
 }
 
 #[test]
+fn success_is_remembered_although_later_events_have_run() {
+    let mut member = with_jobs([]);
+    for expected_count in [3, 0] {
+        for response in [at_position(1, 0..1), batch(1, 1..2), batch(1, 2..3)] {
+            deliver(&mut member, response);
+        }
+        assert_eq!(handle_all(&mut member).len(), expected_count);
+    }
+}
+
+#[test]
 fn oldest_of_too_many_successes_is_forgotten() {
     let count = HANDLED_STREAMS_MAX as u64;
     let mut member = with_jobs([]);
@@ -448,14 +459,15 @@ fn busy_member_returns_waiting_streams_and_takes_them_again() {
     assert!(is_busy_at(&mut member, after_ms(3000)) && !member.is_report_due());
     member.end_job(&running, Ok(()));
     assert!(member.is_report_due() && !report(&member).busy);
-    assert_eq!(handle_all(&mut member), ["1:2", "2:1"]);
+    assert_eq!(failures(&member), [EventFailure { cursor: "1:2".into(), unstarted: true, ..Default::default() }]);
+    assert_eq!(handle_all(&mut member), ["2:1"]);
 }
 
 #[test]
 fn member_that_is_not_busy_returns_nothing() {
     let changes: [fn(&mut Member); 4] = [
         |member| drop(deliver(member, batch(3, 0..1))),
-        |member| member.jobs.as_mut().unwrap().end(1),
+        |member| _ = member.jobs.as_mut().unwrap().end(1),
         Member::stop,
         |member| member.start_session(heartbeat("first", 2)),
     ];

@@ -87,8 +87,8 @@ impl MemberFlow {
         let stream = (group, turn.stream);
         let backlog = if turn.retry.single_below.is_some() { 1 } else { turn.tail_seq_num - turn.seq_num };
         let room = self.window.turn_max(turn.lane, turn.uncommitted_count);
-        let records_max = backlog.min(room).min(self.event_records_max);
-        if records_max == 0 || self.long_jobs.contains(&stream) {
+        let records_max = backlog.min(room).min(self.event_records_max).min(self.limit_behind_job(stream, turn));
+        if records_max == 0 {
             return None;
         }
         if turn.retry.probe.is_some_and(|kind| !self.probes.try_start(now_us, stream, kind)) {
@@ -199,6 +199,19 @@ impl MemberFlow {
 
     fn is_stopping(&self) -> bool {
         self.report.availability == Availability::Stopping
+    }
+
+    /// Returns the most records that a turn may deliver while its stream has a long job, or else no limit.
+    ///
+    /// Further records would only wait. After an election, however, the job's own records must arrive again while it
+    /// runs. The member then recognizes them as a repeat, provided that the event has no others.
+    fn limit_behind_job(&self, stream: StreamKey, turn: &Turn) -> u64 {
+        if !self.long_jobs.contains(&stream) {
+            return u64::MAX;
+        }
+        let job = self.report.long_jobs.iter().find(|job| (job.group, job.end.stream) == stream);
+        let repeated = job.filter(|job| turn.uncommitted_count == 0 && job.end.generation == turn.generation);
+        repeated.map_or(0, |job| job.end.seq_num.saturating_sub(turn.seq_num))
     }
 
     /// Takes the long jobs from the report. Returns the groups of the new ones.

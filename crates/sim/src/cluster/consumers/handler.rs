@@ -129,14 +129,14 @@ impl Handler {
         self.queue.front().filter(|_| self.running.is_some_and(|(start_us, _)| now_us >= start_us + 1_000_000))
     }
 
+    /// Only a member that may fail is ever busy, because the oracle expects no repeats from the others.
     fn is_busy(&self, now_us: u64) -> bool {
-        self.reports_finished && self.long_job(now_us).is_some_and(|job| job.delivery.may_return)
+        self.may_fail && self.reports_finished && self.long_job(now_us).is_some_and(|job| job.delivery.may_return)
     }
 
-    /// Removes an event of another stream than that of the long job, if the member is busy. Only a member that may fail
-    /// does so, because the oracle expects no repeats from the others.
+    /// Removes an event of another stream than that of the long job, if the member is busy.
     fn return_waiting(&mut self, now_us: u64) -> Option<Job> {
-        let running = self.long_job(now_us).filter(|_| self.may_fail && self.is_busy(now_us))?;
+        let running = self.long_job(now_us).filter(|_| self.is_busy(now_us))?;
         let is_other = |job: &Job| (job.group, job.end.stream) != (running.group, running.end.stream);
         let job = self.queue.remove(self.queue.iter().position(is_other)?)?;
         self.finished += u64::from(job.delivery.weight);

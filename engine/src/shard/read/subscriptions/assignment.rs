@@ -63,6 +63,8 @@ pub(super) struct HoldStatus {
     pub(super) since_us: u64,
     /// True if a long job of the holder is not committed.
     pub(super) has_long_job: bool,
+    /// True if the holder has reported a long job since it got the stream. That job may predate a seek.
+    pub(super) had_long_job: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -142,10 +144,10 @@ impl Assignment {
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);
-        let is_stopping = || self.candidate(tenure).is_some_and(|it| it.availability == Availability::Stopping);
+        let is_ready = || self.candidate(tenure).is_some_and(|it| it.availability == Availability::Ready);
         match planted!(self.holds.get(&stream), StreamHasTwoMembers => None::<&Hold>) {
             // A member that has reconnected must receive its records again, or it could never commit them.
-            Some(hold) if hold.tenure == tenure => (seq_num < hold.end_seq_num && !is_stopping()) || is_assignee(),
+            Some(hold) if hold.tenure == tenure => (seq_num < hold.end_seq_num && is_ready()) || is_assignee(),
             Some(_) => false,
             None => is_assignee(),
         }
@@ -237,6 +239,7 @@ impl Assignment {
             end_seq_num: hold.end_seq_num,
             since_us,
             has_long_job: committed < hold.job_end,
+            had_long_job: hold.job_end > 0,
         })
     }
 

@@ -167,6 +167,11 @@ impl Attachment {
         })
     }
 
+    /// Returns true if this session has neither delivered the record at a stream's position, nor has a turn of it.
+    pub(super) fn has_nothing_of(&self, stream: &Stream) -> bool {
+        !self.has_delivered(stream) && !self.state_of(stream.id).is_some_and(TurnState::has_open_turn)
+    }
+
     /// Gives up all streams. Their open turns still end normally.
     pub(super) fn forget_all(&mut self) {
         self.tenure = None;

@@ -82,7 +82,8 @@ struct Member {
     /// The time at which the member announced that it leaves.
     left_us: u64,
     availability: Availability,
-    /// The last time at which the session announced that it is busy, or the first time that it is stopping.
+    /// The times at which the availability changed, and at which the session last announced it.
+    changed_us: u64,
     announced_us: u64,
     /// The offsets of the events that the session has recently returned, with the time of each.
     returns: BTreeMap<u64, u64>,
@@ -483,7 +484,7 @@ impl Members {
             return;
         };
         let committed = stream.committed_by(self.consumer.id);
-        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us, has_long_job }) =
+        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us, has_long_job, had_long_job }) =
             self.shared.assignment.check(now_us, id, committed)
         else {
             return;
@@ -495,6 +496,8 @@ impl Members {
             }
             notices.woken.extend(self.offer(stream));
         } else if !has_long_job && self.by_id.get(&member).is_some_and(|holder| holder.has_stopped(now_us)) {
+            self.rewind(stream, member, notices);
+        } else if !had_long_job && self.by_id.get(&member).is_some_and(|holder| holder.has_dropped(now_us, stream)) {
             self.rewind(stream, member, notices);
         } else if let Some(holder) = self.by_id.get(&member).filter(|holder| holder.is_overdue(now_us, since_us)) {
             // After a reconnection or a seek, the stream may still be waiting for its turn.
@@ -537,6 +540,7 @@ impl Members {
         if std::mem::replace(&mut member.availability, availability) == availability {
             return;
         }
+        member.changed_us = now_us;
         self.shared.assignment.set_availability(tenure, availability);
         let with_tenure = self.by_id.values().filter(|member| member.attachment.tenure.is_some());
         let best = with_tenure.map(|member| member.availability).min();
@@ -577,6 +581,7 @@ impl Member {
             extended_us: 0,
             left_us: 0,
             availability: Availability::Ready,
+            changed_us: 0,
             announced_us: 0,
             returns: BTreeMap::new(),
         }
@@ -625,7 +630,14 @@ impl Member {
 
     /// Returns true if the member is stopping, and has had time to commit what it has finished.
     fn has_stopped(&self, now_us: u64) -> bool {
-        self.availability == Availability::Stopping && now_us >= self.announced_us + LAST_COMMIT_US
+        self.availability == Availability::Stopping && now_us >= self.changed_us + LAST_COMMIT_US
+    }
+
+    /// Returns true if the member is busy, and holds a stream only for events from before a reconnection or a seek. It
+    /// has dropped those by now, and cannot return what it no longer has.
+    fn has_dropped(&self, now_us: u64, stream: &Stream) -> bool {
+        let has_been_busy = self.availability == Availability::Busy && now_us >= self.changed_us + RETURNING_US;
+        has_been_busy && self.attachment.has_nothing_of(stream)
     }
 
     /// Returns true if the member counts as busy, but its session has not repeated that for long.
@@ -652,6 +664,8 @@ const CLOSED_US_MAX: u64 = 1_000_000;
 const LEAVING_US_MAX: u64 = 10_000_000;
 /// The time in which a stopping member commits the events that it has finished.
 const LAST_COMMIT_US: u64 = 1_500_000;
+/// The time in which a busy member returns the events that wait in it, and commits those that it has finished.
+const RETURNING_US: u64 = 3_000_000;
 /// The time for which a repetition of a return is recognized. It far exceeds the time for which clients repeat a
 /// request.
 const RETURN_MEMORY_US: u64 = 30_000_000;

@@ -314,6 +314,20 @@ fn a_busy_member_keeps_its_streams_until_it_returns_them_and_that_raises_no_atte
 }
 
 #[test]
+fn a_busy_member_loses_the_streams_that_it_has_received_in_an_earlier_session() {
+    let (mut rig, mut session) = delivered();
+    append(&mut rig, "waiting", 3);
+    session.receive_all(&mut rig);
+    let mut other = Session::join(&mut rig, 2);
+    rig.request(op(ConsumerAction::Attach(AttachmentId(99), MemberSession { session: 1, ..super::session(1) })));
+    let long_jobs = vec![StreamPosition::new(row(&rig, "s").id, 1)];
+    let extension = Extension { long_jobs, covers_all: true, availability: Availability::Busy };
+    Waiting::start(&mut rig, TurnPoll { extension, attachment: AttachmentId(99), ..poll_of(1, 0, &[]) });
+    assert!((3..=5).contains(&other.wait_for_turn(&mut rig)));
+    assert_eq!(other.receive_all(&mut rig), [(0..3, 1)]);
+}
+
+#[test]
 fn a_busy_member_gets_streams_while_no_member_is_ready() {
     let (mut rig, _session) = delivered();
     let busy = announce_busy(&mut rig, 1);

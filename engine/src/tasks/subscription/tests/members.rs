@@ -120,10 +120,24 @@ fn a_long_job_is_extended_and_its_stream_gets_no_further_events() {
     let end = StreamPosition::new(StreamId(0), 11);
     member.report(MemberReport { long_jobs: vec![LongJob { group: FIRST, end, weight: 1 }], ..finished(0) });
     assert_eq!(member.newest_poll().extension.long_jobs, [end]);
-    member.reply(ConsumerReply::Turns(vec![Turn { stream: StreamId(0), ..turn(1) }]));
+    member.reply(ConsumerReply::Turns(vec![Turn {
+        stream: StreamId(0),
+        seq_num: 11,
+        uncommitted_count: 1,
+        ..turn(1)
+    }]));
     assert!(member.receive().is_empty());
     member.run_until(1000);
     assert_eq!(member.session.subscription.end(), None);
+}
+
+#[test]
+fn the_records_of_a_long_job_are_repeated_while_it_runs_and_without_others() {
+    let mut member = Member::start(2, [turn(0)]);
+    member.receive();
+    member.report(with_long_job());
+    member.reply(ConsumerReply::Turns(vec![Turn { stream: StreamId(0), ..turn(1) }]));
+    assert_eq!(member.session.reads().iter().map(|read| read.records_max).collect::<Vec<_>>(), [Some(1)]);
 }
 
 #[test]
