@@ -535,7 +535,7 @@ mutations! {
     RestoreAddsRecordsWithoutPosition, "restore-adds-records-without-position", "engine/src/shard/recovery/restore.rs", "A restore adopts records beyond the catalog's tail without giving consumers a position";
     ReplayMarksBeforeInstall, "replay-marks-before-install", "engine/src/shard/groups/consumers.rs", "Replay keeps the positions of appends that precede the installation of their consumer";
     CommitIgnoresAsOf, "commit-ignores-as-of", "engine/src/shard/groups/consumers.rs", "Replay applies a commit to a row that already reflects it";
-    TurnsOverlap, "turns-overlap", "engine/src/shard/read/subscriptions/attachment.rs", "An append gives a stream a second turn while its first is open";
+    TurnsOverlap, "turns-overlap", "engine/src/shard/read/subscriptions/delivery.rs", "An append gives a stream a second turn while its first is open";
     DeliveryPrecedesScan, "delivery-precedes-scan", "engine/src/shard/read/subscriptions/members.rs", "A consumer that starts at the earliest records gets turns before the scan has ended";
     CursorReachesRecreatedStream, "cursor-reaches-recreated-stream", "engine/src/shard/groups/consumers.rs", "A commit for a deleted stream moves the position in the stream that took its slot";
     StreamHasTwoMembers, "stream-has-two-members", "engine/src/shard/read/subscriptions/assignment.rs", "A stream moves to a new member before the old one has committed its records";
