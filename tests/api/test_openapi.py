@@ -424,6 +424,7 @@ PARAMETERS = {
     "member_name": ["", "a", "a" * 128, "a" * 129],
     "commit_timeout_secs": NUMBERS,
     "concurrency": NUMBERS,
+    "batch_records_max": NUMBERS,
     "stream_id": NUMBERS,
     "keepalive_ms": [*NUMBERS, "99", "100", "60000", "60001"],
     "include_commands": ["true", "false", "yes", "", "1"],
