@@ -21,7 +21,7 @@ use model::planted_bugs::planted;
 use model::{Feature, FeatureLevel, Holder, StreamId};
 use smallvec::SmallVec;
 
-use super::assignment::{Assignment, HoldStatus, TenureEnd};
+use super::assignment::{Assignment, TenureEnd};
 use super::attachment::{Attachment, WaitingPoll};
 use super::delivery::SharedStreams;
 use super::failures::Failures;
@@ -484,27 +484,25 @@ impl Members {
             return;
         };
         let committed = stream.committed_by(self.consumer.id);
-        let Some(HoldStatus { member, tenure_end, end_seq_num, since_us, has_long_job, had_long_job }) =
-            self.shared.assignment.check(now_us, id, committed)
-        else {
-            return;
-        };
-        if let Some(end) = tenure_end {
+        let Some(hold) = self.shared.assignment.check(now_us, id, committed) else { return };
+        if let Some(end) = hold.tenure_end {
             self.shared.assignment.release(id);
-            if end == TenureEnd::Lost && committed < end_seq_num {
-                self.shared.failures.on_member_lost(now_us, stream, end_seq_num);
+            if end == TenureEnd::Lost && committed < hold.end_seq_num {
+                self.shared.failures.on_member_lost(now_us, stream, hold.end_seq_num);
             }
-            notices.woken.extend(self.offer(stream));
-        } else if !has_long_job && self.by_id.get(&member).is_some_and(|holder| holder.has_stopped(now_us)) {
-            self.rewind(stream, member, notices);
-        } else if !had_long_job && self.by_id.get(&member).is_some_and(|holder| holder.has_dropped(now_us, stream)) {
-            self.rewind(stream, member, notices);
-        } else if let Some(holder) = self.by_id.get(&member).filter(|holder| holder.is_overdue(now_us, since_us)) {
+            return notices.woken.extend(self.offer(stream));
+        }
+        let Some(holder) = self.by_id.get(&hold.member) else { return };
+        let is_given_up = (!hold.has_long_job && holder.has_stopped(now_us))
+            || (!hold.had_long_job && holder.has_dropped(now_us, stream));
+        if is_given_up {
+            self.rewind(stream, hold.member, notices);
+        } else if holder.is_overdue(now_us, hold.since_us) {
             // After a reconnection or a seek, the stream may still be waiting for its turn.
             if holder.attachment.has_delivered(stream) {
                 self.shared.failures.on_timed_out(now_us, stream);
             }
-            self.rewind(stream, member, notices);
+            self.rewind(stream, hold.member, notices);
         }
     }
 
