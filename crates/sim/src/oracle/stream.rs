@@ -236,7 +236,8 @@ impl StreamOracle {
     /// The cleaner copies one frame. A repair writes the result of a read, which joins batches and omits trimmed
     /// records.
     pub(super) fn apply_moved_frame(&mut self, frame: &FrameHeader, payload: &[u8], lsn: Lsn) -> Result<(), Violation> {
-        let (first, end) = (frame.first_seq_num, frame.end_seq_num());
+        let first = frame.first_seq_num;
+        let end = frame.end_seq_num();
         if end <= self.trim_point {
             // The records were trimmed while their copy was in flight.
             return Ok(());

@@ -82,7 +82,8 @@ async fn verify_object(
         Ok(0) => Ok((1, 0)),
         // Only the cluster knows whether an administrator has marked these records as lost.
         Ok(omitted_count) => {
-            let (name, records) = (chunk_name(group, chunk), pluralize(omitted_count, "record"));
+            let name = chunk_name(group, chunk);
+            let records = pluralize(omitted_count, "record");
             progress.suspend(|| {
                 note(&format!("{name} is intact, but lacks {records} that had no intact copy at its upload"))
             });

@@ -41,7 +41,8 @@ impl Services {
         let last_seq_num = seq_nums.end.saturating_sub(1);
         let request = Op::MarkLost(Box::new(MarkLost { target, seq_nums, gone }));
         self.shard_client.authorized(access).request(request).await?;
-        let (basin, stream) = (basin.as_str(), stream.as_str());
+        let basin = basin.as_str();
+        let stream = stream.as_str();
         tracing::warn!(basin, stream, first_seq_num, last_seq_num, "marked records as lost");
         Ok(())
     }
