@@ -1,7 +1,6 @@
 """`millrace append` and `read --follow` while the server crashes, stalls and restarts."""
 
 import json
-import os
 import signal
 import subprocess
 
@@ -9,7 +8,7 @@ import pytest
 
 from harness.commands.client_command import SECONDS_MAX, Cli, address, read_line
 from harness.protocols import raw_http
-from harness.servers.millrace_process import Millrace, free_port, wait_until
+from harness.servers.millrace_process import Millrace, free_port, suspend, wait_until
 
 
 @pytest.fixture
@@ -40,12 +39,6 @@ def start_again(server):
     """Starts the server on the same port."""
     server.spawn()
     wait_until(server.healthy, "the server has restarted")
-
-
-def suspend(process):
-    """Sends SIGSTOP, and waits until all threads of the process have stopped."""
-    process.send_signal(signal.SIGSTOP)
-    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
 
 
 def check_prefix(cli, stream, tally):

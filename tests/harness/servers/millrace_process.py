@@ -73,6 +73,12 @@ def wait_until(condition, what="the condition", seconds=30, interval=0.05):
     return value
 
 
+def suspend(process):
+    """Sends SIGSTOP, and waits until all threads of the process have stopped."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
+
+
 def has_io_uring():
     """Returns False where a seccomp profile or an old kernel rejects `io_uring_setup` (system call 425)."""
     ring = ctypes.CDLL(None).syscall(425, 1, (ctypes.c_char * 120)())
@@ -220,8 +226,7 @@ class Millrace:
     @contextlib.contextmanager
     def frozen(self):
         """Stops all threads of the server during the block. The kernel still accepts connections and data for it."""
-        self.process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOWAIT)
+        suspend(self.process)
         try:
             yield
         finally:
