@@ -1,6 +1,7 @@
 """Each critical alert fires for real processes in the situation that it describes."""
 
 import os
+import pathlib
 import re
 import time
 
@@ -132,9 +133,27 @@ def test_a_bucket_fails_and_records_are_corrupted_before_their_upload(tmp_path, 
 
 
 @pytest.mark.full
+def test_a_chunk_is_corrupted_after_its_records_have_left_the_log(tmp_path, driver):
+    arguments = [*ARGUMENTS, "--tier", f"file:{tmp_path}/tier", "--tier-compression", "none"]
+    with Millrace(tmp_path / "data", driver, arguments) as server:
+        prometheus, stream = Prometheus(server), new_stream(server)
+        assert stream.append("the first record").status == 200
+        for _ in range(160):
+            wait_until(lambda: append_megabyte(stream) == 200, "an append")
+        server.kill()
+        for path in filter(pathlib.Path.is_file, (tmp_path / "tier").rglob("*")):
+            if b"the first record" in (content := path.read_bytes()):
+                path.write_bytes(content.replace(b"the first record", b"the worst record"))
+        # The restart empties the caches.
+        server.start()
+        assert stream.read(seq_num=0, count=1).status >= 500
+        prometheus.expect("MillraceCorruptChunk")
+
+
+@pytest.mark.full
 def test_a_restore_takes_the_tier_of_a_cluster_over(tmp_path, driver):
     tier = f"file:{tmp_path}/tier"
-    with SmallCluster(tmp_path, driver, [*ARGUMENTS, "--tier", tier, "--tier-flush-secs", "2"]) as cluster:
+    with SmallCluster(tmp_path, driver, [*ARGUMENTS, "--tier", tier, "--tier-flush", "2s"]) as cluster:
         prometheus = Prometheus(*cluster.nodes)
         RetryingBasin.create(cluster.nodes[0].target).create_stream({"storage_class": "standard"})
         run(binary(), "restore", "--take-over", "--from", tier, "--data", tmp_path / "restored", "--shards", "1")

@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from harness.checks.alert_rules import Prometheus
 from harness.commands import backups, guides
 from harness.protocols import raw_http
 from harness.protocols.raw_subscription import Subscription, create_consumer, lag
@@ -205,6 +206,7 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
         assert orders.append(body).status == 200
     assert all(filler.append("x" * 900_000).status == 200 for _ in range(24))
     wait_for_replicas(cluster)
+    prometheus = Prometheus(*cluster.nodes)
     for node in cluster.nodes:
         corrupt(node, "the second order")
     scrub = guide.script("Repair corrupt records")
@@ -212,6 +214,7 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
     is_named = lambda each: f"no intact copy exists of corrupt record 1 of stream `{orders.name}`" in each
     wait_until(lambda: sum(map(is_named, corruption_conditions(cluster))) == 3, "every node names the record", 120)
     assert b'stream="or\\"ders",records="1-1"} 1' in raw_http.request(first.target, "GET", "/metrics").body
+    prometheus.expect("MillraceRecordsWithoutCopy")
 
     failed = backups.finish(backups.spawn_backup(first, location))
     assert failed.returncode != 0 and "record 1 " in failed.stderr, failed
