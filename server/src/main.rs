@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use archive::{backup, restore, restore_into};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use cli::{broken_pipe, drain, exit, inspect, sizing, verify};
+use cli::{broken_pipe, exit, inspect, sizing, stop, verify};
 use node::settings::ServeArgs;
 use telemetry::version;
 
@@ -40,7 +40,8 @@ enum Command {
     /// The command sends a signal to the server's process, and ignores `S2_ACCOUNT_ENDPOINT`.
     ///
     /// To move leadership off a node that keeps running, use `millrace cluster drain`.
-    Drain(drain::DrainArgs),
+    #[command(alias = "drain")]
+    Stop(stop::StopArgs),
     /// Add, list and remove the drives of a node
     ///
     /// Accepts every setting of `millrace serve` as a flag, a variable or a key in the settings file. Run it as the
@@ -55,7 +56,7 @@ enum Command {
     Inspect(inspect::InspectArgs),
     /// Benchmark a server against raw disk and loopback baselines
     Bench(Box<benches::BenchArgs>),
-    /// Back up a running server or cluster
+    /// Back up a running server or cluster, or list or delete backups
     ///
     /// The backup has every record that was acknowledged before it started, including those in the tier, and all or
     /// none of each Kafka transaction. It copies only the records that the previous backup in the destination lacks.
@@ -115,7 +116,7 @@ fn main() -> ExitCode {
             Err(error) => exit::exit_with_error(exit::EXIT_SETTINGS, &error),
         },
         Command::Client(command) => command.run(),
-        Command::Drain(args) => drain::drain(&args),
+        Command::Stop(args) => stop::stop(&args),
         Command::Drive(args) => cli::drive::drive(&args),
         Command::Health(args) => cli::health::health(&args),
         Command::Inspect(args) => inspect::inspect(&args),

@@ -1,4 +1,7 @@
-//! Generator of `docs/reference/cli.md`, from the clap definitions of all commands.
+//! Generator of `docs/reference/cli.md`, from the clap definitions of all commands, and the check that they stay
+//! compatible.
+
+use std::path::Path;
 
 use clap::builder::{PossibleValue, StyledStr};
 use clap::{Arg, ArgAction, Command, CommandFactory as _};
@@ -7,6 +10,47 @@ use reference::markdown::{code_list, help_text, paragraph, table};
 #[test]
 fn cli_page_is_current() {
     reference::check_page("cli.md", &render());
+}
+
+#[test]
+fn no_command_or_flag_is_removed() {
+    let mut root = crate::Cli::command().disable_help_subcommand(true);
+    root.build();
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/stable_commands.txt");
+    reference::check_stable_list(&path, visible_items(&root, "millrace"), |item| check_item(&root, item));
+}
+
+/// Returns a line for each visible subcommand of `parent`, and for each of their own flags.
+fn visible_items(parent: &Command, parent_path: &str) -> Vec<String> {
+    let mut items = Vec::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let path = format!("{parent_path} {}", command.get_name());
+        let flags = own_arguments(parent, command).filter_map(Arg::get_long);
+        items.extend(flags.map(|flag| format!("{path} --{flag}")));
+        items.extend(visible_items(command, &path));
+        items.push(path);
+    }
+    items
+}
+
+/// Checks that the command and the flag in a line of [`visible_items`] exist, under any of their names.
+fn check_item(root: &Command, item: &str) -> Result<(), String> {
+    let (path, flag) = item.split_once(" --").map_or((item, None), |(path, flag)| (path, Some(flag)));
+    let command = path.split(' ').skip(1).try_fold(root, Command::find_subcommand).ok_or("no such command")?;
+    let Some(flag) = flag else { return Ok(()) };
+    let has_name =
+        |arg: &Arg| arg.get_long() == Some(flag) || arg.get_all_aliases().is_some_and(|all| all.contains(&flag));
+    command.get_arguments().any(has_name).then_some(()).ok_or_else(|| "no such flag".to_owned())
+}
+
+/// Returns the visible arguments that `command` does not inherit, without `--help` and the settings of `serve`.
+fn own_arguments<'a>(parent: &'a Command, command: &'a Command) -> impl Iterator<Item = &'a Arg> {
+    command.get_arguments().filter(|arg| {
+        let is_inherited = parent.get_arguments().any(|own| own.is_global_set() && own == *arg);
+        // The flags of `serve` that have a heading are its settings.
+        let is_setting = command.get_name() == "serve" && arg.get_help_heading().is_some();
+        !(matches!(arg.get_action(), ArgAction::Help) || arg.is_hide_set() || is_inherited || is_setting)
+    })
 }
 
 /// Returns the page.
@@ -35,17 +79,10 @@ fn describe_subcommands(page: &mut String, parent: &Command, parent_path: &str, 
         let usage = command.clone().render_usage().to_string();
         let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
         *page += &format!("```text\n{}\n```\n\n", usage.join("\n"));
-        // The flags of `serve` that have a heading are its settings.
-        let is_serve = path == "millrace serve";
-        if is_serve {
+        if path == "millrace serve" {
             *page += "Every [setting](settings.md) is also an option of this command.\n\n";
         }
-        let is_inherited = |arg: &Arg| parent.get_arguments().any(|own| own.is_global_set() && own == arg);
-        let is_omitted = |arg: &Arg| {
-            let is_help = matches!(arg.get_action(), ArgAction::Help);
-            is_help || arg.is_hide_set() || is_inherited(arg) || (is_serve && arg.get_help_heading().is_some())
-        };
-        let arguments = command.get_arguments().filter(|arg| !is_omitted(arg)).map(argument_row);
+        let arguments = own_arguments(parent, command).map(argument_row);
         *page += &table(["Argument", "Default", "Description"], arguments);
         *page += &prose(&plain(command.get_after_long_help().or(command.get_after_help())));
         describe_subcommands(page, command, &path, &format!("{level}#"));

@@ -1,6 +1,106 @@
-//! Durations in arguments: `500ms`, `2m`, `1h 30m`, or a number of seconds.
+//! Durations in arguments and settings: `500ms`, `2m` or `1h 30m`. In an argument, a plain number is in seconds.
 
+use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, de};
+
+/// A duration in a setting. A number needs a unit, because the settings range from microseconds to days.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Period(pub Duration);
+
+/// Text that is not a [`Period`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected a duration with a unit, such as \"500ms\", \"60s\", \"12h\" or \"7d\"")]
+pub struct InvalidPeriod;
+
+impl Period {
+    /// No time.
+    pub const ZERO: Self = Self(Duration::ZERO);
+
+    /// Returns a period of `us` microseconds.
+    #[must_use]
+    pub const fn from_micros(us: u64) -> Self {
+        Self(Duration::from_micros(us))
+    }
+
+    /// Returns a period of `ms` milliseconds.
+    #[must_use]
+    pub const fn from_millis(ms: u64) -> Self {
+        Self(Duration::from_millis(ms))
+    }
+
+    /// Returns a period of `secs` seconds.
+    #[must_use]
+    pub const fn from_secs(secs: u64) -> Self {
+        Self(Duration::from_secs(secs))
+    }
+
+    /// Returns a period of `days` times 24 hours.
+    #[must_use]
+    pub const fn from_days(days: u32) -> Self {
+        Self::from_secs(days as u64 * 86_400)
+    }
+
+    /// Returns the whole microseconds, saturating.
+    #[must_use]
+    pub fn as_micros(self) -> u64 {
+        self.0.as_micros().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the whole milliseconds, saturating.
+    #[must_use]
+    pub fn as_millis(self) -> u64 {
+        self.0.as_millis().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the whole milliseconds, saturating at about 49 days.
+    #[must_use]
+    pub fn as_millis_u32(self) -> u32 {
+        self.0.as_millis().try_into().unwrap_or(u32::MAX)
+    }
+
+    /// Returns the whole seconds, saturating at about 136 years.
+    #[must_use]
+    pub fn as_secs_u32(self) -> u32 {
+        self.0.as_secs().try_into().unwrap_or(u32::MAX)
+    }
+
+    /// Returns the duration unless it is zero.
+    #[must_use]
+    pub fn nonzero(self) -> Option<Duration> {
+        Some(self.0).filter(|duration| !duration.is_zero())
+    }
+}
+
+impl FromStr for Period {
+    type Err = InvalidPeriod;
+
+    fn from_str(text: &str) -> Result<Self, InvalidPeriod> {
+        humantime::parse_duration(text.trim()).map(Self).map_err(|_| InvalidPeriod)
+    }
+}
+
+/// Uses the largest unit that gives a whole number.
+impl fmt::Display for Period {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.subsec_nanos() {
+            0 if self.0.is_zero() => f.write_str("0s"),
+            0 => f.write_str(&format_seconds(self.0.as_secs())),
+            ns if ns.is_multiple_of(1_000_000) => write!(f, "{}ms", self.0.as_millis()),
+            ns if ns.is_multiple_of(1_000) => write!(f, "{}us", self.0.as_micros()),
+            _ => write!(f, "{}ns", self.0.as_nanos()),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Period {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer).map_err(|_| InvalidPeriod);
+        text.and_then(|text| text.parse()).map_err(de::Error::custom)
+    }
+}
 
 /// Text that is not a duration, or a duration that is too long to represent.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,6 +129,20 @@ pub(crate) fn format_seconds(secs: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_period_needs_a_unit_and_is_displayed_with_the_largest_one() {
+        for (text, displayed) in
+            [("0ms", "0s"), ("200us", "200us"), ("1.5s", "1500ms"), ("90s", "90s"), ("1h 30m", "90m"), ("48h", "2d")]
+        {
+            let period: Period = text.parse().expect(text);
+            assert_eq!(period.to_string(), displayed);
+            assert_eq!(displayed.parse(), Ok(period));
+        }
+        for text in ["", "60", "1.5", "-1s", "off"] {
+            assert_eq!(text.parse::<Period>(), Err(InvalidPeriod), "{text}");
+        }
+    }
 
     #[test]
     fn durations_are_seconds_or_have_units() {

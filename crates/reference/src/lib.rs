@@ -4,6 +4,7 @@
 
 pub mod markdown;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Checks that the page `name` consists of `body`.
@@ -23,17 +24,38 @@ pub fn check_section(name: &str, body: &str) {
     check_file(name, &format!("{before}{start}\n\n{}\n\n{end}{after}", body.trim_end()));
 }
 
+/// Checks that nothing in the list of stable items at `path` has been removed, and that the list has all of `current`.
+///
+/// The list has one item on each line, after a header of comments. An update only adds items, so it cannot hide a
+/// breaking change. `check` returns the reason if an item no longer works.
+pub fn check_stable_list(
+    path: &Path,
+    current: impl IntoIterator<Item = String>,
+    check: impl Fn(&str) -> Result<(), String>,
+) {
+    let stored = std::fs::read_to_string(path).expect("the list exists");
+    let (header, items): (Vec<&str>, Vec<&str>) = stored.lines().partition(|line| line.starts_with('#'));
+    let broken: Vec<_> = items.iter().filter_map(|item| Some(format!("{item}: {}", check(item).err()?))).collect();
+    assert!(broken.is_empty(), "this is a breaking change; keep an alias for:\n{}", broken.join("\n"));
+    let all: BTreeSet<String> = items.into_iter().map(str::to_owned).chain(current).collect();
+    let lines: Vec<&str> = header.into_iter().chain(all.iter().map(String::as_str)).collect();
+    check_contents(path, &(lines.join("\n") + "\n"));
+}
+
 fn page_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference").join(name)
 }
 
 fn check_file(name: &str, page: &str) {
-    let path = page_path(name);
+    check_contents(&page_path(name), page);
+}
+
+fn check_contents(path: &Path, text: &str) {
     if std::env::var_os("UPDATE_DOCS").is_some_and(|value| value == "1") {
-        std::fs::write(&path, page).expect("the page is writable");
+        std::fs::write(path, text).expect("the page is writable");
     }
-    let is_current = std::fs::read_to_string(&path).is_ok_and(|stored| stored == page);
-    assert!(is_current, "docs/reference/{name} is out of date. Run: {UPDATE_COMMAND}");
+    let is_current = std::fs::read_to_string(path).is_ok_and(|stored| stored == text);
+    assert!(is_current, "{} is out of date. Run: {UPDATE_COMMAND}", path.display());
 }
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test reference::";

@@ -22,21 +22,26 @@ use self::transfer::{Transfer, report_completion};
 
 /// Arguments of `millrace backup`.
 #[derive(Debug, clap::Args)]
+#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+// The subcommands connect to no server.
+#[command(mut_args = |arg: clap::Arg| if arg.get_id() == "json" { arg } else { arg.global(false) })]
 pub struct BackupArgs {
+    #[command(subcommand)]
+    command: Option<BackupCommand>,
     /// Directory, or URL of a bucket (s3://, gs:// or az://). Each backup gets a new folder in it
-    #[arg(long, value_name = "DIR|URL")]
-    to: String,
+    #[arg(long, value_name = "DIR|URL", required = true)]
+    to: Option<String>,
     /// Copy all records, so that the backup needs no earlier one
     #[arg(long)]
     full: bool,
-    /// List the backups in the destination instead of taking one
-    #[arg(long, conflicts_with = "full")]
+    /// The old spelling of `backup list`
+    #[arg(long, hide = true, conflicts_with = "full")]
     list: bool,
-    /// Delete these backups instead of taking one. Records that other backups need are kept
-    #[arg(long, value_name = "NAME", num_args = 1.., conflicts_with_all = ["full", "list"])]
+    /// The old spelling of `backup delete`
+    #[arg(long, hide = true, value_name = "NAME", num_args = 1.., conflicts_with_all = ["full", "list"])]
     delete: Vec<String>,
-    /// Delete without a confirmation prompt
-    #[arg(long, requires = "delete")]
+    /// With --delete, do not prompt for a confirmation
+    #[arg(long, hide = true, requires = "delete")]
     yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
@@ -44,23 +49,50 @@ pub struct BackupArgs {
     output: OutputArgs,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum BackupCommand {
+    /// List the backups in a directory or bucket
+    List {
+        /// Directory or URL that holds the backups, as given to `millrace backup --to`
+        #[arg(long, value_name = "DIR|URL")]
+        from: String,
+    },
+    /// Delete backups. Records that other backups need are kept
+    Delete {
+        /// Directory or URL that holds the backups, as given to `millrace backup --to`
+        #[arg(long, value_name = "DIR|URL")]
+        from: String,
+        /// Names of the backups, as `millrace backup list` shows them
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+        /// Delete without a confirmation prompt
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
 /// Takes a backup, or lists or deletes existing ones.
 #[must_use]
 pub fn backup(args: &BackupArgs) -> ExitCode {
+    let output = args.output;
+    // clap requires --to unless there is a subcommand.
+    let to = args.to.as_deref().unwrap_or_default();
     commands::run(async {
-        match (args.list, args.delete.is_empty()) {
-            (true, _) => list(args).await,
-            (false, false) => delete_backups(args).await,
-            (false, true) => take(args).await,
+        match &args.command {
+            Some(BackupCommand::List { from }) => list(from, output).await,
+            Some(BackupCommand::Delete { from, names, yes }) => delete_backups(from, names, *yes, output).await,
+            None if args.list => list(to, output).await,
+            None if !args.delete.is_empty() => delete_backups(to, &args.delete, args.yes, output).await,
+            None => take(args, to).await,
         }
     })
 }
 
-async fn take(args: &BackupArgs) -> anyhow::Result<()> {
+async fn take(args: &BackupArgs, to: &str) -> anyhow::Result<()> {
     let endpoint = args.connection.endpoint()?;
-    let location = BackupLocation::open_or_create(&args.to).map_err(usage_error)?;
+    let location = BackupLocation::open_or_create(to).map_err(usage_error)?;
     if location.is_tier().await? {
-        let error = CommandError::new(format!("{} is the tier of a server", args.to));
+        let error = CommandError::new(format!("{to} is the tier of a server"));
         return Err(error.hint("choose another directory or prefix for backups").status(EXIT_USAGE).into());
     }
     let selected = if args.full { None } else { parent::select(&location, &args.connection.url()).await? };
@@ -90,16 +122,15 @@ async fn take(args: &BackupArgs) -> anyhow::Result<()> {
         let streams = format_count(manifest.streams_count(), "stream");
         let size = format_bytes(manifest.bytes);
         format!(
-            "backup {name} is complete: {streams}, {size}, {} copied\nto restore it, run `millrace restore --from {} \
+            "backup {name} is complete: {streams}, {size}, {} copied\nto restore it, run `millrace restore --from {to} \
              --backup {name} --data DIR`",
-            format_bytes(bytes),
-            args.to
+            format_bytes(bytes)
         )
     })
 }
 
-async fn list(args: &BackupArgs) -> anyhow::Result<()> {
-    let location = BackupLocation::open(&args.to).map_err(usage_error)?;
+async fn list(from: &str, output: OutputArgs) -> anyhow::Result<()> {
+    let location = BackupLocation::open(from).map_err(usage_error)?;
     let mut table = Table::new(&["NAME", "STATE", "STREAMS", "SIZE", "COPIED", "SOURCE"]);
     let names = location.names().await?;
     let mut summaries = Vec::new();
@@ -131,23 +162,22 @@ async fn list(args: &BackupArgs) -> anyhow::Result<()> {
         summaries.push(summary);
     }
     let is_empty = summaries.is_empty();
-    let text = || if is_empty { format!("there is no backup in {}", args.to) } else { table.render() };
-    args.output.print(&Value::Array(summaries), text)
+    let text = || if is_empty { format!("there is no backup in {from}") } else { table.render() };
+    output.print(&Value::Array(summaries), text)
 }
 
-async fn delete_backups(args: &BackupArgs) -> anyhow::Result<()> {
-    let location = BackupLocation::open(&args.to).map_err(usage_error)?;
-    let names = location.names().await?;
-    if let Some(unknown) = args.delete.iter().find(|name| !names.contains(name)) {
+async fn delete_backups(from: &str, names: &[String], yes: bool, output: OutputArgs) -> anyhow::Result<()> {
+    let location = BackupLocation::open(from).map_err(usage_error)?;
+    let existing = location.names().await?;
+    if let Some(unknown) = names.iter().find(|name| !existing.contains(name)) {
         let error = CommandError::new(format!("`{unknown}` is not among the backups; nothing was deleted"));
-        return Err(error.hint(format!("run `millrace backup --list --to {}`", args.to)).status(EXIT_USAGE).into());
+        return Err(error.hint(format!("run `millrace backup list --from {from}`")).status(EXIT_USAGE).into());
     }
-    let backups = format_count(args.delete.len() as u64, "backup");
-    confirm(&format!("Delete {backups} from {}?", args.to), args.yes)?;
-    let deletion = delete::delete(&location, &args.delete).await?;
-    let result =
-        json!({ "deleted": args.delete, "freed_bytes": deletion.freed_bytes, "kept_bytes": deletion.kept_bytes });
-    args.output.print(&result, || {
+    let backups = format_count(names.len() as u64, "backup");
+    confirm(&format!("Delete {backups} from {from}?"), yes)?;
+    let deletion = delete::delete(&location, names).await?;
+    let result = json!({ "deleted": names, "freed_bytes": deletion.freed_bytes, "kept_bytes": deletion.kept_bytes });
+    output.print(&result, || {
         let freed = format_bytes(deletion.freed_bytes);
         let kept = format_bytes(deletion.kept_bytes);
         format!("deleted {backups}: freed {freed}, and kept {kept} that other backups need")

@@ -71,9 +71,9 @@ pub struct RestoreArgs {
     /// Restore a tier with Express streams although their buckets are lost; see `millrace tier rebuild`
     #[arg(long, conflicts_with = "from_express")]
     without_express: bool,
-    /// Number of shards in the new data directory. 0 means the number that `millrace serve` would choose on this
+    /// Number of shards in the new data directory. `auto` means the number that `millrace serve` would choose on this
     /// machine
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value = "auto", value_parser = |text: &str| if text == "auto" { Ok(0) } else { text.parse::<u16>() })]
     shards: u16,
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]

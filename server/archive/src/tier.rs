@@ -45,11 +45,13 @@ pub struct TierArgs {
 #[derive(Debug, clap::Subcommand)]
 enum TierCommand {
     /// List the objects, size and age of each Raft group's data
-    Ls(TierUrl),
+    #[command(alias = "ls")]
+    List(TierUrl),
     /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
     Verify(TierUrl),
     /// List orphaned objects, which running servers delete automatically
-    Gc(GcArgs),
+    #[command(alias = "gc")]
+    Orphans(OrphansArgs),
     /// Estimate the daily cost from the stored objects and the metrics of all nodes on stdin
     ///
     /// Example: `curl -s SERVER/metrics | millrace tier cost URL`. The default prices are those of S3 Standard in
@@ -77,11 +79,11 @@ struct TierUrl {
 }
 
 #[derive(Debug, clap::Args)]
-struct GcArgs {
+struct OrphansArgs {
     #[command(flatten)]
     tier_url: TierUrl,
-    /// Only list the objects. Required, because only the servers know which uploads are still in progress
-    #[arg(long, required = true)]
+    /// Has no effect. Version 0.7.0 required it
+    #[arg(long, hide = true)]
     dry_run: bool,
 }
 
@@ -145,12 +147,12 @@ struct CostArgs {
 /// Runs a `millrace tier` subcommand.
 #[must_use]
 pub fn tier(args: &TierArgs) -> ExitCode {
-    let (TierCommand::Ls(tier_url)
+    let (TierCommand::List(tier_url)
     | TierCommand::Verify(tier_url)
     | TierCommand::ConfirmRestore(ConfirmArgs { tier_url, .. })
     | TierCommand::HandBack(HandBackArgs { tier_url, .. })
     | TierCommand::Abandon(AbandonArgs { tier_url, .. })
-    | TierCommand::Gc(GcArgs { tier_url, .. })
+    | TierCommand::Orphans(OrphansArgs { tier_url, .. })
     | TierCommand::Cost(CostArgs { tier_url, .. })
     | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
     let (bucket, runtime) = match open_tier(&tier_url.url) {
@@ -166,12 +168,12 @@ pub fn tier(args: &TierArgs) -> ExitCode {
             bail!("this tier is empty. Pass the same URL as `millrace serve --tier`");
         }
         match &args.command {
-            TierCommand::Ls(_) => list::list(&bucket).await,
+            TierCommand::List(_) => list::list(&bucket).await,
             TierCommand::Verify(_) => verify::verify(&bucket).await,
             TierCommand::ConfirmRestore(args) => confirm_restore(&bucket, args).await,
             TierCommand::HandBack(args) => hand_back(&bucket, args).await,
             TierCommand::Abandon(args) => abandon::abandon(&bucket, args.skip).await,
-            TierCommand::Gc(_) => list::list_orphans(&bucket).await,
+            TierCommand::Orphans(_) => list::list_orphans(&bucket).await,
             TierCommand::Cost(args) => cost::estimate(&bucket, &args.prices).await,
             TierCommand::Rebuild(args) => rebuild_journal(&bucket, args).await,
         }

@@ -7,7 +7,7 @@ use clap::builder::StyledStr;
 
 /// The headings with their commands, in order. Commands that are not listed follow those of the last heading.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Run a server", &["serve", "cluster", "drive", "drain"]),
+    ("Run a server", &["serve", "stop", "cluster", "drive"]),
     ("Work with records", &["append", "read", "tail", "subscribe", "trim", "fence"]),
     (
         "Manage resources",

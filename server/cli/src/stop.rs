@@ -1,4 +1,4 @@
-//! `millrace drain`: shuts a running server down gracefully, and waits until it has exited.
+//! `millrace stop`: shuts a running server down gracefully, and waits until it has exited.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,9 +20,9 @@ const EXIT_NOT_RUNNING: u8 = 3;
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Arguments of `millrace drain`.
+/// Arguments of `millrace stop`.
 #[derive(Debug, clap::Args)]
-pub struct DrainArgs {
+pub struct StopArgs {
     /// Data directory of the server to stop
     #[arg(long, env = "MILLRACE_DATA", default_value = "./millrace-data")]
     data: PathBuf,
@@ -42,9 +42,9 @@ pub struct DrainArgs {
 
 /// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
 #[must_use]
-pub fn drain(args: &DrainArgs) -> ExitCode {
+pub fn stop(args: &StopArgs) -> ExitCode {
     if args.endpoint.is_some() {
-        let message = "`millrace drain` stops a server on this machine, and takes --data or --pid instead of \
+        let message = "`millrace stop` stops a server on this machine, and takes --data or --pid instead of \
                        --endpoint. To move leadership off a node that keeps running, use `millrace cluster drain`";
         return exit_with_error(EXIT_SETTINGS, message);
     }
@@ -63,7 +63,7 @@ pub fn drain(args: &DrainArgs) -> ExitCode {
             Ok(DirectoryUser::Unused | DirectoryUser::UncleanShutdown(_)) => {
                 return exit_with_error(
                     EXIT_NOT_RUNNING,
-                    &format!("no server is using {}: nothing to drain", args.data.display()),
+                    &format!("no server is using {}: nothing to stop", args.data.display()),
                 );
             }
             Err(error) => {
@@ -82,7 +82,7 @@ pub fn drain(args: &DrainArgs) -> ExitCode {
             return exit_with_error(EXIT_SETTINGS, &message);
         }
         Err(error) if error.raw_os_error() == Some(Errno::SRCH.raw_os_error()) => {
-            return exit_with_error(EXIT_NOT_RUNNING, &format!("process {process} does not exist: nothing to drain"));
+            return exit_with_error(EXIT_NOT_RUNNING, &format!("process {process} does not exist: nothing to stop"));
         }
         Err(error) => {
             return exit_with_error(EXIT_SETTINGS, &format!("cannot send SIGTERM to process {process}: {error}"));
@@ -106,7 +106,7 @@ pub fn drain(args: &DrainArgs) -> ExitCode {
 }
 
 /// Sends SIGTERM through a pidfd, which is safe against PID reuse. Returns `None` if the process is not the server.
-fn send_sigterm(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
+fn send_sigterm(args: &StopArgs, process: u32) -> io::Result<Option<OwnedFd>> {
     let pid = i32::try_from(process).ok().and_then(Pid::from_raw).ok_or(Errno::SRCH)?;
     let server = pidfd_open(pid, PidfdFlags::empty())?;
     // Check after opening the pidfd, which from then on refers to this one process.
@@ -121,7 +121,7 @@ fn send_sigterm(args: &DrainArgs, process: u32) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Waits for the process to exit. Returns false on timeout.
-fn wait_for_exit(server: &OwnedFd, args: &DrainArgs) -> Result<bool, Errno> {
+fn wait_for_exit(server: &OwnedFd, args: &StopArgs) -> Result<bool, Errno> {
     let started = Instant::now();
     loop {
         let remaining = args.wait.saturating_sub(started.elapsed());
@@ -137,18 +137,18 @@ fn wait_for_exit(server: &OwnedFd, args: &DrainArgs) -> Result<bool, Errno> {
 }
 
 /// Prints a message to stdout, or with `--json` to stderr.
-fn report_progress(args: &DrainArgs, message: &str) {
+fn report_progress(args: &StopArgs, message: &str) {
     if args.output.json { output::note(message) } else { println!("{message}") }
 }
 
 /// Reports that the server has exited. `is_clean` is `None` if the data directory is unknown.
-fn report_success(args: &DrainArgs, process: u32, is_clean: Option<bool>, detail: &str) -> ExitCode {
+fn report_success(args: &StopArgs, process: u32, is_clean: Option<bool>, detail: &str) -> ExitCode {
     let json = serde_json::json!({ "pid": process, "is_clean": is_clean });
     let printed = args.output.print(&json, || format!("process {process} {detail}"));
     printed.map_or_else(|error| output::report(&error), |()| ExitCode::SUCCESS)
 }
 
-fn report_exit(args: &DrainArgs, process: u32) -> ExitCode {
+fn report_exit(args: &StopArgs, process: u32) -> ExitCode {
     if args.pid.is_some() {
         return report_success(args, process, None, "has exited; check its log to see whether the shutdown was clean");
     }

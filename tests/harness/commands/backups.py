@@ -51,12 +51,12 @@ def back_up(server, location, *arguments, **options):
 
 
 def list_backups(location, **options):
-    return succeeded(finish(spawn("backup", "--list", "--json", "--to", location, **options)))
+    return succeeded(finish(spawn("backup", "list", "--json", "--from", location, **options)))
 
 
 def delete_backups(location, *backups, **options):
     names = [backup["name"] for backup in backups]
-    return succeeded(finish(spawn("backup", "--json", "--yes", "--to", location, "--delete", *names, **options)))
+    return succeeded(finish(spawn("backup", "delete", "--json", "--yes", "--from", location, *names, **options)))
 
 
 def restore(location, data, *arguments, shards=2, dense=True, **options):

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
 use super::manager::{Manager, ManagerArgs, cell};
+use crate::duration::Period;
 use crate::http::Request;
 use crate::output::escape;
 use crate::size::ByteSize;
@@ -27,8 +28,11 @@ enum LimitCommand {
         subject: Subject,
         #[command(flatten)]
         limits: Limits,
-        /// Burst size of both rates, in milliseconds of refill. The default is 1000
-        #[arg(long, value_name = "MS")]
+        /// Burst size of both rates, as the time in which they refill it, such as 500ms. The default is 1s
+        #[arg(long, value_name = "DURATION")]
+        burst: Option<Period>,
+        /// The old spelling of --burst, in milliseconds
+        #[arg(long, hide = true, conflicts_with = "burst")]
         burst_ms: Option<u64>,
     },
     /// List the limits that were set with this command
@@ -81,11 +85,11 @@ impl Subject {
 pub(crate) async fn run(args: LimitArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
-        LimitCommand::Set { subject, limits, burst_ms } => {
+        LimitCommand::Set { subject, limits, burst, burst_ms } => {
             let body = json!({
                 "appends_per_second": limits.appends_per_second,
                 "bytes_per_second": limits.bytes_per_second.map(|size| size.0),
-                "burst_ms": burst_ms,
+                "burst_ms": burst.map(Period::as_millis).or(burst_ms),
                 "sessions": limits.sessions,
             });
             let label = subject.label();

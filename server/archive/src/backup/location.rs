@@ -137,7 +137,7 @@ impl BackupLocation {
             }
         }
         let names = self.names().await?;
-        let hint = format!("`millrace backup --list --to {}` lists them", self.text);
+        let hint = format!("`millrace backup list --from {}` lists them", self.text);
         if let Some(name) = wanted {
             ensure!(names.iter().any(|it| it == name), "`{name}` is not among the backups; {hint}");
             return found(name, self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?);

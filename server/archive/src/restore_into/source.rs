@@ -150,7 +150,7 @@ async fn read(found: &FoundBackup, object: &str) -> anyhow::Result<Bytes> {
 
 fn absent(found: &FoundBackup, what: &str) -> anyhow::Error {
     let error = CommandError::new(format!("backup {} has no {what}", found.name));
-    error.hint("check the name, or select another backup with --backup; `millrace backup --list` lists them").into()
+    error.hint("check the name, or select another backup with --backup; `millrace backup list` lists them").into()
 }
 
 fn usage_error(message: String) -> CommandError {

@@ -1,4 +1,4 @@
-//! `millrace tier ls` and `millrace tier gc`: list the objects of a tier by group, and the orphaned ones by name.
+//! `millrace tier list` and `millrace tier orphans`: list the objects of a tier by group, and the orphaned ones by name.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -121,5 +121,5 @@ fn describe_orphans(orphaned: &[String], held: &[String]) -> String {
     lines.join("\n")
 }
 
-/// The default of `--tier-orphan-age-secs`.
+/// The default of `--tier-orphan-age`.
 const ORPHAN_AGE: Duration = Duration::from_secs(86_400);
