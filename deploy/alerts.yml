@@ -495,7 +495,7 @@ groups:
             The tier is {{ $value | humanizeDuration }} behind shard {{ $labels.shard }} of {{ $labels.instance }}
           description: >-
             A restore from the bucket would lose the changes of this period. Keep this threshold above twice
-            tier-flush-secs.
+            tier-flush.
 
       - alert: MillraceErasureDelayed
         expr: millrace_shard_erasure_delay_seconds{job="millrace"} > 43200

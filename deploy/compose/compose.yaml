@@ -33,7 +33,6 @@ x-environment: &environment
   MILLRACE_LOG_BYTES_MAX: 1GiB
   MILLRACE_SEGMENT_BYTES: 32MiB
   MILLRACE_TIER: s3://millrace/tier
-  MILLRACE_TIER_FLUSH_SECS: "10"
   AWS_ENDPOINT: http://minio:9000
   AWS_ALLOW_HTTP: "true"
   AWS_REGION: us-east-1

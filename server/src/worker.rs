@@ -170,6 +170,7 @@ async fn serve(
         id: WorkerId { index, workers_count: settings.workers },
         runs_shards,
         origin_policy: OriginPolicy::new(authenticator.is_required(), !settings.no_cors, settings.cors_origin.clone())
+            .with_hosts(settings.allowed_hosts.clone())
             .with_advertised(settings.advertised_hosts())
             .with_advertised(cluster.as_ref().map(|context| context.peer_address().to_owned())),
         services: Services {
@@ -259,7 +260,7 @@ async fn serve(
         });
         if !settings.tier.is_empty() {
             let own = Rc::clone(&worker);
-            let interval = Duration::from_secs(settings.tier_flush_secs.max(1));
+            let interval = settings.tier_flush.0;
             spawn_essential("recovery point", async move {
                 own.services.publish_recovery_points(own.health.tier(), interval).await;
             });
@@ -326,12 +327,9 @@ fn start_recording(worker: &Rc<Worker>, settings: &Settings, is_first: bool) {
     spawn_essential("token activity", async move { own.services.run_token_activity().await });
     if is_first {
         let worker = Rc::clone(worker);
-        let retention_days = settings.audit_retention_days;
+        let retention = settings.audit_retention_policy();
         let trim_before_ms = settings.audit_trim_before_ms().ok().flatten();
-        spawn_essential(
-            "audit log",
-            async move { worker.services.run_audit_log(retention_days, trim_before_ms).await },
-        );
+        spawn_essential("audit log", async move { worker.services.run_audit_log(retention, trim_before_ms).await });
     }
 }
 

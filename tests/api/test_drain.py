@@ -457,15 +457,15 @@ def run(*arguments, **options):
 
 
 def test_the_command_drains_and_waits(server):
-    drained = run("drain", "--data", server.data)
+    drained = run("stop", "--data", server.data)
     assert (drained.returncode, server.process.wait(60)) == (0, 0), drained
     assert f"draining process {server.pid}" in drained.stdout and "has exited cleanly" in drained.stdout
-    repeated = run("drain", "--data", server.data)
+    repeated = run("stop", "--data", server.data)
     assert repeated.returncode == 3 and "no server is using" in repeated.stderr
 
 
 def test_drain_command_refuses_an_endpoint_and_stops_nothing(server):
-    refused = run("drain", "--data", server.data, "--endpoint", server.target)
+    refused = run("stop", "--data", server.data, "--endpoint", server.target)
     assert refused.returncode == 2 and "`millrace cluster drain`" in refused.stderr, refused
     assert server.healthy()
 
@@ -475,10 +475,10 @@ def test_drain_command_reports_a_stopped_server_and_a_wrong_directory(server, tm
     with session:
         # A second signal that arrives sooner counts as a duplicate. After this delay, it stops the server immediately.
         time.sleep(2.1)
-        late = run("drain", "--data", server.data, "--wait", "0")
+        late = run("stop", "--data", server.data, "--wait", "0")
         assert server.process.wait(60) == 1, late
-    assert run("drain", "--data", server.data).returncode == 3
-    missing = run("drain", "--data", tmp_path / "nothing")
+    assert run("stop", "--data", server.data).returncode == 3
+    missing = run("stop", "--data", tmp_path / "nothing")
     assert missing.returncode == 2 and "is not a data directory" in missing.stderr
 
 

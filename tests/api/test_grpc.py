@@ -637,7 +637,7 @@ def test_over_tls(tmp_path):
 
 @pytest.mark.one_driver
 def test_limits_apply_to_calls_and_sessions(tmp_path):
-    limits = "appends-per-second=1, burst-ms=1000, sessions=1"
+    limits = "appends-per-second=1, burst=1000ms, sessions=1"
     with make_server(tmp_path, "--stream-limits", limits) as server, plain(server.target) as channel:
         api = ReflectionClient(channel)
         client = client_of_new_stream(api, server)

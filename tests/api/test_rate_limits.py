@@ -167,7 +167,7 @@ def test_invalid_append_consumes_no_quota(start):
 
 
 def test_retry_after_the_delay_is_admitted_at_the_configured_rate(start):
-    server = start("--stream-limits", "appends-per-second=20, burst-ms=1")
+    server = start("--stream-limits", "appends-per-second=20, burst=1ms")
     stream = server.stream()
     started_at = time.monotonic()
     for number in range(10):
@@ -177,7 +177,7 @@ def test_retry_after_the_delay_is_admitted_at_the_configured_rate(start):
 
 
 def test_batch_larger_than_the_burst_is_admitted_and_delays_the_next(start):
-    stream = start("--basin-limits", "bytes-per-second=1000, burst-ms=100").stream()
+    stream = start("--basin-limits", "bytes-per-second=1000, burst=100ms").stream()
     started_at = time.monotonic()
     for _ in range(2):
         append_with_retries(stream, "x" * 1000)
@@ -186,7 +186,7 @@ def test_batch_larger_than_the_burst_is_admitted_and_delays_the_next(start):
 
 
 def test_all_workers_share_one_limit(start):
-    server = start("--workers", "2", "--stream-limits", "appends-per-second=50, burst-ms=20")
+    server = start("--workers", "2", "--stream-limits", "appends-per-second=50, burst=20ms")
     stream = server.stream()
     started_at = time.monotonic()
     with concurrent.futures.ThreadPoolExecutor(8) as pool:
@@ -202,7 +202,7 @@ def test_all_workers_share_one_limit(start):
 
 @pytest.mark.parametrize("scope", SCOPES)
 def test_session_is_throttled_without_losing_records(start, scope):
-    server = start(f"--{scope}-limits", "appends-per-second=20, burst-ms=1")
+    server = start(f"--{scope}-limits", "appends-per-second=20, burst=1ms")
     stream, _ = server.with_new_token(server.stream())
     started_at = time.monotonic()
     with session(stream) as writer:
@@ -218,7 +218,7 @@ def test_session_is_throttled_without_losing_records(start, scope):
 
 
 def test_sessions_on_all_workers_share_one_limit_with_unary_appends(start):
-    server = start("--workers", "2", "--basin-limits", "bytes-per-second=10KiB, burst-ms=100")
+    server = start("--workers", "2", "--basin-limits", "bytes-per-second=10KiB, burst=100ms")
     stream = server.stream()
     streams = [stream.basin.create_stream() for _ in range(6)]
 
@@ -253,7 +253,7 @@ def test_revocation_ends_a_throttled_session_without_applying_its_batch(start):
 
 
 def test_session_reports_a_failure_while_later_batches_are_throttled(start):
-    stream = start("--stream-limits", "appends-per-second=1, burst-ms=1").stream()
+    stream = start("--stream-limits", "appends-per-second=1, burst=1ms").stream()
     with session(stream) as writer:
         writer.send_chunk(
             raw_http.frame(raw_http.append_input([b"x"], match_seq_num=7))
@@ -345,9 +345,9 @@ def test_connection_beyond_the_limit_gets_a_429(start):
     "text, message",
     [
         ("200", "appends-per-second=200"),
-        ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
+        ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst and sessions"),
         ("appends-per-second=lots", "must be a whole number"),
-        ("burst-ms=100", "set appends-per-second or bytes-per-second"),
+        ("burst=100ms", "set appends-per-second or bytes-per-second"),
     ],
 )
 def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
@@ -364,22 +364,22 @@ def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
 
 
 def test_banner_lists_the_active_limits(start):
-    server = start("--token-limits", "sessions=7", "--stream-limits", "burst-ms=50,bytes-per-second=4MiB")
+    server = start("--token-limits", "sessions=7", "--stream-limits", "burst=50ms,bytes-per-second=4MiB")
     deadline = time.monotonic() + RETRY_SECONDS_MAX
     # The server responds to its first requests while it is still printing the banner.
     while "access tokens:" not in (banner := server.log_path.read_text()):
         assert time.monotonic() < deadline, banner
         time.sleep(0.02)
     lines = [line for line in banner.splitlines() if line.startswith("limits per")]
-    assert lines == ["limits per token: sessions=7", "limits per stream: bytes-per-second=4MiB, burst-ms=50"]
+    assert lines == ["limits per token: sessions=7", "limits per stream: bytes-per-second=4MiB, burst=50ms"]
 
 
 def test_limits_round_trip_through_the_config_file(tmp_path):
     config = tmp_path / "millrace.toml"
-    config.write_text('basin-limits = "sessions=3,bytes-per-second = 100 MiB"\n')
+    config.write_text('basin-limits = ["sessions=3", "bytes-per-second = 100 MiB"]\n')
     command = [millrace_process.binary(), "serve", "--print-config", "--config"]
     printed = subprocess.run([*command, str(config)], capture_output=True, text=True, timeout=60, check=True).stdout
-    assert 'basin-limits = "bytes-per-second=100MiB, sessions=3"' in printed
-    assert 'stream-limits = ""' in printed
+    assert 'basin-limits = ["bytes-per-second=100MiB", "sessions=3"]' in printed
+    assert "stream-limits = []" in printed
     config.write_text(printed)
     assert subprocess.run([*command, str(config)], capture_output=True, timeout=60).returncode == 0

@@ -272,7 +272,7 @@ def test_a_token_follows_only_its_whole_prefix_and_only_until_it_is_revoked(tmp_
 
 
 def test_a_flood_of_named_sessions_is_rate_limited_and_ends_no_other(tmp_path, driver):
-    with Millrace(tmp_path / "data", driver, ["--basin-limits", "appends-per-second=1, burst-ms=1"]) as server:
+    with Millrace(tmp_path / "data", driver, ["--basin-limits", "appends-per-second=1, burst=1ms"]) as server:
         basin = raw_http.Account(server.target).create_basin()
         create_consumer(basin)
         with contextlib.ExitStack() as sessions:

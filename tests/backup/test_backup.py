@@ -335,7 +335,7 @@ def test_wrong_input_is_explained(server, tmp_path):
         (restore(backups, tmp_path / "new", "--segment-bytes", "1"), 2, "at least 16 MiB"),
         (restore(backups, server.data), 2, "already contains a log"),
         (restore(backups, tmp_path / "new", "--tier", f"file:{backups}"), 2, "is not empty"),
-        (finish(spawn("backup", "--to", backups, "--yes", "--delete", "..")), 2, "is not among the backups"),
+        (finish(spawn("backup", "delete", "--from", backups, "--yes", "..")), 2, "is not among the backups"),
     ]:
         assert result.returncode == status and message in result.stderr, result
     assert len(list_backups(backups)) == 1 and not (tmp_path / "new").exists()

@@ -42,7 +42,7 @@ def test_acknowledged_records_survive_node_faults(tmp_path, driver, seed, rounds
 @pytest.mark.full
 def test_acknowledged_express_records_survive_node_faults(tmp_path, driver, seed, rounds):
     zones = ",".join(f"file:{tmp_path}/zone-{number}" for number in range(3))
-    buckets = ["--tier", f"file:{tmp_path}/tier", "--tier-express", zones, "--tier-flush-secs", "1"]
+    buckets = ["--tier", f"file:{tmp_path}/tier", "--tier-express", zones, "--tier-flush", "1s"]
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, *buckets, "--storage-class", "express"])
     run_rounds(cluster, seed, ["kill", "pause", "stop"], rounds(default=4, full=4))
 

@@ -208,6 +208,6 @@ def test_a_backup_of_a_later_level_is_neither_restored_nor_deleted(tmp_path, dri
     manifest = backups / name / "manifest.json"
     manifest.write_text(json.dumps({**json.loads(manifest.read_text()), "feature_level": 5}))
     before = fingerprint(backups)
-    for result in [restore(backups, tmp_path / "restored"), run("backup", "--to", backups, "--delete", name, "--yes")]:
+    for result in [restore(backups, tmp_path / "restored"), run("backup", "delete", "--from", backups, name, "--yes")]:
         assert result.returncode != 0 and TOO_NEW in result.stderr, result
     assert fingerprint(backups) == before and not (tmp_path / "restored").exists()

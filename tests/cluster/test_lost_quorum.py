@@ -78,7 +78,7 @@ def test_one_survivor_of_three_serves_again_and_the_lost_nodes_cannot_return(tmp
 @pytest.mark.full
 @pytest.mark.timeout(600)
 def test_a_survivor_that_fell_behind_keeps_the_records_whose_chunks_were_merged(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "1"])
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush", "1s"])
     cluster.groups_count = 1
     with cluster:
         survivor, *lost = cluster.nodes
@@ -107,7 +107,7 @@ def test_a_survivor_that_fell_behind_keeps_the_records_whose_chunks_were_merged(
 
 @pytest.mark.full
 def test_a_recovery_keeps_a_standard_stream_that_was_created_while_the_survivor_was_down(tmp_path, driver):
-    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "1"])
+    cluster = Cluster(tmp_path, driver, [*ARGUMENTS, "--tier", f"file:{tmp_path / 'tier'}", "--tier-flush", "1s"])
     cluster.groups_count = 1
     with cluster:
         survivor, *lost = cluster.nodes
@@ -268,7 +268,7 @@ def test_a_recovery_whose_order_has_become_void_fails_and_can_be_repeated(tmp_pa
 @pytest.mark.exclusive
 @pytest.mark.timeout(1200)
 def test_groups_with_a_quorum_write_more_than_a_log_while_two_of_nine_nodes_are_dead(tmp_path, driver):
-    tier = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "2"]
+    tier = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush", "2s"]
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, *tier], nodes=9, zones=3)
     try:
         groups = cluster.start_with_fixed_placement().data_groups()

@@ -237,7 +237,7 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
     first, tier = cluster.nodes[0], f"file:{tmp_path / 'tier'}"
     peers = [node.peer for node in cluster.nodes]
     for node in cluster.nodes:
-        node.arguments += ["--join", ",".join(peers), "--tier", tier, "--tier-flush-secs", "1", "--raft-groups", "30"]
+        node.arguments += ["--join", ",".join(peers), "--tier", tier, "--tier-flush", "1s", "--raft-groups", "30"]
         node.spawn()
     acknowledged = Acknowledged(cluster.wait().nodes[0], {"s": {"storage_class": "standard"}})
     acknowledged.append(first, "s")

@@ -22,7 +22,7 @@ WRITTEN = "millrace_shard_extent_bytes_total"
 @pytest.fixture
 def cluster(request, tmp_path, driver):
     """Three nodes with a tier. With the parameter `express`, they also have the buckets of that class."""
-    buckets = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush-secs", "1"]
+    buckets = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush", "1s"]
     if getattr(request, "param", None) == "express":
         buckets += ["--tier-express", ",".join(f"file:{tmp_path}/zone-{number}" for number in range(3))]
     cluster = Cluster(tmp_path, driver, [*ARGUMENTS, *buckets], zones=3)

@@ -70,7 +70,7 @@ def test_a_raised_election_timeout_is_reported_and_ends(tmp_path, driver):
 
 
 def test_a_longer_election_timeout_outlasts_a_pause_of_the_leader(tmp_path, driver):
-    with OneGroup(tmp_path, driver, [*ARGUMENTS, "--election-timeout-ms", "3000"]) as cluster:
+    with OneGroup(tmp_path, driver, [*ARGUMENTS, "--election-timeout", "3s"]) as cluster:
         stream = RetryingBasin.create(cluster.nodes[0].target).create_stream()
         name = f"{stream.basin.name}/{stream.name}"
         leader = leader_of(cluster, stream)

@@ -12,7 +12,7 @@ from machine import HOME, Machine
 
 pytestmark = [pytest.mark.full, pytest.mark.one_driver]
 
-SMALL = {"groups": 4, "workers": 1, "segment-bytes": "16MiB", "log-bytes-max": "512MiB", "tier-flush-secs": 1}
+SMALL = {"groups": 4, "workers": 1, "segment-bytes": "16MiB", "log-bytes-max": "512MiB", "tier-flush": 1}
 SETTINGS = "/etc/millrace/millrace.toml"
 SECRET = "0123456789abcdef" * 4
 START = "sudo systemctl start millrace"
@@ -140,7 +140,7 @@ def test_servers_start_with_tls_and_further_listeners(guide, host):
     host.type("cp server.crt ca.crt")
     host.environment["MILLRACE_MONITORING_LISTEN"] = "127.0.0.1:8090"
     for _, heading in guide.sections:
-        host.type(guide.script(heading), "millrace drain --data millrace-data")
+        host.type(guide.script(heading), "millrace stop --data millrace-data")
 
 
 @pytest.mark.guide("guides/sizing.md")
@@ -171,7 +171,7 @@ def test_a_server_starts_with_two_drives_and_gives_up_one(guide, host):
 
 
 def backup_names(host):
-    return [backup["name"] for backup in json.loads(host.type("millrace backup --list --json --to /mnt/backups"))]
+    return [backup["name"] for backup in json.loads(host.type("millrace backup list --json --from /mnt/backups"))]
 
 
 @pytest.mark.guide("guides/back-up.md", "Take a backup", "List and test backups", "Delete backups")
@@ -252,7 +252,7 @@ def test_express_is_rebuilt_in_other_buckets(guide, host, s3):
         return set(uploads[uploads.index(chunk) :]) & set(s3.bucket.keys(f"catalog/{chunk.split('/')[-2]}/"))
 
     wait_until(has_later_catalog, "a catalog lists the stream", 60)
-    host.type("millrace drain --data millrace-data")
+    host.type("millrace stop --data millrace-data")
     serve = serve.replace("/old-", "/new-")
     host.type(guide.script("Rebuild a storage class").replace("URL,URL,URL", serve.split()[-1]), serve)
     host.check_record()

@@ -127,7 +127,7 @@ def test_directory_stays_locked_without_its_lock_file(serve):
     assert status == EXIT_IN_USE and f"process {server.pid}" in output, output
     assert basin.stream("s0").append("more").status == 200
     drained = subprocess.run(
-        [millrace_process.binary(), "drain", "--data", server.data], capture_output=True, text=True, timeout=60
+        [millrace_process.binary(), "stop", "--data", server.data], capture_output=True, text=True, timeout=60
     )
     assert drained.returncode == 0 and f"draining process {server.pid}" in drained.stdout, drained
     assert server.process.wait(10) == 0
@@ -137,7 +137,7 @@ def test_a_drain_signals_servers_only(serve):
     unrelated_process = subprocess.Popen(["sleep", "60"])
     try:
         rejected = subprocess.run(
-            [millrace_process.binary(), "drain", "--pid", str(unrelated_process.pid)],
+            [millrace_process.binary(), "stop", "--pid", str(unrelated_process.pid)],
             capture_output=True,
             text=True,
             timeout=60,
@@ -149,7 +149,7 @@ def test_a_drain_signals_servers_only(serve):
         unrelated_process.wait()
     server = serve(*ARGUMENTS)
     drained = subprocess.run(
-        [millrace_process.binary(), "drain", "--pid", str(server.pid)], capture_output=True, text=True, timeout=60
+        [millrace_process.binary(), "stop", "--pid", str(server.pid)], capture_output=True, text=True, timeout=60
     )
     assert drained.returncode == 0, drained
     assert server.process.wait(10) == 0

@@ -94,9 +94,17 @@ def test_only_names_that_no_website_can_have_are_served_but_health_checks_may_ha
     for host in ["millrace.prod.svc", "millrace.prod.svc.cluster.local", "node.example.org", "listed.example.org:81"]:
         assert get("/v1/basins", host).status == get("/v1/streams", f"{stream.basin.name}.{host}").status == 200, host
     refusal = get("/v1/basins", "other.example.org")
-    assert refusal.status == 403 and "`http://other.example.org` to --cors-origin" in refusal.json()["message"]
+    assert refusal.status == 403 and "--allowed-hosts" in refusal.json()["message"]
     for path in ["/health", "/ping", "/livez", "/readyz", "/caughtupz"]:
         assert get(path, "other.example.org").status == 200, path
+
+
+def test_allowed_hosts_replace_the_hosts_of_the_origins(open_server):
+    server, _ = open_server("--allowed-hosts", "a.example.org,b.example.org", "--cors-origin", "http://app.example.org")
+    status = lambda **headers: raw_http.request(server.target, "GET", "/v1/basins", headers).status
+    assert [status(host=f"{name}.example.org:8080") for name in ("a", "b", "app")] == [200, 200, 403]
+    assert status(host="a.example.org", origin="http://app.example.org") == 200
+    assert status(host="a.example.org", origin="http://b.example.org") == 403
 
 
 def test_origin_policy_applies_to_grpc_and_http2(open_server):

@@ -101,14 +101,14 @@ def test_later_second_signal_stops_immediately_and_is_logged(serve):
 def test_drain_by_pid_signals_only_a_server(serve):
     sleeper = subprocess.Popen(["sleep", "60"])
     try:
-        rejected = run("drain", "--pid", str(sleeper.pid))
+        rejected = run("stop", "--pid", str(sleeper.pid))
         assert rejected.returncode == 2 and "is not a Millrace server" in rejected.stderr
         assert sleeper.poll() is None
     finally:
         sleeper.kill()
         sleeper.wait()
     server = serve()
-    drained = run("drain", "--pid", str(server.pid), "--wait", "30s")
+    drained = run("stop", "--pid", str(server.pid), "--wait", "30s")
     assert drained.returncode == 0, drained.stderr
     assert server.process.wait(60) == 0
 
@@ -160,7 +160,7 @@ def printed_config(*arguments, environment=None):
         ("MILLRACE_DRIVER", "GLOMMIO", "driver", '"glommio"'),
         ("MILLRACE_CACHE_BYTES_MAX", "10 GB", "cache-bytes-max", '"10GB"'),
         ("MILLRACE_CACHE_BYTES_MAX", "10g", "cache-bytes-max", '"10GiB"'),
-        ("MILLRACE_CACHE_BYTES_MAX", "", "cache-bytes-max", '"0B"'),
+        ("MILLRACE_CACHE_BYTES_MAX", "", "cache-bytes-max", '"auto"'),
         ("MILLRACE_INSECURE", "", "insecure", "false"),
         ("MILLRACE_LISTEN", "", "listen", '"127.0.0.1:8080"'),
     ],

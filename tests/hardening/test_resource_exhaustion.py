@@ -137,7 +137,7 @@ def test_server_survives_a_completely_full_file_system(small_disk, driver, stop)
 
 @pytest.mark.parametrize("small_disk", ["256m"], indirect=True)
 def test_a_restart_on_a_full_file_system_keeps_the_default_log_limit(small_disk):
-    server = millrace_process.Millrace(small_disk / "data", arguments=[*ARGUMENTS, "--log-bytes-max", "0"])
+    server = millrace_process.Millrace(small_disk / "data", arguments=[*ARGUMENTS, "--log-bytes-max", "auto"])
     server.log_path = small_disk.parent / "server.log"
     readiness = lambda: raw_http.request(server.target, "GET", "/readyz").body.decode()
     with server:

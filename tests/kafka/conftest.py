@@ -28,7 +28,7 @@ class ExternalBroker(Clients):
 def shared(server_class, tmp_path_factory, driver, arguments=()):
     if bootstrap := os.environ.get("KAFKA_TARGET"):
         return contextlib.nullcontext(ExternalBroker(bootstrap))
-    arguments = [*arguments, "--kafka-consumer-heartbeat-interval-ms", "100"]
+    arguments = [*arguments, "--kafka-consumer-heartbeat-interval", "100ms"]
     return server_class(tmp_path_factory.mktemp("kafka"), driver, arguments)
 
 
@@ -71,7 +71,7 @@ def starter(server_class, tmp_path, driver):
 
 @pytest.fixture
 def start_node(tmp_path, driver):
-    """A function that starts a node for this test: `start_node("--tier-flush-secs", "1", tier=True)`."""
+    """A function that starts a node for this test: `start_node("--tier-flush", "1s", tier=True)`."""
     yield from starter(KafkaNode, tmp_path, driver)
 
 

@@ -29,8 +29,8 @@ SESSION_TIMEOUT_MS_MIN = 1000
 
 def start_millrace(folder, setup):
     settings = ["--kafka-default-partitions", "4", f"--kafka-auto-create-topics={str(setup.auto_create).lower()}"]
-    settings += ["--kafka-initial-rebalance-delay-ms", REBALANCE_DELAY_MS]
-    settings += ["--kafka-session-timeout-ms-min", SESSION_TIMEOUT_MS_MIN]
+    settings += ["--kafka-initial-rebalance-delay", f"{REBALANCE_DELAY_MS}ms"]
+    settings += ["--kafka-session-timeout-min", f"{SESSION_TIMEOUT_MS_MIN}ms"]
     return (KafkaNode if setup.node_count == 1 else KafkaCluster)(folder, arguments=settings)
 
 

@@ -17,7 +17,7 @@ from harness.protocols import raw_http
 from harness.protocols.raw_http import unique
 from harness.servers.millrace_process import wait_until
 
-LAG_EVERY_SECOND = ["--kafka-lag-interval-secs", "1"]
+LAG_EVERY_SECOND = ["--kafka-lag-interval", "1s"]
 
 
 class Member:

@@ -18,7 +18,7 @@ from test_consumer_groups import Member, append, poll_until, series, try_commit,
 from test_security import ROOT, credentials, issue, with_settings
 
 NEW_PROTOCOL = {"group.protocol": "consumer"}
-FAST_HEARTBEATS = ["--kafka-consumer-heartbeat-interval-ms", "100"]
+FAST_HEARTBEATS = ["--kafka-consumer-heartbeat-interval", "100ms"]
 
 
 def assigned_topics(member):
@@ -150,7 +150,7 @@ def test_assignment_follows_new_partitions_and_a_deleted_topic(broker):
 
 @pytest.mark.full
 def test_silent_member_is_removed_and_the_metrics_follow(start_node):
-    node = start_node(*FAST_HEARTBEATS, "--kafka-consumer-session-timeout-ms", "5000", "--kafka-lag-interval-secs", "1")
+    node = start_node(*FAST_HEARTBEATS, "--kafka-consumer-session-timeout", "5s", "--kafka-lag-interval", "1s")
     topic = node.create_topic(2)
     append(node, topic, 0, [b"0", b"1", b"2"])
     silent = ConsumerMember(node, [topic]).start().wait_for(2)

@@ -35,7 +35,7 @@ both_versions = pytest.mark.parametrize("version", [1, 2], ids=["v1", "v2"])
 
 @pytest.fixture(scope="module")
 def three_nodes(tmp_path_factory, driver):
-    arguments = ["--kafka-consumer-heartbeat-interval-ms", "200"]
+    arguments = ["--kafka-consumer-heartbeat-interval", "200ms"]
     with FaultyCluster(tmp_path_factory.mktemp("faulty"), driver, arguments) as cluster:
         yield cluster
 

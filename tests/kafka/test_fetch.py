@@ -245,7 +245,7 @@ def test_a_follower_names_the_leader(cluster):
 @pytest.mark.full
 def test_a_stalled_tier_read_does_not_delay_other_partitions(tmp_path, driver):
     sizes = ["--shards", "1", "--log-bytes-max", "160MiB", "--cache-bytes-max", "4MiB"]
-    node = KafkaNode(tmp_path, driver, [*sizes, "--tier", Bucket.URL, "--tier-flush-secs", "1"])
+    node = KafkaNode(tmp_path, driver, [*sizes, "--tier", Bucket.URL, "--tier-flush", "1s"])
     with Bucket().endpoint() as endpoint:
         node.environment = endpoint.environment
         with node:

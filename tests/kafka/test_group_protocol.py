@@ -208,8 +208,8 @@ def test_groups_need_their_own_permissions_and_offsets_need_read_on_their_stream
 
 
 def test_settings_control_the_initial_delay_the_session_timeout_and_the_retention(start_node):
-    delay, minimum = ["--kafka-initial-rebalance-delay-ms", "500"], ["--kafka-session-timeout-ms-min", "1000"]
-    node = start_node(*delay, *minimum, "--kafka-offsets-retention-secs", "1")
+    delay, minimum = ["--kafka-initial-rebalance-delay", "500ms"], ["--kafka-session-timeout-min", "1s"]
+    node = start_node(*delay, *minimum, "--kafka-offsets-retention", "1s")
     topic = node.create_topic()
     first = GroupClient(node, topics=[topic])
     second = GroupClient(node, first.group, topics=[topic])
@@ -234,7 +234,7 @@ def test_existing_offsets_can_be_committed_when_the_memory_for_offsets_is_full(s
 
 def test_joins_can_wait_on_every_connection_but_those_of_disconnected_clients_are_bounded(start_node):
     limits = ("--workers", "1", "--shards", "1", "--connections-max", "100")
-    node = start_node(*limits, "--kafka-initial-rebalance-delay-ms", "600000")
+    node = start_node(*limits, "--kafka-initial-rebalance-delay", "600s")
     topic, observer = node.create_topic(), GroupClient(node)
     share = 182  # One holder's share of two permits for each connection.
     for first in range(0, share, 16):
@@ -254,7 +254,7 @@ def test_joins_can_wait_on_every_connection_but_those_of_disconnected_clients_ar
 
 @pytest.mark.parametrize("limit", ["appends-per-second=2", "bytes-per-second=8KiB"])
 def test_offset_commits_count_against_the_rate_limits_of_their_basin(start_node, limit):
-    node = start_node("--basin-limits", f"{limit}, burst-ms=1")
+    node = start_node("--basin-limits", f"{limit}, burst=1ms")
     topic, client = node.create_topic(), GroupClient(node)
 
     def commit_has_waited():

@@ -257,7 +257,7 @@ class TransactionalIds(KafkaState):
         return None if client.kafka().call("InitProducerId", 4, transactional_id=name, **fields).error_code else name
 
     def free(self, clients, handles):
-        self.root.server.arguments += ["--kafka-transactional-id-retention-secs", "1"]
+        self.root.server.arguments += ["--kafka-transactional-id-retention", "1s"]
         self.root.server.restart()
 
 

@@ -174,7 +174,7 @@ def test_producer_state_survives_a_crash(start_node):
 
 
 def test_limits_delay_a_producer_and_refuse_a_bomb(start_node):
-    node = start_node("--stream-limits", "appends-per-second=20, burst-ms=1")
+    node = start_node("--stream-limits", "appends-per-second=20, burst=1ms")
     topic, connection = new_topic(node)
     started = time.monotonic()
     responses = [

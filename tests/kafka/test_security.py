@@ -296,7 +296,7 @@ def test_revocation_ends_a_long_poll(secured):
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_revocation_removes_the_members_of_groups(start_node, restarts):
-    node = start_node("--kafka-consumer-session-timeout-ms", "600000", root_token=ROOT)
+    node = start_node("--kafka-consumer-session-timeout", "600s", root_token=ROOT)
     node.client_settings = credentials("PLAIN", "root", ROOT)
     topic = node.create_topic()
 

@@ -136,7 +136,7 @@ def test_a_timeout_is_logged_and_counted(start_node):
 
 @pytest.mark.full
 def test_a_restarted_node_enforces_the_timeout_and_expires_the_id(start_node):
-    node = start_node("--kafka-transaction-timeout-ms-max", 5_000, "--kafka-transactional-id-retention-secs", 3)
+    node = start_node("--kafka-transaction-timeout-max", "5s", "--kafka-transactional-id-retention", "3s")
     assert TransactionClient(node, timeout_ms=5_001).init_producer_id() == Code.INVALID_TRANSACTION_TIMEOUT
     topic, producer = node.create_topic(), TransactionClient(node, timeout_ms=5_000).start()
     producer.write(topic, [b"abandoned"])

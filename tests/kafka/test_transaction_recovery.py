@@ -279,7 +279,7 @@ def test_transactions_end_in_a_full_log(start_node):
 
 @pytest.mark.full
 def test_a_transaction_that_is_open_for_half_an_hour_raises_an_alert(start_node):
-    node = start_node("--kafka-transaction-timeout-ms-max", 3_600_000)
+    node = start_node("--kafka-transaction-timeout-max", "1h")
     TransactionClient(node, timeout_ms=3_600_000).start().write(node.create_topic(), [b"open"])
     prometheus = Prometheus(node)
     node.binary = faults_binary()

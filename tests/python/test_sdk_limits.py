@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.millrace_only, pytest.mark.every_driver]
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    limits = ["--workers", "2", "--stream-limits", "appends-per-second=20, burst-ms=1"]
+    limits = ["--workers", "2", "--stream-limits", "appends-per-second=20, burst=1ms"]
     with millrace_process.Millrace(tmp_path_factory.mktemp("sdk-limits") / "data", arguments=limits) as server:
         yield server
 

@@ -14,7 +14,7 @@ from harness.servers.millrace_process import Millrace, wait_until
 from harness.services.fake_s3 import Bucket
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "160MiB"]
-TIERED = [*SMALL, "--tier", Bucket.URL, "--tier-flush-secs", "1"]
+TIERED = [*SMALL, "--tier", Bucket.URL, "--tier-flush", "1s"]
 MIB = 1 << 20
 
 
@@ -160,7 +160,7 @@ def test_late_buckets_are_compared_before_a_cluster_uses_them(tmp_path, driver):
 def test_upload_that_makes_progress_outlasts_the_timeout(server, endpoint):
     # The upload takes 48 s, which also exceeds the timeout plus the allowance for socket buffers.
     server.environment = {**endpoint.environment, "AWS_TIMEOUT": "5s"}
-    server.arguments = [*SMALL, "--tier", Bucket.URL, "--tier-flush-secs", "8", "--tier-compression", "none"]
+    server.arguments = [*SMALL, "--tier", Bucket.URL, "--tier-flush", "8s", "--tier-compression", "none"]
     stream = create_stream(server.start())
     endpoint.upload_bytes_per_second = 250_000
     fill(stream, 12)

@@ -51,7 +51,7 @@ def run_day(server, clock, day, until):
 def test_a_deleted_stream_leaves_all_files_by_the_deadline_and_not_weeks_earlier(tmp_path, has_tier):
     clock, stored = Clock(tmp_path), tmp_path / "stored"
     stored.mkdir()
-    tier = ["--tier", f"file:{stored}/bucket", "--tier-compression", "none", "--tier-flush-secs", "1"]
+    tier = ["--tier", f"file:{stored}/bucket", "--tier-compression", "none", "--tier-flush", "1s"]
     server = Millrace(stored / "data", arguments=SMALL + (tier if has_tier else []))
     server.environment = clock.environment
     server.log_path = tmp_path / "server.log"

@@ -17,7 +17,7 @@ SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-b
 
 
 def tier_arguments(folder):
-    return [*SMALL, "--tier", f"file:{folder}/tier", "--tier-flush-secs", "1"]
+    return [*SMALL, "--tier", f"file:{folder}/tier", "--tier-flush", "1s"]
 
 
 def run(*arguments):

@@ -24,7 +24,7 @@ EXIT_SETTINGS, EXIT_CORRUPT = 2, 65
 GROUPS_COUNT = 1 + 8
 ARGUMENTS = [
     *("--shards", "1", "--segment-bytes", "32MiB", "--log-bytes-max", "256MiB", "--tier", Bucket.URL),
-    *("--tier-flush-secs", "1", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"),
+    *("--tier-flush", "1s", "--tier-chunk-bytes", "8MiB", "--tier-compression", "none"),
 ]
 PROTOBUF = {"content-type": "application/protobuf", "accept": "application/protobuf"}
 PADDING = bytes(500_000)
@@ -159,7 +159,7 @@ def test_an_unfinished_upload_ends_the_stream_and_keeps_its_history(lab):
         wait_until(lambda: any(stream.basin.name.encode() in body for body in metadata_catalogs(lab)), "the basin")
     # Without a flush, the next upload starts when the segment is full and has several chunks.
     lab.endpoint.intercept = hold_chunks_with_record_2
-    server.arguments[server.arguments.index("--tier-flush-secs") + 1] = "3600"
+    server.arguments[server.arguments.index("--tier-flush") + 1] = "1h"
     with server:
         try:
             assert all(append(reopen(server, stream), seq_num) for seq_num in range(2, 72))
@@ -314,7 +314,7 @@ def test_a_restored_server_keeps_unadopted_objects_until_the_restore_is_confirme
     with lab.server("restored") as server:
         run_until_orphan_is_deleted(server)
         assert unadopted | catalogs <= set(lab.bucket.keys())
-        assert "confirm-restore" in lab.run("tier", "gc", "--dry-run", Bucket.URL).stdout
+        assert "confirm-restore" in lab.run("tier", "orphans", Bucket.URL).stdout
         assert lab.run("tier", "confirm-restore", Bucket.URL).returncode == 0
     with lab.server("restored") as server:
         run_until_orphan_is_deleted(server)

@@ -42,7 +42,7 @@ class Site(Cluster):
         self.authority = authority
         cert, key = authority.issue(folder.name, [f"IP:127.0.0.{host}" for host in (11, 12, 13)])
         security = ["--root-token", ROOT_TOKEN, "--tls-cert", str(cert), "--tls-key", str(key)]
-        super().__init__(folder, driver, [*SIZES, *security, "--tier", TIER, "--tier-flush-secs", "5"], zones=3)
+        super().__init__(folder, driver, [*SIZES, *security, "--tier", TIER, "--tier-flush", "5s"], zones=3)
         for node in self.nodes:
             node.environment = dict(s3.environment)
         self.listen_on(ports)

@@ -29,7 +29,7 @@ def buckets(folder):
 
 @pytest.fixture
 def server(tmp_path):
-    with Millrace(tmp_path / "data", DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as server:
+    with Millrace(tmp_path / "data", DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush", "1s"]) as server:
         yield server
 
 
@@ -257,7 +257,7 @@ def test_class_with_a_corrupt_or_lost_journal_is_rebuilt_from_the_tier(server, t
 @pytest.mark.full
 def test_bucket_faults_lose_no_journal_record(tmp_path):
     s3 = S3(millrace_process.free_port())
-    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush", "1s"])
     s3.start()
     try:
         with FaultyProxy(millrace_process.free_port(), s3) as proxy:
@@ -284,7 +284,7 @@ def test_bucket_faults_lose_no_journal_record(tmp_path):
 @pytest.mark.parametrize("storage_class", CLASSES)
 @pytest.mark.full
 def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, storage_class):
-    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
+    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush", "1s"]) as cluster:
         stream = basin_of(cluster.nodes[0], storage_class).create_stream()
 
         def owner():
@@ -332,7 +332,7 @@ def test_class_moves_between_nodes_and_the_previous_owner_is_fenced(tmp_path, st
 @pytest.mark.full
 def test_class_shards_can_be_added_under_load_but_not_removed(tmp_path):
     shards, extra_flags = ["standard", "standard-1", "standard-2"], ["--class-shards", "3"]
-    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush-secs", "1"]) as cluster:
+    with Cluster(tmp_path, DRIVER, [*SMALL, *buckets(tmp_path), "--tier-flush", "1s"]) as cluster:
         basin = basin_of(cluster.nodes[0], "standard")
         counts = lambda: [[metric(node, "streams", shard) for node in cluster.nodes] for shard in shards]
         old = basin.create_stream(name="old")

@@ -15,7 +15,7 @@ SMALL_LOG = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--l
 
 def tier_flags(folder, flush_seconds=1):
     zones = ",".join(f"file:{folder}/zone-{n}" for n in range(3))
-    return ["--tier", f"file:{folder}/bucket", "--tier-express", zones, "--tier-flush-secs", str(flush_seconds)]
+    return ["--tier", f"file:{folder}/bucket", "--tier-express", zones, "--tier-flush", f"{flush_seconds}s"]
 
 
 def describe(stream):

@@ -142,8 +142,8 @@ def test_stream_outgrows_its_disk_and_survives_its_loss(tmp_path):
         *SMALL,
         "--tier",
         bucket,
-        "--tier-flush-secs",
-        "1",
+        "--tier-flush",
+        "1s",
         "--tier-cache-bytes-max",
         "16MiB",
         "--tier-disk-cache-bytes-max",
@@ -197,7 +197,7 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
     """Follows the procedures in docs/guides/tiered-storage.md."""
     first, second, count = tmp_path / "first", tmp_path / "second", LOG_MIB * 3 // 2
     with_tier = lambda location, log: Millrace(
-        tmp_path / "data", DRIVER, [*log, "--tier", f"file:{location}", "--tier-flush-secs", "1"]
+        tmp_path / "data", DRIVER, [*log, "--tier", f"file:{location}", "--tier-flush", "1s"]
     )
     large_log = [*SMALL[:-1], "1GiB"]
     with Millrace(tmp_path / "data", DRIVER, SMALL) as server:
@@ -226,7 +226,7 @@ def test_a_tier_is_switched_on_moved_and_switched_off(tmp_path):
 @pytest.mark.full
 def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
     with Millrace(
-        tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"]
+        tmp_path / "data", DRIVER, [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "1s"]
     ) as server:
         dead, live = new_stream(server), new_stream(server)
         append(dead, range(LOG_MIB))
@@ -250,9 +250,7 @@ def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
 @pytest.mark.full
 def test_s3_that_starts_late_receives_all_records(tmp_path):
     s3 = S3(millrace_process.free_port())
-    server = Millrace(
-        tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush-secs", "1"]
-    )
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/some/prefix", "--tier-flush", "1s"])
     server.environment = s3.environment
     try:
         server.start()
@@ -299,8 +297,8 @@ def test_bucket_faults_lose_no_record_and_no_sequence_number(tmp_path):
         *SMALL,
         "--tier",
         f"s3://{BUCKET}/p",
-        "--tier-flush-secs",
-        "1",
+        "--tier-flush",
+        "1s",
         "--tier-chunk-bytes",
         "8MiB",
         "--tier-compression",
@@ -418,7 +416,7 @@ def test_bucket_with_a_private_ca_kms_and_versioning_works(tmp_path):
         "basicConstraints=CA:FALSE",
     )
     s3 = PrivateS3(millrace_process.free_port(), tmp_path)
-    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush-secs", "1"])
+    server = Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", f"s3://{BUCKET}/p", "--tier-flush", "1s"])
     server.environment = s3.environment | {"AWS_SERVER_SIDE_ENCRYPTION": "aws:kms", "AWS_SSE_KMS_KEY_ID": "a-key"}
     try:
         s3.start()
@@ -447,7 +445,7 @@ def test_bucket_with_a_private_ca_kms_and_versioning_works(tmp_path):
 def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
     location = provider(millrace_process.free_port(), tmp_path)
     count = LOG_MIB + LOG_MIB // 2
-    arguments = [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/some/prefix", "--tier-flush-secs", "1"]
+    arguments = [*SMALL, "--tier", f"{provider.SCHEME}://{BUCKET}/some/prefix", "--tier-flush", "1s"]
     server = Millrace(tmp_path / "data", DRIVER, arguments)
     server.environment = location.environment
     location.start()
@@ -475,7 +473,7 @@ def test_azure_and_google_serve_and_restore_tiered_records(tmp_path, provider):
 
 @pytest.mark.full
 def test_every_node_reads_records_that_are_only_in_the_tier(tmp_path):
-    arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
+    arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "2s"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         first, *others = cluster.nodes
         stream = new_stream(first)
@@ -512,7 +510,7 @@ def test_records_corrupt_on_one_node_are_uploaded_from_another_replica(tmp_path)
 
 @pytest.mark.full
 def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
-    arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "2"]
+    arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "2s"]
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         first, second, lost = cluster.nodes
         stream, count = new_stream(first), 4 * LOG_MIB
@@ -529,7 +527,7 @@ def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
 
 @pytest.mark.full
 def test_restored_cluster_never_reuses_a_sequence_number(tmp_path):
-    arguments, count = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush-secs", "1"], LOG_MIB + 20
+    arguments, count = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "1s"], LOG_MIB + 20
     with Cluster(tmp_path, DRIVER, arguments) as cluster:
         stream = new_stream(cluster.nodes[0])
         append(stream, range(count))
@@ -637,7 +635,7 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
             missing = tool("verify", f"file:{copy}")
             return missing.returncode != 0 and f"{path.name} is missing" in missing.stderr
 
-    with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush-secs", "1"]) as server:
+    with Millrace(tmp_path / "data", DRIVER, [*SMALL, "--tier", bucket, "--tier-flush", "1s"]) as server:
         stream = new_stream(server)
         append(stream, range(40))
         wait_until_restorable(bucket, 40)
@@ -646,9 +644,9 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
         cost = tool("cost", bucket, input=metrics)
         assert cost.returncode == 0 and "per month" in cost.stdout, cost
-    listed = tool("ls", bucket)
+    listed = tool("list", bucket)
     assert listed.returncode == 0 and "owner: " in listed.stdout and re.search(r"\d [KM]iB", listed.stdout), listed
-    assert "0 orphaned objects are older" in tool("gc", "--dry-run", bucket).stdout
+    assert "0 orphaned objects are older" in tool("orphans", bucket).stdout
     assert tool("verify", bucket).returncode == 0
     path = largest_chunk(tmp_path / "bucket")
     corrupted = bytearray(path.read_bytes())
@@ -676,8 +674,8 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
         *SMALL,
         "--tier",
         f"file:{location}",
-        "--tier-flush-secs",
-        "1",
+        "--tier-flush",
+        "1s",
         "--cache-bytes-max",
         "16MiB",
     ]

@@ -25,15 +25,15 @@ def test_print_config():
 
 
 @pytest.mark.full
-def test_tier_drain_and_inspect(tmp_path, driver):
+def test_tier_stop_and_inspect(tmp_path, driver):
     tier = f"file:{tmp_path}/tier"
-    with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", tier, "--tier-flush-secs", "1"]) as server:
+    with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", tier, "--tier-flush", "1s"]) as server:
         stream = raw_http.Account(server.target).create_basin().create_stream()
         assert stream.append("a", "b").status == 200
         wait_until(lambda: any(tmp_path.glob("tier/0*/*")), "the records are uploaded")
         wait_until(lambda: millrace("tier", "verify", tier).returncode == 0, "every group has a catalog", 60, 0.3)
         metrics = raw_http.request(server.target, "GET", "/metrics").body.decode()
-        assert output("drain", "--data", server.data) == {"pid": server.pid, "is_clean": True}
+        assert output("stop", "--data", server.data) == {"pid": server.pid, "is_clean": True}
 
     inspected = output("inspect", server.data, "--streams")
     [shard] = inspected["shards"]
@@ -41,9 +41,9 @@ def test_tier_drain_and_inspect(tmp_path, driver):
     assert [(each["stream"], each["tail"]) for each in shard["streams"]] == [(stream.name, 2)]
 
     [chunk] = tmp_path.glob("tier/0*/*")
-    listed = output("tier", "ls", tier)
+    listed = output("tier", "list", tier)
     assert (listed["objects_count"], listed["bytes"]) == (1, chunk.stat().st_size)
-    assert output("tier", "gc", "--dry-run", tier) == {"orphaned": [], "not_adopted": []}
+    assert output("tier", "orphans", tier) == {"orphaned": [], "not_adopted": []}
     assert output("tier", "cost", tier, stdin=None, input=metrics)["cost_per_day"]["writes"] > 0
     assert output("tier", "verify", tier) == {"verified_count": 1, "corrupt_or_missing_count": 0}
     assert b"verifying [" in on_terminal("tier", "verify", tier) and millrace("tier", "verify", tier).stderr == ""

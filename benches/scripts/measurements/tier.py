@@ -12,7 +12,7 @@ from measurements.common import Parser, bench, new_folder, new_server, prepare_s
 
 # Small enough that nearly all reads miss the cache.
 SMALL_CACHE = ["--cache-bytes-max", "64MiB"]
-SMALL_LOG = [*SMALL_CACHE, "--log-bytes-max", "512MiB", "--segment-bytes", "32MiB", "--tier-flush-secs", "5"]
+SMALL_LOG = [*SMALL_CACHE, "--log-bytes-max", "512MiB", "--segment-bytes", "32MiB", "--tier-flush", "5s"]
 LARGE_LOG = ["--log-bytes-max", "6GiB"]
 
 

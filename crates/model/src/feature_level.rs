@@ -117,7 +117,7 @@ impl Feature {
             Self::UploadPositions => "fewer repeated uploads to the tier after a restart",
             Self::LocalErasure => {
                 "the erasure of deleted data from the local disks. The deadline for the tier RISES FROM 3 TO 28 DAYS, \
-                 unless erasure-deadline-days is set"
+                 unless erasure-deadline is set"
             }
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::ReceiveWindows => "protection of nearly full logs against bursts of appends",

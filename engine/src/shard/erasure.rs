@@ -34,7 +34,7 @@ impl ErasureDeadline {
         Self(days.saturating_mul(DAY_S))
     }
 
-    /// Returns a deadline for tests. Below [`Self::DAYS_MIN`], a shard erases that often, but may miss the deadline.
+    /// Returns a deadline of `seconds`. Below [`Self::DAYS_MIN`], a shard erases that often, but may miss the deadline.
     #[must_use]
     pub const fn from_secs(seconds: u32) -> Self {
         Self(seconds)

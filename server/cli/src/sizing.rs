@@ -14,7 +14,7 @@ use telemetry::fd_limit::DescriptorLimit;
 
 use crate::memory_limit;
 
-/// Replaces the settings that are 0 with defaults for this machine.
+/// Replaces the settings that are `auto`, which is stored as 0, with defaults for this machine.
 ///
 /// # Errors
 /// If the data directory is new and even the smallest configuration may exceed the memory limit. The text is for the
@@ -461,7 +461,9 @@ mod tests {
         let loaded = apply(parse(&["--data", &data, "--auth", "required"])).expect("valid");
         let line =
             |name: &str| loaded.resolved.iter().find(|s| s.redacted().name == name).expect("a setting").to_string();
-        assert!(line("shards").starts_with("shards = 0 ") && line("shards").ends_with("# default; effective: 7"));
+        assert!(
+            line("shards").starts_with("shards = \"auto\" ") && line("shards").ends_with("# default; effective: 7")
+        );
         assert!(line("auth").ends_with("# flag --auth; effective: required"), "{}", line("auth"));
         assert!(line("workers").contains("effective: "));
     }

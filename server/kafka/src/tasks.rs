@@ -34,8 +34,7 @@ pub fn start_for_worker(worker: &Rc<Worker>, index: u16, workers_count: u16) {
 pub fn start_for_listeners(kafka: Rc<KafkaWorker>, listeners: Vec<Arc<BoundListener>>) {
     let worker = &kafka.worker;
     let settings = &kafka.settings;
-    if settings.kafka_lag_interval_secs > 0 {
-        let interval = Duration::from_secs(settings.kafka_lag_interval_secs.into());
+    if let Some(interval) = settings.kafka_lag_interval.nonzero() {
         spawn_essential("consumer lag sampler", lag::sample_periodically(Rc::clone(worker), interval));
     }
     for listener in &listeners {

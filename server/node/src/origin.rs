@@ -24,6 +24,11 @@ use serde::Deserialize;
 #[serde(try_from = "String")]
 pub struct AllowedOrigins(Vec<String>);
 
+/// The host names in the `allowed-hosts` setting.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct AllowedHosts(Vec<String>);
+
 /// The host and origin rules that a worker applies to every request.
 #[derive(Debug)]
 pub struct OriginPolicy {
@@ -32,6 +37,8 @@ pub struct OriginPolicy {
     /// If true, responses carry CORS headers that let web pages read them.
     is_cors_enabled: bool,
     listed: AllowedOrigins,
+    /// The hosts under which clients may address this node. If it is empty, those of `listed` apply.
+    hosts: AllowedHosts,
     /// The hosts that this node advertises, under which clients address it.
     advertised: Vec<String>,
     /// Cache of the last accepted host, initially empty. Nearly all requests have the same host.
@@ -42,8 +49,20 @@ impl OriginPolicy {
     /// Creates the policy. Hosts and origins are checked unless the server `requires_tokens`.
     #[must_use]
     pub const fn new(requires_tokens: bool, is_cors_enabled: bool, listed: AllowedOrigins) -> Self {
-        let last_host = RefCell::new(String::new());
-        Self { checks_origin: !requires_tokens, is_cors_enabled, listed, advertised: Vec::new(), last_host }
+        Self {
+            checks_origin: !requires_tokens,
+            is_cors_enabled,
+            listed,
+            hosts: AllowedHosts(Vec::new()),
+            advertised: Vec::new(),
+            last_host: RefCell::new(String::new()),
+        }
+    }
+
+    /// Accepts `hosts` instead of the hosts of the listed origins, unless it is empty.
+    #[must_use]
+    pub fn with_hosts(self, hosts: AllowedHosts) -> Self {
+        Self { hosts, ..self }
     }
 
     /// Also accepts the hosts that this node advertises. Each may have a port.
@@ -125,7 +144,8 @@ impl OriginPolicy {
 
     /// Returns true if the settings contain a host name.
     fn is_own(&self, name: &str) -> bool {
-        self.advertised.iter().any(|own| host_name(own).eq_ignore_ascii_case(name)) || self.listed.has_host(name)
+        let is_listed = if self.hosts.0.is_empty() { self.listed.has_host(name) } else { self.hosts.has(name) };
+        is_listed || self.advertised.iter().any(|own| host_name(own).eq_ignore_ascii_case(name))
     }
 
     fn allows_origin(&self, origin: &HeaderValue, host: Option<&str>) -> bool {
@@ -153,6 +173,43 @@ impl AllowedOrigins {
                     .is_some_and(|(_, page_host)| host_name(page_host).eq_ignore_ascii_case(without_port(host, false)))
         };
         self.0.iter().any(|listed| matches_host(listed))
+    }
+}
+
+impl AllowedHosts {
+    fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|listed| listed == ANY || host_name(listed).eq_ignore_ascii_case(name))
+    }
+}
+
+/// An entry of the allowed hosts that is not a host name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid host `{0}`; use a name without a scheme or port, such as `streams.example.org`, or `*` for any")]
+pub struct InvalidHost(String);
+
+impl FromStr for AllowedHosts {
+    type Err = InvalidHost;
+
+    fn from_str(text: &str) -> Result<Self, InvalidHost> {
+        let parse = |host: &str| {
+            let is_name = host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte));
+            if is_name || host == ANY { Ok(host.to_owned()) } else { Err(InvalidHost(host.to_owned())) }
+        };
+        text.split(',').map(str::trim).filter(|host| !host.is_empty()).map(parse).collect::<Result<_, _>>().map(Self)
+    }
+}
+
+impl TryFrom<String> for AllowedHosts {
+    type Error = InvalidHost;
+
+    fn try_from(text: String) -> Result<Self, InvalidHost> {
+        text.parse()
+    }
+}
+
+impl fmt::Display for AllowedHosts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join(","))
     }
 }
 
@@ -261,8 +318,8 @@ fn without_port(host: &str, only_default: bool) -> &str {
 fn host_not_allowed(host: &str) -> ApiError {
     let host: String = host.chars().take(ECHOED_CHARS_MAX).collect();
     let message = format!(
-        "host `{host}` is not allowed because this server does not require access tokens; add `http://{host}` to \
-         --cors-origin, use an IP address or `localhost`, or require tokens (--auth required)"
+        "host `{host}` is not allowed because this server does not require access tokens; list all of the server's \
+         host names in --allowed-hosts, use an IP address or `localhost`, or require tokens (--auth required)"
     );
     ApiError::new(Code::PermissionDenied, message)
 }
@@ -348,6 +405,19 @@ mod tests {
         }
         assert_eq!(status(&open_policy("https://app.example:3000"), &[("host", "app.example")]), 200);
         assert_eq!(status(&open_policy("https://app.example"), &[("host", "app.example.")]), 200);
+    }
+
+    #[test]
+    fn allowed_hosts_replace_the_hosts_of_the_origins_and_allow_no_page() {
+        let policy = open_policy("https://app.example").with_hosts("Streams.example".parse().expect("hosts"));
+        assert_eq!(status(&policy, &[("host", "streams.example:8080")]), 200);
+        assert_eq!(status(&policy, &[("host", "my-basin.streams.example")]), 200);
+        assert_eq!(status(&policy, &[("host", "app.example")]), 403);
+        assert_eq!(status(&policy, &[("host", "streams.example"), ("origin", "https://app.example")]), 200);
+        assert_eq!(status(&policy, &[("host", "127.0.0.1"), ("origin", "https://streams.example")]), 403);
+        for text in ["https://a.example", "a.example:80", "*.example"] {
+            assert!(text.parse::<AllowedHosts>().is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -21,15 +21,19 @@ mod print;
 mod reference;
 pub mod schema_registry;
 mod shared;
+mod spelling;
 mod warnings;
 
 use std::path::{Path, PathBuf};
 
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use commands::duration::Period;
 use commands::retention::Retention;
 use commands::size::ByteSize;
-use engine::driver::recorded_groups;
+use engine::driver::{directory_level, recorded_groups};
+use engine::shard::ErasureDeadline;
 use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
+use model::{FeatureLevel, RetentionPolicy};
 use peers::compression::PeerCompression;
 use serde::Deserialize;
 use telemetry::log::LogFormat;
@@ -42,16 +46,15 @@ use self::environment::Environment;
 pub use self::file::SettingsFile;
 use self::file::{File, read_file};
 pub use self::identity::is_loopback_url;
-use self::info::SettingInfo;
+use self::info::{SettingInfo, Syntax};
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;
 pub use self::print::ResolvedSetting;
-use self::print::Source;
 use self::schema_registry::SchemaRegistryUrl;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::origin::AllowedOrigins;
+use crate::origin::{AllowedHosts, AllowedOrigins};
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
 
@@ -59,12 +62,14 @@ use crate::settings::listen_address::{ListenAddress, OptionalListen};
 /// which the flags, the environment variables and the keys of the settings file are derived.
 ///
 /// The doc comment of a setting is its help text. It must be a single paragraph that stands alone and gives the unit.
+/// The attribute `syntax` names a variant of [`Syntax`].
 macro_rules! settings {
     ($(
         [$heading:literal]
         $(
             $(#[doc = $doc:literal])+
             $(#[arg($($method:ident = $value:expr),+)])?
+            $(#[syntax($variant:ident($argument:literal))])?
             $name:ident: $type:ty = $default:expr, $flag:literal, $env:literal;
         )+
     )+) => {
@@ -87,6 +92,7 @@ macro_rules! settings {
             variable: $env,
             heading: $heading,
             doc: concat!($($doc),+),
+            syntax: [$(Syntax::$variant($argument),)? Syntax::Plain][0],
             customize: |arg| arg$($(.$method($value))+)?,
             field: |settings| &mut settings.$name,
         },)+)+];
@@ -111,8 +117,9 @@ settings! {
     /// HOST:PORT at which other nodes reach this node. A member keeps its address unless this is set. A new node
     /// defaults to its entry in --join, or else to --peer-listen, with this machine's IP address for a wildcard
     peer_advertise: String = String::new(), "peer-advertise", "MILLRACE_PEER_ADVERTISE";
-    /// Comma-separated peer addresses through which this node finds its cluster. Any member will do. If three or more
-    /// are listed, all are up and none has a cluster, they create one; use the same list on all of them
+    /// List of peer addresses through which this node finds its cluster. Any member will do. If three or more are
+    /// listed, all are up and none has a cluster, they create one; use the same list on all of them
+    #[syntax(List(','))]
     join: String = String::new(), "join", "MILLRACE_JOIN";
     /// File with a shared secret of at least 32 characters, with which a new node and its cluster authenticate each
     /// other. Required with --join, except on loopback without access tokens or client certificates
@@ -126,9 +133,9 @@ settings! {
     /// When to compress messages to other nodes. `auto` compresses only on connections that are too slow. Messages
     /// below 4KiB are never compressed
     peer_compression: PeerCompression = PeerCompression::Auto, "peer-compression", "MILLRACE_PEER_COMPRESSION";
-    /// Time without a heartbeat after which a follower may start an election, in milliseconds, from 325 to 5000. Raise
-    /// it on all nodes if a round trip between zones takes over 50 ms. A failover takes up to twice this time
-    election_timeout_ms: u32 = 325, "election-timeout-ms", "MILLRACE_ELECTION_TIMEOUT_MS";
+    /// Time without a heartbeat after which a follower may start an election, from 325ms to 5s. Raise it on all nodes
+    /// if a round trip between zones takes over 50 ms. A failover takes up to twice this time
+    election_timeout: Period = Period::from_millis(325), "election-timeout", "MILLRACE_ELECTION_TIMEOUT";
     /// Maximum number of client connections per worker, or fewer if the file descriptor limit requires it. Further
     /// connections replace one that lacks a required credential, or else get status 429 and are closed
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
@@ -140,29 +147,38 @@ settings! {
     /// Do not send CORS headers
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     no_cors: bool = false, "no-cors", "MILLRACE_NO_CORS";
-    /// Comma-separated web origins for CORS, or `*` for any. If access tokens are not required, only these origins and
-    /// pages on this machine may use the server, and requests may name the hosts of these origins. If they are
-    /// required, only these origins may read responses, and all origins may if the list is empty
+    /// List of web origins for CORS, or `*` for any. If access tokens are not required, only these origins and pages on
+    /// this machine may use the server. If they are required, only these origins may read responses, and all origins
+    /// may if the list is empty
+    #[syntax(List(','))]
     cors_origin: AllowedOrigins = AllowedOrigins::default(), "cors-origin", "MILLRACE_CORS_ORIGIN";
-    /// Comma-separated addresses or CIDR ranges of HTTP proxies whose X-Forwarded-For header names the client, for
-    /// network policies. Never list a TCP proxy, because it passes on the header that the client sends
+    /// List of host names under which clients may address this server if access tokens are not required, or `*` for
+    /// any. IP addresses, local names and advertised names always work. The default is the hosts in --cors-origin
+    #[syntax(List(','))]
+    allowed_hosts: AllowedHosts = AllowedHosts::default(), "allowed-hosts", "MILLRACE_ALLOWED_HOSTS";
+    /// List of addresses or CIDR ranges of HTTP proxies whose X-Forwarded-For header names the client, for network
+    /// policies. Never list a TCP proxy, because it passes on the header that the client sends
+    #[syntax(List(','))]
     trusted_proxies: ProxyRanges = ProxyRanges::default(), "trusted-proxies", "MILLRACE_TRUSTED_PROXIES";
-    /// Comma-separated addresses or CIDR ranges of TCP proxies that name the client in a PROXY protocol header, for
-    /// network policies. Every connection from them to the HTTP or Kafka port must start with that header
+    /// List of addresses or CIDR ranges of TCP proxies that name the client in a PROXY protocol header, for network
+    /// policies. Every connection from them to the HTTP or Kafka port must start with that header
+    #[syntax(List(','))]
     proxy_protocol_from: ProxyRanges = ProxyRanges::default(), "proxy-protocol-from", "MILLRACE_PROXY_PROTOCOL_FROM";
     /// Serve /metrics without an access token even if tokens are required
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     metrics_no_auth: bool = false, "metrics-no-auth", "MILLRACE_METRICS_NO_AUTH";
-    /// Number of worker threads, which serve client requests, at most 256. 0 means one per available core (half as many
-    /// with the `glommio` driver), as far as memory allows
+    /// Number of worker threads, which serve client requests, at most 256. `auto` means one per available core (half as
+    /// many with the `glommio` driver), as far as memory allows
+    #[syntax(ZeroAs("auto"))]
     workers: u16 = 0, "workers", "MILLRACE_WORKERS";
     /// Pin each worker thread and shard thread to one CPU. Use it only if this process has its CPUs to itself
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pin_threads: bool = false, "pin-threads", "MILLRACE_PIN_THREADS";
-    /// Time for which a worker polls for the next request after an append, in microseconds. This lowers latency and
-    /// uses more CPU. A worker skips most polls while requests are rare or the CPUs are busy, and all of them under a
-    /// CPU quota without a spare core. 0 disables polling
-    busy_poll_us: u16 = 200, "busy-poll-us", "MILLRACE_BUSY_POLL_US";
+    /// Time for which a worker polls for the next request after an append, such as 50us, or `off`. This lowers latency
+    /// and uses more CPU. A worker skips most polls while requests are rare or the CPUs are busy, and all of them under
+    /// a CPU quota without a spare core
+    #[syntax(ZeroAs("off"))]
+    busy_poll: Period = Period::from_micros(200), "busy-poll", "MILLRACE_BUSY_POLL";
     ["Kafka"]
     /// Address for Kafka clients, in the same forms as --listen. Enables the Kafka API. The port uses the same TLS and
     /// access settings as --listen
@@ -170,9 +186,11 @@ settings! {
     /// HOST:PORT at which Kafka clients reach this node. Defaults to --kafka-listen, and is required if that covers all
     /// addresses. Port 0 means the port of --kafka-listen
     kafka_advertise: KafkaAdvertise = KafkaAdvertise::default(), "kafka-advertise", "MILLRACE_KAFKA_ADVERTISE";
-    /// Named Kafka listeners, separated by semicolons, such as `name=external,listen=:9094,advertise=HOST:PORT`. The
-    /// optional keys `tls`, `tls-cert`, `tls-key`, `tls-client-ca` and `auth` give a listener its own security
-    /// settings. Use the same names on all nodes. --kafka-listen is the listener `default`
+    /// List of named Kafka listeners, which a flag or variable separates with semicolons. Each has the form
+    /// `name=external,listen=:9094,advertise=HOST:PORT`. The optional keys `tls`, `tls-cert`, `tls-key`,
+    /// `tls-client-ca` and `auth` give a listener its own security settings. Use the same names on all nodes.
+    /// --kafka-listen is the listener `default`
+    #[syntax(List(';'))]
     kafka_listeners: KafkaListeners = KafkaListeners::default(), "kafka-listeners", "MILLRACE_KAFKA_LISTENERS";
     /// Basin that holds the topics of Kafka clients, unless a SASL user name of the form `TOKEN_ID@BASIN` selects
     /// another. Created on first use. Must be the same on all nodes
@@ -186,38 +204,40 @@ settings! {
     kafka_auto_create_topics: bool = true, "kafka-auto-create-topics", "MILLRACE_KAFKA_AUTO_CREATE_TOPICS";
     /// Number of partitions of a new topic, unless the Kafka client gives one
     kafka_default_partitions: u32 = 1, "kafka-default-partitions", "MILLRACE_KAFKA_DEFAULT_PARTITIONS";
-    /// Milliseconds that an empty consumer group waits for more members before its first rebalance. Each further
-    /// member extends the wait
-    kafka_initial_rebalance_delay_ms: u64 = 3_000, "kafka-initial-rebalance-delay-ms",
-        "MILLRACE_KAFKA_INITIAL_REBALANCE_DELAY_MS";
-    /// Shortest session timeout that a member of a consumer group may request, in milliseconds
-    kafka_session_timeout_ms_min: u32 = 6_000, "kafka-session-timeout-ms-min", "MILLRACE_KAFKA_SESSION_TIMEOUT_MS_MIN";
-    /// Milliseconds without a heartbeat after which a member is removed from its consumer group, if it uses
+    /// Time for which an empty consumer group waits for more members before its first rebalance. Each further member
+    /// extends the wait
+    kafka_initial_rebalance_delay: Period = Period::from_secs(3), "kafka-initial-rebalance-delay",
+        "MILLRACE_KAFKA_INITIAL_REBALANCE_DELAY";
+    /// Shortest session timeout that a member of a consumer group may request
+    kafka_session_timeout_min: Period = Period::from_secs(6), "kafka-session-timeout-min",
+        "MILLRACE_KAFKA_SESSION_TIMEOUT_MIN";
+    /// Time without a heartbeat after which a member is removed from its consumer group, if it uses
     /// `group.protocol=consumer`
-    kafka_consumer_session_timeout_ms: u32 = 45_000, "kafka-consumer-session-timeout-ms",
-        "MILLRACE_KAFKA_CONSUMER_SESSION_TIMEOUT_MS";
-    /// Milliseconds between two heartbeats of a member that uses `group.protocol=consumer`. A lower value makes
-    /// rebalances faster
-    kafka_consumer_heartbeat_interval_ms: u32 = 5_000, "kafka-consumer-heartbeat-interval-ms",
-        "MILLRACE_KAFKA_CONSUMER_HEARTBEAT_INTERVAL_MS";
-    /// Seconds for which the committed offsets of a consumer group without members are kept. Must be the same on all
-    /// nodes
-    kafka_offsets_retention_secs: u64 = 604_800, "kafka-offsets-retention-secs",
-        "MILLRACE_KAFKA_OFFSETS_RETENTION_SECS";
-    /// Longest transaction timeout that a Kafka producer may request, in milliseconds. Must be the same on all nodes
-    kafka_transaction_timeout_ms_max: u32 = 900_000, "kafka-transaction-timeout-ms-max",
-        "MILLRACE_KAFKA_TRANSACTION_TIMEOUT_MS_MAX";
-    /// Seconds for which an unused transactional ID is kept. Must be the same on all nodes
-    kafka_transactional_id_retention_secs: u64 = 604_800, "kafka-transactional-id-retention-secs",
-        "MILLRACE_KAFKA_TRANSACTIONAL_ID_RETENTION_SECS";
-    /// Seconds between two samples of the consumer groups and their lag for /metrics. 0 disables the sampling
-    kafka_lag_interval_secs: u32 = 10, "kafka-lag-interval-secs", "MILLRACE_KAFKA_LAG_INTERVAL_SECS";
+    kafka_consumer_session_timeout: Period = Period::from_secs(45), "kafka-consumer-session-timeout",
+        "MILLRACE_KAFKA_CONSUMER_SESSION_TIMEOUT";
+    /// Time between two heartbeats of a member that uses `group.protocol=consumer`. A lower value makes rebalances
+    /// faster
+    kafka_consumer_heartbeat_interval: Period = Period::from_secs(5), "kafka-consumer-heartbeat-interval",
+        "MILLRACE_KAFKA_CONSUMER_HEARTBEAT_INTERVAL";
+    /// Time for which the committed offsets of a consumer group without members are kept. Must be the same on all nodes
+    kafka_offsets_retention: Period = Period::from_days(7), "kafka-offsets-retention",
+        "MILLRACE_KAFKA_OFFSETS_RETENTION";
+    /// Longest transaction timeout that a Kafka producer may request. Must be the same on all nodes
+    kafka_transaction_timeout_max: Period = Period::from_secs(900), "kafka-transaction-timeout-max",
+        "MILLRACE_KAFKA_TRANSACTION_TIMEOUT_MAX";
+    /// Time for which an unused transactional ID is kept. Must be the same on all nodes
+    kafka_transactional_id_retention: Period = Period::from_days(7), "kafka-transactional-id-retention",
+        "MILLRACE_KAFKA_TRANSACTIONAL_ID_RETENTION";
+    /// Time between two samples of the consumer groups and their lag for /metrics, or `off`
+    #[syntax(ZeroAs("off"))]
+    kafka_lag_interval: Period = Period::from_secs(10), "kafka-lag-interval", "MILLRACE_KAFKA_LAG_INTERVAL";
     ["Storage"]
     /// Data directory, which holds the node's identity, and all logs that are not on --drives. Created if it does not
     /// exist
     data: PathBuf = PathBuf::from("./millrace-data"), "data", "MILLRACE_DATA";
-    /// Comma-separated directories for the logs, one on each drive. Label them with `millrace drive add` before the
-    /// server uses them
+    /// List of directories for the logs, one on each drive. Label them with `millrace drive add` before the server uses
+    /// them
+    #[syntax(List(','))]
     drives: DrivePaths = DrivePaths::default(), "drives", "MILLRACE_DRIVES";
     /// On a cluster node, label a blank, mounted drive in place of a lost one, and restart to use it, once the cluster
     /// has removed the lost replicas. For cloud instances whose local drives are erased when they stop
@@ -228,20 +248,23 @@ settings! {
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
     /// Number of shards, each a single-threaded engine with its own log, at most 256. With --drives, each drive gets at
-    /// least one, and the data directory has one more. Only a cluster node can raise the number later. 0 means the
+    /// least one, and the data directory has one more. Only a cluster node can raise the number later. `auto` means the
     /// existing number, or for a new directory one per worker, as far as memory, log space and the Raft groups allow. A
     /// drive that is added to a cluster node then gets as many as it would have on a new node
+    #[syntax(ZeroAs("auto"))]
     shards: u16 = 0, "shards", "MILLRACE_SHARDS";
     /// Number of Raft groups over which the streams are spread, at most 4096 and 512 per shard. Fixed when the server
-    /// or cluster is created. 0 means the existing number, or else 120 for a cluster and eight per shard for a single
-    /// server
+    /// or cluster is created. `auto` means the existing number, or else 120 for a cluster and eight per shard for a
+    /// single server
+    #[syntax(ZeroAs("auto"))]
     groups: u32 = 0, "raft-groups", "MILLRACE_RAFT_GROUPS";
     /// Runtime for the shards: `inline` (on the worker threads) or `glommio` (one executor per shard, which
     /// requires io_uring). `auto` selects `inline`
     driver: DriverChoice = DriverChoice::Auto, "driver", "MILLRACE_DRIVER";
     /// Maximum disk space for the logs in the data directory, and for those on each drive, in bytes or with a unit such
-    /// as 100GiB. When live data fills it, appends are rejected and reads continue. 0 means half of the most free space
-    /// that any start has found, or 90 % on a drive
+    /// as 100GiB. When live data fills it, appends are rejected and reads continue. `auto` means half of the most free
+    /// space that any start has found, or 90 % on a drive
+    #[syntax(ZeroAs("auto"))]
     log_bytes_max: ByteSize = ByteSize(0), "log-bytes-max", "MILLRACE_LOG_BYTES_MAX";
     /// Size of a log segment file, in bytes or with a unit: a multiple of 4KiB, and at least 16MiB. Fixed when the data
     /// directory is created
@@ -250,8 +273,9 @@ settings! {
     /// gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:/DIRECTORY. Must be the same on all nodes. Credentials come
     /// from the provider's standard environment variables
     tier: String = String::new(), "tier", "MILLRACE_TIER";
-    /// Buckets for the Express storage class: a single URL, or three comma-separated URLs in different zones. With
-    /// three, a record is acknowledged once two buckets have it. Requires --tier
+    /// List of buckets for the Express storage class: a single URL, or three URLs in different zones. With three, a
+    /// record is acknowledged once two buckets have it. Requires --tier
+    #[syntax(List(','))]
     tier_express: String = String::new(), "tier-express", "MILLRACE_TIER_EXPRESS";
     /// Default storage class of streams. `native` acknowledges a record once it is on the nodes' disks; `standard` and
     /// `express` acknowledge it once it is in object storage
@@ -261,19 +285,21 @@ settings! {
     /// Must be the same on all nodes; `cluster status` warns otherwise
     default_retention: Retention = Retention::DEFAULT, "default-retention", "MILLRACE_DEFAULT_RETENTION";
     /// Time within which the bytes of trimmed, expired and deleted data are erased from the tier and the local disks,
-    /// in days, from 3 to 3650. A shorter time rewrites more data. 0 means 28. Until an upgrade from 0.7.0 is
-    /// finalized, 0 means 3, and the local disks are not erased. Use the same value on all nodes
-    erasure_deadline_days: u32 = 0, "erasure-deadline-days", "MILLRACE_ERASURE_DEADLINE_DAYS";
-    /// Days between the starts of two passes of the scrubber, which verifies the checksums on the local disks and
-    /// repairs what is corrupt. With 0, only `millrace cluster scrub` starts a pass
-    scrub_interval_days: u16 = 7, "scrub-interval-days", "MILLRACE_SCRUB_INTERVAL_DAYS";
+    /// from 3d to 3650d. A shorter time rewrites more data. `auto` means 28d. Until an upgrade from 0.7.0 is finalized,
+    /// it means 3d, and the local disks are not erased. Use the same value on all nodes
+    #[syntax(ZeroAs("auto"))]
+    erasure_deadline: Period = Period::ZERO, "erasure-deadline", "MILLRACE_ERASURE_DEADLINE";
+    /// Time between the starts of two passes of the scrubber, which verifies the checksums on the local disks and
+    /// repairs what is corrupt. At least 1d. With `off`, only `millrace cluster scrub` starts a pass
+    #[syntax(ZeroAs("off"))]
+    scrub_interval: Period = Period::from_days(7), "scrub-interval", "MILLRACE_SCRUB_INTERVAL";
     /// Number of shards for each of the Standard and Express storage classes, from 1 to 9. New streams are spread over
     /// the shards, and the shards over the nodes. Each shard writes its own objects. Must be the same on all nodes, and
     /// can be raised but not lowered
     class_shards: u8 = 1, "class-shards", "MILLRACE_CLASS_SHARDS";
-    /// Maximum time until a record is uploaded to the tier, in seconds, from 1 to 2592000 (30 days). If every disk is
-    /// lost, records newer than this are lost (the RPO)
-    tier_flush_secs: u64 = 60, "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS";
+    /// Maximum time until a record is uploaded to the tier, from 1s to 30d. If every disk is lost, records newer than
+    /// this are lost (the RPO)
+    tier_flush: Period = Period::from_secs(60), "tier-flush", "MILLRACE_TIER_FLUSH";
     /// Target size of the records in one tier object, in bytes or with a unit, from 8MiB to 64MiB. Objects are smaller
     /// if a log segment holds less of a Raft group. A stream with at least a quarter of this size in one segment gets
     /// its own objects
@@ -281,48 +307,55 @@ settings! {
     /// Compression for records uploaded to the tier, used only where it saves space. Existing objects stay readable
     /// whatever the setting
     tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
-    /// Age in seconds after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At
-    /// least 300
-    tier_orphan_age_secs: u64 = 86_400, "tier-orphan-age-secs", "MILLRACE_TIER_ORPHAN_AGE_SECS";
+    /// Age after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At least 5m
+    tier_orphan_age: Period = Period::from_days(1), "tier-orphan-age", "MILLRACE_TIER_ORPHAN_AGE";
     /// JSON file in S2's resource spec format. At every start, the server creates or reconfigures the basins and
     /// streams in it before it serves requests
     init_file: PathBuf = PathBuf::new(), "init-file", "MILLRACE_INIT_FILE";
     /// Location name that the server reports to clients: 1 to 64 letters, digits, colons, periods and hyphens
     location: String = "local".to_owned(), "location", "MILLRACE_LOCATION";
     ["Memory"]
-    /// Memory limit from which the defaults of the other settings are derived, in bytes or with a unit such as 16GiB. 0
-    /// means the cgroup limit or the machine's memory
+    /// Memory limit from which the defaults of the other settings are derived, in bytes or with a unit such as 16GiB.
+    /// `auto` means the cgroup limit or the machine's memory
+    #[syntax(ZeroAs("auto"))]
     memory_bytes_max: ByteSize = ByteSize(0), "memory-bytes-max", "MILLRACE_MEMORY_BYTES_MAX";
     /// Memory for the cache of recent records across all shards, in bytes or with a unit. Older records are read from
-    /// disk. 0 means about 1/32 of --memory-bytes-max, up to 4GiB
+    /// disk. `auto` means about 1/32 of --memory-bytes-max, up to 4GiB
+    #[syntax(ZeroAs("auto"))]
     cache_bytes_max: ByteSize = ByteSize(0), "cache-bytes-max", "MILLRACE_CACHE_BYTES_MAX";
     /// Memory for the index of the newest segments and for cached index blocks of older ones, across all shards, in
-    /// bytes or with a unit. 0 means about 1/64 of --memory-bytes-max, up to 1GiB, or more with several shards
+    /// bytes or with a unit. `auto` means about 1/64 of --memory-bytes-max, up to 1GiB, or more with several shards
+    #[syntax(ZeroAs("auto"))]
     index_bytes_max: ByteSize = ByteSize(0), "index-bytes-max", "MILLRACE_INDEX_BYTES_MAX";
     /// Memory for the cache of records read from the tier, in bytes or with a unit. Used only with --tier
     tier_cache_bytes_max: ByteSize = ByteSize(128 << 20), "tier-cache-bytes-max", "MILLRACE_TIER_CACHE_BYTES_MAX";
     /// Disk space in the data directory, in addition to the log, for caching records that are read from the tier
-    /// repeatedly, in bytes or with a unit. 0 disables the disk cache
+    /// repeatedly, in bytes or with a unit, or `off`
+    #[syntax(ZeroAs("off"))]
     tier_disk_cache_bytes_max: ByteSize = ByteSize(0), "tier-disk-cache-bytes-max",
         "MILLRACE_TIER_DISK_CACHE_BYTES_MAX";
     /// Memory per worker for request bodies and for batches queued for slow readers, in bytes or with a unit, and at
-    /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. 0 means 512MiB, or less if
-    /// --memory-bytes-max requires it
+    /// least 32MiB. At the limit, requests get status 429 and readers stop reading ahead. `auto` means 512MiB, or less
+    /// if --memory-bytes-max requires it
+    #[syntax(ZeroAs("auto"))]
     worker_bytes_max: ByteSize = ByteSize(0), "worker-bytes-max", "MILLRACE_WORKER_BYTES_MAX";
     /// Maximum number of readers per shard that wait at the tail of a stream. Sessions of one worker that wait for the
     /// same records count once. Further readers get status 429
     readers_max: usize = 16_384, "readers-max", "MILLRACE_READERS_MAX";
     /// Maximum number of basins. Creating another one fails with status 403. Existing basins above the limit are kept
     basins_max: usize = 100_000, "basins-max", "MILLRACE_BASINS_MAX";
-    /// Maximum number of streams on the node. Creating another one fails with status 403. 0 means as many as fit in a
-    /// quarter of --memory-bytes-max, at 512 bytes each
+    /// Maximum number of streams on the node. Creating another one fails with status 403. `auto` means as many as fit
+    /// in a quarter of --memory-bytes-max, at 512 bytes each
+    #[syntax(ZeroAs("auto"))]
     streams_max: usize = 0, "streams-max", "MILLRACE_STREAMS_MAX";
     /// Memory for Kafka topics, consumer groups and committed offsets. At the limit, requests that add such state fail.
-    /// 0 means 1/32 of --memory-bytes-max, up to 1 GiB
+    /// `auto` means 1/32 of --memory-bytes-max, up to 1 GiB
+    #[syntax(ZeroAs("auto"))]
     kafka_state_bytes_max: ByteSize = ByteSize(0), "kafka-state-bytes-max", "MILLRACE_KAFKA_STATE_BYTES_MAX";
     /// Memory for the keys of one stream that is being compacted, at about 28 bytes each. A stream with more new keys
-    /// is read several times. A node uses this much for every four shards, and at least twice. 0 means 1/64 of
+    /// is read several times. A node uses this much for every four shards, and at least twice. `auto` means 1/64 of
     /// --memory-bytes-max, up to 128MiB
+    #[syntax(ZeroAs("auto"))]
     compaction_map_bytes_max: ByteSize = ByteSize(0), "compaction-map-bytes-max", "MILLRACE_COMPACTION_MAP_BYTES_MAX";
     ["TLS"]
     /// PEM certificate chain for client connections. With it and --tls-key, the client port accepts only TLS. Reloaded
@@ -365,7 +398,8 @@ settings! {
     root_token_out: PathBuf = PathBuf::new(), "root-token-out", "MILLRACE_ROOT_TOKEN_OUT";
     /// URL of an OpenID Connect provider whose JWTs are accepted, exactly as in their `iss` claim
     oidc_issuer: String = String::new(), "oidc-issuer", "MILLRACE_OIDC_ISSUER";
-    /// Comma-separated audiences. The `aud` claim of a JWT from --oidc-issuer must contain one of them
+    /// List of audiences. The `aud` claim of a JWT from --oidc-issuer must contain one of them
+    #[syntax(List(','))]
     oidc_audience: String = String::new(), "oidc-audience", "MILLRACE_OIDC_AUDIENCE";
     /// JWT claim whose value becomes the principal `oidc:VALUE`: a name, or a JSON pointer such as /user/id
     oidc_principal_claim: String = "sub".to_owned(), "oidc-principal-claim", "MILLRACE_OIDC_PRINCIPAL_CLAIM";
@@ -385,26 +419,29 @@ settings! {
     /// basin `millrace-audit`. Set it on every node
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     audit_log: bool = false, "audit-log", "MILLRACE_AUDIT_LOG";
-    /// Days for which the audit log keeps its records, or 0 to keep them forever. The node that started last decides
-    audit_retention_days: u32 = 90, "audit-retention-days", "MILLRACE_AUDIT_RETENTION_DAYS";
+    /// Time for which the audit log keeps its records: at least 1d, or `infinite`. The node that started last decides
+    #[syntax(ZeroAs("infinite"))]
+    audit_retention: Period = Period::from_days(90), "audit-retention", "MILLRACE_AUDIT_RETENTION";
     /// Bytes of audit records per second that the changes of one principal may add on this node, in bursts of 256 times
-    /// as much. Further changes get status 429. Root has no limit. 0 disables the limit
+    /// as much. Further changes get status 429. Root has no limit. `off` disables the limit
+    #[syntax(ZeroAs("off"))]
     audit_change_rate: ByteSize = ByteSize(16 << 10), "audit-change-rate", "MILLRACE_AUDIT_CHANGE_RATE";
     /// A past time such as 2026-12-30T12:00:00Z. The audit records of all nodes from before it are removed for good, at
     /// startup and when SIGHUP reloads the settings file
     audit_trim_before: String = String::new(), "audit-trim-before", "MILLRACE_AUDIT_TRIM_BEFORE";
     ["Limits"]
-    /// Rate limits for each access token or other principal, across all workers: a comma-separated list of
-    /// appends-per-second=N, bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429;
-    /// append sessions are throttled instead
+    /// Rate limits for each access token or other principal, across all workers: a list of appends-per-second=N,
+    /// bytes-per-second=SIZE, burst=DURATION and sessions=N. Requests above a limit get status 429; append sessions are
+    /// throttled instead
+    #[syntax(List(','))]
     token_limits: ScopeLimits = ScopeLimits::off(), "token-limits", "MILLRACE_TOKEN_LIMITS";
-    /// Rate limits for each basin, across all workers: a comma-separated list of appends-per-second=N,
-    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
-    /// throttled instead
+    /// Rate limits for each basin, across all workers: a list of appends-per-second=N, bytes-per-second=SIZE,
+    /// burst=DURATION and sessions=N. Requests above a limit get status 429; append sessions are throttled instead
+    #[syntax(List(','))]
     basin_limits: ScopeLimits = ScopeLimits::off(), "basin-limits", "MILLRACE_BASIN_LIMITS";
-    /// Rate limits for each stream, across all workers: a comma-separated list of appends-per-second=N,
-    /// bytes-per-second=SIZE, burst-ms=N and sessions=N. Requests above a limit get status 429; append sessions are
-    /// throttled instead
+    /// Rate limits for each stream, across all workers: a list of appends-per-second=N, bytes-per-second=SIZE,
+    /// burst=DURATION and sessions=N. Requests above a limit get status 429; append sessions are throttled instead
+    #[syntax(List(','))]
     stream_limits: ScopeLimits = ScopeLimits::off(), "stream-limits", "MILLRACE_STREAM_LIMITS";
     ["Log"]
     /// Filter for the server log on stderr: a level such as `info` or `debug`, or a list of `tracing` directives such
@@ -507,7 +544,7 @@ impl FromArgMatches for ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        let command = ActionFlags::augment_args(command.args(SETTINGS.iter().map(SettingInfo::arg)));
+        let command = ActionFlags::augment_args(command.args(SETTINGS.iter().flat_map(SettingInfo::args)));
         command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"))
     }
 
@@ -531,7 +568,7 @@ const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 /// The result of combining the command line, the environment and the settings file.
 #[derive(Debug)]
 pub struct LoadedSettings {
-    /// The final values, once `sizing` has replaced the zeros that stand for a default.
+    /// The final values, once `sizing` has replaced the zeros that stand for `auto`.
     pub settings: Settings,
     /// Number of shards, set by `sizing`. `settings.shards` stays 0 unless the operator has set it.
     pub shards_count: u16,
@@ -571,6 +608,22 @@ impl LoadedSettings {
         self.resolved.iter().map(|line| format!("{line}\n")).collect()
     }
 
+    /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
+    #[must_use]
+    pub fn spelling_warnings(&self, level: FeatureLevel) -> Vec<String> {
+        spelling::warnings(&self.resolved, level)
+    }
+
+    /// Returns all warnings, for a command that only examines the settings. Those about spellings need an existing data
+    /// directory, because a new node takes the feature level of the cluster that it joins.
+    #[must_use]
+    pub fn all_warnings(&self) -> Vec<String> {
+        let data = &self.settings.data;
+        let level = recorded_shards_count(data).and_then(|_| directory_level(data).ok());
+        let spellings = level.map(|level| self.spelling_warnings(level.required)).unwrap_or_default();
+        [self.warnings.clone(), spellings].concat()
+    }
+
     /// Appends the source of a setting to an error message that begins with `<setting> is `.
     #[must_use]
     pub fn with_source(&self, message: String) -> String {
@@ -594,11 +647,11 @@ impl ServeArgs {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
-        let File { mut settings, texts } = file;
+        let File { mut settings, texts, spellings } = file;
         let mut resolved = Vec::new();
         for info in SETTINGS {
-            let fallback = if texts.contains_key(info.flag) { Source::File } else { Source::Default };
-            resolved.push(info.resolve(&mut settings, &self.matches, environment, fallback)?);
+            let in_file = spellings.get(info.flag).copied();
+            resolved.push(info.resolve(&mut settings, &self.matches, environment, in_file)?);
         }
         settings.root_token.read(&settings.root_token_file)?;
         let ActionFlags { config, print_config, json, check_config, accept_data_loss, skip_seq_nums } = self.extra;
@@ -664,6 +717,12 @@ impl Settings {
     #[must_use]
     pub fn data_shards_count(&self, shards_count: u16) -> u16 {
         shards_count.saturating_sub(self.is_data_metadata_only().into()).max(1)
+    }
+
+    /// Returns the retention of the audit log's streams.
+    #[must_use]
+    pub fn audit_retention_policy(&self) -> RetentionPolicy {
+        self.audit_retention.nonzero().map_or(RetentionPolicy::Infinite, |age| RetentionPolicy::AgeSecs(age.as_secs()))
     }
 
     /// Returns the addresses in `--join`.
@@ -738,13 +797,15 @@ fn collect_warnings(settings: &Settings, environment: &Environment, file: Option
     let present = secrets.into_iter().chain(listener_keys).filter_map(|(setting, path)| Some((setting, path?)));
     warnings.extend(present.filter_map(|(setting, path)| warnings::readable_by_others(setting, path)));
     // Version 0.7.0 accepted such settings, so only an explicit deadline makes them an error.
-    if settings.erasure_deadline_days == 0
-        && let Err(conflict) = settings.check_erasure_within(engine::shard::ErasureDeadline::DAYS_DEFAULT)
+    if settings.erasure_deadline == Period::ZERO
+        && let Err(conflict) = settings.check_erasure_within(Period::from_days(ErasureDeadline::DAYS_DEFAULT))
     {
         warnings.push(conflict.to_string());
     }
     warnings
 }
 
+#[cfg(test)]
+mod spelling_tests;
 #[cfg(test)]
 mod tests;

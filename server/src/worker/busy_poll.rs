@@ -47,7 +47,7 @@ impl BusyPoll {
         // If polling exhausted a quota, the kernel would stop all threads for the rest of the quota's period.
         let quota_cores = cpu_quota::process_cores(Path::new("/proc/self"));
         let fits_quota = quota_cores.is_none_or(|cores| cores >= f64::from(settings.workers) + 1.);
-        let time_max = if fits_quota { Duration::from_micros(settings.busy_poll_us.into()) } else { Duration::ZERO };
+        let time_max = if fits_quota { settings.busy_poll.0 } else { Duration::ZERO };
         Self { time_max, metrics, due_at_appends: AtomicU64::new(NEVER), due: Notify::new() }
     }
 

@@ -203,8 +203,8 @@ impl Tier {
             packing: settings.tier_packing(),
             claim,
             health,
-            orphan_age: Duration::from_secs(settings.tier_orphan_age_secs),
-            notes_age: Duration::from_secs(2 * settings.tier_flush_secs) + NOTES_AGE_MIN,
+            orphan_age: settings.tier_orphan_age.0,
+            notes_age: 2 * settings.tier_flush.0 + NOTES_AGE_MIN,
             read_permits: Semaphore::new(READS_MIB_MAX),
             check_permits: Semaphore::new(SMALL_READ_CONCURRENCY),
             uploader,
@@ -214,8 +214,8 @@ impl Tier {
             last_probe: LastProbe::default(),
         });
         threads.spawn(tier.admit_tier());
-        let poll_secs = settings.tier_flush_secs.clamp(OWNER_POLL_SECS_MIN, OWNER_POLL_SECS_MAX);
-        threads.spawn(Arc::clone(&context).poll_owner(Duration::from_secs(poll_secs)));
+        let poll_interval = settings.tier_flush.0.clamp(OWNER_POLL_INTERVAL_MIN, OWNER_POLL_INTERVAL_MAX);
+        threads.spawn(Arc::clone(&context).poll_owner(poll_interval));
         threads.spawn(Arc::clone(&context).store_recovery_points());
         threads.spawn(watch_level(context.read_cache.bucket().clone(), Arc::clone(&context.health)));
         for zone in zones {
@@ -528,9 +528,9 @@ const READS_MIB_MAX: usize = 96;
 const READ_STALL_LIMIT: Duration = Duration::from_secs(12);
 /// Start-up continues without a bucket that has not responded for this long.
 const START_STALL_LIMIT: Duration = Duration::from_secs(5);
-/// Bounds of the interval at which a node looks for a new owner of the tier. It is `tier-flush-secs` in between.
-const OWNER_POLL_SECS_MIN: u64 = 10;
-const OWNER_POLL_SECS_MAX: u64 = 60;
+/// Bounds of the interval at which a node looks for a new owner of the tier. It is `tier-flush` in between.
+const OWNER_POLL_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const OWNER_POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent chunk uploads across all shards.
 const UPLOADS_MAX: usize = 32;
 /// Allows for a large catalog, which takes several minutes to write.

@@ -7,7 +7,7 @@ from harness.kafka.kafka_clients import Clients
 from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_process import START_SECONDS_MAX, Millrace, free_port, wait_until
 
-DEFAULTS = {"--shards": "2", "--workers": "2", "--segment-bytes": "16MiB", "--kafka-initial-rebalance-delay-ms": "0"}
+DEFAULTS = {"--shards": "2", "--workers": "2", "--segment-bytes": "16MiB", "--kafka-initial-rebalance-delay": "0s"}
 CLUSTER_DEFAULTS = DEFAULTS | {"--shards": "1", "--workers": "1"}
 # Arguments with which benchmarks restore the server's own defaults.
 SERVER_DEFAULTS = ["--shards", "0", "--groups", "0", "--workers", "0", "--segment-bytes", "128MiB"]
@@ -16,7 +16,7 @@ SERVER_DEFAULTS = ["--shards", "0", "--groups", "0", "--workers", "0", "--segmen
 def with_defaults(arguments, defaults, folder, tier):
     """Returns `arguments` and each default that they do not set. With `tier`, the tier is a directory in `folder`."""
     if tier:
-        defaults = defaults | {"--tier": f"file:{folder / 'tier'}", "--tier-flush-secs": "1"}
+        defaults = defaults | {"--tier": f"file:{folder / 'tier'}", "--tier-flush": "1s"}
     missing = [word for flag, value in defaults.items() if flag not in arguments for word in (flag, value)]
     return [*missing, *map(str, arguments)]
 

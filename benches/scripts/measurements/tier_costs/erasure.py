@@ -12,7 +12,7 @@ from measurements.common import new_folder, quantity
 from measurements.tier_costs.deployment import new_deployment, text
 
 DAY_SECONDS = 86_400
-# The default of `erasure-deadline-days`.
+# The default of `erasure-deadline`.
 DAYS_COUNT = 28
 STREAMS_COUNT = 500
 # Two rounds fill a segment, so every chunk has records of every stream.

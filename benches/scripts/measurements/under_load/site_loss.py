@@ -1,6 +1,6 @@
 """Measures what the loss of all nodes costs: the changes that are lost, and the time until a new cluster serves.
 
-Three nodes with 120 Raft groups and tier-flush-secs = 5 store 100,000 streams and 512 MiB of records. Clients then
+Three nodes with 120 Raft groups and tier-flush = "5s" store 100,000 streams and 512 MiB of records. Clients then
 append, create streams, issue access tokens and commit Kafka offsets for a minute, until all nodes are killed. Three new
 nodes start after one `millrace restore --take-over`. A second run has ten times the records.
 
@@ -198,7 +198,7 @@ def serve_bucket(pipe, latency_ms):
 
 def fill(deployment, settings, url, stored_mib):
     """Starts the old cluster, and waits until its streams and records are in the tier."""
-    tier = {"--tier": url, "--tier-flush-secs": str(FLUSH_SECONDS)}
+    tier = {"--tier": url, "--tier-flush": f"{FLUSH_SECONDS}s"}
     deployment.start({"--groups": str(settings.groups_count), **tier}, requires_tokens=True)
     basin_of(deployment.servers).create_basin({"create_stream_on_append": True}, BASIN)
     append_to_streams(deployment.nodes, settings.streams)

@@ -204,7 +204,7 @@ pools! {
         size: "Half of the shard's part of the [Kafka state](#kafka-state)",
         at_limit: "A new ID evicts the holder's [idle IDs](#transaction-coordinators), or gets \
                    `COORDINATOR_NOT_AVAILABLE`",
-        remedy: "Lower `kafka-transactional-id-retention-secs`",
+        remedy: "Lower `kafka-transactional-id-retention`",
     }
     // The last transaction of a holder can exceed its share by an eighth of the pool.
     Transactions {

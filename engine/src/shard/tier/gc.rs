@@ -13,7 +13,7 @@
 //! An object is deleted only after a later catalog (the group's stream metadata in the bucket) has been uploaded. An
 //! older catalog shows streams starting with records in that object, so a restore from it would find them missing.
 //!
-//! An object is old once it has reached `--tier-orphan-age-secs`. By then its uploader has either added it to the chunk
+//! An object is old once it has reached `--tier-orphan-age`. By then its uploader has either added it to the chunk
 //! list, or never will because it lost leadership or its process ended.
 
 use std::collections::BTreeSet;

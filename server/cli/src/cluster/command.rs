@@ -160,7 +160,7 @@ enum Command {
     },
     /// Verify the checksums of all records and index tables on the local disks now, and repair what is corrupt
     ///
-    /// Each node does this by itself every --scrub-interval-days. A pass reads slowly and yields to appends. It
+    /// Each node does this by itself every --scrub-interval. A pass reads slowly and yields to appends. It
     /// continues if this command is interrupted or the node restarts. With --wait, the exit status is 1 if something
     /// could not be repaired. The command works on a single server too.
     Scrub(ScrubArgs),

@@ -25,11 +25,13 @@ fn settings(subject: &Subject) -> Outcome {
         let (found, fix) = split_advice(&message, "correct the setting; see `millrace serve --help`");
         return Outcome::fail(found, fix);
     }
-    match (loaded.warnings.as_slice(), &loaded.file) {
+    match (loaded.all_warnings().as_slice(), &loaded.file) {
         ([], _) if subject.has_server_flags => Outcome::pass("valid, with the flags of the running server"),
         ([], Some(file)) => Outcome::pass(format!("valid, with the file {}", file.path().display())),
         ([], None) => Outcome::pass("valid, without a settings file"),
-        (warnings, _) => Outcome::warn(warnings.join("; "), "correct each variable or file that is named above"),
+        (warnings, _) => {
+            Outcome::warn(warnings.join("; "), "correct each setting, variable or file that is named above")
+        }
     }
 }
 

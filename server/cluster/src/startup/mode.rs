@@ -186,7 +186,7 @@ impl ClusterMode {
             RestoredPart::delete(&settings.data).context("cannot delete part.json")?;
         }
         let initial_digest = configure_engine(config, &file, known_map.as_ref())?;
-        config.membership.election_timeout_us = u64::from(settings.election_timeout_ms) * 1000;
+        config.membership.election_timeout_us = settings.election_timeout.as_micros();
         let recorded = config.cluster_map.node(me).context("the cluster map does not have this node")?;
         let is_alone = file.was_always_alone() && file.initial_cluster.origin.is_some();
         let address = own_address.of_member(&recorded.facts.address, is_alone).await;

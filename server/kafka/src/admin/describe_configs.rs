@@ -152,7 +152,7 @@ fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Ve
         ("node.id", INT, Some(broker.id.to_string())),
         ("num.partitions", INT, Some(settings.kafka_default_partitions.to_string())),
         ("offsets.topic.replication.factor", INT, Some(replicas)),
-        ("transaction.max.timeout.ms", INT, Some(settings.kafka_transaction_timeout_ms_max.to_string())),
+        ("transaction.max.timeout.ms", INT, Some(settings.transactions().timeout_ms_max.to_string())),
     ];
     let fixed = fixed.into_iter().map(|(name, kind, value)| {
         let entry = Entry::default().with_name(name.into()).with_config_type(kind).with_documentation(None);

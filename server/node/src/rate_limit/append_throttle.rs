@@ -96,7 +96,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_waits_for_its_turn_and_is_counted_once() {
-        let (rate_limiter, limit_keys, metrics) = rate_limiter("appends-per-second=20, burst-ms=1");
+        let (rate_limiter, limit_keys, metrics) = rate_limiter("appends-per-second=20, burst=1ms");
         let started = std::time::Instant::now();
         for _ in 0..4 {
             let mut throttle = AppendThrottle::default();

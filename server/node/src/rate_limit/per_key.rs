@@ -234,7 +234,7 @@ mod tests {
 
     #[test]
     fn queued_batches_get_distinct_slots_up_to_the_maximum_delay() {
-        let rates = rates("appends-per-second=10, bytes-per-second=1000, burst-ms=1");
+        let rates = rates("appends-per-second=10, bytes-per-second=1000, burst=1ms");
         let mut usage = KeyUsage::default();
         usage.take(rates, 0, 200);
         let (kind, wait) = usage.wait(rates, 0).expect("it is empty");

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use api::rate_limit::SetRateLimitsRequest;
+use commands::duration::{InvalidPeriod, Period};
 use commands::size::{ByteSize, InvalidSize};
 use registry::StoredLimits;
 use serde::Deserialize;
@@ -37,11 +38,15 @@ pub enum InvalidLimits {
     NotANumber { key: String, value: String },
     #[error("bytes-per-second: {0}")]
     ByteRate(InvalidSize),
+    #[error("burst: {0}")]
+    Burst(InvalidPeriod),
+    #[error("burst must be at most {}, but is {}", Period::from_millis(BURST_MS_MAX), .0)]
+    LongBurst(Period),
     #[error("{key} must be at most {max}, but is {number}")]
     TooLarge { key: String, number: u64, max: u64 },
-    #[error("burst-ms must be at least 1; omit it for the default of one second")]
+    #[error("the burst must be at least 1ms; omit it for the default of one second")]
     ZeroBurst,
-    #[error("burst-ms requires a rate; set appends-per-second or bytes-per-second, or remove burst-ms")]
+    #[error("a burst requires a rate; set appends-per-second or bytes-per-second, or remove the burst")]
     BurstWithoutRate,
 }
 
@@ -77,20 +82,24 @@ impl ScopeLimits {
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), InvalidLimits> {
-        let (field, max) = match key {
-            "appends-per-second" => (&mut self.appends_per_second, RATE_MAX),
+        let field = match key {
+            "appends-per-second" => &mut self.appends_per_second,
             "bytes-per-second" => {
                 let size: ByteSize = value.parse().map_err(InvalidLimits::ByteRate)?;
                 self.bytes_per_second = check_max(key, size.0, RATE_MAX)?;
                 return Ok(());
             }
-            "burst-ms" => (&mut self.burst_ms, BURST_MS_MAX),
-            "sessions" => (&mut self.sessions, RATE_MAX),
+            "burst" => {
+                let burst: Period = value.parse().map_err(InvalidLimits::Burst)?;
+                self.burst_ms = burst.as_millis();
+                return if self.burst_ms > BURST_MS_MAX { Err(InvalidLimits::LongBurst(burst)) } else { Ok(()) };
+            }
+            "sessions" => &mut self.sessions,
             _ => return Err(InvalidLimits::UnknownKey(key.to_owned())),
         };
         let number =
             value.parse().map_err(|_| InvalidLimits::NotANumber { key: key.to_owned(), value: value.to_owned() })?;
-        *field = check_max(key, number, max)?;
+        *field = check_max(key, number, RATE_MAX)?;
         Ok(())
     }
 }
@@ -145,7 +154,7 @@ impl FromStr for ScopeLimits {
         if limits.burst_ms == 0 {
             return Err(InvalidLimits::ZeroBurst);
         }
-        if seen.contains(&"burst-ms") && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
+        if seen.contains(&"burst") && limits.appends_per_second == 0 && limits.bytes_per_second == 0 {
             return Err(InvalidLimits::BurstWithoutRate);
         }
         Ok(limits)
@@ -171,7 +180,7 @@ impl fmt::Display for ScopeLimits {
             parts.push(format!("bytes-per-second={}", ByteSize(self.bytes_per_second)));
         }
         if self.burst_ms != BURST_MS {
-            parts.push(format!("burst-ms={}", self.burst_ms));
+            parts.push(format!("burst={}", Period::from_millis(self.burst_ms)));
         }
         if self.sessions > 0 {
             parts.push(format!("sessions={}", self.sessions));
@@ -180,7 +189,7 @@ impl fmt::Display for ScopeLimits {
     }
 }
 
-const KEYS: &str = "appends-per-second, bytes-per-second, burst-ms and sessions";
+const KEYS: &str = "appends-per-second, bytes-per-second, burst and sessions";
 /// Default burst: one second of refill.
 const BURST_MS: u64 = 1000;
 /// Maximum burst: one hour. A larger burst would hardly limit anything.
@@ -199,8 +208,8 @@ mod tests {
             ("appends-per-second=0", ""),
             ("appends-per-second=200", "appends-per-second=200"),
             (" bytes-per-second = 100 MiB ,", "bytes-per-second=100MiB"),
-            ("sessions=5, burst-ms=1000,appends-per-second=1", "appends-per-second=1, sessions=5"),
-            ("bytes-per-second=1000,burst-ms=50", "bytes-per-second=1KB, burst-ms=50"),
+            ("sessions=5, burst=1000ms,appends-per-second=1", "appends-per-second=1, sessions=5"),
+            ("bytes-per-second=1000,burst=50ms", "bytes-per-second=1KB, burst=50ms"),
         ] {
             let limits: ScopeLimits = text.parse().expect(text);
             assert_eq!(limits.to_string(), formatted);
@@ -213,15 +222,15 @@ mod tests {
     fn invalid_limits_are_rejected_with_a_hint() {
         for (text, reason) in [
             ("200", "like `appends-per-second=200`"),
-            ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst-ms and sessions"),
+            ("appends=200", "the valid limits are appends-per-second, bytes-per-second, burst and sessions"),
             ("appends-per-second=-1", "must be a whole number"),
             ("appends-per-second=1.5", "must be a whole number"),
             ("appends-per-second=2000000000000", "must be at most"),
             ("bytes-per-second=fast", "B, KiB"),
             ("bytes-per-second=2TiB", "must be at most"),
             ("sessions=1,sessions=2", "given twice"),
-            ("appends-per-second=1,burst-ms=0", "at least 1"),
-            ("sessions=1,burst-ms=5", "set appends-per-second or bytes-per-second"),
+            ("appends-per-second=1,burst=0ms", "at least 1"),
+            ("sessions=1,burst=5ms", "set appends-per-second or bytes-per-second"),
         ] {
             let error = text.parse::<ScopeLimits>().expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");

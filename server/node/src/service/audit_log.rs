@@ -30,16 +30,12 @@ impl Services {
         }
     }
 
-    /// Aggregates and appends the events of this node. Never returns. Records are kept for `retention_days`, or forever
-    /// if that is 0. Those from before `trim_before_ms` (Unix milliseconds) are removed.
-    pub async fn run_audit_log(&self, retention_days: u32, trim_before_ms: Option<u64>) {
+    /// Aggregates and appends the events of this node. Never returns. Records are kept for `retention`. Those from
+    /// before `trim_before_ms` (Unix milliseconds) are removed.
+    pub async fn run_audit_log(&self, retention: RetentionPolicy, trim_before_ms: Option<u64>) {
         if let Some(time_ms) = trim_before_ms {
             audit::request_trim(time_ms);
         }
-        let retention = match retention_days {
-            0 => RetentionPolicy::Infinite,
-            days => RetentionPolicy::AgeSecs(u64::from(days) * 86_400),
-        };
         if audit::is_enabled() && self.router.basin(&audit::basin().name).is_some() {
             tracing::warn!(basin = audit::BASIN, "a basin hides the audit log; move its streams and delete it");
         }

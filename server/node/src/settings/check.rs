@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 
 use anyhow::bail;
+use commands::duration::Period;
 use commands::size::ByteSize;
 use engine::shard::ErasureDeadline;
 use model::claim::CLASS_SHARDS_MAX;
@@ -13,6 +14,7 @@ use peers::identity::JoinSecret;
 use replication::ReplicaConfig;
 use telemetry::clock::now_ms;
 
+use super::parse::{check_at_least, check_within};
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 
 impl Settings {
@@ -26,7 +28,7 @@ impl Settings {
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
         }
-        self.check_election_timeout()?;
+        self.check_durations()?;
         self.check_join()?;
         self.check_peer_advertise()?;
         self.check_kafka()?;
@@ -49,9 +51,6 @@ impl Settings {
         if self.data.as_os_str().is_empty() {
             bail!("data is empty, but must be the path of the data directory");
         }
-        if !(1..=TIER_FLUSH_SECS_MAX).contains(&self.tier_flush_secs) {
-            bail!("tier-flush-secs is {}, but must be from 1 to {TIER_FLUSH_SECS_MAX}", self.tier_flush_secs);
-        }
         if !(TIER_CHUNK_BYTES_MIN..=TIER_CHUNK_BYTES_MAX).contains(&self.tier_chunk_bytes) {
             bail!(
                 "tier-chunk-bytes is {}, but must be from {TIER_CHUNK_BYTES_MIN} to {TIER_CHUNK_BYTES_MAX}",
@@ -66,13 +65,6 @@ impl Settings {
         }
         if !(1..=CLASS_SHARDS_MAX).contains(&self.class_shards) {
             bail!("class-shards is {}, but must be from 1 to {CLASS_SHARDS_MAX}", self.class_shards);
-        }
-        if self.tier_orphan_age_secs < ORPHAN_AGE_SECS_MIN {
-            bail!(
-                "tier-orphan-age-secs is {}, but must be at least {ORPHAN_AGE_SECS_MIN}, so that uploads in \
-                 progress are not deleted",
-                self.tier_orphan_age_secs
-            );
         }
         self.check_erasure_deadline()?;
         self.check_bounds()?;
@@ -115,11 +107,23 @@ impl Settings {
         Ok(())
     }
 
-    fn check_election_timeout(&self) -> anyhow::Result<()> {
-        let min_ms = ReplicaConfig::ELECTION_TIMEOUT_US_MIN / 1000;
-        let max_ms = ReplicaConfig::ELECTION_TIMEOUT_US_MAX / 1000;
-        if !(min_ms..=max_ms).contains(&self.election_timeout_ms.into()) {
-            bail!("election-timeout-ms is {}, but must be from {min_ms} to {max_ms}", self.election_timeout_ms);
+    fn check_durations(&self) -> anyhow::Result<()> {
+        let election_timeout_min = Period::from_micros(ReplicaConfig::ELECTION_TIMEOUT_US_MIN);
+        let election_timeout_max = Period::from_micros(ReplicaConfig::ELECTION_TIMEOUT_US_MAX);
+        check_within("election-timeout", self.election_timeout, election_timeout_min..=election_timeout_max)?;
+        check_within("busy-poll", self.busy_poll, Period::ZERO..=BUSY_POLL_MAX)?;
+        check_within("tier-flush", self.tier_flush, Period::from_secs(1)..=TIER_FLUSH_MAX)?;
+        if self.tier_orphan_age < ORPHAN_AGE_MIN {
+            bail!(
+                "tier-orphan-age is {}, but must be at least {ORPHAN_AGE_MIN}, so that uploads in progress are not \
+                 deleted",
+                self.tier_orphan_age
+            );
+        }
+        for (name, period) in [("scrub-interval", self.scrub_interval), ("audit-retention", self.audit_retention)] {
+            if period != Period::ZERO {
+                check_at_least(name, period, Period::from_days(1))?;
+            }
         }
         Ok(())
     }
@@ -154,28 +158,23 @@ impl Settings {
     }
 
     fn check_erasure_deadline(&self) -> anyhow::Result<()> {
-        let days = self.erasure_deadline_days;
-        let allowed = ErasureDeadline::DAYS_MIN..=ERASURE_DAYS_MAX;
-        if days == 0 {
+        if self.erasure_deadline == Period::ZERO {
             return Ok(());
         }
-        if !allowed.contains(&days) {
-            bail!("erasure-deadline-days is {days}, but must be from {} to {}", allowed.start(), allowed.end());
-        }
-        self.check_erasure_within(days)
+        let allowed = Period::from_days(ErasureDeadline::DAYS_MIN)..=ERASURE_DEADLINE_MAX;
+        check_within("erasure-deadline", self.erasure_deadline, allowed)?;
+        self.check_erasure_within(self.erasure_deadline)
     }
 
-    /// Checks that no setting delays erasure beyond a deadline of `days` days.
-    pub(super) fn check_erasure_within(&self, days: u32) -> anyhow::Result<()> {
+    /// Checks that no setting delays erasure beyond `deadline`.
+    pub(super) fn check_erasure_within(&self, deadline: Period) -> anyhow::Result<()> {
         // A record is erased only after its upload, and an orphan only when it is old enough.
-        let secs_max = u64::from(days - 2) * 86_400;
-        for (name, secs) in
-            [("tier-flush-secs", self.tier_flush_secs), ("tier-orphan-age-secs", self.tier_orphan_age_secs)]
-        {
-            if secs > secs_max {
+        let max = Period(deadline.0.saturating_sub(Period::from_days(2).0));
+        for (name, period) in [("tier-flush", self.tier_flush), ("tier-orphan-age", self.tier_orphan_age)] {
+            if period > max {
                 bail!(
-                    "{name} is {secs}, but must be at most {secs_max} to keep the erasure deadline of {days} days. \
-                     Lower it, or raise erasure-deadline-days"
+                    "{name} is {period}, but must be at most {max} to keep the erasure deadline of {deadline}. \
+                     Lower it, or raise erasure-deadline"
                 );
             }
         }
@@ -251,9 +250,11 @@ pub const SEGMENTS_MIN: u64 = 4;
 const TIER_CHUNK_BYTES_MIN: ByteSize = ByteSize(8 << 20);
 /// Larger chunks take too long to upload over a slow network.
 const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);
-/// 30 days. A longer delay would defeat the purpose of a tier.
-const TIER_FLUSH_SECS_MAX: u64 = 30 * 86_400;
+/// A worker that polls for longer is hardly ever idle.
+const BUSY_POLL_MAX: Period = Period::from_millis(100);
+/// A longer delay would defeat the purpose of a tier.
+const TIER_FLUSH_MAX: Period = Period::from_days(30);
 /// Within this time, a leader must have committed the chunks that it uploaded, or have lost its leadership.
-const ORPHAN_AGE_SECS_MIN: u64 = 300;
+const ORPHAN_AGE_MIN: Period = Period::from_secs(300);
 /// The longest erasure deadline: ten years.
-const ERASURE_DAYS_MAX: u32 = 3650;
+const ERASURE_DEADLINE_MAX: Period = Period::from_days(3650);

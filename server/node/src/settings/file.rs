@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow};
-use toml::de::DeTable;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
 
+use super::info::{SettingInfo, Syntax};
+use super::spelling::{FormerName, Spelling};
 use super::{SETTINGS, Settings};
 
 /// The contents of a settings file.
@@ -16,6 +19,8 @@ pub(super) struct File {
     pub(super) settings: Settings,
     /// The file's keys, with their values in TOML syntax.
     pub(super) texts: BTreeMap<&'static str, String>,
+    /// The spelling of each of these settings.
+    pub(super) spellings: BTreeMap<&'static str, Spelling>,
 }
 
 /// Reads and parses a settings file.
@@ -40,13 +45,56 @@ fn parse(text: &str) -> Result<File, String> {
             let reason = format!("`{}` is also set under its former name: delete one of the two lines", info.flag);
             return Err(describe_error(text, Some(key.span()), &reason));
         }
-        let field = (info.field)(&mut file.settings);
-        field
-            .set_from_toml(value.into())
-            .map_err(|error| describe_error(text, error.span().or(Some(key.span())), error.message()))?;
-        file.texts.insert(info.flag, field.to_toml());
+        let former = info.former_name().filter(|former| former.flag == key.get_ref());
+        let spelling = set_value(&mut file.settings, info, former, value).map_err(|error| {
+            describe_error(text, Some(key.span()), &format!("`{}` is invalid: {error:#}", key.get_ref()))
+        })?;
+        file.spellings.insert(info.flag, spelling);
+        file.texts.insert(info.flag, (info.field)(&mut file.settings).to_toml());
     }
     Ok(file)
+}
+
+/// Stores the value of one key in `settings`. `former` is set if the key is a former name.
+fn set_value(
+    settings: &mut Settings,
+    info: &SettingInfo,
+    former: Option<&FormerName>,
+    value: Spanned<DeValue<'_>>,
+) -> anyhow::Result<Spelling> {
+    if info.syntax == Syntax::Plain && former.is_none() {
+        (info.field)(settings).set_from_toml(value.into()).map_err(|error| anyhow!("{}", error.message()))?;
+        return Ok(Spelling::of_name(info.flag, false));
+    }
+    let value = value.into_inner();
+    let text = flag_text(&value, info.syntax)?;
+    let mut spelling = info.set_from_text(settings, text.as_ref(), former)?;
+    if let Syntax::List(_) = info.syntax {
+        spelling.is_new |= value.is_array();
+        spelling.is_old |= value.is_str() && !text.is_empty();
+    }
+    Ok(spelling)
+}
+
+/// Converts a value to the syntax of a flag.
+fn flag_text(value: &DeValue<'_>, syntax: Syntax) -> anyhow::Result<String> {
+    match (value, syntax) {
+        (DeValue::String(text), _) => Ok(text.to_string()),
+        (DeValue::Array(items), Syntax::List(separator)) => {
+            let items = items.iter().map(|item| list_item(item.get_ref(), separator));
+            Ok(items.collect::<anyhow::Result<Vec<_>>>()?.join(&separator.to_string()))
+        }
+        (_, Syntax::List(_)) => bail!("it must be an array of strings"),
+        (DeValue::Integer(number), _) => Ok(i128::from_str_radix(number.as_str(), number.radix())?.to_string()),
+        _ => bail!("it must be a whole number or a string, but its type is {}", value.type_str()),
+    }
+}
+
+fn list_item<'a>(item: &'a DeValue<'_>, separator: char) -> anyhow::Result<&'a str> {
+    let text = item.as_str().context("it must be an array of strings")?;
+    ensure!(!text.trim().is_empty(), "an item is empty");
+    ensure!(!text.contains(separator), "an item contains `{separator}`. Give each item its own string");
+    Ok(text)
 }
 
 fn describe_unknown_key(key: &str) -> String {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
 use anyhow::{Context as _, anyhow, bail};
+use commands::duration::Period;
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::consumer_groups::limits::SESSION_TIMEOUT_MS_MAX;
 use coordinators::transactions::TransactionConfig;
@@ -13,6 +14,7 @@ use registry::PARTITIONS_MAX;
 use serde::Deserialize;
 
 use super::Settings;
+use super::parse::{check_at_least, check_within};
 
 /// The address at which Kafka clients reach a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,53 +44,45 @@ impl Settings {
     /// Returns the settings of the consumer groups of the whole node.
     pub fn consumer_groups(&self) -> GroupConfig {
         GroupConfig {
-            initial_rebalance_delay_ms: self.kafka_initial_rebalance_delay_ms,
-            session_timeout_ms_min: self.kafka_session_timeout_ms_min,
-            consumer_session_timeout_ms: self.kafka_consumer_session_timeout_ms,
-            consumer_heartbeat_interval_ms: self.kafka_consumer_heartbeat_interval_ms,
-            offsets_retention_ms: self.kafka_offsets_retention_secs.saturating_mul(1_000),
+            initial_rebalance_delay_ms: self.kafka_initial_rebalance_delay.as_millis(),
+            session_timeout_ms_min: self.kafka_session_timeout_min.as_millis_u32(),
+            consumer_session_timeout_ms: self.kafka_consumer_session_timeout.as_millis_u32(),
+            consumer_heartbeat_interval_ms: self.kafka_consumer_heartbeat_interval.as_millis_u32(),
+            offsets_retention_ms: self.kafka_offsets_retention.as_millis(),
             members_bytes_max: self.kafka_state_bytes_max.as_usize() - self.kafka_rows_bytes_max(),
         }
     }
 
     /// Returns the settings of the transaction coordinators.
-    pub const fn transactions(&self) -> TransactionConfig {
+    pub fn transactions(&self) -> TransactionConfig {
         TransactionConfig {
-            timeout_ms_max: self.kafka_transaction_timeout_ms_max,
-            id_expiration_ms: self.kafka_transactional_id_retention_secs.saturating_mul(1_000),
+            timeout_ms_max: self.kafka_transaction_timeout_max.as_millis_u32(),
+            id_expiration_ms: self.kafka_transactional_id_retention.as_millis(),
         }
     }
 
     fn check_transactions(&self) -> anyhow::Result<()> {
-        if self.kafka_transaction_timeout_ms_max == 0 {
-            bail!("kafka-transaction-timeout-ms-max is 0, but must be at least 1");
-        }
-        if self.kafka_transactional_id_retention_secs == 0 {
-            bail!("kafka-transactional-id-retention-secs is 0, but must be at least 1");
-        }
-        Ok(())
+        let timeouts = MILLISECOND..=Period::from_millis(u32::MAX.into());
+        check_within("kafka-transaction-timeout-max", self.kafka_transaction_timeout_max, timeouts)?;
+        check_at_least("kafka-transactional-id-retention", self.kafka_transactional_id_retention, SECOND)
     }
 
     fn check_consumer_groups(&self) -> anyhow::Result<()> {
-        let timeout_ms = self.kafka_session_timeout_ms_min;
-        if !(1..=SESSION_TIMEOUT_MS_MAX).contains(&timeout_ms) {
-            bail!("kafka-session-timeout-ms-min is {timeout_ms}, but must be from 1 to {SESSION_TIMEOUT_MS_MAX}");
-        }
-        let interval_ms = self.kafka_consumer_heartbeat_interval_ms;
-        let timeout_ms = self.kafka_consumer_session_timeout_ms;
-        if timeout_ms > SESSION_TIMEOUT_MS_MAX {
-            bail!("kafka-consumer-session-timeout-ms is {timeout_ms}, but must be at most {SESSION_TIMEOUT_MS_MAX}");
-        }
-        if !(1..timeout_ms).contains(&interval_ms) {
+        let timeouts = MILLISECOND..=Period::from_millis(SESSION_TIMEOUT_MS_MAX.into());
+        let interval = self.kafka_consumer_heartbeat_interval;
+        let timeout = self.kafka_consumer_session_timeout;
+        check_within("kafka-session-timeout-min", self.kafka_session_timeout_min, timeouts.clone())?;
+        check_within("kafka-consumer-session-timeout", timeout, timeouts)?;
+        if !(1..timeout.as_millis()).contains(&interval.as_millis()) {
             bail!(
-                "kafka-consumer-heartbeat-interval-ms is {interval_ms}, but must be at least 1 and less than \
-                 kafka-consumer-session-timeout-ms ({timeout_ms})"
+                "kafka-consumer-heartbeat-interval is {interval}, but must be at least {MILLISECOND} and less than \
+                 kafka-consumer-session-timeout ({timeout})"
             );
         }
-        if self.kafka_offsets_retention_secs == 0 {
-            bail!("kafka-offsets-retention-secs is 0, but must be at least 1");
+        if self.kafka_lag_interval != Period::ZERO {
+            check_at_least("kafka-lag-interval", self.kafka_lag_interval, SECOND)?;
         }
-        Ok(())
+        check_at_least("kafka-offsets-retention", self.kafka_offsets_retention, SECOND)
     }
 
     pub(super) fn check_kafka(&self) -> anyhow::Result<()> {
@@ -177,6 +171,8 @@ impl TryFrom<String> for KafkaBasin {
     }
 }
 
+const MILLISECOND: Period = Period::from_millis(1);
+const SECOND: Period = Period::from_secs(1);
 /// Maximum length of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
 

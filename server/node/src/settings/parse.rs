@@ -2,11 +2,13 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::ValueEnum;
+use commands::duration::Period;
 use commands::retention::Retention;
 use commands::size::ByteSize;
 use peers::compression::PeerCompression;
@@ -15,25 +17,14 @@ use telemetry::log::LogFormat;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::origin::AllowedOrigins;
+use crate::origin::{AllowedHosts, AllowedOrigins};
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::advertise::Advertise;
 use crate::settings::drives::DrivePaths;
 use crate::settings::kafka::{KafkaAdvertise, KafkaBasin};
 use crate::settings::kafka_listeners::KafkaListeners;
 use crate::settings::listen_address::{ListenAddress, OptionalListen};
-use crate::settings::print::Source;
 use crate::settings::{AuthChoice, DriverChoice, StorageClass, TierCompression};
-
-/// Parses the value of the setting `name`.
-///
-/// # Errors
-///
-/// A message with the name, the value unless it is secret, the source and the allowed values.
-pub(super) fn parse_setting<T: ParseSetting>(name: &str, raw: &OsStr, source: Source) -> anyhow::Result<T> {
-    let shown = if T::IS_SECRET { "***".into() } else { raw.to_string_lossy() };
-    T::read(raw).with_context(|| format!("{name} is `{shown}` ({source})"))
-}
 
 /// A setting value that can be parsed from a flag or an environment variable.
 pub(super) trait ParseSetting: Sized {
@@ -115,8 +106,9 @@ macro_rules! parse_with_from_str {
         }
     })+ };
 }
-parse_with_from_str!(ListenAddress OptionalListen ByteSize ScopeLimits AllowedOrigins RootTokenFile);
+parse_with_from_str!(ListenAddress OptionalListen ByteSize Period ScopeLimits AllowedHosts AllowedOrigins);
 parse_with_from_str!(Advertise KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths Retention);
+parse_with_from_str!(RootTokenFile);
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;
@@ -124,6 +116,18 @@ impl ParseSetting for RootToken {
     fn read(raw: &OsStr) -> anyhow::Result<Self> {
         parse(as_utf8(raw)?)
     }
+}
+
+/// Checks that the value of the setting `name` is within `allowed`.
+pub(super) fn check_within(name: &str, value: Period, allowed: RangeInclusive<Period>) -> anyhow::Result<()> {
+    ensure!(allowed.contains(&value), "{name} is {value}, but must be from {} to {}", allowed.start(), allowed.end());
+    Ok(())
+}
+
+/// Checks that the value of the setting `name` is at least `min`.
+pub(super) fn check_at_least(name: &str, value: Period, min: Period) -> anyhow::Result<()> {
+    ensure!(value >= min, "{name} is {value}, but must be at least {min}");
+    Ok(())
 }
 
 fn parse<T: FromStr<Err: Display>>(text: &str) -> anyhow::Result<T> {

@@ -4,17 +4,20 @@ use std::fmt;
 use std::path::PathBuf;
 
 use api::admin::Setting;
+use commands::duration::Period;
 use commands::redact::redact_urls;
 use commands::retention::Retention;
 use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
+use super::info::Syntax;
+use super::spelling::Spelling;
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
-use crate::origin::AllowedOrigins;
+use crate::origin::{AllowedHosts, AllowedOrigins};
 use crate::rate_limit::setting::ScopeLimits;
 use crate::settings::advertise::Advertise;
 use crate::settings::drives::DrivePaths;
@@ -26,8 +29,11 @@ use crate::settings::listen_address::{ListenAddress, OptionalListen};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResolvedSetting {
     pub(super) name: &'static str,
+    /// The value in TOML syntax, with the items of a list in one string.
     pub(super) value: String,
+    pub(super) syntax: Syntax,
     pub(super) source: Source,
+    pub(super) spelling: Spelling,
     /// The effective value, for a setting that the server may choose itself.
     pub(super) effective: Option<String>,
 }
@@ -36,13 +42,36 @@ impl ResolvedSetting {
     /// Returns the setting without secrets, for the admin API and for bug reports.
     pub fn redacted(&self) -> Setting {
         // The root token was redacted when its value was formatted.
-        let unquoted = || serde_json::from_str(&self.value).unwrap_or_else(|_| self.value.clone());
         Setting {
             name: self.name.to_owned(),
-            value: (self.value != UNSET).then(unquoted).map(|value| redact_urls(&value)),
+            value: (self.value != UNSET).then(|| redact_urls(&self.flag_value())),
             effective: self.effective.clone(),
             source: self.source.to_string(),
         }
+    }
+
+    /// Returns the setting as the operator should write it in its source, without the credentials in URLs.
+    pub(super) fn current_spelling(&self) -> String {
+        let name = self.name;
+        let value = self.flag_value();
+        let value = if value.contains([' ', ';']) { format!("'{value}'") } else { value };
+        redact_urls(&match self.source {
+            Source::Flag(_) => format!("--{name} {value}"),
+            Source::Environment(_) => format!("MILLRACE_{}={value}", name.replace('-', "_").to_uppercase()),
+            Source::File | Source::Default => format!("{name} = {}", self.file_value()),
+        })
+    }
+
+    /// Returns the value as a flag has it.
+    fn flag_value(&self) -> String {
+        serde_json::from_str(&self.value).unwrap_or_else(|_| self.value.clone())
+    }
+
+    /// Returns the value as the settings file has it.
+    fn file_value(&self) -> String {
+        let Syntax::List(separator) = self.syntax else { return self.value.clone() };
+        let text = self.flag_value();
+        format!("{:?}", text.split(separator).map(str::trim).filter(|item| !item.is_empty()).collect::<Vec<_>>())
     }
 }
 
@@ -79,7 +108,8 @@ impl fmt::Display for Source {
 
 impl fmt::Display for ResolvedSetting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, value, source, effective } = self;
+        let Self { name, source, effective, .. } = self;
+        let value = self.file_value();
         let comment = if value == UNSET { "# " } else { "" };
         write!(f, "{comment}{name} = {value:<24} # {source}")?;
         match effective {
@@ -108,9 +138,11 @@ to_toml_quoted! {
     KafkaBasin => |b| b.0.to_string();
     KafkaListeners => |listeners| listeners.to_string();
     ByteSize => |b| b.to_string();
+    Period => |period| period.to_string();
     Retention => |retention| retention.to_string();
     PathBuf => |p| p.display().to_string();
     ScopeLimits => |l| l.to_string();
+    AllowedHosts => |hosts| hosts.to_string();
     AllowedOrigins => |o| o.to_string();
     DrivePaths => |paths| paths.to_string();
     ProxyRanges => |ranges| ranges.to_string();
@@ -168,7 +200,15 @@ mod tests {
     #[test]
     fn urls_lose_their_passwords_and_queries() {
         let value = "s3://key:secret@bucket/a?sig=secret".to_owned().to_toml();
-        let setting = ResolvedSetting { name: "tier", value, source: Source::File, effective: None };
+        let spelling = Spelling::default();
+        let setting = ResolvedSetting {
+            name: "tier",
+            value,
+            syntax: Syntax::Plain,
+            source: Source::File,
+            spelling,
+            effective: None,
+        };
         assert_eq!(setting.redacted().value.as_deref(), Some("s3://***@bucket/a?***"));
     }
 }

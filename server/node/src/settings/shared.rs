@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use commands::redact::redact_urls;
+use commands::retention::Retention;
 use engine::driver::pluralize;
 
 use super::Settings;
@@ -19,16 +20,16 @@ impl Settings {
         let express_count = self.tier_express.split(',').filter(|url| !url.trim().is_empty()).count();
         let values = [
             ("audit-log", text(&self.audit_log)),
-            ("audit-retention-days", text(&self.audit_retention_days)),
+            ("audit-retention", Retention(self.audit_retention_policy()).to_string()),
             ("auth", if self.requires_tokens() { "tokens required" } else { "no tokens required" }.to_owned()),
             ("class-shards", text(&self.class_shards)),
             ("default-retention", self.default_retention.to_string()),
             ("kafka-auto-create-topics", text(&self.kafka_auto_create_topics)),
             ("kafka-basin", text(&self.kafka_basin)),
             ("kafka-default-partitions", text(&self.kafka_default_partitions)),
-            ("kafka-offsets-retention-secs", text(&self.kafka_offsets_retention_secs)),
-            ("kafka-transaction-timeout-ms-max", text(&self.kafka_transaction_timeout_ms_max)),
-            ("kafka-transactional-id-retention-secs", text(&self.kafka_transactional_id_retention_secs)),
+            ("kafka-offsets-retention", text(&self.kafka_offsets_retention)),
+            ("kafka-transaction-timeout-max", text(&self.kafka_transaction_timeout_max)),
+            ("kafka-transactional-id-retention", text(&self.kafka_transactional_id_retention)),
             ("location", text(&self.location)),
             ("oidc-audience", text(&self.oidc_audience)),
             ("oidc-groups-claim", text(&self.oidc_groups_claim)),

@@ -2,13 +2,14 @@
 
 use clap::{Command, FromArgMatches};
 
+use super::print::Source;
 use super::*;
 
-fn load(args: &[&str]) -> anyhow::Result<LoadedSettings> {
+pub(super) fn load(args: &[&str]) -> anyhow::Result<LoadedSettings> {
     load_with(args, &[])
 }
 
-fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<LoadedSettings> {
+pub(super) fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<LoadedSettings> {
     let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
     let command = ServeArgs::augment_args(Command::new("serve").no_binary_name(true));
     let matches = command.try_get_matches_from(args)?;
@@ -20,11 +21,11 @@ fn load_with(args: &[&str], variables: &[(&str, &str)]) -> anyhow::Result<Loaded
 
 /// Returns the message of an error as the operator sees it.
 #[track_caller]
-fn error_text<T: std::fmt::Debug>(result: anyhow::Result<T>) -> String {
+pub(super) fn error_text<T: std::fmt::Debug>(result: anyhow::Result<T>) -> String {
     format!("{:#}", result.expect_err("invalid settings"))
 }
 
-fn file(text: &str) -> (tempfile::TempDir, String) {
+pub(super) fn file(text: &str) -> (tempfile::TempDir, String) {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("millrace.toml");
     std::fs::write(&path, text).expect("the file is written");
@@ -61,22 +62,6 @@ fn the_short_help_lists_the_common_settings_and_the_long_help_lists_all() {
 }
 
 #[test]
-fn a_renamed_setting_works_under_both_names() {
-    for (name, variable) in [("raft-groups", "MILLRACE_RAFT_GROUPS"), ("groups", "MILLRACE_GROUPS")] {
-        let (_dir, path) = file(&format!("{name} = 7"));
-        for loaded in [load(&[&format!("--{name}=7")]), load_with(&[], &[(variable, "7")]), load(&["--config", &path])]
-        {
-            let loaded = loaded.expect("valid settings");
-            assert_eq!(loaded.settings.groups, 7);
-            assert_ne!(source_of(&loaded, "raft-groups"), Source::Default);
-            assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
-        }
-    }
-    let (_dir, path) = file("groups = 7\nraft-groups = 8");
-    assert!(error_text(load(&["--config", &path])).contains("former name"));
-}
-
-#[test]
 fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
     let (_dir, path) = file("workers = 1\n");
     let workers = |args: &[&str], value| {
@@ -102,7 +87,8 @@ fn parse_error_gives_the_line_number_without_leaking_secrets() {
         ("root-token = \"s3cret-s3cret-s3cret", "in quotes"),
         ("root-token = 33333333333333333", "in quotes"),
         ("root-token = \"s3cret-s3cret-s3cret\"\nroot-token = \"s3cret-s3cret-s3cret\"", "once"),
-        ("workers = \"many\"", "\"many\""),
+        ("workers = \"many\"", "whole number from 0 to 65535, or `auto`"),
+        ("basins-max = \"many\"", "\"many\""),
     ] {
         let (_dir, path) = file(&format!("shards = 1\n{mistake}\n"));
         let error = error_text(load(&["--config", &path]));
@@ -224,12 +210,12 @@ fn reload_reports_the_changed_keys() {
 
 #[test]
 fn a_setting_that_delays_erasure_is_an_error_only_with_an_explicit_deadline() {
-    let slow = ["--tier-orphan-age-secs", "9000000"];
+    let slow = ["--tier-orphan-age", "100d"];
     let loaded = load(&slow).expect("valid");
     assert!(loaded.settings.check().is_ok());
-    assert!(loaded.warnings.iter().any(|warning| warning.contains("erasure deadline of 28 days")));
-    let explicit = load(&[&slow[..], &["--erasure-deadline-days", "7"]].concat()).expect("the flags are valid");
-    assert!(error_text(explicit.settings.check()).contains("erasure deadline of 7 days"));
+    assert!(loaded.warnings.iter().any(|warning| warning.contains("erasure deadline of 28d")));
+    let explicit = load(&[&slow[..], &["--erasure-deadline", "7d"]].concat()).expect("the flags are valid");
+    assert!(error_text(explicit.settings.check()).contains("erasure deadline of 7d"));
 }
 
 #[test]

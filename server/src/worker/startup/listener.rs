@@ -196,6 +196,7 @@ impl Server {
     fn respond_immediately(&self, parts: &Parts) -> Option<Response<Full<Bytes>>> {
         let settings = &self.settings;
         let origins = OriginPolicy::new(settings.requires_tokens(), false, settings.cors_origin.clone())
+            .with_hosts(settings.allowed_hosts.clone())
             .with_advertised(settings.advertised_hosts());
         // The node may not know its own name yet, and a client would not retry after a 403.
         let checked =

@@ -161,7 +161,7 @@ catalog! {
         "1 if a named consumer's other metrics omit streams that are unavailable or not yet counted. Otherwise 0.";
 
     ["Kafka consumer groups", "A node samples the consumer groups that it coordinates, every \
-                               `--kafka-lag-interval-secs`."]
+                               `--kafka-lag-interval`."]
     KAFKA_CONSUMER_GROUPS: Gauge "millrace_kafka_consumer_groups" ["state"]
         "Consumer groups that this node coordinates, by state.";
     KAFKA_CONSUMER_GROUPS_OMITTED: Gauge "millrace_kafka_consumer_groups_omitted" []
