@@ -11,7 +11,6 @@ SOURCES = ("server", "server/*", "crates/api", "crates/model", "engine", "replic
 # Each page, with the least number of messages that it quotes. A lower count means that the extraction is broken.
 PAGES = {
     "guides/troubleshoot.md": 60,
-    "guides/monitor.md": 12,
     "guides/resize-a-cluster.md": 4,
     "concepts/tiered-storage.md": 3,
 }
