@@ -3,7 +3,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use node::settings::kafka_listeners::BoundListener;
 use node::worker::{Worker, spawn_essential};
