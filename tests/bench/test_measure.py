@@ -32,6 +32,7 @@ RUNS = {
     "tier": (["tier", *SMALL], 2),
     "tier-costs": (["tier-costs", *SMALL], 19),
     "storage-classes": (["storage-classes", *SMALL], 4),
+    "soak": (["soak", "--scale", "0.004", "--out", "."], 7),
     "scale-out": (["scale-out", "--scale", "0.01", "--out", "."], 5),
     "site-loss": (["site-loss", "--scale", "0.002"], 7),
     "kafka": (["kafka", *SMALL], 5),
