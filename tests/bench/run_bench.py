@@ -10,7 +10,7 @@ from harness.servers.millrace_process import binary
 LIGHT = ["--scenario", "open-loop", "--rate", "200", "--quick", "--no-baselines"]
 SMALL_SERVER = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB"]
 # A busy machine must not cause elections, which fail appends.
-SMALL_CLUSTER = ["--groups", "6", "--election-timeout", "2s"]
+SMALL_CLUSTER = ["--raft-groups", "6", "--election-timeout", "2s"]
 
 
 def bench(*arguments, **options):

@@ -11,7 +11,7 @@ from harness.servers.millrace_process import Millrace, faults_binary, wait_until
 
 pytestmark = pytest.mark.one_driver
 
-ARGUMENTS = ["--shards", "1", "--workers", "1", "--groups", "2", "--log-bytes-max", "128MiB"]
+ARGUMENTS = ["--shards", "1", "--workers", "1", "--raft-groups", "2", "--log-bytes-max", "128MiB"]
 DAY_SECONDS = 86_400
 
 

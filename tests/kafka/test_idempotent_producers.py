@@ -175,7 +175,7 @@ def test_a_batch_that_overtakes_another_at_a_new_leader_gets_a_retriable_code(st
 
         return wait_until(attempt, "the leader responds")
 
-    cluster = start_cluster("--groups", 2, "--storage-class", storage_class, tier=storage_class != "native")
+    cluster = start_cluster("--raft-groups", 2, "--storage-class", storage_class, tier=storage_class != "native")
     topic, connection = new_topic(cluster)
     producer = producer_id(connection)
     assert send(0) == {0}
@@ -213,7 +213,7 @@ def disturb(cluster, generator, producers):
 def test_librdkafka_raises_its_epoch_only_for_real_gaps_while_nodes_fail_join_and_are_lost(
     tmp_path, driver, seed, rounds
 ):
-    cluster = KafkaCluster(tmp_path, driver, ["--groups", "6", "--log-bytes-max", "1GiB"], tier=True)
+    cluster = KafkaCluster(tmp_path, driver, ["--raft-groups", "6", "--log-bytes-max", "1GiB"], tier=True)
     joining, generator = [cluster.node(number) for number in (4, 5)], random.Random(seed)
     for node in [*cluster.nodes, *joining]:
         node.partition = cluster.fault(node, "peers:cut")

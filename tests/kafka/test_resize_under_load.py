@@ -18,7 +18,7 @@ from test_verifiable_clients import PARTITIONS as JAVA_PARTITIONS
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive, pytest.mark.timeout(1800)]
 
-ARGUMENTS = ["--groups", "18", "--log-bytes-max", "1GiB"]
+ARGUMENTS = ["--raft-groups", "18", "--log-bytes-max", "1GiB"]
 
 
 class Transactions:

@@ -15,7 +15,18 @@ DAY_SECONDS = 86_400
 NAME, SECRET = "name-of-the-deleted-user", "record-of-the-deleted-user"
 # The live record shares a chunk with the deleted one, and is most of it.
 KEPT = "k" * 10_000
-SMALL = ["--shards", "1", "--workers", "1", "--groups", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "128MiB"]
+SMALL = [
+    "--shards",
+    "1",
+    "--workers",
+    "1",
+    "--raft-groups",
+    "1",
+    "--segment-bytes",
+    "16MiB",
+    "--log-bytes-max",
+    "128MiB",
+]
 FOREVER = {"retention_policy": {"infinite": {}}}
 
 

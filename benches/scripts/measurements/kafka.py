@@ -123,7 +123,7 @@ def commit_pause(settings):
         return median(pauses, "s")
 
     with new_folder(settings.dir) as folder:
-        with KafkaCluster(folder, arguments=["--groups", settings.groups_count]) as cluster:
+        with KafkaCluster(folder, arguments=["--raft-groups", settings.groups_count]) as cluster:
             millrace = median_pause(cluster, cluster.nodes, cluster.is_healthy)
         with three_kafka_brokers(folder) as brokers:
             clients = Clients()

@@ -10,7 +10,7 @@ from harness.servers.millrace_process import START_SECONDS_MAX, Millrace, free_p
 DEFAULTS = {"--shards": "2", "--workers": "2", "--segment-bytes": "16MiB", "--kafka-initial-rebalance-delay": "0s"}
 CLUSTER_DEFAULTS = DEFAULTS | {"--shards": "1", "--workers": "1"}
 # Arguments with which benchmarks restore the server's own defaults.
-SERVER_DEFAULTS = ["--shards", "0", "--groups", "0", "--workers", "0", "--segment-bytes", "128MiB"]
+SERVER_DEFAULTS = ["--shards", "auto", "--raft-groups", "auto", "--workers", "auto", "--segment-bytes", "128MiB"]
 
 
 def with_defaults(arguments, defaults, folder, tier):

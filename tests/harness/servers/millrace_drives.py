@@ -164,7 +164,7 @@ class DriveCluster(Cluster):
     def __init__(self, folder, driver="auto", arguments=SMALL, groups_count=6, drives_count=2, **options):
         self.groups_count, self.drives_count = groups_count, drives_count
         # `drive add` creates the data directories, so `start` would not take them for new and set the groups.
-        groups = ["--groups", str(groups_count)] if drives_count else []
+        groups = ["--raft-groups", str(groups_count)] if drives_count else []
         super().__init__(folder, driver, [*arguments, *groups], **options)
 
     def new_server(self, name, host, arguments):

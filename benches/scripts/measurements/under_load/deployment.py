@@ -15,9 +15,15 @@ from measurements.common import MIB, new_folder
 ROOT_TOKEN = "the-root-token-of-this-benchmark"
 BASIN = "interference"
 RECORD_BYTES = 1024
-# Zero selects the server's own default. The small cache makes reads go to the disk. The small segments let a short
+# `auto` selects the server's own default. The small cache makes reads go to the disk. The small segments let a short
 # measurement include the work that a log does for each segment.
-FLAGS = {"--workers": "0", "--shards": "0", "--groups": "0", "--segment-bytes": "32MiB", "--cache-bytes-max": "16MiB"}
+FLAGS = {
+    "--workers": "auto",
+    "--shards": "auto",
+    "--raft-groups": "auto",
+    "--segment-bytes": "32MiB",
+    "--cache-bytes-max": "16MiB",
+}
 BATCHES_IN_FLIGHT = 4
 # A new cluster spreads its leaders a few seconds after its first elections.
 LEADERS_QUIET_SECONDS = 4

@@ -199,7 +199,7 @@ def serve_bucket(pipe, latency_ms):
 def fill(deployment, settings, url, stored_mib):
     """Starts the old cluster, and waits until its streams and records are in the tier."""
     tier = {"--tier": url, "--tier-flush": f"{FLUSH_SECONDS}s"}
-    deployment.start({"--groups": str(settings.groups_count), **tier}, requires_tokens=True)
+    deployment.start({"--raft-groups": str(settings.groups_count), **tier}, requires_tokens=True)
     basin_of(deployment.servers).create_basin({"create_stream_on_append": True}, BASIN)
     append_to_streams(deployment.nodes, settings.streams)
     deployment.store(deployment.create_streams("stored", settings.groups_count), stored_mib * MIB)
