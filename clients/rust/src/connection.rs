@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use http::uri::{PathAndQuery, Scheme};
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
@@ -195,7 +196,14 @@ impl Pool {
     }
 
     /// Opens a connection that the pool does not contain yet.
-    pub(crate) async fn open_new(&self, worker: Option<WorkerHint>) -> io::Result<Connection> {
+    ///
+    /// The future is boxed, so that HTTP/2 and TLS are compiled once here, and not again in each crate that uses the
+    /// client.
+    pub(crate) fn open_new(&self, worker: Option<WorkerHint>) -> BoxFuture<'_, io::Result<Connection>> {
+        Box::pin(self.connect(worker))
+    }
+
+    async fn connect(&self, worker: Option<WorkerHint>) -> io::Result<Connection> {
         let host = self.address.host();
         let socket = CountingSocket::connect(host, self.address.port, worker).await?;
         let traffic = Arc::clone(&socket.traffic);

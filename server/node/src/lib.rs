@@ -12,6 +12,7 @@ pub mod level_writer;
 pub mod memory;
 pub mod offload;
 pub mod origin;
+pub mod peer_connection;
 pub mod pool;
 pub mod rate_limit;
 pub mod root_token;

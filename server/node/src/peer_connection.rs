@@ -14,10 +14,9 @@ use std::time::Duration;
 use engine::event::{Append, GroupEnvelope, Op, Reply, SessionId};
 use engine::forwarding::relative_times;
 use engine::peer_codec::PeerFrame;
+use futures_util::future::LocalBoxFuture;
 use model::claim::Redirect;
 use model::{NodeId, ShardId, Unavailable};
-use node::service::Services;
-use node::shard_client::PendingReply;
 use peers::Peers;
 use peers::channel::Channel;
 use peers::handshake::ConnectionKind;
@@ -29,8 +28,24 @@ use tokio::io::AsyncRead;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::service::Services;
+use crate::shard_client::PendingReply;
+
+/// Serves a connection from the member `from` until it ends, or that member is removed from the cluster.
+///
+/// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller (ADR 0059).
+pub fn serve<'a>(
+    services: &'a Services,
+    peers: &'a Peers,
+    from: NodeId,
+    kind: ConnectionKind,
+    stream: Channel,
+) -> LocalBoxFuture<'a, io::Result<()>> {
+    Box::pin(PeerConnection::new(services, peers, from).serve(kind, stream))
+}
+
 /// The receiving end of a connection from a member.
-pub(super) struct PeerConnection<'a> {
+struct PeerConnection<'a> {
     services: &'a Services,
     peers: &'a Peers,
     from: NodeId,
@@ -47,14 +62,13 @@ pub(super) struct PeerConnection<'a> {
 }
 
 impl<'a> PeerConnection<'a> {
-    pub(super) fn new(services: &'a Services, peers: &'a Peers, from: NodeId) -> Self {
+    fn new(services: &'a Services, peers: &'a Peers, from: NodeId) -> Self {
         let outbox = Rc::new(peers.outbox(from));
         let (follows, sessions, refused_sessions, gave_up_at) = Default::default();
         Self { services, peers, from, outbox, follows, sessions, refused_sessions, gave_up_at }
     }
 
-    /// Serves the connection until it ends, or the peer is removed from the cluster.
-    pub(super) async fn serve(self, kind: ConnectionKind, stream: Channel) -> io::Result<()> {
+    async fn serve(self, kind: ConnectionKind, stream: Channel) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let keepalive = Keepalive::default();
         let is_member = || self.peers.map().removal(self.from).is_none();

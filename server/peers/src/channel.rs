@@ -6,6 +6,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -172,10 +173,20 @@ pub async fn open_unverified(address: &str) -> io::Result<Channel> {
 
 /// Accepts a connection. Its first byte determines whether it uses TLS or plain text.
 ///
+/// The future is boxed, so that the channel's code is compiled in this crate and not in the unoptimised caller
+/// (ADR 0059).
+///
 /// # Errors
 ///
 /// If the caller sends nothing, fails the TLS handshake, or uses plain text where that is not allowed.
-pub async fn accept(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
+pub fn accept(
+    stream: TcpStream,
+    me: &Identity,
+) -> Pin<Box<dyn Future<Output = io::Result<(Channel, Caller)>> + Send + '_>> {
+    Box::pin(identify_caller(stream, me))
+}
+
+async fn identify_caller(mut stream: TcpStream, me: &Identity) -> io::Result<(Channel, Caller)> {
     configure_socket(&stream)?;
     let mut first = [0];
     with_handshake_timeout(stream.peek(&mut first)).await?;

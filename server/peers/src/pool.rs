@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::io;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -84,8 +85,12 @@ impl PeerConnectionPool {
     }
 
     /// Runs all connections, and the forwarder's timer. Never returns.
-    pub async fn maintain(self: Rc<Self>) {
-        tokio::join!(self.open_on_demand(), self.forwarder.run_timer());
+    ///
+    /// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller (ADR 0059).
+    pub fn maintain(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(async move {
+            tokio::join!(self.open_on_demand(), self.forwarder.run_timer());
+        })
     }
 
     async fn open_on_demand(self: &Rc<Self>) {

@@ -1,4 +1,5 @@
-//! `millrace tier list` and `millrace tier orphans`: list the objects of a tier by group, and the orphaned ones by name.
+//! `millrace tier list` and `millrace tier orphans`: list the objects of a tier by group, and the orphaned ones by
+//! name.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

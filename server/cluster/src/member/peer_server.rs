@@ -1,7 +1,6 @@
 //! The peer server, which handles the connections that other nodes and `millrace cluster` open.
 
 mod admission;
-mod connection;
 mod sponsor;
 
 use std::io;
@@ -13,10 +12,10 @@ use std::time::Duration;
 use engine::driver::supported_level;
 use engine::event::{LeadershipCommand, Op, Reply};
 use model::{GroupId, NodeLevel, ShardId};
-use node::audit;
 use node::auth::Access;
 use node::usage::{cluster, transfer};
 use node::worker::Worker;
+use node::{audit, peer_connection};
 use peers::Peers;
 use peers::address_hints::{self, AddressHint};
 use peers::call::{Admit, Admitted, Call as _, CallError, CallResult, Done, EncodedResponse, GetStatus, PeerRequest};
@@ -33,7 +32,6 @@ use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use self::connection::PeerConnection;
 use crate::finalization::store_level;
 use crate::operator::call_controller;
 use crate::peer_port::join_policy::JoinPolicy;
@@ -179,7 +177,7 @@ impl PeerServer {
         let class_shards = services.shard_client.class_shards_count();
         let reply = HandshakeReply::Connected { feature_level_max, time, class_shards };
         send_response(&mut stream, request.reply(Ok(reply))).await?;
-        PeerConnection::new(services, peers, request.from).serve(request.kind, stream).await
+        peer_connection::serve(services, peers, request.from, request.kind, stream).await
     }
 
     fn status(&self) -> NodeStatus {
