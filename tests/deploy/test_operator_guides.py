@@ -12,7 +12,7 @@ from machine import HOME, Machine
 
 pytestmark = [pytest.mark.full, pytest.mark.one_driver]
 
-SMALL = {"groups": 4, "workers": 1, "segment-bytes": "16MiB", "log-bytes-max": "512MiB", "tier-flush": 1}
+SMALL = {"raft-groups": 4, "workers": 1, "segment-bytes": "16MiB", "log-bytes-max": "512MiB", "tier-flush": "1s"}
 SETTINGS = "/etc/millrace/millrace.toml"
 SECRET = "0123456789abcdef" * 4
 START = "sudo systemctl start millrace"

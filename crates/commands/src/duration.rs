@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, de};
 
-/// A duration in a setting. A number needs a unit, because the settings range from microseconds to days.
+/// A duration in a setting: a whole number and one unit.
+///
+/// Settings range from microseconds to days, so the unit is required. Other forms that arguments accept are rejected,
+/// because `5M` would mean five months.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Period(pub Duration);
 
 /// Text that is not a [`Period`].
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected a duration with a unit, such as \"500ms\", \"60s\", \"12h\" or \"7d\"")]
+#[error("expected a duration with a unit, such as \"60s\". Use a whole number with us, ms, s, m, h or d")]
 pub struct InvalidPeriod;
 
 impl Period {
@@ -78,7 +81,20 @@ impl FromStr for Period {
     type Err = InvalidPeriod;
 
     fn from_str(text: &str) -> Result<Self, InvalidPeriod> {
-        humantime::parse_duration(text.trim()).map(Self).map_err(|_| InvalidPeriod)
+        let text = text.trim();
+        let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+        let count: u64 = digits.parse().map_err(|_| InvalidPeriod)?;
+        let secs = |unit_secs: u64| count.checked_mul(unit_secs).map(Self::from_secs).ok_or(InvalidPeriod);
+        match unit.trim_start() {
+            "" if count == 0 => Ok(Self::ZERO),
+            "us" => Ok(Self::from_micros(count)),
+            "ms" => Ok(Self::from_millis(count)),
+            "s" => secs(1),
+            "m" => secs(60),
+            "h" => secs(3600),
+            "d" => secs(86_400),
+            _ => Err(InvalidPeriod),
+        }
     }
 }
 
@@ -89,8 +105,7 @@ impl fmt::Display for Period {
             0 if self.0.is_zero() => f.write_str("0s"),
             0 => f.write_str(&format_seconds(self.0.as_secs())),
             ns if ns.is_multiple_of(1_000_000) => write!(f, "{}ms", self.0.as_millis()),
-            ns if ns.is_multiple_of(1_000) => write!(f, "{}us", self.0.as_micros()),
-            _ => write!(f, "{}ns", self.0.as_nanos()),
+            _ => write!(f, "{}us", self.0.as_micros()),
         }
     }
 }
@@ -133,13 +148,13 @@ mod tests {
     #[test]
     fn a_period_needs_a_unit_and_is_displayed_with_the_largest_one() {
         for (text, displayed) in
-            [("0ms", "0s"), ("200us", "200us"), ("1.5s", "1500ms"), ("90s", "90s"), ("1h 30m", "90m"), ("48h", "2d")]
+            [("0ms", "0s"), ("200us", "200us"), ("1500ms", "1500ms"), ("90s", "90s"), ("90 m", "90m"), ("48h", "2d")]
         {
             let period: Period = text.parse().expect(text);
             assert_eq!(period.to_string(), displayed);
             assert_eq!(displayed.parse(), Ok(period));
         }
-        for text in ["", "60", "1.5", "-1s", "off"] {
+        for text in ["", "60", "1.5s", "-1s", "off", "5M", "999999999999999999d"] {
             assert_eq!(text.parse::<Period>(), Err(InvalidPeriod), "{text}");
         }
     }

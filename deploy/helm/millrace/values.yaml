@@ -33,7 +33,7 @@ persistence:
     size: 100Gi
     storageClass: ""
 
-# Settings of `millrace serve`, named like its flags. They override the chart's own choices. For example:
+# Settings of `millrace serve`, named and written like its flags. They override the chart's own choices. For example:
 #   tier: s3://my-bucket/millrace
 #   log-format: json
 settings: {}

@@ -22,7 +22,7 @@ use self::transfer::{Transfer, report_completion};
 
 /// Arguments of `millrace backup`.
 #[derive(Debug, clap::Args)]
-#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+#[command(subcommand_negates_reqs = true)]
 // The subcommands connect to no server.
 #[command(mut_args = |arg: clap::Arg| if arg.get_id() == "json" { arg } else { arg.global(false) })]
 pub struct BackupArgs {
@@ -79,6 +79,10 @@ pub fn backup(args: &BackupArgs) -> ExitCode {
     let to = args.to.as_deref().unwrap_or_default();
     commands::run(async {
         match &args.command {
+            Some(_) if args.to.is_some() || args.full || args.list || !args.delete.is_empty() => {
+                let error = CommandError::new("`list` and `delete` cannot be combined with the options of a backup");
+                Err(error.hint("name the location of the backups with --from").status(EXIT_USAGE).into())
+            }
             Some(BackupCommand::List { from }) => list(from, output).await,
             Some(BackupCommand::Delete { from, names, yes }) => delete_backups(from, names, *yes, output).await,
             None if args.list => list(to, output).await,

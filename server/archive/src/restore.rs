@@ -73,7 +73,7 @@ pub struct RestoreArgs {
     without_express: bool,
     /// Number of shards in the new data directory. `auto` means the number that `millrace serve` would choose on this
     /// machine
-    #[arg(long, default_value = "auto", value_parser = |text: &str| if text == "auto" { Ok(0) } else { text.parse::<u16>() })]
+    #[arg(long, default_value = "auto", value_parser = |text: &str| if text.eq_ignore_ascii_case("auto") { Ok(0) } else { text.parse::<u16>() })]
     shards: u16,
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]

@@ -50,6 +50,7 @@ use self::info::{SettingInfo, Syntax};
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;
 pub use self::print::ResolvedSetting;
+use self::print::Source;
 use self::schema_registry::SchemaRegistryUrl;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
@@ -92,6 +93,7 @@ macro_rules! settings {
             variable: $env,
             heading: $heading,
             doc: concat!($($doc),+),
+            // This selects the attribute's value if there is one.
             syntax: [$(Syntax::$variant($argument),)? Syntax::Plain][0],
             customize: |arg| arg$($(.$method($value))+)?,
             field: |settings| &mut settings.$name,
@@ -628,7 +630,13 @@ impl LoadedSettings {
     #[must_use]
     pub fn with_source(&self, message: String) -> String {
         let matching = self.resolved.iter().find(|setting| message.starts_with(&format!("{} is ", setting.name)));
-        matching.map_or_else(|| message.clone(), |setting| format!("{message} (source: {})", setting.source))
+        match matching {
+            Some(setting) if setting.source == Source::File && setting.spelling.former_name.is_some() => {
+                format!("{message} (source: file, as {})", setting.written_name())
+            }
+            Some(setting) => format!("{message} (source: {})", setting.source),
+            None => message,
+        }
     }
 }
 

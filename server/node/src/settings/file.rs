@@ -59,16 +59,19 @@ fn parse(text: &str) -> Result<File, String> {
 fn set_value(
     settings: &mut Settings,
     info: &SettingInfo,
-    former: Option<&FormerName>,
+    former: Option<&'static FormerName>,
     value: Spanned<DeValue<'_>>,
 ) -> anyhow::Result<Spelling> {
     if info.syntax == Syntax::Plain && former.is_none() {
         (info.field)(settings).set_from_toml(value.into()).map_err(|error| anyhow!("{}", error.message()))?;
-        return Ok(Spelling::of_name(info.flag, false));
+        return Ok(Spelling::of_name(info.flag, None));
     }
     let value = value.into_inner();
     let text = flag_text(&value, info.syntax)?;
     let mut spelling = info.set_from_text(settings, text.as_ref(), former)?;
+    let is_number_setting = former.is_some() || (info.field)(settings).to_toml().parse::<u64>().is_ok();
+    let is_quoted_number = value.is_str() && text.trim().parse::<u64>().is_ok();
+    ensure!(!(is_number_setting && is_quoted_number), "write the number without quotes");
     if let Syntax::List(_) = info.syntax {
         spelling.is_new |= value.is_array();
         spelling.is_old |= value.is_str() && !text.is_empty();

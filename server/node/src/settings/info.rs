@@ -14,7 +14,7 @@ use super::Settings;
 use super::environment::Environment;
 use super::parse::ParseSetting;
 use super::print::{ResolvedSetting, Source, ToToml, UNSET};
-use super::spelling::{FormerName, Spelling};
+use super::spelling::{FormerName, RATE_LIMITS, Spelling};
 
 /// The declaration of a setting.
 pub(super) struct SettingInfo {
@@ -133,7 +133,15 @@ impl SettingInfo {
             (None, None) => (Source::Default, Spelling::default()),
         };
         let value = self.to_toml(settings);
-        Ok(ResolvedSetting { name: self.flag, value, syntax: self.syntax, source, spelling, effective: None })
+        Ok(ResolvedSetting {
+            name: self.flag,
+            value,
+            syntax: self.syntax,
+            source,
+            spelling,
+            spelling_in_file: in_file.unwrap_or_default(),
+            effective: None,
+        })
     }
 
     /// Returns the value of the flag, or else of the variable, or else of the former variable.
@@ -165,13 +173,13 @@ impl SettingInfo {
         &self,
         settings: &mut Settings,
         raw: &OsStr,
-        former: Option<&FormerName>,
+        former: Option<&'static FormerName>,
     ) -> anyhow::Result<Spelling> {
         let value = (self.field)(settings);
-        let mut spelling = Spelling::of_name(self.flag, former.is_some());
+        let mut spelling = Spelling::of_name(self.flag, former);
         let Some(text) = raw.to_str() else { return value.set_from_text(raw).map(|()| spelling) };
         let text = former.map_or_else(|| Ok(text.to_owned()), |former| former.convert(text))?;
-        let text = spelling.convert_rate_limit(self.flag, text);
+        let text = if RATE_LIMITS.contains(&self.flag) { spelling.convert_rate_limit(&text)? } else { text };
         let Syntax::ZeroAs(word) = self.syntax else { return value.set_from_text(text.as_ref()).map(|()| spelling) };
         // YAML reads `off` as a boolean, which then arrives as `false`.
         let given_word = if text.trim() == "false" { "off" } else { text.trim() };

@@ -34,6 +34,8 @@ pub struct ResolvedSetting {
     pub(super) syntax: Syntax,
     pub(super) source: Source,
     pub(super) spelling: Spelling,
+    /// The spelling in the settings file, even if another source overrides it.
+    pub(super) spelling_in_file: Spelling,
     /// The effective value, for a setting that the server may choose itself.
     pub(super) effective: Option<String>,
 }
@@ -50,16 +52,21 @@ impl ResolvedSetting {
         }
     }
 
-    /// Returns the setting as the operator should write it in its source, without the credentials in URLs.
+    /// Returns the name under which the operator has written the setting.
+    pub(super) fn written_name(&self) -> &'static str {
+        self.spelling.former_name.unwrap_or(self.name)
+    }
+
+    /// Returns the setting as the operator should write it in its source.
     pub(super) fn current_spelling(&self) -> String {
         let name = self.name;
         let value = self.flag_value();
         let value = if value.contains([' ', ';']) { format!("'{value}'") } else { value };
-        redact_urls(&match self.source {
+        match self.source {
             Source::Flag(_) => format!("--{name} {value}"),
             Source::Environment(_) => format!("MILLRACE_{}={value}", name.replace('-', "_").to_uppercase()),
             Source::File | Source::Default => format!("{name} = {}", self.file_value()),
-        })
+        }
     }
 
     /// Returns the value as a flag has it.
@@ -71,7 +78,8 @@ impl ResolvedSetting {
     fn file_value(&self) -> String {
         let Syntax::List(separator) = self.syntax else { return self.value.clone() };
         let text = self.flag_value();
-        format!("{:?}", text.split(separator).map(str::trim).filter(|item| !item.is_empty()).collect::<Vec<_>>())
+        let items: Vec<_> = text.split(separator).map(str::trim).filter(|item| !item.is_empty()).map(quote).collect();
+        format!("[{}]", items.join(", "))
     }
 }
 
@@ -124,11 +132,16 @@ pub(super) trait ToToml {
     fn to_toml(&self) -> String;
 }
 
+/// Returns a TOML string. Its escapes are those of JSON, so that `serde_json` can undo them.
+fn quote(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
 macro_rules! to_toml_bare {
     ($($type:ty)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { self.to_string() } })+ };
 }
 macro_rules! to_toml_quoted {
-    ($($type:ty => $text:expr;)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { let text: fn(&$type) -> String = $text; format!("{:?}", text(self)) } })+ };
+    ($($type:ty => $text:expr;)+) => { $(impl ToToml for $type { fn to_toml(&self) -> String { let text: fn(&$type) -> String = $text; quote(&text(self)) } })+ };
 }
 
 to_toml_bare!(u8 u16 u32 u64 usize bool);
@@ -186,7 +199,7 @@ impl ToToml for KafkaAdvertise {
 
 impl ToToml for RootTokenFile {
     fn to_toml(&self) -> String {
-        self.get().map_or_else(|| UNSET.to_owned(), |file| format!("{:?}", file.display().to_string()))
+        self.get().map_or_else(|| UNSET.to_owned(), |file| quote(&file.to_string_lossy()))
     }
 }
 
@@ -207,6 +220,7 @@ mod tests {
             syntax: Syntax::Plain,
             source: Source::File,
             spelling,
+            spelling_in_file: spelling,
             effective: None,
         };
         assert_eq!(setting.redacted().value.as_deref(), Some("s3://***@bucket/a?***"));

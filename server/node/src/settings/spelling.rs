@@ -5,9 +5,10 @@
 //! does it get a warning for an old one.
 
 use anyhow::Context as _;
+use commands::redact::redact_urls;
 use model::FeatureLevel;
 
-use super::print::ResolvedSetting;
+use super::print::{ResolvedSetting, Source};
 
 /// The former name of a renamed setting. It works as a flag, a variable and a key, but the help omits it.
 #[derive(Debug)]
@@ -72,15 +73,17 @@ pub(super) const FORMER_NAMES: &[FormerName] = &[
 ];
 
 /// The settings that version 0.7.0 has under no name.
-const ADDED_SETTINGS: [&str; 3] = ["allowed-hosts", "erasure-deadline", "scrub-interval"];
+pub(super) const ADDED_SETTINGS: [&str; 3] = ["allowed-hosts", "erasure-deadline", "scrub-interval"];
 /// The settings in whose items `burst-ms=N` is the old spelling of `burst=Nms`.
-const RATE_LIMITS: [&str; 3] = ["token-limits", "basin-limits", "stream-limits"];
+pub(super) const RATE_LIMITS: [&str; 3] = ["token-limits", "basin-limits", "stream-limits"];
 /// The first feature level that version 0.7.0 refuses.
 const LEVEL_WITHOUT_ROLLBACK: FeatureLevel = FeatureLevel(4);
 
 /// How the operator has written a setting. A spelling can be both old and new, as `burst-ms` in an array is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Spelling {
+    /// The former name, if the operator has used it.
+    pub(super) former_name: Option<&'static str>,
     /// True if there is a newer way to write it.
     pub(super) is_old: bool,
     /// True if version 0.7.0 does not understand it.
@@ -108,50 +111,67 @@ impl FormerName {
 }
 
 impl Spelling {
-    /// Returns the spelling of a setting whose value is spelled alike in all versions.
-    pub(super) fn of_name(setting: &str, is_former_name: bool) -> Self {
+    /// Returns the spelling of a setting whose value is spelled alike in all versions. `former` is set if the operator
+    /// has used the former name.
+    pub(super) fn of_name(setting: &str, former: Option<&'static FormerName>) -> Self {
         let was_renamed = FormerName::of(setting).is_some_and(|former| former.unit.is_some());
-        Self { is_old: is_former_name, is_new: ADDED_SETTINGS.contains(&setting) || (was_renamed && !is_former_name) }
+        Self {
+            former_name: former.map(|former| former.flag),
+            is_old: former.is_some(),
+            is_new: ADDED_SETTINGS.contains(&setting) || (was_renamed && former.is_none()),
+        }
     }
 
-    /// Converts the items of a rate limit to the current syntax, and records which one `text` has. Returns the values
-    /// of other settings as they are.
-    pub(super) fn convert_rate_limit(&mut self, setting: &str, text: String) -> String {
-        if !RATE_LIMITS.contains(&setting) {
-            return text;
-        }
-        let convert = |item: &str| match item.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
-            Some(("burst-ms", ms)) => {
+    /// Converts the value of one of the [`RATE_LIMITS`] to the current syntax, and records which syntax it had.
+    ///
+    /// # Errors
+    ///
+    /// If `burst-ms` is not a whole number.
+    pub(super) fn convert_rate_limit(&mut self, text: &str) -> anyhow::Result<String> {
+        let mut items = Vec::new();
+        for item in text.split(',') {
+            let (key, value) = item.split_once('=').unwrap_or_default();
+            self.is_new |= key.trim() == "burst";
+            if key.trim() == "burst-ms" {
+                let ms: u64 = value.trim().parse().ok().context("burst-ms must be a whole number")?;
                 self.is_old = true;
-                format!("burst={}ms", ms.trim_start_matches('+'))
+                items.push(format!("burst={ms}ms"));
+            } else {
+                items.push(item.to_owned());
             }
-            Some(("burst", _)) => {
-                self.is_new = true;
-                item.to_owned()
-            }
-            Some(_) | None => item.to_owned(),
-        };
-        text.split(',').map(convert).collect::<Vec<_>>().join(",")
+        }
+        Ok(items.join(","))
     }
 }
 
 /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
 pub(super) fn warnings(settings: &[ResolvedSetting], level: FeatureLevel) -> Vec<String> {
-    let can_roll_back = level < LEVEL_WITHOUT_ROLLBACK;
-    let is_unsuitable = |spelling: Spelling| if can_roll_back { spelling.is_new } else { spelling.is_old };
-    let describe = |setting: &ResolvedSetting| {
-        let ResolvedSetting { name, source, .. } = setting;
-        if can_roll_back {
-            format!(
-                "{name} ({source}) is written in a way that version 0.7.0 does not understand. Undo that before a \
-                 rollback. See docs/reference/settings.md#old-spellings"
-            )
-        } else {
-            let current = setting.current_spelling();
-            format!("{name} ({source}) has an old spelling, which still works. Write `{current}` instead")
-        }
+    let warning = if level < LEVEL_WITHOUT_ROLLBACK { new_spelling_warning } else { old_spelling_warning };
+    settings.iter().filter_map(warning).collect()
+}
+
+fn new_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
+    // Version 0.7.0 rejects a line of the file even if a flag or a variable overrides it.
+    let source = match (setting.spelling.is_new, setting.spelling_in_file.is_new) {
+        (true, _) => setting.source,
+        (false, true) => Source::File,
+        (false, false) => return None,
     };
-    settings.iter().filter(|setting| is_unsuitable(setting.spelling)).map(describe).collect()
+    let remedy = match setting.name {
+        "allowed-hosts" => "list the hosts as origins in cors-origin instead",
+        name if ADDED_SETTINGS.contains(&name) => "remove it",
+        _ => "return to its old spelling (docs/reference/settings.md#old-spellings)",
+    };
+    let name = setting.written_name();
+    Some(format!("version 0.7.0 does not understand {name} ({source}) in this form. Before a rollback, {remedy}"))
+}
+
+fn old_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
+    let current = setting.spelling.is_old.then(|| setting.current_spelling())?;
+    // Only lists can have URLs, which may contain credentials.
+    let remedy = if redact_urls(&current) == current { format!("`{current}`") } else { "an array".to_owned() };
+    let name = setting.written_name();
+    Some(format!("{name} ({}) has an old spelling, which still works. Write {remedy} instead", setting.source))
 }
 
 const fn duration(setting: &'static str, flag: &'static str, variable: &'static str, unit: &'static str) -> FormerName {

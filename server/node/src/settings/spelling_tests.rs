@@ -74,7 +74,8 @@ fn an_old_spelling_causes_a_warning_with_the_current_one_only_after_finalization
         let loaded = load_file(old).expect(old);
         assert_eq!(warning_counts(&loaded), [0, 1], "{old}");
         let warning = loaded.spelling_warnings(FeatureLevel::LATEST).concat();
-        assert!(warning.contains(&format!("Write `{current}`")), "{warning}");
+        let (key, _) = old.split_once(' ').expect("a key");
+        assert!(warning.starts_with(key) && warning.contains(&format!("Write `{current}`")), "{warning}");
     }
     let loaded = load_with(&["--workers=0"], &[("MILLRACE_TIER_FLUSH_SECS", "120")]).expect("valid");
     let warnings = loaded.spelling_warnings(FeatureLevel::LATEST).concat();
@@ -92,10 +93,24 @@ fn a_new_spelling_causes_a_warning_only_while_a_rollback_is_possible() {
 }
 
 #[test]
+fn an_overridden_line_of_the_file_still_prevents_a_rollback() {
+    let (_dir, path) = file(r#"workers = "auto""#);
+    let loaded = load(&["--config", &path, "--workers=2"]).expect("valid");
+    assert!(loaded.spelling_warnings(FeatureLevel::BASE).concat().contains("workers (file)"));
+}
+
+#[test]
+fn the_suggested_array_keeps_unusual_characters() {
+    let loaded = load_file("drives = \"/a\\\"b,/e\u{301}\"").expect("valid");
+    let suggested = loaded.resolved.iter().find(|setting| setting.name == "drives").expect("a setting");
+    assert_eq!(load_file(&suggested.current_spelling()).expect("valid").settings.drives, loaded.settings.drives);
+}
+
+#[test]
 fn a_warning_omits_the_credentials_in_a_url() {
     let loaded = load_file(r#"tier-express = "s3://key:s3cret@a,s3://key:s3cret@b""#).expect("valid");
     let warning = loaded.spelling_warnings(FeatureLevel::LATEST).concat();
-    assert!(warning.contains(r#"["s3://***@a", "s3://***@b"]"#), "{warning}");
+    assert!(warning.contains("Write an array") && !warning.contains("s3cret"), "{warning}");
 }
 
 #[test]
@@ -127,6 +142,9 @@ fn a_mixed_spelling_is_an_error_that_says_what_to_write() {
         (r#"workers = "off""#, "or `auto`"),
         (r#"drives = ["/a,/b"]"#, "its own string"),
         (r#"join = ["a:1", ""]"#, "an item is empty"),
+        (r#"workers = "2""#, "without quotes"),
+        (r#"tier-flush-secs = "30""#, "without quotes"),
+        (r#"token-limits = "appends-per-second=5,burst-ms=1.5""#, "whole number"),
         ("join = [1]", "array of strings"),
         ("groups = 7\nraft-groups = 8", "former name"),
     ] {

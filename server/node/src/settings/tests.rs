@@ -2,7 +2,6 @@
 
 use clap::{Command, FromArgMatches};
 
-use super::print::Source;
 use super::*;
 
 pub(super) fn load(args: &[&str]) -> anyhow::Result<LoadedSettings> {
