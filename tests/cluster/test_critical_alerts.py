@@ -146,7 +146,7 @@ def test_a_chunk_is_corrupted_after_its_records_have_left_the_log(tmp_path, driv
                 path.write_bytes(content.replace(b"the first record", b"the worst record"))
         # The restart empties the caches.
         server.start()
-        assert stream.read(seq_num=0, count=1).status >= 500
+        assert raw_http.Basin(server.target, stream.basin.name).stream(stream.name).read(seq_num=0).status >= 500
         prometheus.expect("MillraceCorruptChunk")
 
 
