@@ -13,7 +13,7 @@
 //!
 //! [`Compactor`] is a deterministic state machine with one request in flight. It does all work that grows with the
 //! number of records, so the server runs it on a thread of its own. It can be dropped at any point: the shard
-//! removes the parts that it has not switched to, and a later pass continues after the others (ADR 0064).
+//! removes the parts that it has not switched to, and a later pass continues after the others.
 
 pub(crate) mod frame_writer;
 mod key_map;

@@ -39,7 +39,7 @@ pub enum ReadPattern {
         /// The sequence number after those records. No later chunk is used from this number on.
         end_seq_num: u64,
     },
-    /// It reads many streams in the order of their IDs, so the read stays in one chunk (ADR 0106).
+    /// It reads many streams in the order of their IDs, so the read stays in one chunk (ADR 0105).
     Sweep,
 }
 

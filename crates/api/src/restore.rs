@@ -1,4 +1,4 @@
-//! The endpoint through which `millrace restore-stream` and `millrace restore-topic` write to a server (ADR 0082).
+//! The endpoint through which `millrace restore-stream` and `millrace restore-topic` write to a server (ADR 0081).
 //!
 //! A request body is one line of JSON. For an append, a newline and the frames follow. Every request is idempotent.
 

@@ -7,7 +7,7 @@
 //! stream therefore has a claim, and a claim can be deleted once its token is spent and its stream does not exist.
 //!
 //! A new claim is *pending*: its group keeps the token until the claim is in the tier, and then makes it *ready*.
-//! A restore from the tier therefore finds the claim of every stream (ADR 0024).
+//! A restore from the tier therefore finds the claim of every stream.
 
 use crate::config::{MeteredClass, ResolvedStreamConfig, StreamConfig};
 use crate::limits::STORAGE_CLASS_BYTES_MAX;

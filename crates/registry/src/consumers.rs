@@ -5,7 +5,7 @@
 //!
 //! IDs come from the registry's counter, so they keep increasing after a restore.
 //!
-//! The row also orders the seeks of the consumer (ADR 0096). Each attempt gets a *claim*, which is a fencing token.
+//! The row also orders the seeks of the consumer (ADR 0085). Each attempt gets a *claim*, which is a fencing token.
 //! Only the attempt with the highest claim can succeed, and that claim then becomes the consumer's revision.
 
 use bytes::Bytes;

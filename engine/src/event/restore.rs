@@ -1,4 +1,4 @@
-//! The requests that restore one stream from a backup into a running shard, and their result (ADR 0082).
+//! The requests that restore one stream from a backup into a running shard, and their result (ADR 0081).
 
 use std::sync::Arc;
 

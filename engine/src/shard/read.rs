@@ -288,7 +288,7 @@ impl PendingRead {
     }
 
     /// Returns true if one read from the tier may cover several chunks. A search by timestamp often wants one record,
-    /// and a consumer reads a chunk for all its streams before the next one (ADR 0106).
+    /// and a consumer reads a chunk for all its streams before the next one (ADR 0105).
     const fn may_span_chunks(&self) -> bool {
         self.seek.is_none() && !self.limits.is_turn() && !self.is_narrow
     }

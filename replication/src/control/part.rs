@@ -1,4 +1,4 @@
-//! The division of the groups among the directories of a restore in parts (ADR 0073).
+//! The division of the groups among the directories of a restore in parts (ADR 0081).
 
 use std::fmt;
 use std::str::FromStr;

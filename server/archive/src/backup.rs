@@ -1,4 +1,4 @@
-//! `millrace backup`: copies a running server or cluster to a directory or a bucket (ADRs 0047 and 0081).
+//! `millrace backup`: copies a running server or cluster to a directory or a bucket (ADR 0081).
 //!
 //! The engine decides what to copy (`engine::shard::backup`). This command performs its requests and its writes.
 

@@ -1,4 +1,4 @@
-//! Node identity: a self-signed key pair, created with the data directory and pinned in the cluster map (ADR 0017).
+//! Node identity: a self-signed key pair, created with the data directory and pinned in the cluster map (ADR 0070).
 //!
 //! There is no certificate authority, and nothing expires.
 

@@ -1,4 +1,4 @@
-//! `part.json`, which marks a data directory as one part of a restore until its node has a cluster (ADR 0073).
+//! `part.json`, which marks a data directory as one part of a restore until its node has a cluster (ADR 0081).
 
 use std::path::Path;
 use std::{fmt, fs, io};

@@ -4,7 +4,7 @@
 //! deployment that was restored from a tier takes it over. The previous owner is then *superseded*: it halts, and never
 //! takes the tier again by itself.
 //!
-//! A successful check works like a lease. It permits changes for [`CHECK_INTERVAL`] from its start. See ADR 0097.
+//! A successful check works like a lease. It permits changes for [`CHECK_INTERVAL`] from its start. See ADR 0098.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //!
 //! The limit follows the space that the logs could use. Other files may fill the file system for a while, and a start
 //! during that time must not make the shortage permanent. The directory therefore records the most space that any start
-//! has found. The record is only advice: if it is missing or invalid, the current space counts. See ADR 0089.
+//! has found. The record is only advice: if it is missing or invalid, the current space counts. See ADR 0027.
 
 use std::path::Path;
 use std::{fs, io};

@@ -3,11 +3,11 @@
 //! Raft commits an entry once any quorum has persisted it, and that quorum need not include the leader. When the
 //! leader's disk is slow, this module acknowledges committed appends before the leader has synced them.
 //!
-//! An entry is applied only once it is durable locally (ADR 0015), so for a moment clients know of records that this
+//! An entry is applied only once it is durable locally, so for a moment clients know of records that this
 //! node cannot serve. To keep reads linearizable, every request for the group other than an append waits until those
 //! entries are applied. Appends need not wait, because they are validated against the pending state.
 //!
-//! See Ongaro's dissertation, section 10.2.1, and ADR 0020.
+//! See Ongaro's dissertation, section 10.2.1, and ADR 0003.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,4 +1,4 @@
-//! Temporary consumers, which hold the positions of unnamed subscriptions (ADR 0096).
+//! Temporary consumers, which hold the positions of unnamed subscriptions (ADR 0085).
 //!
 //! A session installs one in each group, and removes it at its end. The leader limits their number, and removes those
 //! that have lost their session or hold too many positions. No memory is reserved for them.

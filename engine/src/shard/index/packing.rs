@@ -3,7 +3,7 @@
 //! The cleaner normally leaves such segments alone, because it would write several bytes for each byte that it frees.
 //! But dead records can be spread thinly over the whole log, for example after some replicas have moved to a new node.
 //! A *plan* then lists every segment that is worth anything. The cleaner works through it in batches, and continues
-//! after appends have resumed, so that they are not rejected again for each batch. See ADR 0089.
+//! after appends have resumed, so that they are not rejected again for each batch. See ADR 0011.
 
 use std::collections::{BTreeMap, BTreeSet};
 

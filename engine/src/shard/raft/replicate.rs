@@ -10,7 +10,7 @@
 //!                       committed -> apply the entries that are also durable here
 //! ```
 //!
-//! See ADR 0015.
+//! See ADR 0003.
 
 use std::collections::VecDeque;
 

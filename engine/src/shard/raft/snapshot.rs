@@ -19,7 +19,7 @@
 //! the next group, whose dead records may be what fills the log. An install is also suspended if it has no
 //! source, or if no source has some of its records.
 //!
-//! A new replica starts in that state too, with nothing. See ADR 0016, ADR 0040 and ADR 0068.
+//! A new replica starts in that state too, with nothing. See ADRs 0016 and 0068.
 
 pub(crate) mod fetcher;
 pub(crate) mod response;

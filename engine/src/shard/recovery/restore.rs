@@ -5,7 +5,7 @@
 //!
 //! A chunk contains only records of applied entries, regardless of which node uploaded it and whether its group
 //! recorded the upload. Every intact chunk is therefore used, up to the first gap in each stream (see `adopt`). See ADR
-//! 0023 and ADR 0035.
+//! 0023 and ADR 0098.
 
 mod adopt;
 pub(crate) mod final_frames;

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The segment stays open, so a flush uses no log space. It has no table yet, and the rows come from the in-memory
-//! index. All groups of a shard flush together, because their jobs read the same blocks. See ADR 0103.
+//! index. All groups of a shard flush together, because their jobs read the same blocks. See ADR 0023.
 
 use std::ops::Range;
 

@@ -357,7 +357,7 @@ impl Tier {
         let listed = &step.groups[slot].applied.tiered.chunks;
         self.per_group[slot].may_have_orphans = orphans.iter().any(|id| is_held(id) && !listed.contains(*id));
         planted!(orphans.retain(|id| !is_held(id)), UnadoptedChunksDeleted => ());
-        // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0024). They are kept until the
+        // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0031). They are kept until the
         // listed chunks have all records of earlier leaders.
         let group @ Group { leader_state, applied, .. } = &step.groups[slot];
         let has_all =

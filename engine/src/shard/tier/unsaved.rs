@@ -1,4 +1,4 @@
-//! The recovery point: the age of the oldest acknowledged change that a restore from the tier would lack (ADR 0099).
+//! The recovery point: the age of the oldest acknowledged change that a restore from the tier would lack (ADR 0098).
 //!
 //! A leader knows when it applied its own changes, and when they reached the tier. It does not know that of its
 //! predecessor's changes. They are usually younger than [`usual_age_max_us`], so it assumes that age until it has saved

@@ -89,7 +89,7 @@ impl AgentTask {
 
     /// Polls the agent and executes its actions. Does not return after one that ends the process.
     async fn poll(self: &Rc<Self>) {
-        // The handshake misses a copy that is only seconds old, but a leader's heartbeat reveals it (ADR 0036).
+        // The handshake misses a copy that is only seconds old, but a leader's heartbeat reveals it (ADR 0026).
         if self.worker.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
             return self.restart_in_new_epoch(0, "entries that this node acknowledged are missing").await;
         }

@@ -4,7 +4,7 @@
 //! cost a group its quorum, though, and a report can be seconds old. Each check therefore also fetches the commit index
 //! of every group from its leader, and waits for each voter to apply that entry. See ADRs 0039 and 0071.
 //!
-//! With `?scope=node`, it waits only for this node's replicas. Kubernetes uses that as a startup probe (ADR 0048).
+//! With `?scope=node`, it waits only for this node's replicas. Kubernetes uses that as a startup probe.
 //! Replicas that were lost with a drive do not count, because their rebuild may never come, and the node can serve.
 
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Restore of one stream or topic from a backup (ADR 0082): authorizes and validates each step, and passes it to the
+//! Restore of one stream or topic from a backup (ADR 0081): authorizes and validates each step, and passes it to the
 //! stream's shard or to the registry.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The endpoint through which `millrace backup` reads the groups of a server or cluster (ADRs 0047 and 0081).
+//! The endpoint through which `millrace backup` reads the groups of a server or cluster (ADR 0081).
 
 use std::rc::Rc;
 

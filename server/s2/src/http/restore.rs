@@ -1,4 +1,4 @@
-//! The endpoint through which one stream or topic is restored from a backup (ADR 0082).
+//! The endpoint through which one stream or topic is restored from a backup (ADR 0081).
 
 use std::rc::Rc;
 

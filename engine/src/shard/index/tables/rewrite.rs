@@ -1,4 +1,4 @@
-//! Rewrites of index tables that consist mostly of rows that are dead or can be coalesced (ADR 0065).
+//! Rewrites of index tables that consist mostly of rows that are dead or can be coalesced (ADR 0010).
 //!
 //! ```text
 //! liveness scan -> plan -> a checkpoint starts and is committed -> one merge for each run of neighbouring tables

@@ -1,4 +1,4 @@
-//! The members of one consumer in one group: joining, leaving, and the timeouts that end a membership (ADR 0096).
+//! The members of one consumer in one group: joining, leaving, and the timeouts that end a membership (ADR 0085).
 //!
 //! | The member | Its streams go to the others |
 //! |---|---|
