@@ -210,10 +210,8 @@ impl Source {
             Self::Consumer(subscription) => {
                 let event = subscription.recv().await?;
                 subscription.ack(&event);
-                match event.kind {
-                    EventKind::Batch(batch) => Ok((event.stream_id, batch.records)),
-                    EventKind::Trimmed(_) | EventKind::Unreadable(_) => Err(MISSING_RECORD),
-                }
+                let EventKind::Batch(batch) = event.kind else { return Err(MISSING_RECORD) };
+                Ok((event.stream_id, batch.records))
             }
         }
     }

@@ -4,6 +4,7 @@ use crate::proto::{self, resource_set};
 
 /// The settings of a token that [`Client::issue_token`](crate::Client::issue_token) creates.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TokenOptions {
     /// The expiry, in milliseconds since the Unix epoch. By default, the token expires with the client's own.
     pub expires_at: Option<u64>,
@@ -12,7 +13,16 @@ pub struct TokenOptions {
 }
 
 /// The operations and resources that a token may use.
+///
+/// ```
+/// use millrace_client::{Names, Scope};
+///
+/// let scope = Scope::new(["append", "read"])
+///     .with_basins(Names::Exact("chat-example".into()))
+///     .with_streams(Names::Prefix("rooms/".into()));
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Scope {
     /// The names of the operations, such as `append` or `list-streams`.
     pub ops: Vec<String>,
@@ -28,6 +38,7 @@ pub struct Scope {
 
 /// A set of names in a [`Scope`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Names {
     /// Only this name.
     Exact(String),
@@ -35,7 +46,50 @@ pub enum Names {
     Prefix(String),
 }
 
+impl TokenOptions {
+    /// Sets [`Self::expires_at`].
+    #[must_use]
+    pub fn with_expires_at(self, expires_at: u64) -> Self {
+        Self { expires_at: Some(expires_at), ..self }
+    }
+
+    /// Sets [`Self::auto_prefix_streams`].
+    #[must_use]
+    pub fn with_auto_prefix_streams(self, auto_prefix_streams: bool) -> Self {
+        Self { auto_prefix_streams, ..self }
+    }
+}
+
 impl Scope {
+    /// Creates a scope with these operations, and without any resources.
+    pub fn new(ops: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { ops: ops.into_iter().map(Into::into).collect(), ..Self::default() }
+    }
+
+    /// Sets [`Self::basins`].
+    #[must_use]
+    pub fn with_basins(self, basins: Names) -> Self {
+        Self { basins: Some(basins), ..self }
+    }
+
+    /// Sets [`Self::streams`].
+    #[must_use]
+    pub fn with_streams(self, streams: Names) -> Self {
+        Self { streams: Some(streams), ..self }
+    }
+
+    /// Sets [`Self::consumers`].
+    #[must_use]
+    pub fn with_consumers(self, consumers: Names) -> Self {
+        Self { consumers: Some(consumers), ..self }
+    }
+
+    /// Sets [`Self::access_tokens`].
+    #[must_use]
+    pub fn with_access_tokens(self, access_tokens: Names) -> Self {
+        Self { access_tokens: Some(access_tokens), ..self }
+    }
+
     pub(crate) fn into_proto(self) -> proto::AccessScope {
         proto::AccessScope {
             ops: self.ops,

@@ -28,6 +28,7 @@ use crate::watchdog::{Transfer, Watchdog};
 /// Whether a call may be repeated. Each method of `millrace.v1` declares its `idempotency_level`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "raw"), expect(unreachable_pub, reason = "only that feature exports it"))]
+#[non_exhaustive]
 pub enum Idempotency {
     /// The call changes nothing. It is retried like an idempotent one, and its errors have no effect.
     ReadOnly,

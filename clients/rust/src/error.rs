@@ -44,6 +44,7 @@ pub struct Error {
 
 /// Whether a failed request changed anything. It covers all attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "callers must handle each outcome, and `Unknown` covers any doubt")]
 pub enum Outcome {
     /// The request changed nothing, and never will.
     NoEffect,
@@ -53,6 +54,7 @@ pub enum Outcome {
 
 /// The origin of an [`Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ErrorKind {
     /// The server returned an error. [`Error::code`] identifies it.
     Server,
@@ -77,6 +79,7 @@ pub enum ErrorKind {
 /// The request then fails with [`ErrorCode::SignedOut`], without a retry. A later request calls the source again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the user is signed out")]
+#[expect(clippy::exhaustive_structs, reason = "applications return it as a value, and it carries no data")]
 pub struct SignedOut;
 
 /// The state of a stream that made a request fail.
@@ -90,6 +93,7 @@ pub enum ErrorDetail {
     /// For [`ErrorCode::Unwritten`]: the stream's tail.
     Tail(Position),
     /// For [`ErrorCode::LeaseHeld`]: the current lease.
+    #[non_exhaustive]
     Lease {
         /// The name that the holder gave itself.
         holder: String,

@@ -16,6 +16,7 @@ use crate::target::Target;
 
 /// The settings of a [`Lease`].
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct LeaseOptions {
     /// A name for this process, 1 to 64 bytes.
     pub holder: String,
@@ -30,6 +31,12 @@ impl LeaseOptions {
     pub fn new(holder: impl Into<String>, duration: Duration) -> Self {
         Self { holder: holder.into(), duration, wait: Duration::ZERO }
     }
+
+    /// Sets [`Self::wait`].
+    #[must_use]
+    pub fn with_wait(self, wait: Duration) -> Self {
+        Self { wait, ..self }
+    }
 }
 
 /// The right to be a stream's only writer. It is renewed after each third of its duration.
@@ -43,7 +50,7 @@ impl LeaseOptions {
 /// use millrace_client::{Conditions, LeaseOptions};
 ///
 /// let lease = stream.acquire_lease(LeaseOptions::new("worker-1", Duration::from_secs(10))).await?;
-/// let conditions = Conditions { fencing_token: Some(lease.token().to_owned()), match_seq_num: None };
+/// let conditions = Conditions::default().with_fencing_token(lease.token());
 /// stream.append_with(vec!["from the only writer".into()], conditions).await?;
 /// lease.release().await
 /// # }

@@ -7,6 +7,7 @@ use crate::proto;
 
 /// One page of a listing, ordered by name.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,
@@ -76,6 +77,7 @@ pub struct Consumer {
 
 /// The start of a consumer in existing streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ConsumerStart {
     /// At the tail.
     Now,

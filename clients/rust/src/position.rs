@@ -4,6 +4,7 @@ use crate::proto;
 
 /// A position in a stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Position {
     /// The sequence number. A stream's first record has the number 0.
     pub seq_num: u64,
@@ -19,6 +20,7 @@ impl Position {
 
 /// The acknowledgement of a batch, which a quorum has synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AppendAck {
     /// The position of the first record.
     pub start: Position,

@@ -20,6 +20,7 @@ use crate::window::WINDOW_BATCHES_MAX;
 
 /// The settings of a [`Producer`]. A number outside its range is replaced by the nearest valid one.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct ProducerOptions {
     /// The conditions of all batches. `match_seq_num` is that of the first record, and later records must follow it
     /// without a gap.
@@ -41,6 +42,32 @@ impl Default for ProducerOptions {
             batch_records_max: BATCH_RECORDS_MAX,
             batches_in_flight_max: WINDOW_BATCHES_MAX,
         }
+    }
+}
+
+impl ProducerOptions {
+    /// Sets [`Self::conditions`].
+    #[must_use]
+    pub fn with_conditions(self, conditions: Conditions) -> Self {
+        Self { conditions, ..self }
+    }
+
+    /// Sets [`Self::buffer_bytes`].
+    #[must_use]
+    pub fn with_buffer_bytes(self, buffer_bytes: usize) -> Self {
+        Self { buffer_bytes, ..self }
+    }
+
+    /// Sets [`Self::batch_records_max`].
+    #[must_use]
+    pub fn with_batch_records_max(self, batch_records_max: usize) -> Self {
+        Self { batch_records_max, ..self }
+    }
+
+    /// Sets [`Self::batches_in_flight_max`].
+    #[must_use]
+    pub fn with_batches_in_flight_max(self, batches_in_flight_max: usize) -> Self {
+        Self { batches_in_flight_max, ..self }
     }
 }
 

@@ -20,6 +20,7 @@ use crate::watchdog::Transfer;
 
 /// The first record of a read. A start among trimmed records moves to the first retained one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Start {
     /// The record with this sequence number.
     SeqNum(u64),
@@ -36,7 +37,14 @@ impl Default for Start {
 }
 
 /// The start and the limits of a read.
+///
+/// ```
+/// use millrace_client::{ReadOptions, Start};
+///
+/// let options = ReadOptions::new(Start::SeqNum(0)).with_count(100);
+/// ```
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct ReadOptions {
     /// The first record.
     pub start: Start,
@@ -55,11 +63,47 @@ pub struct ReadOptions {
 
 impl From<Start> for ReadOptions {
     fn from(start: Start) -> Self {
-        Self { start, ..Self::default() }
+        Self::new(start)
     }
 }
 
 impl ReadOptions {
+    /// Creates the options of a read from `start`, without limits.
+    #[must_use]
+    pub fn new(start: Start) -> Self {
+        Self { start, ..Self::default() }
+    }
+
+    /// Sets [`Self::clamp`].
+    #[must_use]
+    pub const fn with_clamp(self, clamp: bool) -> Self {
+        Self { clamp, ..self }
+    }
+
+    /// Sets [`Self::count`].
+    #[must_use]
+    pub const fn with_count(self, count: u64) -> Self {
+        Self { count: Some(count), ..self }
+    }
+
+    /// Sets [`Self::bytes`].
+    #[must_use]
+    pub const fn with_bytes(self, bytes: u64) -> Self {
+        Self { bytes: Some(bytes), ..self }
+    }
+
+    /// Sets [`Self::until`].
+    #[must_use]
+    pub const fn with_until(self, until: u64) -> Self {
+        Self { until: Some(until), ..self }
+    }
+
+    /// Sets [`Self::wait`].
+    #[must_use]
+    pub const fn with_wait(self, wait: Duration) -> Self {
+        Self { wait: Some(wait), ..self }
+    }
+
     fn request(&self, target: &Target, stream_id: u64) -> ReadRequest {
         let start = Some(match self.start {
             Start::SeqNum(seq_num) => read_request::Start::SeqNum(seq_num),

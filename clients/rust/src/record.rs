@@ -17,6 +17,7 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// A record to append.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AppendRecord {
     /// The time in milliseconds since the Unix epoch. By default, the server uses the time of arrival.
     pub timestamp: Option<u64>,
@@ -28,6 +29,7 @@ pub struct AppendRecord {
 
 /// A record that a stream has stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SequencedRecord {
     /// The sequence number. Numbers skip where records were compacted, and at Kafka's transaction markers.
     pub seq_num: u64,
@@ -41,6 +43,7 @@ pub struct SequencedRecord {
 
 /// A header of a record. Several headers may have the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "the APIs of S2 and Kafka define a header as this pair")]
 pub struct Header {
     /// The name. It is empty only in a command record.
     pub name: Bytes,
@@ -50,6 +53,7 @@ pub struct Header {
 
 /// The conditions of an append. If one does not hold, the append fails and has no effect.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Conditions {
     /// The fencing token that the stream must have, such as [`Lease::token`](crate::Lease::token).
     pub fencing_token: Option<String>,
@@ -59,11 +63,26 @@ pub struct Conditions {
 
 /// Consecutive records of one stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReadBatch {
     /// The records, in order. Their bodies share one buffer, so copy a body to keep it for a long time.
     pub records: Vec<SequencedRecord>,
     /// The stream's tail. It is present at least when the reader has caught up.
     pub tail: Option<Position>,
+}
+
+impl Conditions {
+    /// Sets [`Self::fencing_token`].
+    #[must_use]
+    pub fn with_fencing_token(self, fencing_token: impl Into<String>) -> Self {
+        Self { fencing_token: Some(fencing_token.into()), ..self }
+    }
+
+    /// Sets [`Self::match_seq_num`].
+    #[must_use]
+    pub fn with_match_seq_num(self, match_seq_num: u64) -> Self {
+        Self { match_seq_num: Some(match_seq_num), ..self }
+    }
 }
 
 impl ReadBatch {
@@ -122,6 +141,11 @@ impl AppendRecord {
 }
 
 impl SequencedRecord {
+    /// Creates a record without headers and with the timestamp 0, for example to test a handler.
+    pub fn new(seq_num: u64, body: impl Into<Bytes>) -> Self {
+        Self { seq_num, timestamp: 0, headers: Vec::new(), body: body.into() }
+    }
+
     /// Returns the size that counts towards limits, in bytes.
     #[must_use]
     pub fn metered_size(&self) -> usize {

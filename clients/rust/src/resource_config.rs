@@ -6,6 +6,7 @@ use crate::proto::{self, retention_policy};
 
 /// The configuration of a basin.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
 pub struct BasinConfig {
     /// The defaults for the fields that the configuration of a new stream leaves out.
     pub default_stream_config: StreamConfig,
@@ -19,6 +20,7 @@ pub struct BasinConfig {
 
 /// The algorithm that encrypts records with a key that the client supplies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Cipher {
     /// AEGIS-256.
     Aegis256,
@@ -27,7 +29,14 @@ pub enum Cipher {
 }
 
 /// The configuration of a stream.
+///
+/// ```
+/// use millrace_client::{Retention, StreamConfig};
+///
+/// let config = StreamConfig::default().with_retention(Retention::Infinite).with_retention_bytes(1 << 30);
+/// ```
 #[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
 pub struct StreamConfig {
     /// The storage class: `native`, `express` or `standard`.
     pub storage_class: Option<String>,
@@ -67,6 +76,7 @@ pub enum StreamField {
 
 /// The time for which a stream retains its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Retention {
     /// Records expire at this age, in whole seconds.
     Age(Duration),
@@ -76,6 +86,7 @@ pub enum Retention {
 
 /// The source of the timestamps of records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Timestamping {
     /// The client's timestamp if there is one, and otherwise the time of arrival. This is the default.
     ClientPrefer,
@@ -87,6 +98,7 @@ pub enum Timestamping {
 
 /// Key compaction, which keeps only the newest record of each key. The retention still applies.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
 pub struct Compaction {
     /// The name of the header that holds a record's key. The default is `key`.
     pub key_header: Option<String>,
@@ -105,6 +117,30 @@ pub struct Compaction {
 }
 
 impl BasinConfig {
+    /// Sets [`Self::default_stream_config`].
+    #[must_use]
+    pub fn with_default_stream_config(self, default_stream_config: StreamConfig) -> Self {
+        Self { default_stream_config, ..self }
+    }
+
+    /// Sets [`Self::stream_cipher`].
+    #[must_use]
+    pub fn with_stream_cipher(self, stream_cipher: Cipher) -> Self {
+        Self { stream_cipher: Some(stream_cipher), ..self }
+    }
+
+    /// Sets [`Self::create_stream_on_append`].
+    #[must_use]
+    pub fn with_create_stream_on_append(self, create_stream_on_append: bool) -> Self {
+        Self { create_stream_on_append, ..self }
+    }
+
+    /// Sets [`Self::create_stream_on_read`].
+    #[must_use]
+    pub fn with_create_stream_on_read(self, create_stream_on_read: bool) -> Self {
+        Self { create_stream_on_read, ..self }
+    }
+
     pub(crate) fn into_proto(self) -> proto::BasinConfig {
         let cipher = match self.stream_cipher {
             None => proto::Cipher::Unspecified,
@@ -137,6 +173,48 @@ impl StreamField {
 }
 
 impl StreamConfig {
+    /// Sets [`Self::storage_class`].
+    #[must_use]
+    pub fn with_storage_class(self, storage_class: impl Into<String>) -> Self {
+        Self { storage_class: Some(storage_class.into()), ..self }
+    }
+
+    /// Sets [`Self::retention`].
+    #[must_use]
+    pub fn with_retention(self, retention: Retention) -> Self {
+        Self { retention: Some(retention), ..self }
+    }
+
+    /// Sets [`Self::retention_bytes`].
+    #[must_use]
+    pub fn with_retention_bytes(self, retention_bytes: u64) -> Self {
+        Self { retention_bytes: Some(retention_bytes), ..self }
+    }
+
+    /// Sets [`Self::timestamping`].
+    #[must_use]
+    pub fn with_timestamping(self, timestamping: Timestamping) -> Self {
+        Self { timestamping: Some(timestamping), ..self }
+    }
+
+    /// Sets [`Self::uncapped_timestamps`].
+    #[must_use]
+    pub fn with_uncapped_timestamps(self, uncapped_timestamps: bool) -> Self {
+        Self { uncapped_timestamps: Some(uncapped_timestamps), ..self }
+    }
+
+    /// Sets [`Self::delete_on_empty`].
+    #[must_use]
+    pub fn with_delete_on_empty(self, delete_on_empty: Duration) -> Self {
+        Self { delete_on_empty: Some(delete_on_empty), ..self }
+    }
+
+    /// Sets [`Self::compaction`].
+    #[must_use]
+    pub fn with_compaction(self, compaction: Compaction) -> Self {
+        Self { compaction: Some(compaction), ..self }
+    }
+
     pub(crate) fn from_proto(config: proto::StreamConfig) -> Self {
         let retention = config.retention_policy.and_then(|retention| retention.policy).map(|policy| match policy {
             retention_policy::Policy::Age(secs) => Retention::Age(Duration::from_secs(secs)),
@@ -184,6 +262,48 @@ impl StreamConfig {
 }
 
 impl Compaction {
+    /// Sets [`Self::key_header`].
+    #[must_use]
+    pub fn with_key_header(self, key_header: impl Into<String>) -> Self {
+        Self { key_header: Some(key_header.into()), ..self }
+    }
+
+    /// Sets [`Self::min_lag`].
+    #[must_use]
+    pub fn with_min_lag(self, min_lag: Duration) -> Self {
+        Self { min_lag: Some(min_lag), ..self }
+    }
+
+    /// Sets [`Self::max_lag`].
+    #[must_use]
+    pub fn with_max_lag(self, max_lag: Duration) -> Self {
+        Self { max_lag: Some(max_lag), ..self }
+    }
+
+    /// Sets [`Self::tombstone_retention`].
+    #[must_use]
+    pub fn with_tombstone_retention(self, tombstone_retention: Duration) -> Self {
+        Self { tombstone_retention: Some(tombstone_retention), ..self }
+    }
+
+    /// Sets [`Self::min_dirty_ratio`].
+    #[must_use]
+    pub fn with_min_dirty_ratio(self, min_dirty_ratio: f64) -> Self {
+        Self { min_dirty_ratio: Some(min_dirty_ratio), ..self }
+    }
+
+    /// Sets [`Self::min_dirty_bytes`].
+    #[must_use]
+    pub fn with_min_dirty_bytes(self, min_dirty_bytes: u64) -> Self {
+        Self { min_dirty_bytes: Some(min_dirty_bytes), ..self }
+    }
+
+    /// Sets [`Self::min_dirty_age`].
+    #[must_use]
+    pub fn with_min_dirty_age(self, min_dirty_age: Duration) -> Self {
+        Self { min_dirty_age: Some(min_dirty_age), ..self }
+    }
+
     fn from_proto(compaction: proto::Compaction) -> Self {
         Self {
             key_header: compaction.key_header,

@@ -19,6 +19,7 @@ pub struct Seek {
 
 /// The position to which a [`Seek`] moves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SeekTarget {
     /// The first retained record.
     Earliest,

@@ -71,8 +71,10 @@ impl Dispatcher {
             let key = [Some(stream.to_owned()), option("key="), option("token=")];
             handle = self.handles.entry(key).or_insert(handle).clone();
         }
-        let match_seq_num = option("match=").map(|text| text.parse()).transpose()?;
-        let conditions = Conditions { match_seq_num, fencing_token: None };
+        let conditions = match option("match=") {
+            Some(seq_num) => Conditions::default().with_match_seq_num(seq_num.parse()?),
+            None => Conditions::default(),
+        };
         let records = vec![body.to_owned().into()];
         let append = async move { Ok(handle.append_with(records, conditions).await?.start.seq_num) };
         self.start(id, option("token="), append);

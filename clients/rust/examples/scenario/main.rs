@@ -329,8 +329,7 @@ impl Command {
 }
 
 async fn lease(stream: StreamClient, wait: Duration, mut lines: Receiver<String>) -> Result<()> {
-    let lease =
-        stream.acquire_lease(LeaseOptions { wait, ..LeaseOptions::new("scenario", Duration::from_secs(3)) }).await?;
+    let lease = stream.acquire_lease(LeaseOptions::new("scenario", Duration::from_secs(3)).with_wait(wait)).await?;
     println!("token {}", lease.token());
     tokio::select! {
         () = end_of_input(&mut lines) => lease.release().await?,

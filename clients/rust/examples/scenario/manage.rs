@@ -42,7 +42,7 @@ async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> An
         ["ensure", name, model] => drop(basin.ensure_stream(name, basin.stream(model).config().await?).await?),
         ["configure", name] => drop(basin.stream(name).configure(every_setting(), &[]).await?),
         ["reset", name] => {
-            let config = StreamConfig { retention: Some(Retention::Infinite), ..StreamConfig::default() };
+            let config = StreamConfig::default().with_retention(Retention::Infinite);
             let reset = [StreamField::RetentionBytes, StreamField::Timestamping, StreamField::Compaction];
             basin.stream(name).configure(config, &reset).await?;
         }
@@ -94,42 +94,36 @@ async fn seek(basin: &BasinClient, name: &str, target: &str, rest: &[&str]) -> A
 }
 
 async fn issue(client: &Client, basin: &BasinClient, id: &str, prefix: &str, expires_at: u64) -> AnyResult<String> {
-    let scope = Scope {
-        ops: vec!["append".into(), "read".into()],
-        basins: Some(Names::Exact(basin.name().into())),
-        streams: Some(Names::Prefix(prefix.into())),
-        ..Scope::default()
-    };
-    Ok(client.issue_token(id, scope, TokenOptions { expires_at: Some(expires_at), auto_prefix_streams: true }).await?)
+    let scope = Scope::new(["append", "read"])
+        .with_basins(Names::Exact(basin.name().into()))
+        .with_streams(Names::Prefix(prefix.into()));
+    let options = TokenOptions::default().with_expires_at(expires_at).with_auto_prefix_streams(true);
+    Ok(client.issue_token(id, scope, options).await?)
 }
 
 fn basin_config() -> BasinConfig {
-    let retention = Some(Retention::Age(Duration::from_secs(4000)));
-    BasinConfig {
-        default_stream_config: StreamConfig { retention, ..StreamConfig::default() },
-        stream_cipher: Some(Cipher::Aegis256),
-        create_stream_on_append: true,
-        create_stream_on_read: false,
-    }
+    let retention = Retention::Age(Duration::from_secs(4000));
+    BasinConfig::default()
+        .with_default_stream_config(StreamConfig::default().with_retention(retention))
+        .with_stream_cipher(Cipher::Aegis256)
+        .with_create_stream_on_append(true)
 }
 
 fn every_setting() -> StreamConfig {
-    let compaction = Compaction {
-        key_header: Some("id".into()),
-        min_lag: Some(Duration::from_millis(1500)),
-        max_lag: Some(Duration::from_secs(7)),
-        tombstone_retention: Some(Duration::from_secs(8)),
-        min_dirty_ratio: Some(0.25),
-        min_dirty_bytes: Some(4096),
-        min_dirty_age: Some(Duration::from_secs(9)),
-    };
-    StreamConfig {
-        storage_class: Some("native".into()),
-        retention: Some(Retention::Age(Duration::from_secs(4000))),
-        retention_bytes: Some(1 << 30),
-        timestamping: Some(Timestamping::Arrival),
-        uncapped_timestamps: Some(true),
-        delete_on_empty: Some(Duration::from_secs(5000)),
-        compaction: Some(compaction),
-    }
+    let compaction = Compaction::default()
+        .with_key_header("id")
+        .with_min_lag(Duration::from_millis(1500))
+        .with_max_lag(Duration::from_secs(7))
+        .with_tombstone_retention(Duration::from_secs(8))
+        .with_min_dirty_ratio(0.25)
+        .with_min_dirty_bytes(4096)
+        .with_min_dirty_age(Duration::from_secs(9));
+    StreamConfig::default()
+        .with_storage_class("native")
+        .with_retention(Retention::Age(Duration::from_secs(4000)))
+        .with_retention_bytes(1 << 30)
+        .with_timestamping(Timestamping::Arrival)
+        .with_uncapped_timestamps(true)
+        .with_delete_on_empty(Duration::from_secs(5000))
+        .with_compaction(compaction)
 }

@@ -18,6 +18,7 @@ use crate::runtime::lock;
 
 /// The acknowledgement of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecordAck {
     /// The record's sequence number.
     pub seq_num: u64,
@@ -27,6 +28,7 @@ pub struct RecordAck {
 
 /// The results of a producer. The acknowledged records come first, then the unknown ones. No others are stored.
 #[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
 pub struct Tally {
     /// The number of stored records.
     pub acknowledged: u64,

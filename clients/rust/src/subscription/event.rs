@@ -14,6 +14,7 @@ use crate::record::{ReadBatch, SequencedRecord};
 
 /// An event of one stream.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Event {
     /// The name of the stream.
     pub stream: String,
@@ -35,6 +36,7 @@ pub struct Event {
 
 /// The content of an [`Event`].
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum EventKind {
     /// The next records. There are none if the skipped sequence numbers had only commands or transaction markers.
     Batch(ReadBatch),

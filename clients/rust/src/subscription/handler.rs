@@ -18,6 +18,7 @@ use crate::record::SequencedRecord;
 
 /// The next records of one stream, for the handler of [`BasinClient::run`](crate::BasinClient::run).
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Batch {
     /// The name of the stream.
     pub stream: String,
@@ -30,6 +31,13 @@ pub struct Batch {
     pub attempt: u32,
     /// Why the previous attempt has failed. Do not give up on a record after [`RetryCause::MemberLost`].
     pub retry_cause: Option<RetryCause>,
+}
+
+impl Batch {
+    /// Creates the batch of a first attempt with the stream ID 0, for example to test a handler.
+    pub fn new(stream: impl Into<String>, records: Vec<SequencedRecord>) -> Self {
+        Self { stream: stream.into(), stream_id: 0, records, attempt: 1, retry_cause: None }
+    }
 }
 
 /// The error of a handler. Operators see the first 256 bytes of its text.

@@ -73,7 +73,7 @@ pub(super) async fn offset_at_time(session: &Session, stream: &str, timestamp: u
 
 async fn read_first(session: &Session, stream: &str, start: Start) -> anyhow::Result<Option<Vec<u8>>> {
     let stream = session.client.basin(session.basin.as_str()).stream(stream);
-    let mut read = Read::new(&stream, ReadOptions { count: Some(1), ..start.into() }, false);
+    let mut read = Read::new(&stream, ReadOptions::new(start).with_count(1), false);
     while let Some(batch) = read.next_batch().await.map_err(HttpError::Client)? {
         if !batch.records.is_empty() {
             // A `ReadResponse` has the encoding of a `ReadBatch`.

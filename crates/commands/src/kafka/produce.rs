@@ -197,18 +197,17 @@ fn push<'t>(
     let index = partition.partition;
     let key_header = partition.key_header.as_ref().with_context(|| format!("partition {index} is unavailable"))?;
     let own = record.headers.iter().map(|(name, value)| (&name[..], value.as_deref()));
-    let mut headers = Vec::new();
+    let mut stored = AppendRecord::new(record.value.clone().unwrap_or_default());
+    stored.timestamp = u64::try_from(now().as_millis()).ok();
     visit_content_headers(record.key.as_deref(), own, record.value.is_none(), key_header.as_bytes(), |a, b, value| {
-        headers.push(client::Header { name: [a, b].concat().into(), value: value.to_vec().into() });
+        stored.headers.push(client::Header { name: [a, b].concat().into(), value: value.to_vec().into() });
     });
-    let timestamp = u64::try_from(now().as_millis()).ok();
-    let body = record.value.clone().unwrap_or_default().into();
     let batches = partitions.entry(index).or_insert_with(|| PartitionBatches {
         stream: &partition.stream,
         builder: BatchBuilder::default(),
         full: Vec::new(),
     });
-    batches.full.extend(batches.builder.push(AppendRecord { timestamp, headers, body })?);
+    batches.full.extend(batches.builder.push(stored)?);
     Ok(())
 }
 

@@ -78,7 +78,7 @@ fn describe_call(error: &client::Error) -> String {
         Some(ErrorDetail::Tail(tail)) => {
             format!("the start is beyond the tail, which is sequence number {}", tail.seq_num)
         }
-        Some(ErrorDetail::Lease { holder, expires_in }) => {
+        Some(ErrorDetail::Lease { holder, expires_in, .. }) => {
             format!("`{holder}` holds the lease for {} ms", expires_in.as_millis())
         }
         Some(_) | None => return error.to_string(),
@@ -109,6 +109,7 @@ fn diagnose_call(error: &client::Error) -> (u8, Option<&'static str>) {
         ErrorKind::Transport | ErrorKind::Timeout => (EXIT_UNREACHABLE, Some(CHECK_CONNECTION)),
         ErrorKind::InvalidResponse => (EXIT_FAILURE, Some(CHECK_SERVER)),
         ErrorKind::InvalidInput | ErrorKind::TokenSource | ErrorKind::Closed => (EXIT_FAILURE, None),
+        _ => (EXIT_FAILURE, None),
     }
 }
 

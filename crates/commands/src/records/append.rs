@@ -95,7 +95,7 @@ async fn open(args: &AppendArgs) -> anyhow::Result<Producer> {
         check_encryption(args).await?;
     }
     let conditions = args.conditions.conditions();
-    Ok(stream.producer(ProducerOptions { conditions, buffer_bytes: BUFFER_BYTES, ..ProducerOptions::default() }))
+    Ok(stream.producer(ProducerOptions::default().with_conditions(conditions).with_buffer_bytes(BUFFER_BYTES)))
 }
 
 /// Appends the input until it ends and all records are acknowledged. The future may be dropped at any time.

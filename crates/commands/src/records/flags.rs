@@ -26,8 +26,10 @@ pub(super) struct ConditionArgs {
 
 impl ConditionArgs {
     pub(super) fn conditions(&self) -> Conditions {
-        let fencing_token = self.fencing_token.as_ref().map(|token| token.as_str().to_owned());
-        Conditions { fencing_token, match_seq_num: self.match_seq_num }
+        let mut conditions = Conditions::default();
+        conditions.fencing_token = self.fencing_token.as_ref().map(|token| token.as_str().to_owned());
+        conditions.match_seq_num = self.match_seq_num;
+        conditions
     }
 }
 

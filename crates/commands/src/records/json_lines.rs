@@ -64,7 +64,10 @@ pub(super) fn parse(line: &[u8]) -> anyhow::Result<AppendRecord> {
         .map_err(|error| anyhow::anyhow!(error.to_string().replace(" at line 1 column ", " at column ")))?;
     let header = |(name, value)| Ok(Header { name: decode(name, encoding)?, value: decode(value, encoding)? });
     let headers = headers.into_iter().map(header).collect::<anyhow::Result<_>>()?;
-    Ok(AppendRecord { timestamp, headers, body: decode(body, encoding)? })
+    let mut record = AppendRecord::new(decode(body, encoding)?);
+    record.timestamp = timestamp;
+    record.headers = headers;
+    Ok(record)
 }
 
 /// Returns true if `line` has the form that `read --json` prints.
@@ -85,8 +88,9 @@ mod tests {
 
     #[test]
     fn one_binary_header_makes_the_whole_record_base64() {
-        let headers = vec![Header { name: Bytes::from_static(b"k"), value: Bytes::from_static(b"\xff") }];
-        let record = SequencedRecord { seq_num: 2, timestamp: 9, headers, body: Bytes::from_static(b"a") };
+        let mut record = SequencedRecord::new(2, "a");
+        record.timestamp = 9;
+        record.headers = vec![Header { name: Bytes::from_static(b"k"), value: Bytes::from_static(b"\xff") }];
         let mut line = Vec::new();
         write(&mut line, None, &record).expect("written");
         let expected = r#"{"seq_num":2,"timestamp":9,"encoding":"base64","headers":[["aw==","/w=="]],"body":"YQ=="}"#;

@@ -36,7 +36,7 @@ impl PeekArgs {
         let key = self.key.key()?;
         for (name, seq_num) in positions {
             let address = StreamAddress { basin: basin.clone(), stream: name.try_into()? };
-            let options = ReadOptions { clamp: true, wait: Some(Duration::ZERO), ..Start::SeqNum(seq_num).into() };
+            let options = ReadOptions::new(Start::SeqNum(seq_num)).with_clamp(true).with_wait(Duration::ZERO);
             let reader = keyed_handle(&client, &address, key.clone()).reader(options);
             match self.first_records(reader).await {
                 Ok(records) => output::write(&PrintArgs { commands: false, output }.lines(Some(name), &records)?)?,

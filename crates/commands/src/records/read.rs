@@ -162,7 +162,7 @@ impl<'a> Source<'a> {
 
     /// Reads up to `read_count` records, and returns the sequence numbers of the last `kept_count`.
     async fn last_seq_nums(&self, start: Start, read_count: u64, kept_count: u64) -> anyhow::Result<VecDeque<u64>> {
-        let mut read = Read::new(&self.stream, ReadOptions { count: Some(read_count), ..start.into() }, false);
+        let mut read = Read::new(&self.stream, ReadOptions::new(start).with_count(read_count), false);
         let mut found = VecDeque::new();
         while let Some(batch) = read.next_batch().await.with_context(|| self.args.failure())? {
             for record in batch.records {
@@ -177,8 +177,10 @@ impl<'a> Source<'a> {
 
     async fn print_range(&self, start: Start, count: Option<u64>, until: Option<u64>) -> anyhow::Result<()> {
         // A time after the last record selects the records that arrive from now on.
-        let clamp = matches!(start, Start::Timestamp(_));
-        let read = Read::new(&self.stream, ReadOptions { clamp, count, until, ..start.into() }, self.args.follow);
+        let mut options = ReadOptions::new(start).with_clamp(matches!(start, Start::Timestamp(_)));
+        options.count = count;
+        options.until = until;
+        let read = Read::new(&self.stream, options, self.args.follow);
         tokio::select! {
             biased;
             result = self.print_batches(read) => result,
@@ -216,8 +218,8 @@ impl Read {
     /// Starts a read. `follow` replaces `options.wait`.
     pub(crate) fn new(stream: &StreamClient, options: ReadOptions, follow: bool) -> Self {
         let start = options.start;
-        let wait = Some(if follow { Duration::MAX } else { Duration::ZERO });
-        Self { reader: stream.reader(ReadOptions { wait, ..options }), start, follow }
+        let wait = if follow { Duration::MAX } else { Duration::ZERO };
+        Self { reader: stream.reader(options.with_wait(wait)), start, follow }
     }
 
     /// Returns the next batch, which has no records if it is a heartbeat, or `None` at the end of the read.

@@ -159,6 +159,7 @@ fn warn_of_missing_records(args: &SubscribeArgs, event: &Event) {
             let action = if args.consumer.is_some() { "retrying it later" } else { "continuing without that stream" };
             output::warn(&format!("cannot read {}: {reason}; {action}", stream()));
         }
+        _ => {}
     }
 }
 

@@ -116,9 +116,9 @@ async fn acquire(
     wait_ms: u64,
 ) -> client::Result<(Value, String)> {
     let duration = Duration::from_millis(duration_ms);
-    let wait = Duration::from_millis(wait_ms);
+    let options = LeaseOptions::new(&holder, duration).with_wait(Duration::from_millis(wait_ms));
     // Dropping the lease stops its renewals, and does not release it.
-    let held = address.handle(client).acquire_lease(LeaseOptions { holder: holder.clone(), duration, wait }).await?;
+    let held = address.handle(client).acquire_lease(options).await?;
     let mut value = to_json(&Lease { holder, generation: held.generation(), duration_ms, expires_in_ms: duration_ms });
     value["token"] = held.token().into();
     Ok((value, escape(held.token())))
