@@ -20,6 +20,9 @@ import (
 	"millrace.example/clients/go/millracepb"
 )
 
+// version is that of the module's tag. The build information lacks it if the module is replaced by a directory.
+const version = "0.8.0"
+
 const (
 	defaultRetryTime   = 30 * time.Second
 	defaultSilenceTime = time.Second
@@ -191,7 +194,7 @@ func parseEndpoints(endpoints []string) (addresses []string, usesTLS bool, err e
 
 func dialOptions(config Config) []grpc.DialOption {
 	return slices.Concat([]grpc.DialOption{
-		grpc.WithUserAgent("millrace-go"),
+		grpc.WithUserAgent("millrace-go/" + version),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectTimeout}),
 		grpc.WithInitialWindowSize(sessionWindowBytes),
 		grpc.WithInitialConnWindowSize(connectionWindowBytes),

@@ -70,6 +70,7 @@ impl RequestHead {
     pub(crate) fn new(endpoint: &Endpoint, method: Method, path_and_query: &str) -> Self {
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, HeaderValue::from_str(&endpoint.authority).expect("the authority is valid"));
+        headers.insert(header::USER_AGENT, NAME_AND_VERSION);
         if let Some(bearer) = &endpoint.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
         }
@@ -177,6 +178,7 @@ async fn connect(endpoint: &Endpoint, protocol: &str) -> Result<TokioIo<Socket>>
     socket.map(TokioIo::new).map_err(|cause| ClientError::Connect { url: endpoint.url(), cause })
 }
 
+const NAME_AND_VERSION: HeaderValue = HeaderValue::from_static(concat!("millrace-bench/", env!("CARGO_PKG_VERSION")));
 /// Large enough that flow control does not limit a read session.
 const WINDOW_BYTES: u32 = 16 << 20;
 /// The largest frame that the server may send. The default of 16 KiB makes 256 frames of one read reply.

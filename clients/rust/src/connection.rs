@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use http::header::USER_AGENT;
 use http::uri::{PathAndQuery, Scheme};
-use http::{Request, Response, Uri};
+use http::{HeaderValue, Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -151,6 +152,7 @@ impl Pool {
         mut request: Request<Body>,
     ) -> Result<(Response<Incoming>, Connection)> {
         *request.uri_mut() = self.absolute_uri(request.uri())?;
+        request.headers_mut().entry(USER_AGENT).or_insert(NAME_AND_VERSION);
         let mut may_reconnect = true;
         loop {
             let mut sender = connection.sender.clone();
@@ -229,6 +231,7 @@ async fn handshake(
     }))
 }
 
+const NAME_AND_VERSION: HeaderValue = HeaderValue::from_static(concat!("millrace-rust/", env!("CARGO_PKG_VERSION")));
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of concurrent requests that RFC 9113 advises every server and proxy to allow.
 const REQUESTS_MAX: usize = 100;

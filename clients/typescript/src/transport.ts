@@ -16,6 +16,10 @@ import { abortable, Semaphore, within } from "./waiting.js";
 
 /** Further requests wait here. In a browser's own queue, they would look like requests to a silent node. */
 export const REQUESTS_MAX = IS_NODE ? 256 : 6;
+/** Has the version in package.json. */
+const USER_AGENT = "millrace-typescript/0.8.0";
+/** Chromium does not let a page set `user-agent`. gRPC-Web uses the same substitute. */
+const USER_AGENT_HEADER = IS_NODE ? "user-agent" : "x-user-agent";
 const TOKEN_TIMEOUT_MS = 30_000;
 /** The time for which a silent endpoint is the last choice. The errors of an election would lead back to it. */
 const AVOIDANCE_MS = 5000;
@@ -60,6 +64,7 @@ export class Transport {
   /** Sends a request once, and returns its response if that is successful. */
   async send({ endpoint, token }: Route, request: Request, signal: AbortSignal): Promise<Response> {
     const headers: Record<string, string> = { ...request.headers, "s2-format": "base64" };
+    headers[USER_AGENT_HEADER] = USER_AGENT;
     if (token) headers.authorization = `Bearer ${token}`;
     if (request.body) headers["content-type"] = "application/json";
     const response = await endpoint.send({ ...request, headers }, signal);

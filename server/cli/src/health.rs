@@ -13,7 +13,7 @@ use bytes::Bytes;
 use commands::ConnectionArgs;
 use commands::duration::parse_duration;
 use commands::output::{self, OutputArgs};
-use http::header::HOST;
+use http::header::{HOST, USER_AGENT};
 use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::rt::TokioIo;
@@ -162,12 +162,14 @@ async fn get(stream: Channel, host: &str, path: &str) -> anyhow::Result<(StatusC
     // The task ends when `sender` is dropped.
     tokio::spawn(connection);
     // A proxy may route by this name. The protection against DNS rebinding exempts the health checks.
-    let request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    let request =
+        Request::get(path).header(HOST, host).header(USER_AGENT, NAME_AND_VERSION).body(Empty::<Bytes>::new())?;
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
     Ok((head.status, body.to_bytes()))
 }
 
+const NAME_AND_VERSION: &str = concat!("millrace-health/", env!("CARGO_PKG_VERSION"));
 const ADDRESS_HINT: &str = "Check that the server runs, and that this is its --listen address. A server that requires \
                             client certificates can be checked only on its --monitoring-listen address";
 /// Maximum time for one check. The slowest, `/caughtupz`, responds within about 2 s.

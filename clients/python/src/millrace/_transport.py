@@ -25,6 +25,9 @@ from .errors import AttemptError
 
 T = TypeVar("T")
 
+_USER_AGENT = "millrace-python/0.8.0"
+"""Has the version in pyproject.toml. A vendored or frozen copy of the package has no metadata to read it from."""
+
 _AVOIDANCE_TIME = 5.0
 """The seconds for which a silent endpoint is the last choice. The errors of an election would lead back to it."""
 
@@ -53,7 +56,7 @@ class Pool:
             connector=aiohttp.TCPConnector(limit=0, ssl=settings.tls or True, resolver=_Resolver()),
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
-            headers={"accept-encoding": "identity", "s2-format": "base64", "user-agent": "millrace-python"},
+            headers={"accept-encoding": "identity", "s2-format": "base64", "user-agent": _USER_AGENT},
         )
 
 
