@@ -29,6 +29,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Manages the rate limits of single principals and basins. All methods need the operation `alter-limits`.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type RateLimitServiceClient interface {
 	// Replaces all limits of a principal or basin, on open connections too.
 	SetRateLimits(ctx context.Context, in *SetRateLimitsRequest, opts ...grpc.CallOption) (*SetRateLimitsResponse, error)
@@ -81,6 +83,8 @@ func (c *rateLimitServiceClient) ListRateLimits(ctx context.Context, in *ListRat
 // for forward compatibility.
 //
 // Manages the rate limits of single principals and basins. All methods need the operation `alter-limits`.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type RateLimitServiceServer interface {
 	// Replaces all limits of a principal or basin, on open connections too.
 	SetRateLimits(context.Context, *SetRateLimitsRequest) (*SetRateLimitsResponse, error)
@@ -217,6 +221,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Describes the location of the basins and its storage classes. A cluster is a single location.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type LocationServiceClient interface {
 	// Lists the locations. Needs the operation `list-locations`.
 	ListLocations(ctx context.Context, in *ListLocationsRequest, opts ...grpc.CallOption) (*ListLocationsResponse, error)
@@ -269,6 +275,8 @@ func (c *locationServiceClient) SetDefaultLocation(ctx context.Context, in *SetD
 // for forward compatibility.
 //
 // Describes the location of the basins and its storage classes. A cluster is a single location.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type LocationServiceServer interface {
 	// Lists the locations. Needs the operation `list-locations`.
 	ListLocations(context.Context, *ListLocationsRequest) (*ListLocationsResponse, error)
@@ -405,6 +413,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Reports metered usage.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type UsageServiceClient interface {
 	// Returns a metric set of the account. Needs the operation `account-metrics`.
 	GetAccountMetrics(ctx context.Context, in *GetAccountMetricsRequest, opts ...grpc.CallOption) (*GetAccountMetricsResponse, error)
@@ -457,6 +467,8 @@ func (c *usageServiceClient) GetStreamMetrics(ctx context.Context, in *GetStream
 // for forward compatibility.
 //
 // Reports metered usage.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type UsageServiceServer interface {
 	// Returns a metric set of the account. Needs the operation `account-metrics`.
 	GetAccountMetrics(context.Context, *GetAccountMetricsRequest) (*GetAccountMetricsResponse, error)

@@ -30,6 +30,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // Reports on the caller, the cluster and the responding node. No method needs a quorum.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type AdminServiceClient interface {
 	// Returns the caller's token and permissions. A call without credentials always succeeds.
 	GetIdentity(ctx context.Context, in *GetIdentityRequest, opts ...grpc.CallOption) (*GetIdentityResponse, error)
@@ -97,6 +99,8 @@ func (c *adminServiceClient) GetSettings(ctx context.Context, in *GetSettingsReq
 // for forward compatibility.
 //
 // Reports on the caller, the cluster and the responding node. No method needs a quorum.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type AdminServiceServer interface {
 	// Returns the caller's token and permissions. A call without credentials always succeeds.
 	GetIdentity(context.Context, *GetIdentityRequest) (*GetIdentityResponse, error)

@@ -42,6 +42,8 @@ const (
 //
 // Manages the Kafka topics, consumer groups and transactions of a basin. The permissions are those of the corresponding
 // requests of the Kafka protocol.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type KafkaServiceClient interface {
 	// Creates a topic, and waits for its partitions. Needs the operation `create-stream`.
 	CreateTopic(ctx context.Context, in *CreateTopicRequest, opts ...grpc.CallOption) (*CreateTopicResponse, error)
@@ -246,6 +248,8 @@ func (c *kafkaServiceClient) GetSchema(ctx context.Context, in *GetSchemaRequest
 //
 // Manages the Kafka topics, consumer groups and transactions of a basin. The permissions are those of the corresponding
 // requests of the Kafka protocol.
+//
+// Preview: a minor version may change this service (docs/reference/stability.md).
 type KafkaServiceServer interface {
 	// Creates a topic, and waits for its partitions. Needs the operation `create-stream`.
 	CreateTopic(context.Context, *CreateTopicRequest) (*CreateTopicResponse, error)

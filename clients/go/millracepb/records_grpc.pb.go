@@ -53,6 +53,8 @@ type RecordServiceClient interface {
 	// as soon as it is complete. Nothing is atomic or ordered across entries.
 	//
 	// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+	//
+	// Preview: a minor version may change this method (docs/reference/stability.md).
 	AppendMany(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AppendManyRequest, AppendManyResponse], error)
 	// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,
 	// fails with `unwritten`. Needs the operation `read`.
@@ -197,6 +199,8 @@ type RecordServiceServer interface {
 	// as soon as it is complete. Nothing is atomic or ordered across entries.
 	//
 	// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+	//
+	// Preview: a minor version may change this method (docs/reference/stability.md).
 	AppendMany(grpc.BidiStreamingServer[AppendManyRequest, AppendManyResponse]) error
 	// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,
 	// fails with `unwritten`. Needs the operation `read`.

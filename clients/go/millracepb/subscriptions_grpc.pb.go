@@ -42,6 +42,8 @@ type SubscriptionServiceClient interface {
 	//
 	// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
 	// `s2-encryption-key` applies to all streams.
+	//
+	// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
 	Subscribe(ctx context.Context, in *SubscribeRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SubscribeResponse], error)
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
@@ -49,6 +51,8 @@ type SubscriptionServiceClient interface {
 	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
 	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
 	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
+	//
+	// Preview: a minor version may change this method (docs/reference/stability.md).
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 }
 
@@ -108,6 +112,8 @@ type SubscriptionServiceServer interface {
 	//
 	// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
 	// `s2-encryption-key` applies to all streams.
+	//
+	// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
 	Subscribe(*SubscribeRequest, grpc.ServerStreamingServer[SubscribeResponse]) error
 	// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
 	// `invalid`, and commits nothing, if a cursor was not issued for this consumer. Needs the operation `consume`.
@@ -115,6 +121,8 @@ type SubscriptionServiceServer interface {
 	// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
 	// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
 	// commit of a member without a session also fails with that code, but only after its cursors have been committed.
+	//
+	// Preview: a minor version may change this method (docs/reference/stability.md).
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	mustEmbedUnimplementedSubscriptionServiceServer()
 }

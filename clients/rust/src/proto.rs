@@ -1442,6 +1442,8 @@ pub mod rate_limit_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Manages the rate limits of single principals and basins. All methods need the operation `alter-limits`.
+    ///
+    /// Preview: a minor version may change this service (docs/reference/stability.md).
     #[derive(Debug, Clone)]
     pub struct RateLimitServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1607,6 +1609,8 @@ pub mod location_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Describes the location of the basins and its storage classes. A cluster is a single location.
+    ///
+    /// Preview: a minor version may change this service (docs/reference/stability.md).
     #[derive(Debug, Clone)]
     pub struct LocationServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1770,6 +1774,8 @@ pub mod usage_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Reports metered usage.
+    ///
+    /// Preview: a minor version may change this service (docs/reference/stability.md).
     #[derive(Debug, Clone)]
     pub struct UsageServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2501,6 +2507,8 @@ pub mod admin_service_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     /// Reports on the caller, the cluster and the responding node. No method needs a quorum.
+    ///
+    /// Preview: a minor version may change this service (docs/reference/stability.md).
     #[derive(Debug, Clone)]
     pub struct AdminServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4274,6 +4282,8 @@ pub mod kafka_service_client {
     use tonic::codegen::http::Uri;
     /// Manages the Kafka topics, consumer groups and transactions of a basin. The permissions are those of the corresponding
     /// requests of the Kafka protocol.
+    ///
+    /// Preview: a minor version may change this service (docs/reference/stability.md).
     #[derive(Debug, Clone)]
     pub struct KafkaServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5247,6 +5257,8 @@ pub mod record_service_client {
         /// as soon as it is complete. Nothing is atomic or ordered across entries.
         ///
         /// If the call fails, the entries without a result have unknown outcomes, unless the status has `no_effect`.
+        ///
+        /// Preview: a minor version may change this method (docs/reference/stability.md).
         pub async fn append_many(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AppendManyRequest>,
@@ -6652,6 +6664,8 @@ pub mod subscription_service_client {
         ///
         /// Needs the operations `read` and `list-streams` on the whole prefix, and `consume` on a named consumer. The metadata
         /// `s2-encryption-key` applies to all streams.
+        ///
+        /// Preview: a minor version may change this method for named consumers (docs/reference/stability.md).
         pub async fn subscribe(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeRequest>,
@@ -6682,6 +6696,8 @@ pub mod subscription_service_client {
         /// A commit with a `member_id` also shows that the member is alive. Send one every second, even without cursors. After
         /// 10 seconds without one, the member's session ends with `session_expired` if its consumer has another member. A
         /// commit of a member without a session also fails with that code, but only after its cursors have been committed.
+        ///
+        /// Preview: a minor version may change this method (docs/reference/stability.md).
         pub async fn commit(
             &mut self,
             request: impl tonic::IntoRequest<super::CommitRequest>,
