@@ -1,5 +1,8 @@
 //! Generator of `docs/reference/metrics.md`.
 
+use std::collections::HashSet;
+use std::path::Path;
+
 use api::admin::DriveHealth;
 use engine::shard::StepKind;
 use prometheus_client::metrics::MetricType;
@@ -49,6 +52,10 @@ fn render() -> String {
         bounds[0],
         bounds[bounds.len() - 1]
     ));
+    page += &paragraph(
+        "The [stable metrics](#stable-metrics) keep their names, types and labels. The others are diagnostic, and any \
+         version may change them.",
+    );
     for (heading, introduction, metrics) in catalog::sections() {
         page += &format!("## {heading}\n\n{}{}", paragraph(introduction), metrics_table(metrics));
     }
@@ -57,6 +64,9 @@ fn render() -> String {
     for (heading, metrics) in SHARD_METRICS {
         page += &format!("### {heading}\n\n{}", metrics_table(metrics.iter().map(|(metric, _)| metric.into())));
     }
+    page +=
+        "## Stable metrics\n\nThe alerts and the dashboard use these metrics, so they are [stable](stability.md):\n\n";
+    page += &paragraph(&code_list(stable_names()));
     page + "## Labels\n\n" + &labels_table()
 }
 
@@ -64,6 +74,18 @@ fn render() -> String {
 pub(super) fn all_metrics() -> impl Iterator<Item = MetricRow> {
     let per_shard = SHARD_METRICS.into_iter().flat_map(|(_, metrics)| metrics).map(|(metric, _)| metric.into());
     catalog::sections().into_iter().flat_map(|(_, _, metrics)| metrics).chain(per_shard)
+}
+
+/// Returns the sorted names of the metrics that the alerts or the dashboard use.
+fn stable_names() -> Vec<&'static str> {
+    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy");
+    let read = |name| std::fs::read_to_string(deploy.join(name)).expect("the file exists");
+    let text = read("alerts.yml") + &read("dashboard.json");
+    let words = text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    let used: HashSet<_> = words.map(|word| word.strip_suffix("_bucket").unwrap_or(word)).collect();
+    let mut names: Vec<_> = all_metrics().map(|metric| metric.name).filter(|name| used.contains(name)).collect();
+    names.sort_unstable();
+    names
 }
 
 fn metrics_table(metrics: impl IntoIterator<Item = MetricRow>) -> String {
