@@ -14,7 +14,7 @@ import pytest
 from grpc import StatusCode
 
 from harness.clients.client_workload import stored_bodies
-from harness.clients.official_clients import GRPC_LANGUAGES, LANGUAGES, LARGE_BODY, PATIENT, Scenario
+from harness.clients.official_clients import GRPC_LANGUAGES, LANGUAGES, LARGE_BODY, PATIENT, Scenario, package_version
 from harness.faults.client_proxies import (
     after_first_response,
     end_of_call,
@@ -63,6 +63,17 @@ def test_each_rule_has_a_test():
     documented = re.findall(r"^\| \*\*(.+?)\*\* \|", (ROOT / "docs/contributors/client-rules.md").read_text(), re.M)
     sources = "".join(path.read_text() for path in ROOT.glob("tests/clients/test_*.py"))
     assert set(documented) == set(re.findall(r'^@pytest.mark.rule\("(.+)"\)$', sources, re.M))
+
+
+@pytest.mark.rule("Version")
+def test_every_request_has_the_version_of_the_package(language, start, scripted):
+    proxy = scripted()
+    writer = start("produce", proxy.target)
+    writer.send("record")
+    assert writer.finish() == 0
+    # Go's gRPC library adds its own name.
+    agents = {call.metadata["user-agent"].split()[0] for call in proxy.calls}
+    assert agents == {f"millrace-{language}/{package_version(language)}"}
 
 
 @grpc_clients

@@ -12,9 +12,9 @@ import pytest
 
 from harness.clients.browser_page import Page
 from harness.clients.client_workload import stored_bodies
-from harness.clients.official_clients import install_typescript_client
+from harness.clients.official_clients import install_typescript_client, package_version
 from harness.commands.external import run
-from harness.faults.client_proxies import Relay
+from harness.faults.client_proxies import RecordingRelay, Relay
 from harness.protocols import raw_http
 from harness.servers.millrace_process import ROOT, Millrace, free_port, wait_until
 
@@ -227,6 +227,16 @@ def test_page_configures_lists_and_deletes_a_stream(page, open_run, relay):
         return [retentionMs, before, await first()];
     """
     assert evaluate(page, script) == [60_000, "runs/managed", None]
+
+
+@pytest.mark.rule("Version")
+def test_page_sends_the_version_to_another_origin(page, open_run, relay):
+    stream = open_run("version")
+    with RecordingRelay(relay.target) as proxy:
+        connect(page, proxy)
+        evaluate(page, 'await basin.stream("runs/version").append("a");')
+    assert stored_bodies(stream) == ["a"]
+    assert f"x-user-agent: millrace-typescript/{package_version('typescript')}\r\n".encode() in proxy.uploaded
 
 
 def test_page_stores_records_once_and_consumes_them(page, open_run, relay):

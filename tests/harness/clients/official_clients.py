@@ -1,5 +1,6 @@
 """Builds and runs the `scenario` example of each of Millrace's clients, which connects that client to two pipes."""
 
+import json
 import os
 import re
 import shutil
@@ -7,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+import tomllib
 
 from harness.commands.external import run
 from harness.servers.millrace_cluster import Cluster
@@ -40,6 +42,15 @@ def one_group_cluster(folder, driver, *arguments):
 def rust_example(name):
     """Returns the path of an example of the Rust client. `scripts/test` builds them."""
     return os.path.join(os.environ.get("CLIENT_EXAMPLES_DIR", ROOT / "target/debug/examples"), name)
+
+
+def package_version(language):
+    """Returns the version in a client's manifest. A Go module has none, and is tagged with that of the workspace."""
+    if language == "python":
+        return tomllib.loads((ROOT / "clients/python/pyproject.toml").read_text())["project"]["version"]
+    if language == "typescript":
+        return json.loads((TYPESCRIPT / "package.json").read_text())["version"]
+    return tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 
 
 def go_module(folder=ROOT / "clients/go"):

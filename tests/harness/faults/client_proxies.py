@@ -142,7 +142,7 @@ class Relay:
             while data := sender.recv(8 << 10 if rate else 64 << 10):
                 self._flowing.wait()
                 if not is_response:
-                    self.uploaded_bytes += len(data)
+                    self._note_upload(data)
                 if is_response and index < self._dropping_below:
                     break
                 if index >= self._silent_below:
@@ -150,6 +150,21 @@ class Relay:
                 if rate:
                     time.sleep(len(data) / rate)
             receiver.shutdown(socket.SHUT_RDWR)
+
+    def _note_upload(self, data):
+        self.uploaded_bytes += len(data)
+
+
+class RecordingRelay(Relay):
+    """A relay that keeps what its clients have sent in `uploaded`."""
+
+    def __init__(self, target):
+        super().__init__(target)
+        self.uploaded = bytearray()
+
+    def _note_upload(self, data):
+        super()._note_upload(data)
+        self.uploaded.extend(data)
 
 
 class _Scripts:
