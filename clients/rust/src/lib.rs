@@ -3,8 +3,6 @@
 #![doc = include_str!("../README.md")]
 // A later version must be able to add fields and variants (docs/reference/stability.md).
 #![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
-// Without the feature `raw`, this lint finds a generated type in the public interface.
-#![warn(unnameable_types)]
 
 mod access_token;
 mod appender;
