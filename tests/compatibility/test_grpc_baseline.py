@@ -1,5 +1,6 @@
 """Checks all of proto/ with `buf breaking`. That includes the preview calls, because Millrace's clients use some."""
 
+import gzip
 import shutil
 import subprocess
 
@@ -13,9 +14,9 @@ BREAKING_STATUS = 100
 
 
 def record(folder):
-    """Returns the descriptors of the files in `folder`, without their comments."""
+    """Returns the compressed descriptors of the files in `folder`, without their comments."""
     command = [BUF, "build", folder, "--exclude-source-info", "--output", "-"]
-    return subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout
+    return gzip.compress(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout, mtime=0)
 
 
 @pytest.fixture(scope="module")
@@ -26,8 +27,8 @@ def current():
 @pytest.fixture
 def breaking_changes(tmp_path):
     def compare(old, new):
-        (tmp_path / "old.binpb").write_bytes(old)
-        (tmp_path / "new.binpb").write_bytes(new)
+        (tmp_path / "old.binpb").write_bytes(gzip.decompress(old))
+        (tmp_path / "new.binpb").write_bytes(gzip.decompress(new))
         command = [BUF, "breaking", "new.binpb", "--against", "old.binpb", "--config", baseline.FOLDER / "buf.yaml"]
         result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
         assert result.returncode in (0, BREAKING_STATUS), result.stderr
@@ -37,7 +38,7 @@ def breaking_changes(tmp_path):
 
 
 def test_grpc_api_has_no_breaking_change(current, breaking_changes):
-    baseline.check("grpc.binpb", current, breaking_changes)
+    baseline.check("grpc.binpb.gz", current, breaking_changes)
 
 
 @pytest.mark.parametrize(
