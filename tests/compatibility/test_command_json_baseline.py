@@ -6,6 +6,7 @@ It covers the commands that work with one running server, and the fields that th
 import baseline
 from harness.commands.client_command import Cli
 from harness.kafka.kafka_servers import KafkaNode
+from harness.servers.millrace_process import wait_until
 
 ROOT_TOKEN = "root-token-of-these-tests"
 JSON_TYPES = {str: "string", int: "number", float: "number", bool: "boolean", type(None): "null", list: "array"}
@@ -70,9 +71,15 @@ def record(outputs):
     return baseline.from_lines(line for command, value in outputs.items() for line in fields(f"{command}: $", value))
 
 
+def sync_latency_us(cli):
+    """Returns a field that is null until the server has taken its first sample."""
+    return cli.json("cluster", "status")["nodes"][0]["drives"][0]["sync_latency_us"]
+
+
 def test_json_output_keeps_its_fields(tmp_path, driver):
     with KafkaNode(tmp_path, driver, root_token=ROOT_TOKEN) as node:
         cli = Cli(node.target, S2_ACCESS_TOKEN=ROOT_TOKEN)
+        wait_until(lambda: sync_latency_us(cli) is not None, "the status is complete", interval=0.2)
         outputs = {name: cli.json(*name.split(), *arguments.split(), data=b"body\n") for name, arguments in COMMANDS}
     baseline.check("command-json.txt", record(outputs), baseline.missing_lines)
 
