@@ -1,6 +1,8 @@
 //! The Rust client of Millrace.
 //!
 #![doc = include_str!("../README.md")]
+// A later version must be able to add fields and variants (docs/reference/stability.md).
+#![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
 
 mod access_token;
 mod appender;
