@@ -2,7 +2,9 @@
 #
 #   docker build --tag millrace --build-arg MILLRACE_COMMIT="$(git rev-parse --short=12 HEAD)" .
 
-FROM rust:1-bookworm AS build
+FROM rust:1-bookworm AS base
+
+FROM base AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3 && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
@@ -11,12 +13,16 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     scripts/package --format tar --output /out
 RUN mkdir /out/prefix && tar -xzf /out/millrace-*.tar.gz -C /out/prefix --strip-components=1
 
+# The contents of the tarball. `scripts/release image` replaces this stage with the tarball of the release.
+FROM scratch AS package
+COPY --from=build /out/prefix /
+
 FROM debian:bookworm-slim
 LABEL org.opencontainers.image.title="Millrace" org.opencontainers.image.licenses="MIT OR Apache-2.0"
 # Certificate authorities, for connections to object storage.
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
-COPY --from=build /out/prefix/bin /usr/local/bin
-COPY --from=build /out/prefix/share/doc /usr/local/share/doc
+COPY --from=base /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+COPY --from=package /bin /usr/local/bin
+COPY --from=package /share/doc /usr/local/share/doc
 # A new named volume inherits the owner of this directory.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/millrace millrace \
     && install -d -o millrace -g millrace -m 700 /var/lib/millrace

@@ -25,7 +25,7 @@ def instructions():
 
 
 class Container:
-    """`prefix` is the unpacked tarball, which stands for /out/prefix of the build stage."""
+    """`prefix` is the unpacked tarball, which stands for the stage `package`."""
 
     def __init__(self, network, prefix, name, mounts, environment):
         image = dict(instructions())
@@ -46,7 +46,7 @@ class Container:
         As in Docker, the volume gets the owner that the image gives its directory. Kubernetes does not do that.
         """
         for keyword, text in instructions():
-            if keyword == "COPY" and (found := re.fullmatch(r"--from=build /out/prefix/(\S+) (\S+)", text)):
+            if keyword == "COPY" and (found := re.fullmatch(r"--from=package /(\S+) (\S+)", text)):
                 shutil.copytree(self.prefix / found[1], self.sandbox.path(found[2]), dirs_exist_ok=True)
             elif keyword == "RUN" and not keeps_volume_owner:
                 self.sandbox.shell(text)
