@@ -38,6 +38,7 @@ jobs:
         with:
           # The slices `upgrade` and `release` build the previous release from the history.
           fetch-depth: 0
+          persist-credentials: false
       - name: Install the toolchain that rust-toolchain.toml names
         run: rustup toolchain install --no-self-update
       - name: Install micromamba, with which the tests install MinIO

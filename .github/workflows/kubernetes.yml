@@ -25,6 +25,8 @@ jobs:
       KUBECONFIG: /tmp/kind.kubeconfig
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - name: Build the image
         run: docker build --tag millrace:test .
       - name: Create the cluster

@@ -1,73 +1,156 @@
-# Publishes the tarball, the Debian package, the wheels, the image and the Helm chart for a tag such as v1.2.3.
-# See "Release" in CONTRIBUTING.md.
+# Builds a release for a tag such as v1.2.3, and publishes it after a reviewer has approved it. A manual run on a branch
+# builds the same files, and publishes nothing. See "Release" in CONTRIBUTING.md.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
 
-jobs:
-  test:
-    uses: ./.github/workflows/ci.yml
+env:
+  # The compiler that tests and builds a release. This variable overrides rust-toolchain.toml.
+  RUSTUP_TOOLCHAIN: 1.95.0
+  IMAGE: ghcr.io/${{ github.repository }}
 
-  package:
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  check:
     runs-on: ubuntu-24.04
-    # The binary needs the glibc of the machine that built it, so build on the oldest supported system.
-    container: rust:1-bookworm
+    timeout-minutes: 5
+    outputs:
+      toolchain: ${{ env.RUSTUP_TOOLCHAIN }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Compare the tag with the versions and the changelog
+        if: github.ref_type == 'tag'
+        run: scripts/release check "$GITHUB_REF_NAME" "github.com/$GITHUB_REPOSITORY"
+
+  test:
+    needs: check
+    uses: ./.github/workflows/ci.yml
+    with:
+      toolchain: ${{ needs.check.outputs.toolchain }}
+
+  test-arm64:
+    needs: check
+    runs-on: ubuntu-24.04-arm
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - name: Build the packages
+        with:
+          persist-credentials: false
+      - name: Install the toolchain
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - name: Run the quick tier
+        run: scripts/test
+
+  server:
+    needs: check
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    # A binary from the runner's own system would need a newer glibc than `scripts/release verify` allows.
+    container: rust:1-bookworm
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain and the tools
         run: |
-          apt-get update && apt-get install -y --no-install-recommends python3 python3-pip python3-venv dpkg-dev
-          export MILLRACE_COMMIT=$(echo "$GITHUB_SHA" | cut -c 1-12)
-          scripts/package --format tar deb server-wheel wheel --output dist
-      - name: Install the Debian package, and compare its version with the tag
-        run: |
-          apt-get install -y ./dist/millrace_*.deb
-          test "v$(millrace --version | cut -d ' ' -f 2)" = "$GITHUB_REF_NAME"
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+          apt-get update
+          apt-get install -y --no-install-recommends python3 python3-venv dpkg-dev
+      - name: Build the binary and its packages
+        run: MILLRACE_COMMIT=${GITHUB_SHA::12} scripts/package --format tar deb server-wheel sbom --output dist
+      - name: Install the Debian package
+        run: apt-get install -y ./dist/millrace_*.deb && millrace --version
       - uses: actions/upload-artifact@v4
         with:
-          name: packages
+          name: part-server-${{ runner.arch }}
           path: dist
 
-  publish:
-    needs: [test, package]
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    permissions:
-      contents: write
-      packages: write
-    env:
-      GH_TOKEN: ${{ github.token }}
+  image:
+    needs: server
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 20
     steps:
       - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
       - uses: actions/download-artifact@v4
         with:
-          name: packages
+          name: part-server-${{ runner.arch }}
           path: dist
-      - name: Build the image, and check that it serves and stops cleanly
+      - name: Build the image from the tarball, and test it
+        run: scripts/release image dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: part-image-${{ runner.arch }}
+          path: dist/*-image.tar.gz
+
+  assemble:
+    needs: image
+    # This image has Python, Node and Helm.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: part-*
+          merge-multiple: true
+          path: dist
+      - name: Install the toolchain
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - name: Build the files that do not depend on the architecture
         run: |
-          docker build --tag millrace --build-arg MILLRACE_COMMIT="${GITHUB_SHA::12}" .
-          docker run --detach --name millrace --read-only --cap-drop ALL millrace serve --insecure
-          docker exec millrace millrace health --wait 60s
-          docker exec millrace millrace basin create release-check
-          docker stop millrace
-          test "$(docker wait millrace)" = 0
-      - name: Push the image, and package a chart that uses it
+          scripts/package --format wheel sdist npm crate console-sbom --output dist
+          scripts/release chart dist "$IMAGE"
+      - name: Compare the binaries, and write the checksums
+        run: scripts/release verify dist
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: dist
+
+  # Only this job has permission to write. It builds nothing.
+  publish:
+    if: github.ref_type == 'tag'
+    needs: [test, test-arm64, assemble]
+    environment: release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    permissions:
+      actions: read # The record of the approval
+      contents: write # The release, and the tag of the Go module
+      packages: write # The image
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: dist
+      - name: Publish
+        env:
+          GH_TOKEN: ${{ github.token }}
         run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}
-          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
-          docker tag millrace "$image:${GITHUB_REF_NAME#v}"
-          docker push "$image:${GITHUB_REF_NAME#v}"
-          sed -i "s|^  repository: millrace$|  repository: $image|" deploy/helm/millrace/values.yaml
-          helm lint --strict deploy/helm/millrace
-          helm package deploy/helm/millrace --destination dist
-      - name: Create a draft release
-        working-directory: dist
-        run: |
-          sha256sum millrace* > SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." ./*
+          gh auth setup-git
+          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
+          scripts/release publish dist "$IMAGE"
