@@ -62,7 +62,7 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
-use crate::shard::dispatch::mark_lost::VerifiedLoss;
+use crate::shard::dispatch::corruption::mark_lost::VerifiedLoss;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
 use crate::shard::group_slot::GroupSlot;

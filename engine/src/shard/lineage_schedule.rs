@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 
-/// The state that `dispatch::lineage` keeps apart from that of each leader.
+/// The state that `dispatch::history::lineage` keeps apart from that of each leader.
 #[derive(Debug)]
 pub(super) struct LineageSchedule {
     /// The time at which some leader has its next step.

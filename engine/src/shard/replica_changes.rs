@@ -1,4 +1,4 @@
-//! The state of the commands that create, remove and force replicas. `dispatch::replicas` executes them.
+//! The state of the commands that create, remove and force replicas. `dispatch::replication::replicas` executes them.
 
 use std::collections::BTreeMap;
 

@@ -6,8 +6,8 @@ use model::planted_bugs::planted;
 
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
-use crate::shard::dispatch::compaction::compaction_bytes_max;
-use crate::shard::dispatch::restore::restore_bytes_max;
+use crate::shard::dispatch::resources::restore::restore_bytes_max;
+use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
 use crate::shard::groups::lookup::merge_lists;

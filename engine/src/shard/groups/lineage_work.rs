@@ -1,7 +1,7 @@
 //! The volatile state with which a leader checks the tier, resolves a conflict and completes a rewind.
 //!
-//! A new leader starts each of these again from the group's replicated lineage. `dispatch::lineage` and
-//! `dispatch::rewind` perform the steps.
+//! A new leader starts each of these again from the group's replicated lineage. `dispatch::history::lineage` and
+//! `dispatch::history::rewind` perform the steps.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,5 @@
-//! The changes to a group's state by which its replica is paused, forced or removed. `dispatch::replicas` orders them.
+//! The changes to a group's state by which its replica is paused, forced or removed.
+//! `dispatch::replication::replicas` orders them.
 
 use model::GroupId;
 use replication::control::Recovery;

@@ -1,4 +1,4 @@
-//! The state of a read that looks for an intact copy of its next record. `dispatch::read_repair` drives it.
+//! The state of a read that looks for an intact copy of its next record. `dispatch::corruption::read_repair` drives it.
 
 use std::ops::Range;
 

@@ -1,0 +1,260 @@
+//! Drives the scrubber, the inspector, the attempts to repair listed ranges, and the salvages that they consist of. See
+//! `crate::shard::repair`.
+
+use bytes::Bytes;
+use table::Row;
+
+use crate::event::ReadFailure;
+use crate::format::frame::FrameHeader;
+use crate::log::SegmentNo;
+use crate::log::tier_job::ChunkPatch;
+use crate::read::chunk_writer::repair_frames;
+use crate::shard::Dispatcher;
+use crate::shard::deadline::earliest;
+use crate::shard::groups::step::Step;
+use crate::shard::read::search::{Copies, Hole, ReadMode};
+use crate::shard::repair::inspector::InspectorStep;
+use crate::shard::repair::salvage::{Attempt, Purpose, Salvage, SalvageStep};
+use crate::shard::repair::scrubber::ScrubFinding;
+use crate::shard::repair::{RecordLocation, RepairState};
+use crate::shard::step_budget::{READ_COST, StepKind};
+use crate::stream::index::IndexEntry;
+
+impl Dispatcher {
+    /// Starts to collect the records of a corrupt row from other copies, for the cleaner or an upload.
+    pub(crate) fn salvage_row(&mut self, step: &mut Step<'_>, row: Row, purpose: fn(Row) -> Purpose) {
+        step.cx.stats.corrupt_rewrites_total += 1;
+        let purpose = purpose(row);
+        if matches!(purpose, Purpose::Upload(_)) && IndexEntry::from_row(&row, step.log.geometry()).is_placeholder() {
+            // The tier already has these records.
+            return self.tier.on_row_salvaged(step, &self.indexer, &row, repair_frames([]));
+        }
+        let location = RecordLocation::of_row(step.log, &row);
+        self.salvages.start(purpose, location.records.clone(), Copies::All);
+        if !location.records.has_lost_records(step.groups) {
+            self.repairs.list(step, location);
+        }
+    }
+
+    /// Advances scrubbing and repairs, as far as this step has work left. Cheap when there is nothing to do.
+    pub(crate) fn poll_repairs(&mut self, step: &mut Step<'_>) {
+        self.salvages.collect_replies(step.now, step.effects);
+        if self.repairs.review(step) {
+            self.keep_corrupt_segments(step);
+            self.start_attempt(step);
+            // A single server cannot start if it has to replay a corrupt extent.
+            if !step.cx.config.membership.has_peers
+                && self.repairs.is_any_after(self.checkpointer.active_replay_start())
+            {
+                self.checkpointer.request_periodic(step);
+            }
+        }
+        // The budget of a checkpoint step has no room for a read.
+        let has_budget =
+            |step: &Step<'_>| step.cx.work.last().0 != StepKind::Checkpoint && step.cx.work.units() < REPAIR_WORK_MAX;
+        if has_budget(step) {
+            let finding = self.scrubber.poll(step, &mut self.indexer, &mut self.inspector);
+            self.on_scrub_finding(step, finding);
+            self.poll_inspector(step);
+        }
+        while has_budget(step)
+            && let Some(next) = self.salvages.next_step(step.now, step.groups)
+        {
+            step.cx.work.add(READ_COST);
+            match next {
+                SalvageStep::Read(to, read, copies) => self.read_in_mode(step, to, *read, ReadMode::Holes(copies)),
+                SalvageStep::Done(salvage) => self.on_salvage_done(step, *salvage),
+            }
+            self.salvages.collect_replies(step.now, step.effects);
+        }
+        self.stage_losses(step);
+    }
+
+    /// Returns the time at which [`Self::poll_repairs`] next has work.
+    pub(crate) fn next_repair_us(&self, step: &Step<'_>) -> Option<u64> {
+        let is_waiting = self.inspector.has_work() || !self.verified_losses.is_empty();
+        let poll_us = is_waiting.then_some(step.now.mono_us + POLL_US);
+        let next_us =
+            earliest(&[self.repairs.review_at_us(), self.salvages.next_us(), self.scrubber.next_us(step), poll_us]);
+        next_us.map(|at_us| at_us.max(step.now.mono_us))
+    }
+
+    pub(crate) fn on_scrub_read(&mut self, step: &mut Step<'_>, result: Result<Bytes, ReadFailure>) {
+        let finding = self.scrubber.on_read(step, &mut self.indexer, &mut self.inspector, result);
+        self.on_scrub_finding(step, finding);
+    }
+
+    fn on_scrub_finding(&mut self, step: &mut Step<'_>, finding: Option<ScrubFinding>) {
+        match finding {
+            Some(ScrubFinding::CorruptHeader(segment)) => {
+                step.cx.stats.corrupt_reads_total += 1;
+                self.replace_segment(step, segment);
+            }
+            Some(ScrubFinding::PassEnded) => self.checkpointer.request_periodic(step),
+            None => {}
+        }
+    }
+
+    /// Makes the cleaner rewrite a corrupt segment, or with a tier has it verified and evicted.
+    fn replace_segment(&mut self, step: &Step<'_>, segment: SegmentNo) {
+        if step.cx.config.has_tier {
+            self.indexer.close_if_current(segment);
+            self.inspector.condemn(segment);
+        } else {
+            self.indexer.mark_corrupt(segment);
+        }
+    }
+
+    fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
+        // The journal of a storage class must stay short, and its bucket has the intact copy.
+        if step.cx.config.has_tier && step.cx.config.class_group().is_none() {
+            self.tier.keep_corrupt(step.log, &self.repairs.corrupt_segments(step.log));
+        }
+    }
+
+    fn poll_inspector(&mut self, step: &mut Step<'_>) {
+        let is_reading = || self.salvages.purposes().any(|purpose| matches!(purpose, Purpose::Inspection));
+        if !self.inspector.has_work() || step.cx.is_draining || is_reading() {
+            return;
+        }
+        // The disks of a halted node may hold the only copy of some records.
+        let may_evict =
+            |segment| step.cx.halt.is_none() && self.tier.has_uploaded(segment) && !self.repairs.needs_segment(segment);
+        match self.inspector.next_step(step.log, &mut self.indexer, may_evict) {
+            Some(InspectorStep::Read(mut records, copies)) => {
+                // A listed range has attempts of its own.
+                if self.repairs.is_listed(&records) {
+                    records.seq_nums.end = records.seq_nums.start;
+                }
+                self.salvages.start(Purpose::Inspection, records, copies);
+            }
+            Some(InspectorStep::Verified(segment)) if may_evict(segment) && step.log.evict_segment(segment) => {
+                self.repairs.on_segment_evicted(step.now, segment);
+                step.log.recycle_through(segment);
+                self.checkpointer.request_periodic(step);
+            }
+            Some(InspectorStep::Verified(_)) | None => {}
+        }
+    }
+
+    fn start_attempt(&mut self, step: &Step<'_>) {
+        if step.cx.is_draining || self.salvages.purposes().any(|purpose| matches!(purpose, Purpose::Attempt(_))) {
+            return;
+        }
+        if let Some((range_id, location)) = self.repairs.next_due(step.now) {
+            let copies = if location.is_uploaded(step) { Copies::Tier } else { Copies::Disk };
+            self.continue_attempt(Attempt { range_id, location, tier_holes: None }, copies);
+        }
+    }
+
+    fn continue_attempt(&mut self, attempt: Attempt, copies: Copies) {
+        let records = attempt.location.records.clone();
+        self.salvages.start(Purpose::Attempt(attempt), records, copies);
+    }
+
+    fn on_salvage_done(&mut self, step: &mut Step<'_>, salvage: Salvage) {
+        let Salvage { purpose, records, copies, mut frames, holes, failure, next_seq_num, .. } = salvage;
+        let is_complete = next_seq_num >= records.seq_nums.end;
+        let is_repaired = is_complete && holes.is_empty();
+        match purpose {
+            Purpose::Relocation(row) => {
+                step.cx.stats.repaired_rows_total += u64::from(is_repaired);
+                self.indexer.on_row_salvaged(row, if is_repaired { frames } else { Vec::new() });
+            }
+            Purpose::Upload(row) => {
+                step.cx.stats.repaired_rows_total += u64::from(is_repaired);
+                step.cx.stats.tier_lost_rows_total += u64::from(!is_repaired);
+                if !is_complete {
+                    let rest = Hole::new(next_seq_num..row.end_seq_num, row.last_timestamp, row.arrived_s);
+                    frames.push((rest.frame(records.group, records.stream), Bytes::new()));
+                }
+                self.tier.on_row_salvaged(step, &self.indexer, &row, repair_frames(&frames));
+            }
+            Purpose::Attempt(attempt) if failure.is_some() && holes.is_empty() => {
+                self.repairs.end_attempt(step, attempt.range_id, RepairState::Pending, &[]);
+            }
+            Purpose::Attempt(attempt) => match copies {
+                Copies::Tier => self.on_tier_checked(step, attempt, holes),
+                Copies::Disk | Copies::Local => self.on_disk_checked(step, attempt, holes.is_empty()),
+                Copies::All => self.on_copies_checked(step, &attempt, &frames, &holes),
+            },
+            Purpose::Inspection => self.poll_inspector(step),
+            Purpose::Loss(check) => self.on_loss_checked(step, check, records, failure),
+        }
+    }
+
+    fn on_tier_checked(&mut self, step: &Step<'_>, mut attempt: Attempt, holes: Vec<Hole>) {
+        if holes.is_empty() && attempt.location.segment_in(step.log).is_none() {
+            return self.repairs.end_attempt(step, attempt.range_id, RepairState::Repaired, &[]);
+        }
+        let seq_nums = &mut attempt.location.records.seq_nums;
+        let markers =
+            holes.iter().filter_map(|hole| hole.marker).map(|(_, row)| row.key.first_seq_num..row.end_seq_num);
+        for corrupt in holes.iter().map(|hole| hole.seq_nums.clone()).chain(markers) {
+            *seq_nums = seq_nums.start.min(corrupt.start)..seq_nums.end.max(corrupt.end);
+        }
+        self.repairs.widen(attempt.range_id, seq_nums.clone());
+        let copies = if holes.is_empty() { Copies::Disk } else { Copies::All };
+        self.continue_attempt(Attempt { tier_holes: Some(holes), ..attempt }, copies);
+    }
+
+    fn on_disk_checked(&mut self, step: &Step<'_>, attempt: Attempt, is_intact: bool) {
+        let has_lost_records = attempt.location.records.has_lost_records(step.groups);
+        let state = match (is_intact, &attempt.tier_holes) {
+            // The read error was transient, but an upload that is not applied yet may have left the records out.
+            (true, None) if step.cx.config.has_tier && !has_lost_records => RepairState::Pending,
+            (true, _) => RepairState::Repaired,
+            (false, Some(_)) => RepairState::InTier,
+            (false, None) => return self.continue_attempt(attempt, Copies::All),
+        };
+        // Records that are marked as lost read as intact, but their segment is still corrupt.
+        if let Some(segment) = attempt.location.segment_in(step.log)
+            && (!is_intact || has_lost_records)
+        {
+            self.replace_segment(step, segment);
+        }
+        self.repairs.end_attempt(step, attempt.range_id, state, &[]);
+    }
+
+    fn on_copies_checked(
+        &mut self,
+        step: &Step<'_>,
+        attempt: &Attempt,
+        frames: &[(FrameHeader, Bytes)],
+        holes: &[Hole],
+    ) {
+        let state = if holes.iter().any(|hole| !hole.silent.is_empty()) {
+            RepairState::Unanswered
+        } else if !holes.is_empty() {
+            RepairState::NoCopy
+        } else if attempt.tier_holes.is_some() {
+            RepairState::MissingFromTier
+        } else {
+            RepairState::Pending
+        };
+        if let Some(segment) = attempt.location.segment_in(step.log).filter(|_| state == RepairState::Pending) {
+            self.replace_segment(step, segment);
+        }
+        let markers = attempt.tier_holes.iter().flatten().filter_map(|hole| hole.marker);
+        let mut patches = markers.filter_map(|(chunk, marker)| Some((chunk, patch_for(marker, frames)?)));
+        if let Some((slot, (chunk, patch))) = step.groups.slot(attempt.location.records.group).zip(patches.next()) {
+            self.tier.queue_patch(slot, chunk, patch);
+        }
+        self.repairs.end_attempt(step, attempt.range_id, state, holes);
+    }
+}
+
+/// Returns the patch for a row that stands for missing records, if `frames` cover that row and have any of them.
+fn patch_for(marker: Row, frames: &[(FrameHeader, Bytes)]) -> Option<ChunkPatch> {
+    let start = frames.partition_point(|(frame, _)| frame.end_seq_num() <= marker.key.first_seq_num);
+    let end = frames.partition_point(|(frame, _)| frame.first_seq_num < marker.end_seq_num);
+    let frames = frames.get(start..end)?;
+    let is_covered = frames.last()?.0.end_seq_num() >= marker.end_seq_num;
+    let has_records = frames.iter().any(|(_, payload)| !payload.is_empty());
+    (is_covered && has_records).then(|| ChunkPatch { marker, frames: repair_frames(frames) })
+}
+
+/// A step that has done this much work starts no more reads for repairs.
+const REPAIR_WORK_MAX: u64 = 2048;
+/// The interval at which work is polled that waits for a table, an upload or space in the open extent.
+const POLL_US: u64 = 200_000;

@@ -1,0 +1,145 @@
+//! Idempotent appends: replies to the retries of writers, and evicts idle writers (ADR 0084).
+//!
+//! The worker and the client rely on one rule of sessions: if a batch fails without effect, so do all later ones. The
+//! session continues after a retry that is recognized here, so the reply to that retry must never become such a failure
+//! unless the later batches are lost too.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use model::planted_bugs::planted;
+use model::writer::AppendWriter;
+use model::{Holder, Unavailable};
+
+use crate::event::{Append, AppendTimes, Appended, Reply, ReplyTo};
+use crate::shard::Dispatcher;
+use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::group::Group;
+use crate::shard::groups::lookup::{PendingFailure, StreamRef};
+use crate::shard::groups::now_s;
+use crate::shard::groups::step::Step;
+use crate::shard::log::space::WritePurpose;
+use crate::stream::writers::StoredBatch;
+
+impl Dispatcher {
+    /// Returns the stored batch if `append` is a retry, and `None` if its writer permits it.
+    pub(super) fn find_original(
+        step: &Step<'_>,
+        stream_ref: StreamRef,
+        append: &Append,
+        writer: &AppendWriter,
+    ) -> Result<Option<StoredBatch>, PendingFailure> {
+        let stream = step.groups.stream(stream_ref);
+        if append.batch.cipher() != stream.applied.cipher {
+            // The caller rejects the batch. The worker then encrypts it, which changes its fingerprint.
+            return Ok(None);
+        }
+        let tail = stream.next().seq_num;
+        let writers = stream.applied.writers();
+        match writers.check(stream.staged_batches(), tail, writer) {
+            Ok(original) => Ok(planted!(original, ConditionsBeforeRetry =>
+                original.filter(|_| append.match_seq_num.is_none_or(|expected| expected == tail)))),
+            // Only a session keeps its batches in order.
+            Err(_) if append.session.is_none() && writers.is_early(stream.staged_batches(), tail, writer) => {
+                Err((Unavailable::EarlyBatch.into(), step.groups.apply_point(stream_ref)))
+            }
+            Err(rejected) => Err((rejected.into(), step.groups.apply_point(stream_ref))),
+        }
+    }
+
+    /// Acknowledges a retry once its original is as durable as any acknowledged batch.
+    pub(super) fn acknowledge_retry(
+        &mut self,
+        step: &mut Step<'_>,
+        stream_ref: StreamRef,
+        original: StoredBatch,
+        to: ReplyTo,
+        arrived_us: u64,
+    ) -> Result<(), PendingFailure> {
+        let stream = step.groups.stream(stream_ref);
+        let config = Arc::clone(stream.config());
+        let now_us = step.now.mono_us;
+        let end = original.end();
+        let times = AppendTimes { arrived_us, admitted_us: now_us, submitted_us: now_us, durable_us: now_us };
+        let trim_point = stream.applied.trim_point;
+        let class = step.cx.config.class_of(&config);
+        // This node may have been deposed, so it reports the tail that the original has caused.
+        let appended =
+            Appended { start: original.first, end, tail: end, trim_point, stream: stream_ref.id, class, times };
+        if end.seq_num <= stream.applied.tail.seq_num {
+            self.replicator.reply_committed(&step.cx.config, to, Reply::Appended(appended), step.effects);
+        } else {
+            self.check_space(step, step.groups[stream_ref.slot].id, WritePurpose::Data)?;
+            // The reply to an unchanged configuration succeeds or fails with the entries around it.
+            step.stage_configure(stream_ref, config, Some((to, Reply::Appended(appended))));
+        }
+        step.cx.stats.duplicate_batches_total += 1;
+        Ok(())
+    }
+
+    /// Keeps the shard within its memory for writers, after a batch of one was applied.
+    ///
+    /// The limit is not divided among the groups, so one busy group can use the memory that the others leave.
+    pub(super) fn limit_writers(&mut self, step: &mut Step<'_>) {
+        self.unchecked_writer_batches += 1;
+        if self.unchecked_writer_batches < CHECK_INTERVAL_BATCHES {
+            return;
+        }
+        self.unchecked_writer_batches = 0;
+        let batches_max = step.cx.config.writers_bytes_max / WRITER_BYTES;
+        let batches_of = |group: &Group| group.applied.streams.writer_batches_count();
+        // Evicting more than was added removes any excess that a recovery or a snapshot has brought.
+        for _ in 0..2 * CHECK_INTERVAL_BATCHES / GROUP_EVICTIONS_MAX {
+            let excess = step.groups.iter().map(batches_of).sum::<usize>().saturating_sub(batches_max);
+            if excess == 0 {
+                return;
+            }
+            let largest = group_of_largest_holder(step).expect("a group has the excess");
+            let streams = &mut step.groups[largest].applied.streams;
+            streams.forget_batches(excess.min(GROUP_EVICTIONS_MAX));
+            step.cx.stats.writers_evicted_early_total += streams.take_early_evictions();
+            step.cx.work.add(GROUP_EVICTIONS_MAX as u64);
+        }
+    }
+
+    /// Evicts a limited number of idle writers, whether or not this node leads their groups.
+    pub(crate) fn evict_idle_writers(step: &mut Step<'_>) {
+        let Some(cutoff_s) = now_s(step.now).checked_sub(step.cx.config.writer_idle_s) else { return };
+        if step.groups.summary().idlest_writer_s.is_none_or(|active_s| active_s > cutoff_s) {
+            return;
+        }
+        let mut budget = EVICTIONS_MAX;
+        for group in step.groups.iter_mut() {
+            budget -= group.applied.streams.evict_idle_writers(cutoff_s, budget);
+        }
+        step.cx.work.add((EVICTIONS_MAX - budget) as u64);
+    }
+
+    /// Returns the time at which the next writer becomes idle, in Unix seconds.
+    pub(crate) fn next_idle_writer_s(step: &mut Step<'_>) -> Option<u32> {
+        let idlest_s = step.groups.summary().idlest_writer_s;
+        idlest_s.map(|active_s| active_s.saturating_add(step.cx.config.writer_idle_s))
+    }
+}
+
+/// Returns the group in which the shard's largest holder of writers has the most batches.
+///
+/// Only the largest holder of each group counts, so the work does not grow with the number of holders.
+fn group_of_largest_holder(step: &Step<'_>) -> Option<GroupSlot> {
+    let largest_in = |group: &Group| group.applied.streams.largest_writer_holder();
+    let mut totals = BTreeMap::<Holder, usize>::new();
+    for (batches_count, holder) in step.groups.iter().filter_map(largest_in) {
+        *totals.entry(holder).or_default() += batches_count;
+    }
+    let rank = |group: &&Group| largest_in(group).map(|(batches_count, holder)| (totals[&holder], batches_count));
+    step.groups.iter().max_by_key(rank).map(|group| group.slot)
+}
+
+/// The maximum number of idle writers that one step evicts.
+const EVICTIONS_MAX: usize = 128;
+/// The memory of a writer with one batch, in bytes. Each further batch takes far less, but counts the same.
+const WRITER_BYTES: usize = 288;
+/// The batches between two checks of the shard's memory for writers. A check visits all groups.
+const CHECK_INTERVAL_BATCHES: usize = 64;
+/// The batches that a group loses before the largest group is determined again.
+const GROUP_EVICTIONS_MAX: usize = 16;
