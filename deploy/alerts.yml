@@ -227,6 +227,15 @@ groups:
             Run `millrace tier verify`, and restore the object from a version or a copy of the bucket. See
             docs/guides/restore.md#repair-corrupt-records.
 
+      - alert: MillraceDeletionSkipped
+        expr: increase(millrace_skipped_deletions_total{job="millrace"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} skipped a deletion that may be unsafe"
+          description: >-
+            The data was kept. Search the server log for `skipped a deletion`, which names the file or the object. See
+            docs/guides/monitor.md#set-up-alerts.
+
       - alert: MillraceScrubOverdue
         expr: >-
           millrace_shard_scrub_age_seconds{job="millrace"} > 2 * millrace_shard_scrub_interval_seconds{job="millrace"}

@@ -40,6 +40,7 @@ mod read;
 mod recovery;
 mod repair;
 mod replica_changes;
+mod skipped_deletion;
 mod stats;
 mod step_budget;
 #[cfg(test)]
@@ -96,6 +97,7 @@ use crate::shard::repair::salvage::Salvages;
 use crate::shard::repair::scrubber::Scrubber;
 pub use crate::shard::repair::{CorruptRange, RepairState, merged};
 use crate::shard::replica_changes::ReplicaChanges;
+pub use crate::shard::skipped_deletion::SkippedDeletion;
 pub use crate::shard::stats::{GroupsStatus, ScrubStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;

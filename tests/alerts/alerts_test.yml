@@ -175,6 +175,8 @@ tests:
         values: "31x100 31+15x10 181x90"
       - series: 'millrace_shard_invalid_peer_messages_total{job="millrace",instance="a",shard="0"}'
         values: "3x200"
+      - series: 'millrace_skipped_deletions_total{job="millrace",instance="a"}'
+        values: "1x200"
       - series: 'millrace_peer_clock_offset_seconds{job="millrace",instance="a",node="b"}'
         values: "-0.5x200"
       - series: 'millrace_tier_failures_total{job="millrace",instance="a",operation="put"}'
@@ -225,6 +227,8 @@ tests:
         values: "0+4x200"
       - series: 'millrace_shard_invalid_peer_messages_total{job="millrace",instance="invalid",shard="0"}'
         values: "0x170 1x30"
+      - series: 'millrace_skipped_deletions_total{job="millrace",instance="skipping"}'
+        values: "0x170 1x30"
       - series: 'millrace_peer_clock_offset_seconds{job="millrace",instance="skewed",node="b"}'
         values: "-5x200"
       - series: 'millrace_tier_failures_total{job="millrace",instance="put",operation="put"}'
@@ -267,6 +271,7 @@ tests:
           - {labels: '{alertname="MillraceNodeNotVoting", instance="new"}', value: 1}
           - {labels: '{alertname="MillraceLeadershipUnstable", instance="flapping"}', value: 1}
           - {labels: '{alertname="MillraceInvalidPeerMessages", instance="invalid"}', value: 1}
+          - {labels: '{alertname="MillraceDeletionSkipped", instance="skipping"}', value: 1}
           - {labels: '{alertname="MillraceClockSkew", instance="skewed"}', value: 1}
           - {labels: '{alertname="MillraceTierFailing", instance="put"}', value: 1}
           - {labels: '{alertname="MillraceTierDeletesFailing", instance="delete"}', value: 1}

@@ -71,6 +71,12 @@ impl CatalogObject {
         self.base_position().map(|(term, index)| base_names(group, index, term))
     }
 
+    /// Returns true if this catalog makes `other` unnecessary: it is newer, and is not a delta of `other`.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        self.position() > other.position() && self.base_position() != Some(other.position())
+    }
+
     const fn base_position(&self) -> Option<(u64, u64)> {
         match self.kind {
             CatalogKind::Delta { base_index } => Some((self.term, base_index)),
@@ -206,6 +212,13 @@ mod tests {
         assert_eq!(superseded(&first), ["2-2.delta-1"]);
         let later = [&first[..], &["6-2.delta-4"]].concat();
         assert_eq!(superseded(&later), ["3-2.delta-1", "2-2.delta-1", "1-2", "1-2.base"]);
+    }
+
+    #[test]
+    fn a_delta_supersedes_neither_its_base_catalog_nor_itself_nor_later_catalogs() {
+        let delta = CatalogObject::new(GroupId(1), 5, 2, CatalogKind::Delta { base_index: 3 });
+        let (listed, _) = split(&["9-1", "3-2", "3-2.base", "4-2.delta-3", "5-2.delta-3", "6-2", "1-3"]);
+        assert_eq!(files(listed.into_iter().filter(|other| delta.supersedes(other))), ["4-2.delta-3", "9-1"]);
     }
 
     #[test]

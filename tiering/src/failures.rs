@@ -1,4 +1,4 @@
-//! Counters and rate-limited log lines for failed bucket requests.
+//! Counters and rate-limited log lines for failed bucket requests, and for skipped deletions of objects.
 //!
 //! A request counts once, after the client's own retries. An expected negative response is not a failure: a name that
 //! is already taken, or an optional object that does not exist.
@@ -45,11 +45,18 @@ impl Operation {
     }
 }
 
+/// Returns the number of calls of [`Monitor::skipped_deletion`] in this process, over all buckets.
+#[must_use]
+pub fn skipped_deletions_total() -> u64 {
+    SKIPPED_DELETIONS.load(Ordering::Relaxed)
+}
+
 /// Records the outcome of the requests to one bucket.
 #[derive(Debug, Default)]
 pub struct Monitor {
     url: String,
     outages: [Mutex<Outage>; Operation::ALL.len()],
+    skipped_deletions: Mutex<Outage>,
 }
 
 impl Monitor {
@@ -79,6 +86,16 @@ impl Monitor {
         if let Some(failures) = failures {
             let operation = operation.label();
             tracing::warn!(bucket = %self.url, operation, failures, %error, "bucket request failed");
+        }
+    }
+
+    /// Counts a deletion that was skipped because it may be unsafe. Logs it unless another was logged in the last 30 s.
+    pub fn skipped_deletion(&self, reason: &dyn Display) {
+        SKIPPED_DELETIONS.fetch_add(1, Ordering::Relaxed);
+        let is_due =
+            self.skipped_deletions.lock().unwrap_or_else(PoisonError::into_inner).fail(Instant::now()).is_some();
+        if is_due {
+            tracing::error!(bucket = %self.url, %reason, "skipped a deletion that may be unsafe");
         }
     }
 
@@ -127,6 +144,7 @@ impl Outage {
 }
 
 static FAILURES: [AtomicU64; Operation::ALL.len()] = [const { AtomicU64::new(0) }; Operation::ALL.len()];
+static SKIPPED_DELETIONS: AtomicU64 = AtomicU64::new(0);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -232,10 +232,23 @@ impl Journal {
         retry_with_timeout(|| self.location.slots.fill(self.next, object.clone())).await?;
         self.contents.mark_stored(self.next);
         self.next = self.next.advance(1);
-        let Self { location, replaced, .. } = self;
-        let parts = replaced.drain(..).flat_map(|(blob, bytes)| location.blob_parts(blob, bytes)).map(|(name, _)| name);
-        location.delete(|_| unneeded.clone(), parts.collect());
+        self.delete_unneeded(&unneeded);
         Ok(())
+    }
+
+    /// Deletes these slots and the replaced blobs, unless the journal still references one of them. Its references may
+    /// come from the bucket. The next owner deletes the unreferenced objects that this leaves.
+    fn delete_unneeded(&mut self, slots: &[Slot]) {
+        let replaced = std::mem::take(&mut self.replaced);
+        let Self { location, contents, .. } = self;
+        if slots.iter().any(|slot| contents.references_slot(*slot))
+            || replaced.iter().any(|(blob, _)| contents.references_blob(*blob))
+        {
+            let reason = format!("{} still references an object that it has released", location.folder);
+            return location.home.monitor().skipped_deletion(&reason);
+        }
+        let parts = replaced.into_iter().flat_map(|(blob, bytes)| location.blob_parts(blob, bytes));
+        location.delete(|_| slots.to_vec(), parts.map(|(name, _)| name).collect());
     }
 
     /// Confirms that no other node had taken over the journal when this call started. A commit gives the same

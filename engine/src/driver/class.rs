@@ -383,12 +383,16 @@ impl ClassShardOwner {
     }
 
     fn publish_stats(&mut self, now: Now, is_draining: bool) {
-        let stats = match &self.state {
+        let stats = match &mut self.state {
             // The shard's timer fires every second, which bounds the age of the statistics.
             ClassShardState::Open(_) if !is_draining && now.mono_us < self.stats_published_us + STATS_INTERVAL_US => {
                 return;
             }
-            ClassShardState::Open(runner) => runner.stats(),
+            ClassShardState::Open(runner) => {
+                let stats = runner.stats();
+                runner.report_errors(&stats, now);
+                stats
+            }
             ClassShardState::Closed { .. } | ClassShardState::Opening(_) => ShardStats {
                 is_class_unavailable: self.term.is_some() && self.failure_logged_us.is_some(),
                 ..Default::default()

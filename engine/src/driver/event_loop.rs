@@ -16,11 +16,11 @@ use model::{FeatureLevel, GroupId, Halt, NodeId, ShardId};
 use super::clock::Stopwatch;
 use super::context::ShardContext;
 use super::corruption_log::{log_scrub_progress, publish_corrupt_ranges};
+use super::counter_log::CounterLog;
 use super::doorbell::IndexSet;
 use super::failure_log::FailureLogLimiter;
 use super::heartbeats::{HeartbeatSender, carrying_worker};
 use super::housekeeper::{Housekeeper, HousekeeperJob};
-use super::invalid_messages::InvalidMessageLog;
 use super::io::read_buffers::ReadBuffers;
 use super::io::request::{Completion, Device, ExtentWrite, LogRead};
 use super::io::segment_files::ReadSource;
@@ -115,7 +115,7 @@ pub(super) struct EventLoop<M, D> {
     /// The health conditions that were logged last.
     health: Conditions,
     failure_log: FailureLogLimiter,
-    invalid_messages: InvalidMessageLog,
+    counter_log: CounterLog,
     /// The number of consecutive segments that the drive has failed to prepare.
     broken_segments_count: u32,
     profiler: StepProfiler,
@@ -181,7 +181,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             snapshot: SnapshotProgress::default(),
             health: Conditions::default(),
             failure_log: FailureLogLimiter::default(),
-            invalid_messages: InvalidMessageLog::default(),
+            counter_log: CounterLog::default(),
             broken_segments_count: 0,
             profiler: StepProfiler::default(),
             context,
@@ -316,7 +316,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
         if conditions != previous {
             tracing::info!(shard = self.context.shard.0, ?conditions, ?previous, "health conditions changed");
         }
-        self.invalid_messages.report(self.context.shard, stats.invalid_peer_messages_total, now_us);
+        self.counter_log.report(self.context.shard, &stats, now_us);
         self.publish_scrub_state(&stats);
         self.context.published_stats().publish(stats, drained);
         if self.context.shared.peers.is_some() {

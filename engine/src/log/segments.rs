@@ -15,6 +15,7 @@
 //! Every append queries the free space, so that query takes constant time however many segments there are.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 use model::planted_bugs::planted;
 
@@ -267,6 +268,11 @@ impl SegmentManager {
     /// Returns the segments that have a table, oldest first, each with its row count.
     pub fn rows(&self) -> impl Iterator<Item = (SegmentNo, u64)> + '_ {
         self.rows.iter().map(|(segment, rows)| (*segment, *rows))
+    }
+
+    /// Returns the segments in a range that have a table.
+    pub fn indexed_in(&self, range: RangeInclusive<SegmentNo>) -> impl Iterator<Item = SegmentNo> + '_ {
+        self.rows.range(range).map(|(segment, _)| *segment)
     }
 
     /// Returns the segments that rows may point into, both local and evicted, oldest first.

@@ -257,6 +257,16 @@ impl Checkpointer {
         effects.push(Effect::Checkpoint(CheckpointPart::Begin));
     }
 
+    /// If the next part is the commit, returns a group that it would deprive of an unapplied entry. Recovery would not
+    /// replay that entry, and its segment could be recycled.
+    pub(crate) fn find_truncated_group(&self, groups: &Groups) -> Option<GroupId> {
+        if self.phase != CheckpointPhase::Ended {
+            return None;
+        }
+        let is_truncated = |group: &&Group| group.log.first_lsn().is_some_and(|first| first < self.replay.end);
+        groups.iter().find(is_truncated).map(|group| group.id)
+    }
+
     pub(crate) fn is_committing(&self) -> bool {
         self.phase == CheckpointPhase::Committing
     }

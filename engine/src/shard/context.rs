@@ -5,6 +5,7 @@ use replication::control::ClusterMap;
 
 use crate::shard::config::ShardConfig;
 use crate::shard::erasure::ErasureDeadline;
+use crate::shard::skipped_deletion::SkippedDeletion;
 use crate::shard::stats::ShardStats;
 use crate::shard::step_budget::StepBudget;
 
@@ -47,6 +48,12 @@ impl Context {
             halt: None,
             has_replica_news: false,
         }
+    }
+
+    /// Records a skipped deletion, which the driver reports.
+    pub(crate) const fn record_skipped(&mut self, deletion: SkippedDeletion) {
+        self.stats.skipped_deletions_total += 1;
+        self.stats.last_skipped_deletion = Some(deletion);
     }
 
     /// Returns the configured erasure deadline, or the default of the feature level.

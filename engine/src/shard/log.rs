@@ -147,6 +147,7 @@ impl Log {
     ) {
         self.space.set_stuck(is_stuck);
         let Some(prepare) = self.space.prepare(now.mono_us) else { return };
+        prepare.recycled.into_iter().for_each(|recycled| self.assert_released(recycled));
         let header = SegmentHeader { segment: prepare.segment, ..segment_header(config) };
         let deleted_bytes = self.deleted_bytes.as_mut();
         effects.push(Effect::PrepareSegment {
@@ -155,6 +156,13 @@ impl Log {
             zeros_from: deleted_bytes.map_or(config.segment_bytes, |it| it.begin_preparation(prepare, config)),
             header: header.encode(),
         });
+    }
+
+    /// Checks that the log no longer uses a segment whose file is about to be overwritten or deleted.
+    fn assert_released(&self, segment: SegmentNo) {
+        assert!(!self.space.has_file(segment), "reads and writes no longer find a segment whose file is destroyed");
+        let is_later = |extent: &InFlightExtent| self.geometry.segment(extent.lsn) > segment;
+        assert!(self.sealed.iter().all(is_later), "a destroyed segment precedes every extent that is not applied");
     }
 
     /// Starts a read of table blocks.

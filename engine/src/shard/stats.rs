@@ -2,6 +2,7 @@
 
 use crate::event::Conditions;
 use crate::log::SegmentNo;
+use crate::shard::skipped_deletion::SkippedDeletion;
 use crate::shard::step_budget::LongestSteps;
 
 /// The counters and gauges of one shard, which the driver periodically copies and publishes for `/metrics`.
@@ -178,6 +179,10 @@ pub struct ShardStats {
     pub compaction_written_bytes_total: u64,
     /// Checkpoints written.
     pub checkpoints_total: u64,
+    /// Deletions that were skipped because they may have been unsafe.
+    pub skipped_deletions_total: u64,
+    /// The last of those deletions.
+    pub last_skipped_deletion: Option<SkippedDeletion>,
     /// Steps executed.
     pub steps_total: u64,
     /// The longest step of each kind.

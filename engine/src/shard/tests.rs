@@ -41,6 +41,7 @@ mod restored_transactions;
 mod scrubber;
 mod shared_objects;
 mod size_retention;
+mod skipped_deletions;
 mod skips;
 mod slow_follower;
 mod snapshot;

@@ -36,7 +36,7 @@ type Folder = (Vec<CatalogObject>, Vec<CatalogObject>);
 
 impl TierContext {
     pub(crate) async fn catalog(self: Arc<Self>, part: CatalogPart, request: TierRequest) {
-        let CatalogPart { group, index, term, .. } = part;
+        let CatalogPart { group, index, term, kind, .. } = part;
         let objects = part.objects();
         let written = self.checked_upload(self.write_catalog(request.shard, part)).await;
         if let Err(error @ TierError::Lost(_)) = &written {
@@ -46,8 +46,9 @@ impl TierContext {
         request.complete(TierDone::CatalogWritten(written.as_ref().map(oldest).map_err(TierError::clone)));
         if let Ok(Some((mut catalogs, notes))) = written {
             catalogs.extend(objects);
+            let catalog = CatalogObject::new(group, index, term, kind);
             // If this fails, the clean-up after the next catalog deletes the objects.
-            let _ = self.guarded(self.delete_old_catalogs(group, index, term, (catalogs, notes))).await;
+            let _ = self.guarded(self.delete_old_catalogs(group, &catalog, (catalogs, notes))).await;
         }
     }
 
@@ -85,32 +86,37 @@ impl TierContext {
     async fn delete_old_catalogs(
         self: &Arc<Self>,
         group: GroupId,
-        index: u64,
-        term: u64,
+        written: &CatalogObject,
         folder: Folder,
     ) -> Result<(), TierError> {
-        self.delete_superseded(self.read_cache.bucket(), group, index, term, folder).await?;
+        self.delete_superseded(self.read_cache.bucket(), group, written, folder).await?;
         for zone in self.express.buckets() {
             // Skip a zone that is unreachable.
             let Ok(folder) = zone.list_catalogs_at(group, telemetry::clock::now()).await else { continue };
-            self.delete_superseded(zone, group, index, term, folder).await?;
+            self.delete_superseded(zone, group, written, folder).await?;
         }
         Ok(())
     }
 
-    /// Deletes the superseded catalogs in one bucket, and the notes that the catalog at `index` covers.
+    /// Deletes the superseded catalogs in one bucket, and the notes that the `written` catalog covers.
     async fn delete_superseded(
         self: &Arc<Self>,
         bucket: &Bucket,
         group: GroupId,
-        index: u64,
-        term: u64,
+        written: &CatalogObject,
         (catalogs, notes): Folder,
     ) -> Result<(), TierError> {
+        let term = written.term;
         let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
         let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
-        let notes = superseded_notes(notes, (term, index), confirmed_term, self.notes_age);
-        let old = superseded_catalogs(catalogs, term, confirmed_term).chain(notes).map(|old| old.name).collect();
+        let catalogs: Vec<_> = superseded_catalogs(catalogs, term, confirmed_term).collect();
+        // The listing has decided which catalogs stay, but only the written one is known to be intact.
+        if let Some(needed) = catalogs.iter().find(|old| !written.supersedes(old)) {
+            bucket.monitor().skipped_deletion(&format!("{} does not supersede {}", written.name, needed.name));
+            return Ok(());
+        }
+        let notes = superseded_notes(notes, written.position(), confirmed_term, self.notes_age);
+        let old = catalogs.into_iter().chain(notes).map(|old| old.name).collect();
         let delete = |name: String| {
             let context = Arc::clone(self);
             let bucket = bucket.clone();

@@ -82,6 +82,16 @@ impl JournalObject {
         self.runs.iter().flat_map(|(first, count)| (0..*count).map(|at| first.advance(at)))
     }
 
+    /// Returns true if recovery from this object reads the one in `slot`.
+    pub(super) fn references_slot(&self, slot: Slot) -> bool {
+        self.runs.iter().any(|(first, count)| (*first..first.advance(*count)).contains(&slot))
+    }
+
+    /// Returns true if `blob` has the contents of a file.
+    pub(super) fn references_blob(&self, blob: Blob) -> bool {
+        self.files.values().any(|stored| matches!(stored, StoredFile::Whole { blob: other, .. } if *other == blob))
+    }
+
     /// Drops the references to objects that precede the first write of every current file, and returns their slots.
     pub(super) fn trim(&mut self) -> Vec<Slot> {
         let since =

@@ -168,6 +168,23 @@ async fn uploaded_files_are_restored_and_unreferenced_objects_are_deleted() {
     assert_eq!(left.iter().filter(|(_, bytes)| *bytes > 8).count(), 1, "excluding claims and fences: {left:?}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_released_blob_stays_if_another_file_references_it() {
+    let buckets = TestBuckets::new(1);
+    let (mut journal, dir) = buckets.open(1).await.unwrap();
+    fs::write(dir.path().join("table"), "rows").unwrap();
+    let UploadedFile { blob, bytes } = journal.upload(dir.path().join("table")).await.unwrap();
+    for name in ["table", "twin"] {
+        journal.put_file(name.into(), UploadedFile { blob, bytes });
+    }
+    journal.remove("twin");
+    journal.commit().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(crate::failures::skipped_deletions_total(), 1);
+    let (_, dir) = buckets.open(2).await.unwrap();
+    assert_eq!(fs::read(dir.path().join("table")).unwrap(), b"rows");
+}
+
 /// The acknowledged commits: the owner that wrote each entry number.
 #[derive(Default)]
 struct Acknowledged {

@@ -19,6 +19,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::ClassShardSetup;
 use crate::driver::cluster_directory::ClusterDirectory;
+use crate::driver::counter_log::CounterLog;
 use crate::driver::doorbell::Doorbell;
 use crate::driver::index_builder::IndexBuilder;
 use crate::driver::io::limit::IoLimit;
@@ -59,6 +60,7 @@ pub(super) struct ClassRunner {
     table_changes: Vec<FileChange>,
     checkpoint: Option<File>,
     timer_at_us: Option<u64>,
+    counter_log: CounterLog,
     /// True once this incarnation's term is durable, so that no other incarnation can use the same term.
     is_ready: bool,
     outputs: Vec<RunnerOutput>,
@@ -164,6 +166,7 @@ impl ClassRunner {
             table_changes: Vec::new(),
             checkpoint: None,
             timer_at_us: None,
+            counter_log: CounterLog::default(),
             is_ready: false,
             outputs: Vec::new(),
             failure: None,
@@ -197,6 +200,11 @@ impl ClassRunner {
         // Losing this node loses no data, and all data depends on the buckets.
         let journal_bytes = if stats.streams_count > 0 { stats.segments_count * self.segment_bytes } else { 0 };
         ShardStats { tier_pending_since_us: None, tier_only_bytes: stats.tier_only_bytes + journal_bytes, ..stats }
+    }
+
+    /// Logs the errors that [`Self::stats`] has counted.
+    pub(super) fn report_errors(&mut self, stats: &ShardStats, now: Now) {
+        self.counter_log.report(self.tier.1, stats, now.mono_us);
     }
 
     pub(super) fn step(&mut self, now: Now, event: Event) {

@@ -32,6 +32,8 @@ impl Shard {
             + subscriptions.reads_count()
             + self.dispatcher.scrubber.reads_count();
         assert_eq!(self.log.reads_count(), reads_count as u64, "every read in flight must belong to one component");
+        // No fault that the simulator injects can cause this. Corrupt data fails its checksum first.
+        assert_eq!(self.cx.stats.last_skipped_deletion, None, "only a deletion that is safe may be attempted");
     }
 
     /// Returns the current counters and gauges.

@@ -16,6 +16,8 @@ mod merge;
 mod repair;
 mod rewrite;
 mod stream_list;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -40,6 +42,7 @@ use crate::shard::index::tables::liveness::LivenessScan;
 use crate::shard::index::tables::rewrite::RewritePlan;
 use crate::shard::index::tables::stream_list::StreamList;
 use crate::shard::log::Log;
+use crate::shard::skipped_deletion::SkippedDeletion;
 use crate::shard::step_budget::{FLUSH_COST, StepKind};
 use crate::stream::StreamKey;
 use crate::stream::index::ENTRY_BYTES;
@@ -363,6 +366,14 @@ impl Tables {
         tables.filter(|table| table.files().iter().any(|tally| tally.file == file)).cloned().collect()
     }
 
+    /// Returns a local segment that would have no table if `added` replaced `removed`. Recovery would refuse that list.
+    fn find_uncovered(&self, log: &Log, added: Option<&Table>, removed: &[TableId]) -> Option<SegmentNo> {
+        let removed = removed.iter().filter_map(|id| self.set.table(*id)).map(|table| table.info());
+        let ranges = removed.map(|info| SegmentNo(info.first_file.0)..=SegmentNo(info.last_file.0));
+        let mut indexed = ranges.flat_map(|range| log.segments().indexed_in(range));
+        indexed.find(|segment| added.is_none_or(|table| !table.info().files().contains(&FileId(segment.0))))
+    }
+
     /// Returns a block's offset in its table file, or `None` if the table no longer exists.
     pub(crate) fn offset(&self, at: BlockId) -> Option<u64> {
         self.set.table(at.table).map(|table| table.offset(at.block))
@@ -450,10 +461,11 @@ impl Indexer {
         }
         let unused = self.tables.set.take_unused();
         if !unused.is_empty() {
+            assert!(self.tables.ids().all(|id| !unused.contains(&id)), "the file of a listed table is never deleted");
             self.tables.job = TableJobState::Removing;
             return step.effects.push(Effect::Table(TableJob::Remove(unused)));
         }
-        if self.drop_empty_tables(step.log, step.effects) || self.begin_merge(step) {
+        if self.drop_empty_tables(step) || self.begin_merge(step) {
             return;
         }
         self.tables.needs_maintenance = false;
@@ -512,7 +524,7 @@ impl Indexer {
                 self.send_flush_rows(step);
             }
             TableJobState::Building(segment) => match built {
-                Some(table) => self.commit_table_list(step.log, Some(table), Vec::new(), Some(segment), step.effects),
+                Some(table) => self.commit_table_list(step, Some(table), Vec::new(), Some(segment)),
                 None => {
                     self.tables.is_resource_exhausted = false;
                     self.tables.dead_during_build_bytes = 0;
@@ -525,7 +537,7 @@ impl Indexer {
             TableJobState::Merging(inputs) if built.is_none() && self.are_needed_by_checkpoint(step.log, &inputs) => {
                 self.tables.retry_at_us = Some(step.now.mono_us + NEEDED_RETRY_US);
             }
-            TableJobState::Merging(inputs) => self.commit_table_list(step.log, built, inputs, None, step.effects),
+            TableJobState::Merging(inputs) => self.commit_table_list(step, built, inputs, None),
             TableJobState::WritingList(list) => {
                 let (manifest, table, segment) = *list;
                 self.install_table_list(step, manifest, table, segment);
@@ -570,18 +582,23 @@ impl Indexer {
     /// may restart as part of a cluster.
     fn commit_table_list(
         &mut self,
-        log: &mut Log,
+        step: &mut Step<'_>,
         table: Option<Table>,
         remove: Vec<TableId>,
         segment: Option<SegmentNo>,
-        effects: &mut Effects,
     ) {
+        if let Some(uncovered) = self.tables.find_uncovered(step.log, table.as_ref(), &remove) {
+            step.cx.record_skipped(SkippedDeletion::Tables(uncovered));
+            // The next flush, scan or checkpoint causes another attempt.
+            self.tables.needs_maintenance = false;
+            return;
+        }
         let add = table.iter().map(|table| *table.info()).collect();
         let manifest = self.tables.set.manifest().with_edit(&ManifestEdit { add, remove });
         let manifest = manifest.expect("tables are built in segment order and merged only from listed tables");
-        self.tables.job = TableJobState::AwaitingLog(log.writer().end(), Box::new((manifest, table, segment)));
-        log.request_applied_indexes();
-        self.write_table_list_if_ready(log, effects);
+        self.tables.job = TableJobState::AwaitingLog(step.log.writer().end(), Box::new((manifest, table, segment)));
+        step.log.request_applied_indexes();
+        self.write_table_list_if_ready(step.log, step.effects);
     }
 
     fn write_table_list_if_ready(&mut self, log: &Log, effects: &mut Effects) {
@@ -677,8 +694,8 @@ impl Indexer {
     }
 
     /// Removes from the list all tables that cover no live segment. Returns true if there were any.
-    fn drop_empty_tables(&mut self, log: &mut Log, effects: &mut Effects) -> bool {
-        let files: Vec<FileId> = live_files(log);
+    fn drop_empty_tables(&mut self, step: &mut Step<'_>) -> bool {
+        let files: Vec<FileId> = live_files(step.log);
         let has_any = |range: RangeInclusive<FileId>| {
             let at = files.partition_point(|file| file < range.start());
             files.get(at).is_some_and(|file| file <= range.end())
@@ -687,7 +704,7 @@ impl Indexer {
         if empty.is_empty() {
             return false;
         }
-        self.commit_table_list(log, None, empty, None, effects);
+        self.commit_table_list(step, None, empty, None);
         true
     }
 

@@ -146,6 +146,7 @@ impl Log {
             // A file that is being removed does not count as free space, but one that is being recycled does.
             self.space.recycle_through(segment);
         } else if self.space.begin_removal(segment) {
+            self.assert_released(segment);
             effects.push(Effect::EraseSegment(segment));
         }
     }

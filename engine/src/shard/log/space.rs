@@ -102,6 +102,7 @@ impl Log {
     /// Deletes a free segment if the log has more than its limit. See [`Self::reserve_count`] for `queued_bytes`.
     pub(crate) fn remove_surplus_segment(&mut self, now: Now, queued_bytes: u64, effects: &mut Effects) {
         if let Some(segment) = self.space.remove_surplus(now.mono_us, self.reserve_count(queued_bytes)) {
+            self.assert_released(segment);
             effects.push(Effect::RemoveSegment(segment));
         }
     }

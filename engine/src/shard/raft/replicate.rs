@@ -135,6 +135,8 @@ impl Replicator {
                     };
                     let entries: VecDeque<ReceivedEntry> = entries.into_iter().map(take).collect();
                     if let Some(first) = entries.front() {
+                        // The replica rejects a message that contradicts its commit index, so no peer can cause this.
+                        assert!(first.head.index > step.groups[slot].committed, "a committed entry is never replaced");
                         self.truncate_group_log(step.log, step.groups, slot, first.head.index);
                     }
                     self.persist_queue_bytes +=

@@ -147,6 +147,11 @@ impl Shard {
         if !config.has_tier && !evicted.is_empty() {
             return Err(config.missing_tier_error());
         }
+        if !evicted.is_empty() && image.tables().is_none() {
+            // The driver would delete the tables, which are the only index of the evicted records.
+            let error = config.fatal_error("the table list is missing, although the checkpoint shows that one existed");
+            return Err(RecoveryError { is_index_corrupt: true, ..error });
+        }
         let mut replayer = Replayer::new(&config, geometry, indexed_through, loaded);
         if config.has_tier {
             replayer.state.track_uploads(uploads);

@@ -13,7 +13,7 @@ use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, spec, target
 
 const FLUSH_MS: u64 = 10_000;
 
-fn start(disk: MemoryDisk) -> Rig {
+pub(super) fn start(disk: MemoryDisk) -> Rig {
     let mut rig = Rig::recover_with(tiered(), disk).expect("the log is intact").0;
     rig.settle();
     rig.advance_time(1000);
@@ -21,7 +21,7 @@ fn start(disk: MemoryDisk) -> Rig {
 }
 
 /// Returns a copy with one record, and the bucket of a later time.
-fn old_copy() -> MemoryDisk {
+pub(super) fn old_copy() -> MemoryDisk {
     let mut rig = rig();
     rig.append("s", &[b"kept"]);
     let copy = rig.disk.clone();

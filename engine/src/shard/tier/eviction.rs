@@ -8,10 +8,11 @@ use std::collections::BTreeSet;
 use model::planted_bugs::planted;
 
 use crate::log::SegmentNo;
-use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
+use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::log::space::{WritePurpose, full_threshold_bytes};
+use crate::shard::skipped_deletion::SkippedDeletion;
 use crate::shard::tier::Tier;
 
 /// The upload state of the shard's segments, as of the last check.
@@ -87,14 +88,14 @@ impl Eviction {
     }
 
     /// Evicts the oldest local segment up to `last` that is in the tier. Returns false if none was evicted.
-    pub(super) fn evict_next(&mut self, log: &mut Log, last: SegmentNo) -> bool {
+    pub(super) fn evict_next(&mut self, step: &mut Step<'_>, last: SegmentNo) -> bool {
         assert!(last <= self.checked_through, "only segments that are in the tier are evicted");
-        while let Some(next) = log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
+        while let Some(next) = step.log.segments().next_in_use(self.evicted_through).filter(|next| *next <= last) {
             if self.pending.contains(&next) || self.corrupt.contains(&next) {
                 self.evicted_through = next;
                 continue;
             }
-            let is_evicted = log.evict_segment(next);
+            let is_evicted = self.evict(step, next);
             if is_evicted {
                 self.evicted_through = next;
             }
@@ -102,16 +103,36 @@ impl Eviction {
         }
         false
     }
+
+    /// Evicts a segment, unless it is still needed locally. Every eviction passes through here.
+    ///
+    /// The caller relies on the last check, or on a checkpoint, so each group's own progress has the last word.
+    fn evict(&mut self, step: &mut Step<'_>, segment: SegmentNo) -> bool {
+        assert!(step.cx.config.has_tier, "only a shard with a tier evicts segments");
+        assert!(step.cx.halt.is_none(), "a halted shard evicts nothing, because it may have the only copy");
+        if let Some(group) = step.groups.iter().find(|group| group.uploads.is_pending(segment)) {
+            step.cx.record_skipped(SkippedDeletion::Eviction(group.id, segment));
+            // Eviction passes over the segment until a later check finds it uploaded.
+            self.pending.insert(segment);
+            return false;
+        }
+        step.log.evict_segment(segment)
+    }
 }
 
 impl Tier {
     /// Evicts a segment that rows point into, if the tier has its records and it is not kept as corrupt.
-    pub(crate) fn evict_if_uploaded(&self, log: &mut Log, segment: SegmentNo) {
+    pub(crate) fn evict_if_uploaded(&mut self, step: &mut Step<'_>, segment: SegmentNo) {
         if planted!(self.has_uploaded(segment), ErasureEvictsPending => true)
             && !self.eviction.corrupt.contains(&segment)
         {
-            log.evict_segment(segment);
+            self.eviction.evict(step, segment);
         }
+    }
+
+    /// Evicts a corrupt segment whose live records have been read from the tier. Returns false if it is still needed.
+    pub(crate) fn evict_verified(&mut self, step: &mut Step<'_>, segment: SegmentNo) -> bool {
+        self.eviction.evict(step, segment)
     }
 
     /// Returns true if all groups have uploaded their records in a segment.
@@ -126,16 +147,12 @@ impl Tier {
     }
 
     /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
-    pub(crate) fn evict_uploaded_segments(
-        &mut self,
-        config: &ShardConfig,
-        log: &mut Log,
-        checkpoint_interval_bytes: u64,
-    ) {
+    pub(crate) fn evict_uploaded_segments(&mut self, step: &mut Step<'_>, checkpoint_interval_bytes: u64) {
+        let log = &*step.log;
         let segment_bytes = log.geometry().segment_bytes;
         let wanted = full_threshold_bytes(segment_bytes)
             + log.segments().excess_bytes()
-            + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(config) / FREE_SPACE_DIVISOR);
+            + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(&step.cx.config) / FREE_SPACE_DIVISOR);
         let free_bytes = log.free_bytes();
         let last = self.eviction.last_uploaded;
         if !self.eviction.corrupt.is_empty() && self.can_evict_only_corrupt(log) {
@@ -147,9 +164,9 @@ impl Tier {
             return;
         }
         // Evict enough to justify a checkpoint.
-        while free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes
+        while free_bytes + step.log.segments().freeable_by_checkpoint(true) * segment_bytes
             < wanted + checkpoint_interval_bytes
-            && self.eviction.evict_next(log, last)
+            && self.eviction.evict_next(step, last)
         {}
     }
 

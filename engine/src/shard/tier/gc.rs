@@ -31,6 +31,7 @@ use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
+use crate::shard::skipped_deletion::SkippedDeletion;
 use crate::shard::tier::Tier;
 use crate::shard::tier::purge::{ChunkUsage, PurgeSchedule};
 use crate::stream::op::ControlOp;
@@ -55,6 +56,8 @@ pub(super) struct GarbageCollector {
 #[derive(Debug)]
 struct DroppedObjects {
     slot: GroupSlot,
+    /// The term in which this node dropped them.
+    term: u64,
     /// The last entry that involved them.
     index: u64,
     ids: Vec<ChunkId>,
@@ -97,8 +100,9 @@ enum GcPhase {
 
 impl GarbageCollector {
     /// Schedules objects for deletion once the group's catalog reflects entry `index`.
-    fn drop_objects(&mut self, now: Now, slot: GroupSlot, index: u64, ids: Vec<ChunkId>) {
-        self.dropped.push(DroppedObjects { slot, index, ids, since_us: now.mono_us });
+    fn drop_objects(&mut self, now: Now, group: &Group, index: u64, ids: Vec<ChunkId>) {
+        let term = group.replica.term();
+        self.dropped.push(DroppedObjects { slot: group.slot, term, index, ids, since_us: now.mono_us });
     }
 
     /// Records that the current round leaves work unfinished that has been due since `since_us`.
@@ -256,6 +260,12 @@ impl Tier {
             return None;
         };
         if !step.groups[slot].applied.tiered.chunks.contains(chunk.id) {
+            return None;
+        }
+        if streams.is_empty() {
+            // No chunk is empty, and neither is a page of its index. The missing streams would count as deleted.
+            step.cx.record_skipped(SkippedDeletion::UnindexedChunk(step.groups[slot].id, chunk.id));
+            self.garbage.note_failure();
             return None;
         }
         step.cx.work.add(streams.len() as u64);
@@ -438,7 +448,7 @@ impl Tier {
         if !orphans.is_empty() {
             self.request_catalog(slot, step.now);
         }
-        self.garbage.drop_objects(step.now, slot, index, orphans);
+        self.garbage.drop_objects(step.now, &step.groups[slot], index, orphans);
     }
 
     /// Deletes the objects that were dropped before the start of a completed catalog.
@@ -447,13 +457,11 @@ impl Tier {
             return;
         }
         let is_cataloged = |dropped: &mut DroppedObjects| self.per_group[dropped.slot].catalog_index() >= dropped.index;
-        for DroppedObjects { slot, ids: chunks, .. } in self.garbage.dropped.extract_if(.., is_cataloged) {
-            // Otherwise the current leader finds them as orphans.
-            if step.groups[slot].may_maintain_tier() && !chunks.is_empty() {
-                let listed = &step.groups[slot].applied.tiered.chunks;
-                assert!(!chunks.iter().any(|id| listed.contains(*id)), "a chunk in the chunk list is never deleted");
-                step.cx.stats.tier_deleted_total += chunks.len() as u64;
-                step.effects.push(Effect::Tier(TierJob::Delete(step.groups[slot].id, chunks)));
+        for DroppedObjects { slot, term, ids, .. } in self.garbage.dropped.extract_if(.., is_cataloged) {
+            let group = &step.groups[slot];
+            // Otherwise the current leader finds them as orphans. The history after a rewind may need them again.
+            if group.may_maintain_tier() && restores_between(term, group.replica.term()) == 0 {
+                delete_objects(step, slot, ids);
             }
         }
     }
@@ -475,8 +483,21 @@ impl Tier {
             // A chunk from before a restore may also hold records that the restore missed. It is left as an orphan,
             // which is deleted only after an operator has confirmed the restore.
             let written_since = chunks.iter().copied().filter(|id| restores_between(id.term, term) == 0);
-            self.garbage.drop_objects(step.now, slot, index, written_since.collect());
+            self.garbage.drop_objects(step.now, &step.groups[slot], index, written_since.collect());
         }
+    }
+}
+
+/// Deletes the objects of chunks, except those that the group lists and those of later leaders.
+fn delete_objects(step: &mut Step<'_>, slot: GroupSlot, mut ids: Vec<ChunkId>) {
+    let group = &step.groups[slot];
+    let may_be_needed = |id: &mut ChunkId| group.applied.tiered.chunks.contains(*id) || id.term > group.replica.term();
+    for id in ids.extract_if(.., may_be_needed) {
+        step.cx.record_skipped(SkippedDeletion::Object(group.id, id));
+    }
+    if !ids.is_empty() {
+        step.cx.stats.tier_deleted_total += ids.len() as u64;
+        step.effects.push(Effect::Tier(TierJob::Delete(group.id, ids)));
     }
 }
 

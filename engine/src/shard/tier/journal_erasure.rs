@@ -8,7 +8,6 @@ use crate::event::Now;
 use crate::log::SegmentNo;
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::step::Step;
-use crate::shard::log::Log;
 use crate::shard::tier::Tier;
 
 /// The progress of the journal's erasure.
@@ -52,8 +51,8 @@ impl Tier {
     }
 
     /// Evicts the segments up to `last`, which must be in the tier.
-    pub(crate) fn evict_through(&mut self, log: &mut Log, last: SegmentNo) {
-        while self.eviction.evict_next(log, last) {}
+    pub(crate) fn evict_through(&mut self, step: &mut Step<'_>, last: SegmentNo) {
+        while self.eviction.evict_next(step, last) {}
     }
 }
 

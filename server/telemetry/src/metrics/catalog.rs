@@ -60,6 +60,8 @@ catalog! {
         "Panics caught in a worker, each of which closed one connection. Should be 0.";
     LOG_LINES_DROPPED_TOTAL: Counter "millrace_log_lines_dropped_total" []
         "Server log lines dropped because a message repeated too often, or stderr was blocked or not writable.";
+    SKIPPED_DELETIONS_TOTAL: Counter "millrace_skipped_deletions_total" []
+        "Deletions of files or objects that were skipped because a safety check failed. Should be 0.";
     AUDIT_RECORDS_LOST_TOTAL: Counter "millrace_audit_records_lost_total" []
         "Audit records dropped because too many were waiting for the audit log to be writable. Should be 0.";
 

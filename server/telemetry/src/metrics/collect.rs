@@ -22,10 +22,12 @@ pub fn build_info(page: &mut MetricsPage<'_>) -> fmt::Result {
     page.family(&catalog::BUILD_INFO, [([version::VERSION, version::commit()], 1_u64)])
 }
 
-/// Writes the process-wide metrics of recovery, logging and object storage.
+/// Writes the process-wide metrics of recovery, logging, deletions and object storage.
 pub fn server(page: &mut MetricsPage<'_>, recovery_time: Duration) -> fmt::Result {
     page.single(&catalog::RECOVERY_SECONDS, recovery_time.as_secs_f64())?;
     page.single(&catalog::LOG_LINES_DROPPED_TOTAL, log::dropped_total())?;
+    let skipped_total = engine::driver::skipped_deletions_total() + tiering::failures::skipped_deletions_total();
+    page.single(&catalog::SKIPPED_DELETIONS_TOTAL, skipped_total)?;
     page.single(&catalog::TIER_WRITES_TOTAL, REQUESTS.writes.load(Ordering::Relaxed))?;
     page.single(&catalog::TIER_READS_TOTAL, REQUESTS.reads.load(Ordering::Relaxed))?;
     page.single(&catalog::TIER_DISK_CACHE_HITS_TOTAL, REQUESTS.cache_hits.load(Ordering::Relaxed))?;

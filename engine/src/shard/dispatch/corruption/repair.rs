@@ -128,7 +128,7 @@ impl Dispatcher {
                 }
                 self.salvages.start(Purpose::Inspection, records, copies);
             }
-            Some(InspectorStep::Verified(segment)) if may_evict(segment) && step.log.evict_segment(segment) => {
+            Some(InspectorStep::Verified(segment)) if may_evict(segment) && self.tier.evict_verified(step, segment) => {
                 self.repairs.on_segment_evicted(step.now, segment);
                 step.log.recycle_through(segment);
                 self.checkpointer.request_periodic(step);

@@ -191,6 +191,9 @@ impl Dispatcher {
             let (last_index, _) = step.groups[slot].last();
             return self.apply_through(step, slot, last_index);
         };
+        let group = &step.groups[slot];
+        assert!(step.groups.is_removed(group), "only a replica with a tombstone is purged");
+        assert!(group.is_paused && group.leader_state.is_none(), "a purged replica takes no part in its group");
         match step.groups[slot].purge(next, PURGED_STREAMS_MAX) {
             Some(change) => self.propagate_change(step, id, change),
             None => self.drop_replica(step, slot),

@@ -3,6 +3,7 @@
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;
 use crate::shard::raft::snapshot::InstallPhase;
+use crate::shard::skipped_deletion::SkippedDeletion;
 
 impl Dispatcher {
     /// Starts a checkpoint if enough log has been written since the last one or a change is old enough, if it would
@@ -70,6 +71,10 @@ impl Dispatcher {
             self.checkpointer.advance_replay_start(step.log);
             self.on_replica_changes_saved(step);
             return self.retry_deferred(step);
+        }
+        if let Some(group) = self.checkpointer.find_truncated_group(step.groups) {
+            step.cx.record_skipped(SkippedDeletion::Checkpoint(group));
+            return self.checkpoint_failed(step, false);
         }
         if self.checkpointer.needs_replay_start() {
             let replay = self.replicator.choose_replay_start(&step.cx.config, step.log, step.groups);

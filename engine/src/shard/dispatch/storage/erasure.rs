@@ -85,7 +85,7 @@ impl Dispatcher {
             self.indexer.request_urgent_scan();
         }
         if step.cx.config.has_tier {
-            in_use.into_iter().take(EVICTIONS_MAX).for_each(|segment| self.tier.evict_if_uploaded(step.log, segment));
+            in_use.into_iter().take(EVICTIONS_MAX).for_each(|segment| self.tier.evict_if_uploaded(step, segment));
         } else {
             self.indexer.relocate_for_erasure(step.log, in_use, deadline.margin_s());
         }

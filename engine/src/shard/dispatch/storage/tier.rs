@@ -43,7 +43,7 @@ impl Dispatcher {
         self.confirm_orphans(step, orphans);
         self.tier.merge_chunks(step);
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
-        self.tier.evict_uploaded_segments(&step.cx.config, step.log, checkpoint_interval_bytes);
+        self.tier.evict_uploaded_segments(step, checkpoint_interval_bytes);
         step.cx.evictable_segments_count = self.tier.cached_segments_count(&step.cx.config, step.log);
         self.erase_journal(step);
         self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(step, slot));
@@ -221,7 +221,7 @@ impl Dispatcher {
         if self.tier.uploaded_through() < last {
             return false;
         }
-        self.tier.evict_through(step.log, last);
+        self.tier.evict_through(step, last);
         step.log.recycle_through(last);
         if step.log.segments().waits_for_checkpoint() && !self.checkpointer.is_in_progress() {
             self.begin_checkpoint(step);

@@ -33,7 +33,7 @@ impl Indexer {
     pub(crate) fn rewrite_table_list(&mut self, step: &mut Step<'_>) -> bool {
         let is_idle = matches!(self.tables.job, TableJobState::None);
         if is_idle && self.tables.tables_count() > 0 {
-            self.commit_table_list(step.log, None, Vec::new(), None, step.effects);
+            self.commit_table_list(step, None, Vec::new(), None);
         }
         is_idle
     }
