@@ -57,6 +57,7 @@ pub(super) enum TenureEnd {
 pub(super) struct HoldStatus {
     pub(super) member: MemberId,
     pub(super) tenure_end: Option<TenureEnd>,
+    pub(super) availability: Availability,
     /// The holder may have received the records below this sequence number.
     pub(super) end_seq_num: u64,
     /// The time since which the holder has had uncommitted records without progress, in microseconds.
@@ -113,6 +114,10 @@ impl Assignment {
         self.candidates.retain(Candidate::is_needed);
     }
 
+    pub(super) fn availability(&self, tenure: Tenure) -> Option<Availability> {
+        self.candidate(tenure).map(|candidate| candidate.availability)
+    }
+
     pub(super) fn set_availability(&mut self, tenure: Tenure, availability: Availability) {
         if let Some(candidate) = self.candidate_mut(tenure) {
             candidate.availability = availability;
@@ -144,7 +149,7 @@ impl Assignment {
     /// Returns true if a member may get a turn of a stream that starts at `seq_num`.
     pub(super) fn permits(&self, tenure: Tenure, stream: StreamId, seq_num: u64) -> bool {
         let is_assignee = || self.assignee(stream).is_some_and(|assignee| assignee.tenure == tenure);
-        let is_ready = || self.candidate(tenure).is_some_and(|it| it.availability == Availability::Ready);
+        let is_ready = || self.availability(tenure) == Some(Availability::Ready);
         match planted!(self.holds.get(&stream), StreamHasTwoMembers => None::<&Hold>) {
             // A member that has reconnected must receive its records again, or it could never commit them.
             Some(hold) if hold.tenure == tenure => (seq_num < hold.end_seq_num && is_ready()) || is_assignee(),
@@ -236,6 +241,7 @@ impl Assignment {
         Some(HoldStatus {
             member: holder.member,
             tenure_end: holder.end,
+            availability: holder.availability,
             end_seq_num: hold.end_seq_num,
             since_us,
             has_long_job: committed < hold.job_end,

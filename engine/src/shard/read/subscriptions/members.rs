@@ -21,7 +21,7 @@ use model::planted_bugs::planted;
 use model::{Feature, FeatureLevel, Holder, StreamId};
 use smallvec::SmallVec;
 
-use super::assignment::{Assignment, TenureEnd};
+use super::assignment::{Assignment, HoldStatus, TenureEnd};
 use super::attachment::{Attachment, WaitingPoll};
 use super::delivery::SharedStreams;
 use super::failures::Failures;
@@ -81,8 +81,7 @@ struct Member {
     extended_us: u64,
     /// The time at which the member announced that it leaves.
     left_us: u64,
-    availability: Availability,
-    /// The times at which the availability changed, and at which the session last announced it.
+    /// The times at which the member's availability changed, and at which the session last announced it.
     changed_us: u64,
     announced_us: u64,
     /// The offsets of the events that the session has recently returned, with the time of each.
@@ -271,7 +270,7 @@ impl Members {
                 self.shared.assignment.extend(tenure, self.consumer.id, stream, *end);
             }
         }
-        if member.availability != Availability::Stopping {
+        if self.shared.assignment.availability(tenure) != Some(Availability::Stopping) {
             self.set_availability(now_us, id, extension.availability, notices);
         }
     }
@@ -440,7 +439,7 @@ impl Members {
         if has_freed_streams {
             self.search_backlogs(notices);
         }
-        let outdated = self.by_id.iter().filter(|(_, member)| member.may_be_ready(now_us));
+        let outdated = self.by_id.iter().filter(|(_, member)| member.may_be_ready(now_us, &self.shared.assignment));
         for id in outdated.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.set_availability(now_us, id, Availability::Ready, notices);
         }
@@ -493,9 +492,7 @@ impl Members {
             return notices.woken.extend(self.offer(stream));
         }
         let Some(holder) = self.by_id.get(&hold.member) else { return };
-        let is_given_up = (!hold.has_long_job && holder.has_stopped(now_us))
-            || (!hold.had_long_job && holder.has_dropped(now_us, stream));
-        if is_given_up {
+        if holder.has_given_up(now_us, stream, &hold) {
             self.rewind(stream, hold.member, notices);
         } else if holder.is_overdue(now_us, hold.since_us) {
             // After a reconnection or a seek, the stream may still be waiting for its turn.
@@ -526,7 +523,6 @@ impl Members {
     fn admit(&mut self, id: MemberId, notices: &mut Notices) {
         let member = self.by_id.get_mut(&id).expect("the member exists");
         member.attachment.tenure = Some(self.shared.assignment.add(id));
-        member.availability = Availability::Ready;
         self.recall_turns(notices);
     }
 
@@ -535,20 +531,21 @@ impl Members {
         let Some(member) = self.by_id.get_mut(&id) else { return };
         let Some(tenure) = member.attachment.tenure else { return };
         member.announced_us = now_us;
-        if std::mem::replace(&mut member.availability, availability) == availability {
+        let assignment = &mut self.shared.assignment;
+        if assignment.availability(tenure) == Some(availability) {
             return;
         }
         member.changed_us = now_us;
-        self.shared.assignment.set_availability(tenure, availability);
-        let with_tenure = self.by_id.values().filter(|member| member.attachment.tenure.is_some());
-        let best = with_tenure.map(|member| member.availability).min();
+        assignment.set_availability(tenure, availability);
+        let best = self.by_id.values().filter_map(|member| member.availability(assignment)).min();
         for (other_id, member) in &mut self.by_id {
-            if member.availability != Availability::Ready {
+            let current = member.availability(assignment);
+            if current != Some(Availability::Ready) {
                 member.attachment.recall_turns();
             }
             let gains_streams = match availability {
                 Availability::Ready => *other_id == id,
-                Availability::Busy | Availability::Stopping => Some(member.availability) == best,
+                Availability::Busy | Availability::Stopping => current == best,
             };
             if gains_streams {
                 member.attachment.search_backlog_in_turn(*other_id == id);
@@ -578,7 +575,6 @@ impl Member {
             heartbeat_us: now_us,
             extended_us: 0,
             left_us: 0,
-            availability: Availability::Ready,
             changed_us: 0,
             announced_us: 0,
             returns: BTreeMap::new(),
@@ -590,7 +586,6 @@ impl Member {
         self.holder = earlier.holder;
         self.attachment.tenure = earlier.attachment.tenure;
         self.extended_us = earlier.extended_us;
-        self.availability = earlier.availability;
         if self.session.session == earlier.session.session {
             self.heartbeat_us = earlier.heartbeat_us;
             self.returns.clone_from(&earlier.returns);
@@ -626,21 +621,29 @@ impl Member {
         self.attachment.poll.is_some() && now_us >= self.heartbeat_us + u64::from(MEMBER_SILENCE_SECS_MAX) * 1_000_000
     }
 
-    /// Returns true if the member is stopping, and has had time to commit what it has finished.
-    fn has_stopped(&self, now_us: u64) -> bool {
-        self.availability == Availability::Stopping && now_us >= self.changed_us + LAST_COMMIT_US
+    /// Returns `None` while the member gets no streams.
+    fn availability(&self, assignment: &Assignment) -> Option<Availability> {
+        assignment.availability(self.attachment.tenure?)
     }
 
-    /// Returns true if the member is busy, and holds a stream only for events from before a reconnection or a seek. It
-    /// has dropped those by now, and cannot return what it no longer has.
-    fn has_dropped(&self, now_us: u64, stream: &Stream) -> bool {
-        let has_been_busy = self.availability == Availability::Busy && now_us >= self.changed_us + RETURNING_US;
-        has_been_busy && self.attachment.has_nothing_of(stream)
+    /// Returns true if the member will not commit a stream that it holds.
+    fn has_given_up(&self, now_us: u64, stream: &Stream, hold: &HoldStatus) -> bool {
+        match hold.availability {
+            Availability::Ready => false,
+            // It has had time to commit what it has finished.
+            Availability::Stopping => !hold.has_long_job && now_us >= self.changed_us + LAST_COMMIT_US,
+            // It holds the stream only for events from before a reconnection or a seek. It has dropped those by now,
+            // and cannot return what it no longer has.
+            Availability::Busy => {
+                !hold.had_long_job && now_us >= self.changed_us + RETURNING_US && self.attachment.has_nothing_of(stream)
+            }
+        }
     }
 
     /// Returns true if the member counts as busy, but its session has not repeated that for long.
-    fn may_be_ready(&self, now_us: u64) -> bool {
-        self.availability == Availability::Busy && now_us >= self.announced_us + Availability::BUSY_US_MAX
+    fn may_be_ready(&self, now_us: u64, assignment: &Assignment) -> bool {
+        let is_busy = self.availability(assignment) == Some(Availability::Busy);
+        is_busy && now_us >= self.announced_us + Availability::BUSY_US_MAX
     }
 
     /// Returns true if the commit timeout has passed for a stream without progress since `since_us`.
