@@ -83,22 +83,22 @@ impl Attachment {
         }
     }
 
-    /// Starts the walk through the backlog again.
-    pub(super) const fn search_backlog(&mut self) {
+    /// Starts the walk through the backlog again, at the first stream.
+    pub(super) const fn restart_walk(&mut self) {
         self.walk_from = Some(0);
     }
 
-    /// Like [`Self::search_backlog`], but continues after the last delivered stream, and then wraps around. A member
-    /// with long jobs searches after each one, and would otherwise never reach the last streams.
+    /// Walks through the backlog from after the last delivered stream, and then wraps around. A member with long jobs
+    /// walks after each one, and would never reach the last streams if it started at the first.
     ///
     /// A walk in progress continues instead, unless `has_skipped` is true because the member could not get streams.
-    pub(super) fn search_backlog_in_turn(&mut self, has_skipped: bool) {
+    pub(super) fn resume_walk(&mut self, has_skipped: bool) {
         let from = self.walk_from.filter(|_| !has_skipped).unwrap_or(self.resume_slot);
         self.walk_from = Some(from);
         self.is_walk_repeated = from > 0;
     }
 
-    /// Makes the next [`Self::search_backlog_in_turn`] start with this stream.
+    /// Makes the next [`Self::resume_walk`] start with this stream.
     pub(super) const fn resume_at(&mut self, stream: StreamId) {
         self.resume_slot = slot_of(stream);
     }

@@ -208,7 +208,7 @@ impl Members {
         self.shared.assignment.end(tenure, TenureEnd::Left);
         self.checked_to = Some(Bound::Unbounded);
         notices.check_at(now_us);
-        self.search_backlogs(notices);
+        self.restart_walks(notices);
     }
 
     /// Drops all members.
@@ -231,7 +231,7 @@ impl Members {
             notices.check_at(self.start_us);
         } else if !planted!(is_scanning, DeliveryPrecedesScan => false) {
             self.has_started = true;
-            self.search_backlogs(notices);
+            self.restart_walks(notices);
         }
     }
 
@@ -437,7 +437,7 @@ impl Members {
             }
         }
         if has_freed_streams {
-            self.search_backlogs(notices);
+            self.restart_walks(notices);
         }
         let outdated = self.by_id.iter().filter(|(_, member)| member.may_be_ready(now_us, &self.shared.assignment));
         for id in outdated.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -548,16 +548,16 @@ impl Members {
                 Availability::Busy | Availability::Stopping => current == best,
             };
             if gains_streams {
-                member.attachment.search_backlog_in_turn(*other_id == id);
+                member.attachment.resume_walk(*other_id == id);
             }
             notices.woken.extend(member.wake().then_some(*other_id));
         }
     }
 
     /// Makes every member look for streams that it did not have before.
-    fn search_backlogs(&mut self, notices: &mut Notices) {
+    fn restart_walks(&mut self, notices: &mut Notices) {
         for (id, member) in &mut self.by_id {
-            member.attachment.search_backlog();
+            member.attachment.restart_walk();
             notices.woken.extend(member.wake().then_some(*id));
         }
     }
