@@ -36,7 +36,6 @@ use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::lookup::{StreamRef, not_found, stream_deleting};
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::log::Log;
 use crate::shard::read::base::{fetched_stream, owner_reply, route_read};
 use crate::shard::read::disk::{DiskRequests, LogRanges, RANGES_MAX, ReadQueue};
@@ -448,9 +447,7 @@ impl Reader {
                         read.table_rows = None;
                     }
                     SearchOutcome::Need(at) => {
-                        let offset = indexer.tables().offset(at).expect("a table is kept while it is being read");
-
-                        let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
+                        let id = indexer.tables().read_block(step, at);
                         self.reads.insert(id, ReadConsumer::Block(read, at));
                         return None;
                     }

@@ -16,7 +16,6 @@ use crate::event::{Effects, ReadFailure, Reply, ReplyTo, StreamLayout};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
 use crate::shard::groups::step::Step;
-use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::stream::index::IndexEntry;
@@ -165,8 +164,7 @@ impl Indexer {
                     }
                     Probe::Missing => (seq_num..seq_num, (false, false)),
                     Probe::NeedBlock(at) => {
-                        let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                        let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
+                        let id = self.tables.read_block(step, at);
                         self.index_reads.insert(id, IndexRead::Layout(search, at));
                         return;
                     }

@@ -12,7 +12,7 @@ use crate::event::Now;
 use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::{Groups, now_s};
-use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES};
+use crate::shard::index::tables::SCAN_BATCH_ROWS;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::stream::state::Stream;
 
@@ -64,8 +64,7 @@ impl Indexer {
         let mut scan_budget = SCAN_BATCH_ROWS;
         match self.step_lookup(step.log, &mut expiry.lookup, fetched.as_ref(), &mut scan_budget) {
             CursorStep::NeedBlock(at) => {
-                let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
+                let id = self.tables.read_block(step, at);
                 self.index_reads.insert(id, IndexRead::Expiry(Box::new(expiry), at));
             }
             CursorStep::Paused => self.advance_expiry_search(step, expiry, fetched),

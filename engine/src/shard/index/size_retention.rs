@@ -12,7 +12,6 @@ use crate::shard::groups::step::Step;
 use crate::shard::groups::tasks::BackgroundTask;
 use crate::shard::groups::{Groups, now_s};
 use crate::shard::index::retention::EXPIRIES_MAX;
-use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 use crate::shard::index::{IndexRead, Indexer};
 use crate::stream::StreamKey;
 use crate::stream::index::IndexEntry;
@@ -113,8 +112,7 @@ impl Indexer {
                 }
                 CursorStep::Paused => {}
                 CursorStep::NeedBlock(at) => {
-                    let offset = self.tables.offset(at).expect("a table is kept while it is being read");
-                    let id = step.log.read_table(step.cx, at.table, offset, TABLE_BLOCK_BYTES, step.effects);
+                    let id = self.tables.read_block(step, at);
                     self.index_reads.insert(id, IndexRead::Size(search, at));
                     return;
                 }

@@ -30,7 +30,7 @@ use table::{
     TableInfo, TableSet,
 };
 
-use crate::event::{Effect, Effects, TableDone, TableJob};
+use crate::event::{Effect, Effects, LogReadId, TableDone, TableJob};
 use crate::log::index_job::{DeadRows, FirstSegments};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::config::ShardConfig;
@@ -374,9 +374,10 @@ impl Tables {
         indexed.find(|segment| added.is_none_or(|table| !table.info().files().contains(&FileId(segment.0))))
     }
 
-    /// Returns a block's offset in its table file, or `None` if the table no longer exists.
-    pub(crate) fn offset(&self, at: BlockId) -> Option<u64> {
-        self.set.table(at.table).map(|table| table.offset(at.block))
+    /// Starts to read a block that a search needs.
+    pub(crate) fn read_block(&self, step: &mut Step<'_>, at: BlockId) -> LogReadId {
+        let table = self.set.table(at.table).expect("a table is kept while it is being read");
+        step.log.read_table(step.cx, at.table, table.offset(at.block), TABLE_BLOCK_BYTES, step.effects)
     }
 
     /// Returns true if the liveness scan waits for a read.
@@ -753,7 +754,7 @@ fn live_files(log: &Log) -> Vec<FileId> {
 }
 
 /// The size of a table block, the unit of table reads.
-pub(crate) const TABLE_BLOCK_BYTES: u32 = 4096;
+const TABLE_BLOCK_BYTES: u32 = 4096;
 const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table::BLOCK_BYTES == BLOCK_BYTES);
 /// The number of rows in one batch, which takes a few hundred microseconds.
 const ROWS_MAX: usize = 1024;

@@ -11,7 +11,6 @@ use crate::event::{LogReadId, MemberKey, ReadFailure};
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
-use crate::shard::index::tables::TABLE_BLOCK_BYTES;
 
 /// A lookup that waits for a table block.
 #[derive(Debug)]
@@ -90,8 +89,7 @@ impl Subscriptions {
         match search.advance(step.log, indexer, &step.groups[of.slot], fetched) {
             Ok(place) => self.on_located(of, place),
             Err(block) => {
-                let offset = indexer.tables().offset(block).expect("a table is kept while it is being read");
-                let id = step.log.read_table(step.cx, block.table, offset, TABLE_BLOCK_BYTES, step.effects);
+                let id = indexer.tables().read_block(step, block);
                 self.searches.insert(id, WaitingSearch { of, search, block });
             }
         }
