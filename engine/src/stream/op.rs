@@ -12,7 +12,7 @@ use replication::membership::Configuration;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{BasinInfo, TokenChange};
-use crate::format::chunk::{get_chunk, put_chunk};
+use crate::format::chunk::{get_chunk, get_chunk_ids, put_chunk, put_chunk_ids};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
 use crate::format::lineage::LineageOp;
@@ -280,10 +280,7 @@ impl ControlOp {
             Self::ChangeChunks { put, up_to, removed } => {
                 w.u8(12).u64(*up_to).u8(u8::from(put.is_some()));
                 put.iter().for_each(|chunk| put_chunk(&mut w, chunk));
-                w.u32(u32::try_from(removed.len()).expect("only a few chunks are removed at a time"));
-                for ChunkId { term, number } in removed {
-                    w.u64(*term).u32(*number);
-                }
+                put_chunk_ids(&mut w, removed);
             }
             Self::ChangeLineage(change) => change.encode(w.u8(60)),
             Self::MarkLost { id, ranges } => put_lost(w.u8(70).u64(id.0), ranges),
@@ -335,12 +332,7 @@ impl ControlOp {
             12 => {
                 let up_to = r.u64()?;
                 let put = if r.u8()? == 0 { None } else { Some(get_chunk(&mut r)?) };
-                let name = |r: &mut Reader<'_>| Ok(ChunkId { term: r.u64()?, number: r.u32()? });
-                Self::ChangeChunks {
-                    put,
-                    up_to,
-                    removed: (0..r.u32()?).map(|_| name(&mut r)).collect::<Result<_, _>>()?,
-                }
+                Self::ChangeChunks { put, up_to, removed: get_chunk_ids(&mut r)? }
             }
             14 => Self::Origin { node: NodeId(r.u64()?), number: r.u64()? },
             30 => Self::CreateBase(NewBase::decode(&mut r)?),

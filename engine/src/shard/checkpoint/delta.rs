@@ -22,7 +22,7 @@ use model::FeatureLevel;
 use tiering::{Chunk, ChunkId};
 
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter};
-use crate::format::chunk::{get_chunk, put_chunk};
+use crate::format::chunk::{get_chunk, get_chunk_ids, put_chunk, put_chunk_ids};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::keyed_rows::put_keyed_page;
@@ -134,17 +134,13 @@ impl DeltaSource<'_> {
 
 impl ChunkChange {
     fn put(&self, w: &mut Writer) {
-        w.u32(u32::try_from(self.removed.len()).expect("an entry removes few chunks"));
-        for id in &self.removed {
-            w.u64(id.term).u32(id.number);
-        }
+        put_chunk_ids(w, &self.removed);
         w.u8(u8::from(self.put.is_some()));
         self.put.iter().for_each(|chunk| put_chunk(w, chunk));
     }
 
     fn get(r: &mut Reader<'_>) -> Result<Self, Malformed> {
-        let removed = (0..r.u32()?).map(|_| Ok(ChunkId { term: r.u64()?, number: r.u32()? }));
-        let removed = removed.collect::<Result<_, _>>()?;
+        let removed = get_chunk_ids(r)?;
         let put = if r.u8()? == 0 { None } else { Some(get_chunk(r)?) };
         Ok(Self { removed, put })
     }
