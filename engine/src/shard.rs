@@ -63,7 +63,6 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
-use crate::shard::dispatch::corruption::mark_lost::VerifiedLoss;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
 use crate::shard::group_slot::GroupSlot;
@@ -93,6 +92,7 @@ pub use crate::shard::recovery::restore::{
 };
 use crate::shard::repair::Repairs;
 use crate::shard::repair::inspector::Inspector;
+use crate::shard::repair::loss::VerifiedLoss;
 use crate::shard::repair::salvage::Salvages;
 use crate::shard::repair::scrubber::Scrubber;
 pub use crate::shard::repair::{CorruptRange, RepairState, merged};

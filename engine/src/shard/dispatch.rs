@@ -4,7 +4,7 @@
 //! each. An append passes through `writes`. No component imports anything from here.
 
 mod consumers;
-pub(super) mod corruption;
+mod corruption;
 mod events;
 mod history;
 mod hosting;

@@ -1,6 +1,6 @@
 //! Records that fail their checksum. `read_repair` finds an intact copy for a read, `repair` replaces the corrupt one,
 //! and `mark_lost` gives up records that have no intact copy.
 
-pub(crate) mod mark_lost;
+mod mark_lost;
 mod read_repair;
 mod repair;

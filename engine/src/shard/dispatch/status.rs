@@ -1,5 +1,7 @@
 //! Reports on a whole shard: statistics, replication status, debug output and invariant checks.
 
+use bytes::Bytes;
+
 use crate::format::codec::{Reader, Writer};
 use crate::shard::groups::group::Group;
 use crate::shard::log::space::cleaner_reserve_bytes;
@@ -34,6 +36,17 @@ impl Shard {
         assert_eq!(self.log.reads_count(), reads_count as u64, "every read in flight must belong to one component");
         // No fault that the simulator injects can cause this. Corrupt data fails its checksum first.
         assert_eq!(self.cx.stats.last_skipped_deletion, None, "only a deletion that is safe may be attempted");
+    }
+
+    /// Encodes a whole delta of the group whose catalog is being written, and applies it to the base catalog. `read`
+    /// returns an object of the tier.
+    ///
+    /// # Errors
+    ///
+    /// If the result differs from the group's state.
+    pub fn check_catalog_delta(&self, read: impl Fn(&str) -> Option<Bytes>) -> Result<(), String> {
+        let Dispatcher { tier, checkpointer, .. } = &self.dispatcher;
+        tier.check_catalog_delta(&self.cx, &self.groups, checkpointer, read)
     }
 
     /// Returns the current counters and gauges.

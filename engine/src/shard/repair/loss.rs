@@ -14,7 +14,9 @@ use crate::event::{MarkLost, ReplyTo};
 use crate::format::batch::producer_event;
 use crate::format::frame::FrameHeader;
 use crate::shard::read::search::Hole;
+use crate::shard::repair::RecordSpan;
 use crate::stream::lost::{LostRange, LostRanges};
+use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
 /// An administrator's request whose checks are in progress.
@@ -29,6 +31,15 @@ pub(crate) struct LossCheck {
     pub(crate) refusal: Option<Refusal>,
     /// The page that is being derived. `None` while the range is being read.
     scan: Option<PageScan>,
+}
+
+/// A request that has passed its checks, and waits for space in the open extent.
+#[derive(Debug)]
+pub(crate) struct VerifiedLoss {
+    pub(crate) to: ReplyTo,
+    pub(crate) records: RecordSpan,
+    pub(crate) term: u64,
+    pub(crate) op: ControlOp,
 }
 
 /// The reason why records are not marked as lost.

@@ -1,8 +1,9 @@
 //! Merges small chunks of similar size, so that a group's chunk list grows with its data and not with time.
 //!
 //! ```text
-//! eight recent chunks of similar size -> Merge -> uploaded -> a ChangeChunks entry replaces them -> old objects
-//! deleted ```
+//! eight recent chunks of similar size -> Merge -> uploaded -> a ChangeChunks entry replaces them
+//!   -> old objects deleted
+//! ```
 //!
 //! Each record is rewritten once per size class, and large chunks are never merged. If sizes fluctuate, there may never
 //! be eight similar chunks in a row. Once there are many small chunks, the cheapest run of eight is merged instead.

@@ -12,18 +12,9 @@ use crate::shard::log::space::WritePurpose;
 use crate::shard::read::reply::busy_reply;
 use crate::shard::read::search::Copies;
 use crate::shard::repair::RecordSpan;
-use crate::shard::repair::loss::LossCheck;
+use crate::shard::repair::loss::{LossCheck, VerifiedLoss};
 use crate::shard::repair::salvage::Purpose;
 use crate::stream::op::ControlOp;
-
-/// A request that has passed its checks, and waits for space in the open extent.
-#[derive(Debug)]
-pub(crate) struct VerifiedLoss {
-    to: ReplyTo,
-    records: RecordSpan,
-    term: u64,
-    op: ControlOp,
-}
 
 impl Dispatcher {
     pub(crate) fn mark_lost(&mut self, step: &mut Step<'_>, to: ReplyTo, request: MarkLost) {

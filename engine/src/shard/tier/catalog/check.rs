@@ -8,55 +8,56 @@ use tiering::catalogs::base_names;
 
 use crate::format::catalog;
 use crate::format::codec::Writer;
-use crate::shard::Shard;
+use crate::shard::checkpoint::Checkpointer;
 use crate::shard::checkpoint::delta::DeltaCursor;
 use crate::shard::checkpoint::delta::apply::apply_delta;
 use crate::shard::checkpoint::page::SnapshotPage;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
 use crate::shard::groups::group::Group;
 use crate::shard::step_budget::StepBudget;
+use crate::shard::tier::Tier;
 use crate::shard::tier::catalog::base::{BaseCatalog, has_recorded_all_changes};
 use crate::stream::checkpoint_row::put_row_without_index;
 use crate::stream::state::Stream;
 
-impl Shard {
-    /// Encodes a whole delta of the group whose catalog is being written, and applies it to the base catalog. `read`
-    /// returns an object of the tier.
-    ///
-    /// # Errors
-    ///
-    /// If the result differs from the group's state.
-    pub fn check_catalog_delta(&self, read: impl Fn(&str) -> Option<Bytes>) -> Result<(), String> {
-        let tier = &self.dispatcher.tier;
-        let Some(group) = tier.cataloged_slot().and_then(|slot| self.groups.get(slot)) else { return Ok(()) };
+impl Tier {
+    /// See [`Shard::check_catalog_delta`](crate::shard::Shard::check_catalog_delta).
+    pub(crate) fn check_catalog_delta(
+        &self,
+        cx: &Context,
+        groups: &Groups,
+        checkpointer: &Checkpointer,
+        read: impl Fn(&str) -> Option<Bytes>,
+    ) -> Result<(), String> {
+        let Some(group) = self.cataloged_slot().and_then(|slot| groups.get(slot)) else { return Ok(()) };
         let is_usable = |base: &&BaseCatalog| {
-            base.bytes.is_some()
-                && self.groups.leads_in(&self.cx, group.slot, base.term)
-                && has_recorded_all_changes(group)
+            base.bytes.is_some() && groups.leads_in(cx, group.slot, base.term) && has_recorded_all_changes(group)
         };
-        let Some(base) = tier.per_group[group.slot].base_catalog.as_ref().filter(is_usable) else { return Ok(()) };
+        let Some(base) = self.per_group[group.slot].base_catalog.as_ref().filter(is_usable) else { return Ok(()) };
         // A later leader may have deleted it.
         let [name, _] = base_names(group.id, base.index, base.term);
         let Some(stored) = read(&name) else { return Ok(()) };
 
-        let catalog = apply_delta(&stored, &self.encode_delta(group, base));
+        let catalog = apply_delta(&stored, &encode_delta(cx, checkpointer, group, base));
         let catalog = catalog.map_err(|input| format!("a delta does not apply to {name}: bad {input:?}"))?;
         let page = catalog::open(&catalog).and_then(|(_, pieces)| SnapshotPage::decode(pieces, group.id));
         let page = page.map_err(|_| format!("a delta makes {name} corrupt"))?;
         find_difference(page, group).map_or(Ok(()), |part| Err(format!("{name} and its delta have the wrong {part}")))
     }
+}
 
-    fn encode_delta(&self, group: &Group, base: &BaseCatalog) -> Bytes {
-        let level = group.feature_level(&self.cx);
-        let source = base.delta_source(group, level);
-        let mut pieces = Vec::new();
-        let mut cursor = Some(DeltaCursor::start(&self.dispatcher.checkpointer, group));
-        while let Some(from) = cursor {
-            let (page, next) = source.encode_page(&mut StepBudget::default(), from);
-            pieces.extend_from_slice(&page);
-            cursor = next;
-        }
-        catalog::wrap(&pieces, self.cx.config.deployment(level), group.id, group.applied_index)
+fn encode_delta(cx: &Context, checkpointer: &Checkpointer, group: &Group, base: &BaseCatalog) -> Bytes {
+    let level = group.feature_level(cx);
+    let source = base.delta_source(group, level);
+    let mut pieces = Vec::new();
+    let mut cursor = Some(DeltaCursor::start(checkpointer, group));
+    while let Some(from) = cursor {
+        let (page, next) = source.encode_page(&mut StepBudget::default(), from);
+        pieces.extend_from_slice(&page);
+        cursor = next;
     }
+    catalog::wrap(&pieces, cx.config.deployment(level), group.id, group.applied_index)
 }
 
 /// Returns the first part in which a catalog differs from the state of a group.
