@@ -268,17 +268,12 @@ pub async fn read_rows<S: ChunkSource + Sync>(
     chunk: &Chunk,
 ) -> Result<Vec<Row>, TierError> {
     let open = source.open(group, chunk).await?;
-    let mut cursor = MergingCursor::new([open.table.clone()]);
-    let mut fetched = None;
+    let mut reader = RowReader::new(source, group, &open, RowCursor::All(MergingCursor::new([open.table.clone()])));
     let mut rows = Vec::new();
-    loop {
-        let get_block = |at| cached_block(&fetched, at);
-        match cursor.step(get_block, |_| true, &mut u32::MAX.clone()) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
-            CursorStep::Found(row) => rows.push(row),
-            CursorStep::Paused | CursorStep::Done => return Ok(rows),
-        }
+    while let Some(row) = reader.next().await? {
+        rows.push(row);
     }
+    Ok(rows)
 }
 
 /// Lists up to `streams_max` streams of a chunk, starting after the stream `after`. The flag is true if more streams
@@ -297,45 +292,80 @@ pub async fn list_streams<S: ChunkSource + Sync>(
     let open = source.open(group, chunk).await?;
     let start_key =
         Key { group, stream: after.unwrap_or(StreamId(0)), first_seq_num: if after.is_some() { u64::MAX } else { 0 } };
-    let mut rows = MergingCursor::starting_at([open.table.clone()], &start_key);
-    let mut fetched = None;
+    let cursor = MergingCursor::starting_at([open.table.clone()], &start_key);
+    let mut reader = RowReader::new(source, group, &open, RowCursor::All(cursor));
     let mut streams = Vec::<StreamRange>::new();
-    loop {
-        let get_block = |at| cached_block(&fetched, at);
-        match rows.step(get_block, |row| after.is_none_or(|after| row.key.stream > after), &mut u32::MAX.clone()) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
-            CursorStep::Found(row) => {
-                let bytes = u64::from(row.span_bytes);
-                let Row { key, end_seq_num, .. } = row;
-                if let Some(last) = streams.last_mut().filter(|last| last.stream == key.stream) {
-                    last.end_seq_num = end_seq_num;
-                    last.bytes += bytes;
-                    continue;
-                }
-                if streams.len() == streams_max {
-                    return Ok((streams, true));
-                }
-                streams.push(StreamRange { stream: key.stream, first_seq_num: key.first_seq_num, end_seq_num, bytes });
-            }
-            CursorStep::Paused | CursorStep::Done => return Ok((streams, false)),
+    while let Some(Row { key, end_seq_num, span_bytes, .. }) = reader.next().await? {
+        if Some(key.stream) <= after {
+            continue;
+        }
+        let bytes = u64::from(span_bytes);
+        if let Some(last) = streams.last_mut().filter(|last| last.stream == key.stream) {
+            last.end_seq_num = end_seq_num;
+            last.bytes += bytes;
+        } else if streams.len() == streams_max {
+            return Ok((streams, true));
+        } else {
+            streams.push(StreamRange { stream: key.stream, first_seq_num: key.first_seq_num, end_seq_num, bytes });
         }
     }
+    Ok((streams, false))
 }
 
-/// Returns the most recently fetched block if it is the block at `at`.
-pub(crate) fn cached_block(fetched: &Option<(BlockId, Block)>, at: BlockId) -> Option<Block> {
-    fetched.as_ref().filter(|(position, _)| *position == at).map(|(_, block)| block.clone())
-}
-
-pub(crate) async fn read_block<S: ChunkSource + Sync>(
-    source: &S,
+/// Reads rows of a chunk's table in key order, and downloads its blocks as they are needed.
+pub(crate) struct RowReader<'a, S> {
+    source: &'a S,
     group: GroupId,
-    chunk: &Chunk,
-    open: &OpenChunk,
-    at: BlockId,
-) -> Result<Block, TierError> {
-    let bytes = source.read_range(group, chunk, open.block(at.block)).await?;
-    open.table.block(at.block, &bytes).map_err(|reason| lost(group, chunk, reason))
+    open: &'a OpenChunk,
+    cursor: RowCursor,
+    /// The block that was downloaded last.
+    fetched: Option<(BlockId, Block)>,
+}
+
+enum RowCursor {
+    All(MergingCursor),
+    OneStream(Lookup),
+}
+
+impl<'a, S: ChunkSource + Sync> RowReader<'a, S> {
+    const fn new(source: &'a S, group: GroupId, open: &'a OpenChunk, cursor: RowCursor) -> Self {
+        Self { source, group, open, cursor, fetched: None }
+    }
+
+    /// Returns a reader of the rows of the query's stream that end after its first record.
+    pub(crate) fn for_query(source: &'a S, open: &'a OpenChunk, query: TierQuery) -> Self {
+        let TierQuery { group, stream, from_seq_num, .. } = query;
+        let lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
+        Self::new(source, group, open, RowCursor::OneStream(lookup))
+    }
+
+    /// Returns the next row, or `None` after the last one.
+    pub(crate) async fn next(&mut self) -> Result<Option<Row>, TierError> {
+        loop {
+            match self.step() {
+                CursorStep::NeedBlock(at) => self.fetch(at).await?,
+                CursorStep::Found(row) => return Ok(Some(row)),
+                CursorStep::Paused | CursorStep::Done => return Ok(None),
+            }
+        }
+    }
+
+    fn step(&mut self) -> CursorStep {
+        let blocks = |at| self.fetched.as_ref().filter(|(position, _)| *position == at).map(|(_, block)| block.clone());
+        let mut budget = u32::MAX;
+        match &mut self.cursor {
+            RowCursor::All(cursor) => cursor.step(blocks, |_| true, &mut budget),
+            RowCursor::OneStream(lookup) => lookup.step(blocks, |_| true, &mut budget),
+        }
+    }
+
+    async fn fetch(&mut self, at: BlockId) -> Result<(), TierError> {
+        let Self { source, group, open, .. } = *self;
+        let bytes = source.read_range(group, open.chunk(), open.block(at.block)).await?;
+        let block = open.table.block(at.block, &bytes).map_err(|reason| lost(group, open.chunk(), reason))?;
+        self.fetched = Some((at, block));
+        Ok(())
+    }
 }
 
 pub(crate) async fn read_unit_directory<S: ChunkSource + Sync>(
@@ -383,28 +413,15 @@ async fn find_rows<S: ChunkSource + Sync>(
     query: TierQuery,
     may_start: impl Fn(&Row) -> bool,
 ) -> Result<Option<RowRun>, TierError> {
-    let TierQuery { group, stream, from_seq_num, .. } = query;
-    let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
-    let mut fetched = None;
-    let mut run = None::<RowRun>;
-    loop {
-        let mut budget = u32::MAX;
-        let get_block = |at| cached_block(&fetched, at);
-        match lookup.step(get_block, |_| true, &mut budget) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, open.chunk(), open, at).await?)),
-            CursorStep::Found(row) => {
-                let is_wanted = match &mut run {
-                    None => may_start(&row),
-                    Some(run) => run.try_extend(&row, query),
-                };
-                if !is_wanted {
-                    return Ok(run);
-                }
-                run.get_or_insert_with(|| RowRun::from_row(&row, from_seq_num));
-            }
-            CursorStep::Paused | CursorStep::Done => return Ok(run),
+    let mut reader = RowReader::for_query(source, open, query);
+    let Some(first) = reader.next().await?.filter(may_start) else { return Ok(None) };
+    let mut run = RowRun::from_row(&first, query.from_seq_num);
+    while let Some(row) = reader.next().await? {
+        if !run.try_extend(&row, query) {
+            break;
         }
     }
+    Ok(Some(run))
 }
 
 /// A run of contiguous rows.

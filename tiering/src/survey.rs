@@ -1,11 +1,11 @@
 //! Finds out what the chunks of a group have at and after a record that a read has failed to get.
 
 use model::Position;
-use table::{CursorStep, Lookup, Row, Seek, SeekGoal};
+use table::Row;
 
 use crate::chunk::Chunk;
 use crate::chunk_index::ChunkIndex;
-use crate::lookup::{ChunkSource, TierError, TierQuery, cached_block, read_block};
+use crate::lookup::{ChunkSource, RowReader, TierError, TierQuery};
 
 /// The result of a survey. Chunks whose index is unreadable count as empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,16 +52,8 @@ pub(crate) async fn survey<S: ChunkSource + Sync>(
 async fn first_row<S: ChunkSource + Sync>(
     source: &S,
     chunk: &Chunk,
-    TierQuery { group, stream, from_seq_num, .. }: TierQuery,
+    query: TierQuery,
 ) -> Result<Option<Row>, TierError> {
-    let open = source.open(group, chunk).await?;
-    let mut lookup = Lookup::new(Seek { group, stream, from_seq_num, goal: SeekGoal::Any }, [open.table.clone()]);
-    let mut fetched = None;
-    loop {
-        match lookup.step(|at| cached_block(&fetched, at), |_| true, &mut u32::MAX.clone()) {
-            CursorStep::NeedBlock(at) => fetched = Some((at, read_block(source, group, chunk, &open, at).await?)),
-            CursorStep::Found(row) => return Ok(Some(row)),
-            CursorStep::Paused | CursorStep::Done => return Ok(None),
-        }
-    }
+    let open = source.open(query.group, chunk).await?;
+    RowReader::for_query(source, &open, query).next().await
 }
