@@ -296,7 +296,8 @@ pub async fn list_streams<S: ChunkSource + Sync>(
     let mut reader = RowReader::new(source, group, &open, RowCursor::All(cursor));
     let mut streams = Vec::<StreamRange>::new();
     while let Some(Row { key, end_seq_num, span_bytes, .. }) = reader.next().await? {
-        if Some(key.stream) <= after {
+        // Stream IDs are unique only within a group, and a misplaced object has the rows of another.
+        if key.group != group || Some(key.stream) <= after {
             continue;
         }
         let bytes = u64::from(span_bytes);
