@@ -25,7 +25,8 @@ impl CounterLog {
             tracing::error!(
                 shard,
                 count,
-                "ignored invalid Raft messages, so a replica may fall behind; check the versions in `millrace cluster status`"
+                "ignored invalid Raft messages, so a replica may fall behind; check the versions in \
+                 `millrace cluster status`"
             );
         }
         if let Some(reason) = stats.last_skipped_deletion
