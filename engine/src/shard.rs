@@ -40,6 +40,7 @@ mod read;
 mod recovery;
 mod repair;
 mod replica_changes;
+mod skipped_deletion;
 mod stats;
 mod step_budget;
 #[cfg(test)]
@@ -62,7 +63,6 @@ pub use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 pub(crate) use crate::shard::config::{CONTROL_BYTES_MAX, SWITCH_BYTES_MAX};
 pub use crate::shard::config::{EXTENT_BYTES_MIN, GROUPS_MAX, RecoveryError, SEGMENT_BYTES_MIN, ShardConfig};
 use crate::shard::context::Context;
-use crate::shard::dispatch::mark_lost::VerifiedLoss;
 pub use crate::shard::erasure::ErasureDeadline;
 use crate::shard::erasure::ErasureState;
 use crate::shard::group_slot::GroupSlot;
@@ -92,10 +92,12 @@ pub use crate::shard::recovery::restore::{
 };
 use crate::shard::repair::Repairs;
 use crate::shard::repair::inspector::Inspector;
+use crate::shard::repair::loss::VerifiedLoss;
 use crate::shard::repair::salvage::Salvages;
 use crate::shard::repair::scrubber::Scrubber;
 pub use crate::shard::repair::{CorruptRange, RepairState, merged};
 use crate::shard::replica_changes::ReplicaChanges;
+pub use crate::shard::skipped_deletion::SkippedDeletion;
 pub use crate::shard::stats::{GroupsStatus, ScrubStatus, ShardStats};
 pub use crate::shard::step_budget::{LongestSteps, StepKind};
 use crate::shard::tier::Tier;
