@@ -27,6 +27,13 @@ fn large_checkpoints_are_further_apart() {
     assert!((3..=7).contains(&count), "{count} checkpoints for 20 MB of log");
 }
 
+/// Closes the current segment, and lets it get its table and be uploaded.
+fn close_segment(rig: &mut Rig) {
+    let mut effects = rig.with_step(|dispatcher, step| assert!(dispatcher.close_segment(step)));
+    rig.execute(&mut effects);
+    rig.advance_time(6_000);
+}
+
 /// Writes segments in which each of 200 streams has `records_count` numbered records, each with a row of its own.
 fn write_segments(rig: &mut Rig, segments_count: u64, records_count: u64) {
     for segment in 0..segments_count {
@@ -34,7 +41,7 @@ fn write_segments(rig: &mut Rig, segments_count: u64, records_count: u64) {
             (0..200).for_each(|number| append(rig, &format!("s{number}"), &seq_num.to_le_bytes()));
             rig.advance_time(1);
         }
-        rig.advance_time(6_000);
+        close_segment(rig);
     }
 }
 
@@ -60,6 +67,7 @@ fn rig_with_dead_rows(no_checkpoints: bool) -> Rig {
     for number in 2..200 {
         rig.request(Op::DeleteStream { target: target(&format!("s{number}")) });
     }
+    close_segment(&mut rig);
     rig.advance_time(300_000);
     rig
 }
@@ -86,7 +94,7 @@ fn dead_rows_stay_until_a_checkpoint_records_their_death() {
 fn evict_all(rig: &mut Rig) {
     for _ in 0..12 {
         append(rig, "filler", b"x");
-        rig.advance_time(6_000);
+        close_segment(rig);
     }
     rig.advance_time(600_000);
 }
@@ -119,7 +127,7 @@ fn a_scan_during_a_merge_keeps_the_segment_that_coalesced_rows_point_to() {
     // The newest of the evicted segments, which becomes the anchor, has only records of this stream.
     for _ in 0..4 {
         append(&mut rig, "filler", b"x");
-        rig.advance_time(6_000);
+        close_segment(&mut rig);
     }
     assert!(rig.shard.log.segments().is_only_in_tier(SegmentNo(4)), "{}", rig.shard.debug_state());
     rig.held_jobs = Some(Vec::new());
