@@ -5,8 +5,8 @@ use model::{GroupId, Holder, Routes};
 use tiering::Compression;
 
 use crate::event::{Append, ClassRequest, Op, Read, ReadLimits, ReadStart, Reply, Target};
-use crate::shard::ShardConfig;
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, basin, batch, command, config, records_of, spec, target};
+use crate::shard::{ErasureDeadline, ShardConfig};
 
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
@@ -48,7 +48,8 @@ fn a_deleted_stream_leaves_a_small_chunk_that_another_stream_still_uses() {
 #[test]
 #[ignore = "very slow"]
 fn a_trimmed_batch_leaves_a_mostly_live_chunk_after_a_day_with_one_rewrite() {
-    let mut rig = native();
+    let erasure_deadline = Some(ErasureDeadline::from_days(3));
+    let mut rig = start(ShardConfig { erasure_deadline, ..config() }, native().disk);
     rig.append("s", &[b"secret"]);
     // The trim point lies inside this batch.
     rig.append("s", &[b"first", b"second"]);
