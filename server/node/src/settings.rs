@@ -5,6 +5,7 @@
 
 pub mod advertise;
 mod args;
+mod bounds;
 mod check;
 mod drives;
 mod environment;
@@ -22,6 +23,7 @@ mod reference;
 pub mod schema_registry;
 mod shared;
 mod spelling;
+mod spelling_warnings;
 mod warnings;
 
 use std::path::{Path, PathBuf};
@@ -46,12 +48,13 @@ use self::environment::Environment;
 pub use self::file::SettingsFile;
 use self::file::{File, read_file};
 pub use self::identity::is_loopback_url;
-use self::info::{SettingInfo, Syntax};
+use self::info::SettingInfo;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;
 pub use self::print::ResolvedSetting;
 use self::print::Source;
 use self::schema_registry::SchemaRegistryUrl;
+use self::spelling::Syntax;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
@@ -613,7 +616,7 @@ impl LoadedSettings {
     /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
     #[must_use]
     pub fn spelling_warnings(&self, level: FeatureLevel) -> Vec<String> {
-        spelling::warnings(&self.resolved, level)
+        spelling_warnings::warnings(&self.resolved, level)
     }
 
     /// Returns all warnings, for a command that only examines the settings. Those about spellings need an existing data

@@ -14,7 +14,7 @@ use peers::identity::JoinSecret;
 use replication::ReplicaConfig;
 use telemetry::clock::now_ms;
 
-use super::parse::{check_at_least, check_within};
+use super::bounds::{check_at_least, check_within};
 use super::{AuthChoice, Settings, StorageClass, recorded_shards_count};
 
 impl Settings {

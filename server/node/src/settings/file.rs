@@ -8,8 +8,8 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::info::{SettingInfo, Syntax};
-use super::spelling::{FormerName, Spelling};
+use super::info::SettingInfo;
+use super::spelling::{FormerName, Spelling, Syntax};
 use super::{SETTINGS, Settings};
 
 /// The contents of a settings file.

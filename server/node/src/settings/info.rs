@@ -14,7 +14,7 @@ use super::Settings;
 use super::environment::Environment;
 use super::parse::ParseSetting;
 use super::print::{ResolvedSetting, Source, ToToml, UNSET};
-use super::spelling::{FormerName, RATE_LIMITS, Spelling};
+use super::spelling::{FormerName, RATE_LIMITS, Spelling, Syntax};
 
 /// The declaration of a setting.
 pub(super) struct SettingInfo {
@@ -30,16 +30,6 @@ pub(super) struct SettingInfo {
     /// Applies the `#[arg]` attribute.
     pub(super) customize: fn(Arg) -> Arg,
     pub(super) field: fn(&mut Settings) -> &mut dyn SettingValue,
-}
-
-/// What the value of a setting adds to the syntax of its type.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Syntax {
-    Plain,
-    /// This word stands for the zero of the type, which has a special meaning.
-    ZeroAs(&'static str),
-    /// The value is an array in the settings file. A flag or a variable has this separator between the items.
-    List(char),
 }
 
 /// The value of a flag or an environment variable.

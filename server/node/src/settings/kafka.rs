@@ -14,7 +14,7 @@ use registry::PARTITIONS_MAX;
 use serde::Deserialize;
 
 use super::Settings;
-use super::parse::{check_at_least, check_within};
+use super::bounds::{check_at_least, check_within};
 
 /// The address at which Kafka clients reach a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

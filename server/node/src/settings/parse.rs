@@ -2,11 +2,10 @@
 
 use std::ffi::OsStr;
 use std::fmt::Display;
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, bail};
 use clap::ValueEnum;
 use commands::duration::Period;
 use commands::retention::Retention;
@@ -116,18 +115,6 @@ impl ParseSetting for RootToken {
     fn read(raw: &OsStr) -> anyhow::Result<Self> {
         parse(as_utf8(raw)?)
     }
-}
-
-/// Checks that the value of the setting `name` is within `allowed`.
-pub(super) fn check_within(name: &str, value: Period, allowed: RangeInclusive<Period>) -> anyhow::Result<()> {
-    ensure!(allowed.contains(&value), "{name} is {value}, but must be from {} to {}", allowed.start(), allowed.end());
-    Ok(())
-}
-
-/// Checks that the value of the setting `name` is at least `min`.
-pub(super) fn check_at_least(name: &str, value: Period, min: Period) -> anyhow::Result<()> {
-    ensure!(value >= min, "{name} is {value}, but must be at least {min}");
-    Ok(())
 }
 
 fn parse<T: FromStr<Err: Display>>(text: &str) -> anyhow::Result<T> {

@@ -11,8 +11,7 @@ use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
-use super::info::Syntax;
-use super::spelling::Spelling;
+use super::spelling::{Spelling, Syntax};
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;

@@ -1,14 +1,6 @@
-//! The spellings of version 0.7.0, which still work, and the warnings about them.
-//!
-//! Version 0.7.0 stops at an unknown key or value, and ignores an unknown variable. A node that may still roll back
-//! must therefore keep the old spellings, and gets a warning for a new one. Only after the finalization of the upgrade
-//! does it get a warning for an old one.
+//! The ways in which a setting can be written, including those of version 0.7.0, which still work.
 
 use anyhow::Context as _;
-use commands::redact::redact_urls;
-use model::FeatureLevel;
-
-use super::print::{ResolvedSetting, Source};
 
 /// The former name of a renamed setting. It works as a flag, a variable and a key, but the help omits it.
 #[derive(Debug)]
@@ -76,8 +68,16 @@ pub(super) const FORMER_NAMES: &[FormerName] = &[
 pub(super) const ADDED_SETTINGS: [&str; 3] = ["allowed-hosts", "erasure-deadline", "scrub-interval"];
 /// The settings in whose items `burst-ms=N` is the old spelling of `burst=Nms`.
 pub(super) const RATE_LIMITS: [&str; 3] = ["token-limits", "basin-limits", "stream-limits"];
-/// The first feature level that version 0.7.0 refuses.
-const LEVEL_WITHOUT_ROLLBACK: FeatureLevel = FeatureLevel(4);
+
+/// What the value of a setting adds to the syntax of its type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Syntax {
+    Plain,
+    /// This word stands for the zero of the type, which has a special meaning.
+    ZeroAs(&'static str),
+    /// The value is an array in the settings file. A flag or a variable has this separator between the items.
+    List(char),
+}
 
 /// How the operator has written a setting. A spelling can be both old and new, as `burst-ms` in an array is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -142,36 +142,6 @@ impl Spelling {
         }
         Ok(items.join(","))
     }
-}
-
-/// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
-pub(super) fn warnings(settings: &[ResolvedSetting], level: FeatureLevel) -> Vec<String> {
-    let warning = if level < LEVEL_WITHOUT_ROLLBACK { new_spelling_warning } else { old_spelling_warning };
-    settings.iter().filter_map(warning).collect()
-}
-
-fn new_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
-    // Version 0.7.0 rejects a line of the file even if a flag or a variable overrides it.
-    let source = match (setting.spelling.is_new, setting.spelling_in_file.is_new) {
-        (true, _) => setting.source,
-        (false, true) => Source::File,
-        (false, false) => return None,
-    };
-    let remedy = match setting.name {
-        "allowed-hosts" => "list the hosts as origins in cors-origin instead",
-        name if ADDED_SETTINGS.contains(&name) => "remove it",
-        _ => "return to its old spelling (docs/reference/settings.md#old-spellings)",
-    };
-    let name = setting.written_name();
-    Some(format!("version 0.7.0 does not understand {name} ({source}) in this form. Before a rollback, {remedy}"))
-}
-
-fn old_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
-    let current = setting.spelling.is_old.then(|| setting.current_spelling())?;
-    // Only lists can have URLs, which may contain credentials.
-    let remedy = if redact_urls(&current) == current { format!("`{current}`") } else { "an array".to_owned() };
-    let name = setting.written_name();
-    Some(format!("{name} ({}) has an old spelling, which still works. Write {remedy} instead", setting.source))
 }
 
 const fn duration(setting: &'static str, flag: &'static str, variable: &'static str, unit: &'static str) -> FormerName {
