@@ -17,7 +17,7 @@ use crate::memory::MemoryChunkStore;
 ///
 /// # Errors
 ///
-/// Fails if an input chunk is corrupt or no frames remain.
+/// Fails if an input chunk is corrupt or belongs to another group, or if no frames remain.
 pub fn merge(
     group: GroupId,
     mut merged: ChunkBuilder,
@@ -31,7 +31,15 @@ pub fn merge(
         let mut memory = MemoryChunkStore::default();
         memory.put(group, chunk.id, object);
         let chunk_frames = memory.read_frames(group, &chunk)?;
-        let retained = memory.read_rows(group, &chunk)?.into_iter().filter_map(|row| retain(row, &chunk_frames));
+        let chunk_rows = memory.read_rows(group, &chunk)?;
+        // The merge would delete a misplaced object, and the right one could then no longer be put back.
+        if chunk_rows.iter().any(|row| row.key.group != group) {
+            return Err(TierError::Lost(format!(
+                "{} has the records of another Raft group",
+                chunk_name(group, chunk.id)
+            )));
+        }
+        let retained = chunk_rows.into_iter().filter_map(|row| retain(row, &chunk_frames));
         rows.extend(retained.map(|row| (row, frames.len())));
         frames.push((chunk.id, chunk_frames));
     }

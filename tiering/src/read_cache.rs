@@ -133,7 +133,13 @@ impl ReadCache {
         streams_max: usize,
     ) -> Result<(Vec<StreamRange>, bool), TierError> {
         let source = MetadataSource::for_scans(self);
-        list_streams(&source, group, chunk, after, streams_max).await.inspect_err(|_| self.evict_tables(group))
+        let listing = list_streams(&source, group, chunk, after, streams_max).await;
+        // Only a misplaced object has no streams. The operator may replace it, or a corrupt one.
+        if listing.as_ref().map_or(true, |(streams, _)| streams.is_empty() && after.is_none()) {
+            self.evict_tables(group);
+            self.open_chunks.remove(&(group, chunk.id));
+        }
+        listing
     }
 
     /// Searches the chunks of `shard` for the row with a record, or else for the next row of its stream. Beyond those

@@ -107,6 +107,10 @@ impl TierContext {
         (catalogs, notes): Folder,
     ) -> Result<(), TierError> {
         let term = written.term;
+        // The owner of a class shard may have lost it during the write. Its successor deletes the old objects.
+        if catalogs.iter().any(|other| other.term > term) {
+            return Ok(());
+        }
         let has_older_term = catalogs.iter().chain(&notes).any(|old| old.term < term);
         let confirmed_term = if has_older_term { self.renew_confirmed_term(group, term).await? } else { 0 };
         let catalogs: Vec<_> = superseded_catalogs(catalogs, term, confirmed_term).collect();

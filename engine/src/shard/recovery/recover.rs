@@ -147,8 +147,8 @@ impl Shard {
         if !config.has_tier && !evicted.is_empty() {
             return Err(config.missing_tier_error());
         }
-        if !evicted.is_empty() && image.tables().is_none() {
-            // The driver would delete the tables, which are the only index of the evicted records.
+        if (needs_later_tables || !evicted.is_empty()) && image.tables().is_none() {
+            // The driver would delete the tables, which are the only index of these records.
             let error = config.fatal_error("the table list is missing, although the checkpoint shows that one existed");
             return Err(RecoveryError { is_index_corrupt: true, ..error });
         }

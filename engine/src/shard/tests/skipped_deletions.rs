@@ -132,3 +132,19 @@ fn a_chunk_whose_object_belongs_to_another_group_does_not_count_as_dead() {
     assert_eq!(skipped(&rig), (1, Some(SkippedDeletion::UnindexedChunk(GroupId(2), id))));
     assert!(rig.shard.groups[rig.slot(2)].applied.tiered.chunks.contains(id));
 }
+
+#[test]
+fn a_merge_rejects_the_object_of_another_group() {
+    let mut rig = rig();
+    rig.append("s", &[b"x"]);
+    rig.advance_time(20_000);
+    let (_, id, object) =
+        rig.disk.tier.objects().find(|(group, ..)| *group == GroupId(1)).expect("the group has a chunk");
+    let chunk = *rig.shard.groups[rig.slot(1)].applied.tiered.chunks.get(0).expect("the chunk is listed");
+    let merge_into = |group| {
+        let merged = tiering::ChunkBuilder::new(group, id, Compression::None);
+        tiering::merge(group, merged, [(chunk, object.to_vec().into())], |row, _| Some(row), |_| true)
+    };
+    assert!(merge_into(GroupId(1)).is_ok());
+    assert!(merge_into(GroupId(2)).is_err_and(|error| error.to_string().contains("another Raft group")));
+}
