@@ -13,12 +13,8 @@ ROOT_TOKEN = "the-root-token-of-the-fixtures"
 JOIN_SECRET = "the-join-secret-of-the-fixture-clusters"
 # The number of data groups in every fixture.
 GROUPS_COUNT = 4
-CENTURY_SECS = 100 * 365 * 86_400
 # Offsets and transactional IDs expire by the settings of the server that opens a fixture.
-ARGUMENTS = [
-    *("--kafka-offsets-retention-secs", CENTURY_SECS),
-    *("--kafka-transactional-id-retention-secs", CENTURY_SECS),
-]
+ARGUMENTS = ["--kafka-offsets-retention", "36500d", "--kafka-transactional-id-retention", "36500d"]
 # The peer addresses are in a cluster's data, and only one can change at a time. Each cluster therefore has a fixed
 # loopback network, and a port outside the range of `free_port`.
 PEER_NETWORKS = {
@@ -131,7 +127,7 @@ def as_principal(server, name, secret):
 
 
 def tier_arguments(folder, flush_secs=1):
-    return ["--tier", f"file:{folder}/bucket", "--tier-express", express_urls(folder), "--tier-flush-secs", flush_secs]
+    return ["--tier", f"file:{folder}/bucket", "--tier-express", express_urls(folder), "--tier-flush", f"{flush_secs}s"]
 
 
 def express_urls(folder):

@@ -16,6 +16,7 @@ import sys
 import time
 
 import fixture_content as content
+import fixture_many_streams as many_streams
 from fixture_rewind import BASIN, write_after_rewind, write_before_rewind
 from fixture_servers import (
     GROUPS_COUNT,
@@ -27,13 +28,13 @@ from fixture_servers import (
     succeed,
     tier_arguments,
 )
-from fixture_state import VARYING, read_state
+from fixture_state import VARYING, read_state, read_stream
 from harness.commands import backups
 from harness.servers.millrace_process import wait_until
 
 HERE = pathlib.Path(__file__).resolve().parent
 
-VERSION = "0.7.0"
+VERSION = "0.8.0"
 # The archives can contain this path, so it must not reveal anything about this machine.
 WORK_FOLDER = pathlib.Path("/tmp/millrace-fixtures")
 SMALL = ["--raft-groups", GROUPS_COUNT, "--log-bytes-max", "256MiB"]
@@ -64,6 +65,7 @@ def pack(folder, archive):
     """Stores runs of zeros as holes, so that a test need not write them."""
     for segment in folder.rglob("*.seg"):
         subprocess.run(["fallocate", "--dig-holes", segment], check=True)
+    archive.parent.mkdir(exist_ok=True)
     omitted = [f"--exclude={pattern}" for pattern in ("*.log", "join-secret", "standard.tmp", "express.tmp")]
     options = ["--sparse", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", *omitted]
     subprocess.run(["tar", "-cJf", archive, *options, "-C", folder, *sorted(os.listdir(folder))], check=True)
@@ -269,6 +271,48 @@ def make_abandoned(folder):
         return finish_rewind(server, folder)
 
 
+def make_deltas(folder):
+    """Leaves the latest changes of each data group in a catalog delta."""
+    deltas = lambda: {path.parent for path in folder.glob("bucket/catalog/*/*.delta-*")}
+    with FixtureNode(folder, arguments=[*SMALL, *tier_arguments(folder)]) as server:
+        many_streams.create(server)
+        time.sleep(5)
+        many_streams.change(server)
+        wait_until(lambda: len(deltas()) == GROUPS_COUNT, "every data group has a delta", 60)
+        time.sleep(5)
+    return {}
+
+
+def make_lost(folder):
+    """Marks one corrupt record as lost before a checkpoint, and another after it. A backup has both marks."""
+    options = {"environment": {"S2_ACCESS_TOKEN": ROOT_TOKEN}}
+    with FixtureNode(folder, arguments=[*SMALL, "--shards", "1"]) as server:
+        # `read_state` expects the basin of the topics.
+        server.create_topic(1, content.TOPIC_FOREVER, "empty")
+        basin = content.create_basin(server, "damaged-basin")
+        for era in content.ERAS:
+            stream = basin.create_stream(name=era)
+            for body in ("kept", f"lost {era}", "also kept"):
+                succeed(stream.append(body))
+            # A server writes a checkpoint when it stops only after enough appends.
+            content.write_bulk(basin, f"{era}-bulk", BULK_COUNT)
+            stop(server)
+            corrupt(server, f"lost {era}")
+            endpoint = ["--endpoint", server.start().target]
+            backups.finish(backups.spawn("cluster", "scrub", "--wait", *endpoint, **options))
+            mark = ["cluster", "mark-lost", f"{basin.name}/{era}", 1, "--yes", "--json", *endpoint]
+            backups.succeeded(backups.finish(backups.spawn(*mark, **options)))
+            assert [record["seq_num"] for record in read_stream(stream)["records"]] == [0, 2]
+        backups.back_up(server, folder / "backups", **options)
+        return {"memory": {}, "state": read_state(server)}
+
+
+def corrupt(server, text):
+    """Changes every copy of a record in the log of a stopped server."""
+    for segment in server.data.rglob("*.seg"):
+        segment.write_bytes(segment.read_bytes().replace(text.encode(), text.upper().encode()))
+
+
 MAKERS = {
     "single": make_single,
     "cluster": make_cluster,
@@ -278,6 +322,8 @@ MAKERS = {
     "recovered": make_recovered,
     "diverged": make_diverged,
     "abandoned": make_abandoned,
+    "deltas": make_deltas,
+    "lost": make_lost,
 }
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import tarfile
 
 import pytest
 
+import fixture_many_streams as many_streams
 from fixture_content import append_and_read, continue_era, create_basin, renew_catalogs, wait_for_compaction
 from fixture_rewind import continue_after_rewind
 from fixture_servers import (
@@ -23,14 +24,18 @@ from harness.commands import backups
 from harness.servers.millrace_process import wait_until
 
 HERE = pathlib.Path(__file__).parent
-VERSIONS = ["0.5.0", pytest.param("0.6.0", marks=pytest.mark.full), pytest.param("0.7.0", marks=pytest.mark.full)]
+VERSIONS = ["0.5.0", *(pytest.param(version, marks=pytest.mark.full) for version in ("0.6.0", "0.7.0", "0.8.0"))]
 CLUSTERS = [
     *(pytest.param("0.5.0", f"cluster-{origin}", marks=pytest.mark.full) for origin in ("init", "join", "grown")),
     pytest.param("0.6.0", "cluster", marks=pytest.mark.full),
     ("0.7.0", "cluster"),
+    pytest.param("0.8.0", "cluster", marks=pytest.mark.full),
 ]
-REWOUND_SERVERS = [("0.6.0", "restored"), ("0.7.0", "restored"), ("0.7.0", "abandoned")]
-RECOVERED_CLUSTERS = [("0.6.0", "recovered"), ("0.7.0", "recovered")]
+REWOUND_SERVERS = [
+    ("0.6.0", "restored"),
+    *((version, name) for version in ("0.7.0", "0.8.0") for name in ("restored", "abandoned")),
+]
+RECOVERED_CLUSTERS = [(version, "recovered") for version in ("0.6.0", "0.7.0", "0.8.0")]
 
 
 def unpack(version, name, folder):
@@ -102,7 +107,7 @@ def restore_tier(folder, needs_confirmation=False):
     return backups.succeeded(backups.restore(*arguments, stdin=subprocess.DEVNULL))
 
 
-@pytest.mark.parametrize("version", [pytest.param("0.5.0", marks=pytest.mark.smoke), "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", [pytest.param("0.5.0", marks=pytest.mark.smoke), "0.6.0", "0.7.0", "0.8.0"])
 def test_a_killed_server_keeps_everything(tmp_path, driver, version):
     expected = unpack(version, "single", tmp_path)
     run("inspect", tmp_path / "data")
@@ -112,7 +117,7 @@ def test_a_killed_server_keeps_everything(tmp_path, driver, version):
 
 def test_a_server_with_drives_keeps_everything(tmp_path, driver):
     expected = unpack("0.5.0", "drives", tmp_path)
-    with FixtureNode(tmp_path, driver, ["--shards", "0", *drives_arguments(tmp_path)]) as server:
+    with FixtureNode(tmp_path, driver, ["--shards", "auto", *drives_arguments(tmp_path)]) as server:
         check_single_server(server, expected)
 
 
@@ -240,15 +245,17 @@ def test_the_tier_of_a_rewound_deployment_is_restored_with_its_latest_history(tm
         check_rewound(server, expected, tmp_path)
 
 
-def test_a_superseded_server_stays_halted(tmp_path, driver):
-    unpack("0.7.0", "restored", tmp_path)
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_a_superseded_server_stays_halted(tmp_path, driver, version):
+    unpack(version, "restored", tmp_path)
     with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), "superseded").halted() as server:
         stream = Client(server, "rewound-basin").stream("plain")
         assert [record["body"] for record in read_stream(stream)["records"]] == ["before"]
 
 
-def test_a_diverged_server_stays_halted_until_it_abandons_the_later_history(tmp_path, driver):
-    unpack("0.7.0", "diverged", tmp_path)
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_a_diverged_server_stays_halted_until_it_abandons_the_later_history(tmp_path, driver, version):
+    unpack(version, "diverged", tmp_path)
     with FixtureNode(tmp_path, driver, tier_arguments(tmp_path)).halted() as server:
         run("tier", "abandon", f"file:{tmp_path}/bucket", "--accept-data-loss")
         server.wait_until_resumed()
@@ -256,3 +263,22 @@ def test_a_diverged_server_stays_halted_until_it_abandons_the_later_history(tmp_
         append_and_read(stream, "upgraded")
         assert [record["body"] for record in read_stream(stream)["records"]] == ["before", "upgraded"]
         check_tier_continues(server, tmp_path)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["data", "restored"])
+def test_the_changes_in_catalog_deltas_are_kept(tmp_path, driver, name):
+    unpack("0.8.0", "deltas", tmp_path)
+    if name == "restored":
+        restore_tier(tmp_path)
+    with FixtureNode(tmp_path, driver, tier_arguments(tmp_path), name) as server:
+        many_streams.check(server)
+
+
+@pytest.mark.parametrize("name", ["data", "restored"])
+def test_records_that_were_marked_as_lost_are_still_passed(tmp_path, driver, name):
+    expected = unpack("0.8.0", "lost", tmp_path)
+    if name == "restored":
+        backups.succeeded(backups.restore(tmp_path / "backups", tmp_path / name))
+    with FixtureNode(tmp_path, driver, ["--shards", "auto"], name) as server:
+        check_single_server(server, expected)
