@@ -137,6 +137,7 @@ fn a_chunk_whose_object_belongs_to_another_group_does_not_count_as_dead() {
 fn a_merge_rejects_the_object_of_another_group() {
     let mut rig = rig();
     rig.append("s", &[b"x"]);
+    rig.append("bulk", &[b"y"]);
     rig.advance_time(20_000);
     let (_, id, object) =
         rig.disk.tier.objects().find(|(group, ..)| *group == GroupId(1)).expect("the group has a chunk");
