@@ -69,7 +69,7 @@ pub(super) const ADDED_SETTINGS: [&str; 3] = ["allowed-hosts", "erasure-deadline
 /// The settings in whose items `burst-ms=N` is the old spelling of `burst=Nms`.
 pub(super) const RATE_LIMITS: [&str; 3] = ["token-limits", "basin-limits", "stream-limits"];
 
-/// What the value of a setting adds to the syntax of its type.
+/// The forms that a setting's value may have beyond those of its type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Syntax {
     Plain,
@@ -79,7 +79,7 @@ pub(super) enum Syntax {
     List(char),
 }
 
-/// How the operator has written a setting. A spelling can be both old and new, as `burst-ms` in an array is.
+/// The way in which the operator has written a setting. It can be both old and new, as `burst-ms` in an array is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Spelling {
     /// The former name, if the operator has used it.

@@ -133,7 +133,7 @@ fn respelling_the_file_requires_no_restart() {
 }
 
 #[test]
-fn a_mixed_spelling_is_an_error_that_says_what_to_write() {
+fn a_mixed_spelling_is_an_error_with_a_remedy() {
     for (line, expected) in [
         ("tier-flush = 60", "a duration with a unit"),
         (r#"tier-flush-secs = "60s""#, "To give a unit, use `tier-flush`"),
