@@ -85,11 +85,11 @@ class Soak:
             consumer = basin.consumer("follower")
             await consumer.ensure(start="earliest")
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(consumer.run(self.consume, concurrency=8))
+                member = tasks.create_task(consumer.run(self.consume, concurrency=8))
                 load = tasks.create_task(self.start_streams(basin, tasks))
                 await self.observe(seconds)
                 load.cancel()
-                consumer.stop()
+                member.cancel()
 
     async def consume(self, batch):
         self.consumed_count += len(batch.records)
