@@ -35,6 +35,8 @@ use super::steering::{self, WorkerId};
 /// A bidirectional byte stream, with or without TLS.
 pub type Channel = Box<dyn Duplex>;
 
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 /// See [`Channel`].
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -179,10 +181,7 @@ pub async fn open_unverified(address: &str) -> io::Result<Channel> {
 /// # Errors
 ///
 /// If the caller sends nothing, fails the TLS handshake, or uses plain text where that is not allowed.
-pub fn accept(
-    stream: TcpStream,
-    me: &Identity,
-) -> Pin<Box<dyn Future<Output = io::Result<(Channel, Caller)>> + Send + '_>> {
+pub fn accept(stream: TcpStream, me: &Identity) -> BoxFuture<'_, io::Result<(Channel, Caller)>> {
     Box::pin(identify_caller(stream, me))
 }
 
