@@ -64,15 +64,21 @@ impl RestoreConsumer {
     ) -> Result<(), ScenarioViolation> {
         let committed = self.committed.get(&(group, stream)).copied().unwrap_or(0);
         let Some(first) = records.find(|seq_num| *seq_num >= committed) else { return Ok(()) };
-        let Some(turns) = self.first_turns(node, group)? else { return Ok(()) };
+        let Some(turns) = self.turns_until(node, group, stream)? else { return Ok(()) };
         if turns.iter().any(|turn| turn.stream == stream && turn.seq_num <= first) {
             return Ok(());
         }
         Err(violation!("record {first} of {stream:?} in {group:?} is restored and uncommitted, but not in {turns:?}"))
     }
 
-    /// Returns the first turns of a new session, or `None` if the group has yet to install the consumer or to scan.
-    fn first_turns(&mut self, node: &mut RestoreNode, group: GroupId) -> Result<Option<Vec<Turn>>, ScenarioViolation> {
+    /// Returns the turns of a new session until `stream` has one, or until a poll returns none. Returns `None` if the
+    /// group has yet to install the consumer or to scan.
+    fn turns_until(
+        &mut self,
+        node: &mut RestoreNode,
+        group: GroupId,
+        stream: StreamId,
+    ) -> Result<Option<Vec<Turn>>, ScenarioViolation> {
         let reply = node.request(Op::consumer(group, ConsumerAction::List(ConsumerKey::MIN)))?;
         let Reply::Consumer(ConsumerReply::Installed { consumers, .. }) = reply else {
             return Err(violation!("unexpected reply to a listing of consumers: {reply:?}"));
@@ -94,11 +100,16 @@ impl RestoreConsumer {
             concurrency: 1,
         };
         node.request(Op::consumer(group, ConsumerAction::Attach(attachment, session)))?;
-        let poll = TurnPoll::first(member, attachment);
-        let reply = node.request(Op::consumer(group, ConsumerAction::Poll(poll)))?;
-        let Reply::Consumer(ConsumerReply::Turns(turns)) = reply else {
-            return Err(violation!("unexpected reply to a poll: {reply:?}"));
-        };
+        // A stream whose records are in the tier gets its turn after a lookup, which may outlast the first poll.
+        let mut turns = Vec::<Turn>::new();
+        while !turns.iter().any(|turn| turn.stream == stream) {
+            let poll = TurnPoll { received: turns.len() as u64, ..TurnPoll::first(member, attachment) };
+            match node.request(Op::consumer(group, ConsumerAction::Poll(poll)))? {
+                Reply::Consumer(ConsumerReply::Turns(next)) if next.is_empty() => break,
+                Reply::Consumer(ConsumerReply::Turns(next)) => turns.extend(next),
+                reply => return Err(violation!("unexpected reply to a poll: {reply:?}")),
+            }
+        }
         Ok(Some(turns))
     }
 
