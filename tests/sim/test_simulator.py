@@ -104,6 +104,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--consumers --nodes 3 --minutes 1 --seeds 2..4",
         "--consumers --kafka --seeds 1..2 --minutes 1 --twice",
         "--consumers --restore --minutes 1 --seeds 1..5",
+        # Aborted ranges are due for release while a catalog is being written, whose chunk list lacks their page.
+        "--kafka --restore --minutes 1 --seed 1799074943008",
         # A restored stream gets its turn only in the second poll.
         "--consumers --restore --minutes 1 --seed 1799074943008",
         # A shard starts twice in one term, and a compactor from the first start continues its pass.
