@@ -7,7 +7,8 @@ import pytest
 
 from harness.protocols import raw_grpc, raw_h2, raw_http
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
-from harness.servers.millrace_process import Millrace, faults_binary, wait_until
+from harness.servers.millrace_drives import SMALL, DriveServer
+from harness.servers.millrace_process import faults_binary, wait_until
 
 MIB = 1 << 20
 GRPC = {"content-type": "application/grpc"}
@@ -17,10 +18,12 @@ CANCEL = (8).to_bytes(4, "big")
 @pytest.fixture(scope="module")
 def server(driver, tmp_path_factory):
     folder = tmp_path_factory.mktemp("cancellation")
-    server = Millrace(folder / "data", driver, ["--workers", "1", "--shards", "1", "--worker-bytes-max", "128MiB"])
+    # With two drives, no write blocks the worker. Otherwise a small one could, such as the extent that follows a pause.
+    server = DriveServer(folder / "data", driver, [*SMALL, "--worker-bytes-max", "128MiB"])
+    server.drive("add")
     server.binary = faults_binary()
     rules = [f"{point}:stall:while={folder / point}" for point in ("read", "write")]
-    server.environment["MILLRACE_FAULTS"] = ",".join(rules)
+    server.environment["MILLRACE_FAULTS"] = ",".join([*rules, "watchdog:limit=600000"])
     with server:
         stream = raw_http.Account(server.target).create_basin(name="noisy-basin").create_stream(name="s")
         assert stream.append("x").status == 200
@@ -76,13 +79,9 @@ def test_a_cancelled_read_session_stays_charged(server, stall):
 @pytest.mark.parametrize("method, category", [("Append", "bodies"), ("AppendSession", "appends")])
 def test_a_cancelled_append_stays_charged(server, stall, method, category):
     stall("write")
-    # An idle shard would make a small write on the worker's thread, so a large one must stall first.
-    with raw_http.Session.append(raw_http.Basin(server.target, "noisy-basin").stream("s")) as session:
-        session.send_frame(raw_http.append_input([b"x" * 200_000]))
-        before = wait_until(lambda: charged(server, "appends"), "the large append has started")
-        body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
-        cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", GRPC, body)
-        assert charged(server, "appends") > before + 10_000
+    body = raw_grpc.framed(raw_grpc.append_request("noisy-basin", "s", b"x" * 10_000))
+    cancel(server, category, "POST", f"/millrace.v1.RecordService/{method}", GRPC, body)
+    assert charged(server, "appends") > 10_000
 
 
 @pytest.mark.full
