@@ -104,11 +104,14 @@ impl RestoreConsumer {
         let mut turns = Vec::<Turn>::new();
         while !turns.iter().any(|turn| turn.stream == stream) {
             let poll = TurnPoll { received: turns.len() as u64, ..TurnPoll::first(member, attachment) };
-            match node.request(Op::consumer(group, ConsumerAction::Poll(poll)))? {
-                Reply::Consumer(ConsumerReply::Turns(next)) if next.is_empty() => break,
-                Reply::Consumer(ConsumerReply::Turns(next)) => turns.extend(next),
-                reply => return Err(violation!("unexpected reply to a poll: {reply:?}")),
+            let reply = node.request(Op::consumer(group, ConsumerAction::Poll(poll)))?;
+            let Reply::Consumer(ConsumerReply::Turns(next)) = reply else {
+                return Err(violation!("unexpected reply to a poll: {reply:?}"));
+            };
+            if next.is_empty() {
+                break;
             }
+            turns.extend(next);
         }
         Ok(Some(turns))
     }
