@@ -7,6 +7,7 @@ pub mod advertise;
 mod args;
 mod bounds;
 mod check;
+mod choices;
 mod drives;
 mod environment;
 mod file;
@@ -28,7 +29,7 @@ mod warnings;
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use clap::{ArgMatches, Args, FromArgMatches};
 use commands::duration::Period;
 use commands::retention::Retention;
 use commands::size::ByteSize;
@@ -37,12 +38,12 @@ use engine::shard::ErasureDeadline;
 use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
 use model::{FeatureLevel, RetentionPolicy};
 use peers::compression::PeerCompression;
-use serde::Deserialize;
 use telemetry::log::LogFormat;
 
 use self::advertise::Advertise;
 pub use self::args::SettingsArgs;
 pub use self::check::{SEGMENTS_MIN, WORKER_BYTES_MIN};
+pub use self::choices::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 pub use self::drives::DrivePaths;
 use self::environment::Environment;
 pub use self::file::SettingsFile;
@@ -454,52 +455,6 @@ settings! {
     log_filter: String = LOG_FILTER_DEFAULT.to_owned(), "log-filter", "MILLRACE_LOG_FILTER";
     /// Format of the server log: `text`, or `json` for one object per line
     log_format: LogFormat = LogFormat::Text, "log-format", "MILLRACE_LOG_FORMAT";
-}
-
-/// The authentication mode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AuthChoice {
-    /// Decide from the listen address and the other settings.
-    Auto,
-    /// Do not require access tokens.
-    Off,
-    /// Require an access token for every request.
-    Required,
-}
-
-/// The runtime for the shards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum DriverChoice {
-    /// The default, which is `inline`.
-    Auto,
-    /// Run each shard on a worker thread.
-    Inline,
-    /// Run each shard on a Glommio executor, and fail to start if Glommio is unavailable.
-    Glommio,
-}
-
-/// A storage class, which determines when a record is acknowledged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum StorageClass {
-    /// Acknowledged once on the nodes' disks.
-    Native,
-    /// Acknowledged once in the tier's bucket.
-    Standard,
-    /// Acknowledged once in the Express buckets.
-    Express,
-}
-
-/// The compression of records in the tier.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum TierCompression {
-    /// Compress each MiB separately with zstd.
-    Zstd,
-    /// Do not compress.
-    None,
 }
 
 /// The command-line arguments of `millrace serve`.
