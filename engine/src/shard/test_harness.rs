@@ -149,6 +149,8 @@ pub(crate) struct Rig {
     pub(crate) held_log_reads: Option<Vec<Effect>>,
     /// While `Some`, the results of uploads are queued here instead of delivered.
     pub(crate) held_uploads: Option<Vec<TierDone>>,
+    /// While `Some`, the results of writing parts of catalogs are queued here instead of delivered.
+    pub(crate) held_catalogs: Option<Vec<TierDone>>,
     /// If true, uploads to the tier fail.
     pub(crate) is_tier_down: bool,
     pub(crate) packing: tiering::ChunkOptions,
@@ -300,6 +302,7 @@ impl Rig {
             held_reads: None,
             held_log_reads: None,
             held_uploads: None,
+            held_catalogs: None,
             is_tier_down: false,
             packing: tiering::ChunkOptions::default(),
             upload_read_bytes: 0,
@@ -478,8 +481,11 @@ impl Rig {
             }
             TierJob::Catalog(part) => {
                 self.shard.check_catalog_delta(|name| self.disk.uploads.get(name)).expect("no change is lost");
-                let written = self.disk.write_catalog(&part, self.now);
-                self.step(Event::Tier(TierDone::CatalogWritten(written)));
+                let done = TierDone::CatalogWritten(self.disk.write_catalog(&part, self.now));
+                match &mut self.held_catalogs {
+                    Some(held) => held.push(done),
+                    None => self.step(Event::Tier(done)),
+                }
             }
             TierJob::CheckHistory(_) | TierJob::Adopt(_) | TierJob::ReadAbandonment(_) if self.is_tier_down => {
                 let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));

@@ -146,3 +146,21 @@ fn ranges_leave_the_row_only_when_the_tier_has_their_page() {
     let AbortedList { ranges, pages } = aborted(&rig);
     assert_eq!((pages.len(), ranges[0].first_offset), (1, pages[0].last_offset + 1));
 }
+
+#[test]
+fn ranges_stay_in_the_row_while_an_unfinished_catalog_lacks_their_page() {
+    let mut rig = with_partition(tier::rig());
+    rig.advance_time(120_000);
+    rig.held_catalogs = Some(Vec::new());
+    abort_all(&mut rig, 0..1);
+    rig.advance_time(120_000);
+    assert_eq!(rig.shard.dispatcher.tier.cataloged_slot(), Some(rig.slot(target("p").group.0)));
+    abort_all(&mut rig, 1..400);
+    rig.fill_segment();
+    rig.advance_time(60_000);
+    end(&mut rig, Commit, 1000);
+    assert_eq!(aborted(&rig).ranges.len(), 400);
+    rig.held_catalogs.take().into_iter().flatten().for_each(|done| rig.step(Event::Tier(done)));
+    end(&mut rig, Commit, 1001);
+    assert_eq!(aborted(&rig).pages.len(), 1);
+}

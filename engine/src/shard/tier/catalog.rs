@@ -124,9 +124,12 @@ impl Tier {
         self.per_group[slot].catalog_index()
     }
 
-    /// While a catalog of the group is being written, returns the last entry whose records are in its listed chunks.
-    pub(crate) fn unfinished_catalog_listed_index(&self, slot: GroupSlot) -> Option<u64> {
-        self.catalogs.upload.as_ref().filter(|upload| upload.slot == slot).map(|upload| upload.listed_index)
+    /// Returns the last entry whose records are in the chunks that the next complete catalog of a group lists.
+    ///
+    /// A catalog that is being written may still get newer rows of streams, but its chunk list is already fixed.
+    pub(crate) fn next_catalog_listed_index(&self, group: &Group) -> u64 {
+        let unfinished = self.catalogs.upload.as_ref().filter(|upload| upload.slot == group.slot);
+        unfinished.map_or(group.applied.tiered.up_to, |upload| upload.listed_index)
     }
 
     /// Returns true if the leader of a group has completed a catalog in its current term.

@@ -120,12 +120,10 @@ impl Dispatcher {
     }
 
     fn tier_progress(&self, step: &Step<'_>, slot: GroupSlot) -> TierProgress {
-        // A catalog that is being written may get the row of a switch, but its chunk list is already fixed.
-        let listed_index = self.tier.unfinished_catalog_listed_index(slot);
-        let uploaded_index = listed_index.unwrap_or(step.groups[slot].applied.tiered.up_to);
-        let tiered_index = || uploaded_index.min(self.tier.catalog_index(slot));
+        let tiered_index =
+            || self.tier.next_catalog_listed_index(&step.groups[slot]).min(self.tier.catalog_index(slot));
         let restorable_index = if step.cx.config.has_tier { tiered_index() } else { u64::MAX };
-        TierProgress { restorable_index, is_writing_catalog: listed_index.is_some() }
+        TierProgress { restorable_index, is_writing_catalog: self.tier.cataloged_slot() == Some(slot) }
     }
 }
 

@@ -95,12 +95,13 @@ impl Dispatcher {
     fn marker_attachment(&self, step: &Step<'_>, stream_ref: StreamRef) -> Vec<u8> {
         let group = &step.groups[stream_ref.slot];
         let stream = step.groups.stream(stream_ref);
-        // A catalog that is being written may get the row of a release, but its chunk list is already fixed.
-        let listed_index = self.tier.unfinished_catalog_listed_index(stream_ref.slot);
-        let uploaded_index = listed_index.unwrap_or(group.applied.tiered.up_to);
         let context = SpillContext {
             entry_index: group.next_index(),
-            restorable_index: if step.cx.config.has_tier { uploaded_index } else { u64::MAX },
+            restorable_index: if step.cx.config.has_tier {
+                self.tier.next_catalog_listed_index(group)
+            } else {
+                u64::MAX
+            },
             has_space: !self.indexer.is_full(&step.cx.config, step.log)
                 && self.replicator.quorum_has_space(stream_ref.slot, WritePurpose::Data)
                 && step.log.writer().has_space_for(CONTROL_BYTES_MAX + AbortedPage::BYTES_MAX),
