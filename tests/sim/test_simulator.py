@@ -72,6 +72,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator recover --kafka --consumers --seed 1798837012013 --minutes 2",
         # A stream is trimmed during a snapshot, and a subscriber then reads from that follower.
         "--swarm --consumers --seed 1798837012008 --minutes 2",
+        # A record becomes readable just after an upload has left it out, and the log is full.
+        "--tier --seed 1799074943023 --minutes 2",
         # The cleaner of a full log waits for a slow merge.
         "--nodes 3 --seed 1798837012011 --minutes 1",
         # A leader with a larger log gets a burst for which neither follower has space.

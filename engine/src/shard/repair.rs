@@ -111,12 +111,33 @@ struct ListedRange {
     location: RecordLocation,
     state: RepairState,
     holes: Vec<Range<u64>>,
+    /// See [`AttemptResult::is_tier_settled`].
+    is_tier_settled: bool,
     /// The time of the next attempt. A repaired range leaves the list then.
     due_us: u64,
     pause_us: u64,
 }
 
+/// What an attempt has found.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AttemptResult<'a> {
+    pub(crate) state: RepairState,
+    pub(crate) holes: &'a [Hole],
+    /// True if the attempt began after the upload of the range, and found no record that this node can add to the tier.
+    pub(crate) is_tier_settled: bool,
+}
+
+impl AttemptResult<'_> {
+    pub(crate) const fn without_holes(state: RepairState) -> Self {
+        Self { state, holes: &[], is_tier_settled: matches!(state, RepairState::InTier | RepairState::Repaired) }
+    }
+}
+
 impl ListedRange {
+    fn is_in(&self, segment: SegmentNo) -> bool {
+        self.location.local.is_some_and(|local| local.segment == segment)
+    }
+
     /// Returns true if the range has holes, and a trim has removed them all.
     fn are_holes_trimmed(&self, groups: &Groups) -> bool {
         let RecordSpan { group, stream, .. } = self.location.records;
@@ -228,6 +249,7 @@ impl Repairs {
                 location,
                 state,
                 holes: Vec::new(),
+                is_tier_settled: false,
                 due_us: 0,
                 pause_us: 0,
             });
@@ -254,6 +276,7 @@ impl Repairs {
         for range in self.ranges.iter_mut().filter(|range| range.are_holes_trimmed(step.groups)) {
             range.state = RepairState::Pending;
             range.holes.clear();
+            range.is_tier_settled = false;
             range.due_us = 0;
             has_changed = true;
         }
@@ -296,15 +319,22 @@ impl Repairs {
     }
 
     /// Records the result of an attempt, and schedules the next one.
-    pub(crate) fn end_attempt(&mut self, step: &Step<'_>, id: u64, state: RepairState, holes: &[Hole]) {
+    pub(crate) fn end_attempt(&mut self, step: &Step<'_>, id: u64, result: AttemptResult<'_>) {
+        let AttemptResult { state, holes, is_tier_settled } = result;
         let Some(at) = self.ranges.iter().position(|range| range.id == id) else { return };
         let range = &mut self.ranges[at];
         let holes = merged(holes.iter().map(|hole| hole.seq_nums.clone()));
         let has_changed = (range.state, &range.holes) != (state, &holes);
+        // A full log may be waiting for the next attempt. See `Self::may_give_up`.
+        let may_pause_long = is_tier_settled || !step.cx.config.has_tier;
         range.pause_us = match state {
             RepairState::Repaired => REPAIRED_US,
-            RepairState::NoCopy => (2 * range.pause_us).clamp(PAUSE_US_MIN, NO_COPY_PAUSE_US_MAX),
-            RepairState::Pending | RepairState::InTier | RepairState::MissingFromTier | RepairState::Unanswered => {
+            RepairState::NoCopy if may_pause_long => (2 * range.pause_us).clamp(PAUSE_US_MIN, NO_COPY_PAUSE_US_MAX),
+            RepairState::Pending
+            | RepairState::InTier
+            | RepairState::MissingFromTier
+            | RepairState::Unanswered
+            | RepairState::NoCopy => {
                 if has_changed {
                     PAUSE_US_MIN
                 } else {
@@ -315,6 +345,7 @@ impl Repairs {
         range.due_us = step.now.mono_us + range.pause_us;
         range.state = state;
         range.holes = holes;
+        range.is_tier_settled = is_tier_settled;
         if state == RepairState::Repaired && range.location.records.has_lost_records(step.groups) {
             self.ranges.remove(at);
         }
@@ -326,17 +357,22 @@ impl Repairs {
 
     /// Returns true if a segment has a range that the tier does not serve.
     pub(crate) fn needs_segment(&self, segment: SegmentNo) -> bool {
-        let is_in_segment = |range: &&ListedRange| range.location.local.is_some_and(|local| local.segment == segment);
-        self.unrepaired().filter(is_in_segment).any(|range| range.state != RepairState::InTier)
+        self.unrepaired().any(|range| range.is_in(segment) && range.state != RepairState::InTier)
+    }
+
+    /// Returns true if a corrupt segment may be evicted for lack of space, although its ranges are not repaired.
+    ///
+    /// A read error may be transient, so the records that an upload has left out are read once more before that. If
+    /// the leader can then read any of them, it keeps the segment until the tier has them, even if the log stays full.
+    pub(crate) fn may_give_up(&self, segment: SegmentNo) -> bool {
+        self.unrepaired().filter(|range| range.is_in(segment)).all(|range| range.is_tier_settled)
     }
 
     /// Records that a segment has been evicted after the verification of its chunks.
     pub(crate) fn on_segment_evicted(&mut self, now: Now, segment: SegmentNo) {
-        for range in self.ranges.iter_mut().filter(|range| range.state == RepairState::InTier) {
-            if range.location.local.is_some_and(|local| local.segment == segment) {
-                range.state = RepairState::Repaired;
-                range.due_us = now.mono_us + REPAIRED_US;
-            }
+        for range in self.ranges.iter_mut().filter(|range| range.state == RepairState::InTier && range.is_in(segment)) {
+            range.state = RepairState::Repaired;
+            range.due_us = now.mono_us + REPAIRED_US;
         }
         self.on_changed();
     }

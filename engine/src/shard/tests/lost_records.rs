@@ -11,7 +11,9 @@ use super::{markers, restored_transactions, tier};
 use crate::event::{Event, MarkLost, Op, ReadStart, Reply};
 use crate::format::batch::aborted_page;
 use crate::format::lineage::{Rewind, RewindStage};
+use crate::log::SegmentNo;
 use crate::shard::ShardConfig;
+use crate::shard::repair::RepairState;
 use crate::shard::test_harness::*;
 use crate::shard::tests::replication::Pair;
 
@@ -90,21 +92,78 @@ fn a_restore_from_the_tier_has_the_records_around_the_gap() {
 #[test]
 fn records_that_become_readable_during_their_upload_reach_the_tier() {
     let mut rig = rig_with_a_hole(tier::tiered());
-    let corrupt = [&[BODY[0] ^ 1], &BODY[1..]].concat();
+    hold_the_upload_with_the_hole(&mut rig);
+    revert_corruption(&mut rig);
+    rig.advance_time(30_000);
+    release_uploads(&mut rig);
+    rig.advance_time(180_000);
+    let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 0).0).expect("intact").0;
+    assert_eq!(seq_nums(&mut restored), [0, 1, 2]);
+    assert_eq!(rig.shard.stats().unrepaired_ranges_count, 0);
+}
+
+#[test]
+fn a_full_log_reads_a_hole_again_before_it_evicts_the_segment() {
+    let mut rig = full_log_with_a_hole();
+    hold_the_upload_with_the_hole(&mut rig);
+    rig.advance_time(60_000);
+    revert_corruption(&mut rig);
+    release_uploads(&mut rig);
+    wait_for_eviction(&mut rig);
+    assert_eq!(states(&rig), [RepairState::Repaired]);
+    assert_eq!(seq_nums(&mut rig), [0, 1, 2]);
+}
+
+#[test]
+fn a_full_log_evicts_a_segment_whose_hole_is_permanent() {
+    let mut rig = full_log_with_a_hole();
+    hold_the_upload_with_the_hole(&mut rig);
+    rig.advance_time(3_600_000);
+    release_uploads(&mut rig);
+    wait_for_eviction(&mut rig);
+    assert_eq!(rig.shard.corrupt_ranges()[0].holes, std::slice::from_ref(&(1..2)));
+}
+
+/// Returns a server with a tier, whose log stays full after its uploads. Its first segment is corrupt.
+fn full_log_with_a_hole() -> Rig {
+    let mut rig = tier::rig();
+    rig.no_space = true;
+    rig.is_tier_down = true;
+    for body in [b"before", BODY, b"after"] {
+        rig.append("s", &[body]);
+    }
+    while matches!(rig.append("bulk", &[&vec![b'x'; 1_000_000]]), Reply::Appended(_)) {}
+    rig.advance_time(600_000);
+    corrupt_body(&mut rig);
+    rig.is_tier_down = false;
+    rig
+}
+
+fn hold_the_upload_with_the_hole(rig: &mut Rig) {
     rig.held_uploads = Some(Vec::new());
     while rig.shard.stats().tier_lost_rows_total == 0 {
         let held = rig.held_uploads.replace(Vec::new()).expect("uploads are held");
         held.into_iter().for_each(|done| rig.step(Event::Tier(done)));
         rig.advance_time(1000);
     }
+}
+
+fn release_uploads(rig: &mut Rig) {
+    rig.held_uploads.take().into_iter().flatten().for_each(|done| rig.step(Event::Tier(done)));
+}
+
+fn wait_for_eviction(rig: &mut Rig) {
+    let deadline_us = rig.now.mono_us + 20_000_000;
+    while rig.shard.log.segments().is_local(SegmentNo(1)) {
+        assert!(rig.now.mono_us < deadline_us, "the corrupt segment is not evicted");
+        rig.advance_time(10);
+    }
+}
+
+fn revert_corruption(rig: &mut Rig) {
+    let corrupt = [&[BODY[0] ^ 1], &BODY[1..]].concat();
     let (segment, at) = find_body(&rig.disk, &corrupt);
     rig.disk.segments.get_mut(&segment).expect("the segment exists")[at] ^= 1;
-    rig.advance_time(30_000);
-    rig.held_uploads.take().into_iter().flatten().for_each(|done| rig.step(Event::Tier(done)));
-    rig.advance_time(180_000);
-    let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 0).0).expect("intact").0;
-    assert_eq!(seq_nums(&mut restored), [0, 1, 2]);
-    assert_eq!(rig.shard.stats().unrepaired_ranges_count, 0);
 }
 
 #[test]

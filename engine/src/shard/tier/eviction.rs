@@ -140,10 +140,30 @@ impl Tier {
         !self.eviction.may_be_pending(segment)
     }
 
-    /// Keeps the newest of these segments on the disk, up to a quarter of the log.
-    pub(crate) fn keep_corrupt(&mut self, log: &Log, corrupt: &BTreeSet<SegmentNo>) {
+    /// Keeps the newest of these segments on the disk, up to a quarter of the log, and all that `may_give_up` rejects.
+    pub(crate) fn keep_corrupt(
+        &mut self,
+        log: &Log,
+        mut corrupt: BTreeSet<SegmentNo>,
+        may_give_up: impl Fn(SegmentNo) -> bool,
+    ) {
         let count_max = usize::try_from(log.segments().segments_max() / CORRUPT_SHARE_DIVISOR).unwrap_or(usize::MAX);
-        self.eviction.set_corrupt(corrupt.iter().rev().take(count_max).copied().collect());
+        if let Some(last_excess) = corrupt.iter().nth_back(count_max).copied() {
+            corrupt.retain(|segment| *segment > last_excess || !may_give_up(*segment));
+        }
+        self.eviction.set_corrupt(corrupt);
+    }
+
+    /// Stops keeping the oldest corrupt segment that `may_give_up` accepts, if a full log can evict no other segment.
+    pub(crate) fn give_up_corrupt_if_full(&mut self, log: &Log, may_give_up: impl Fn(SegmentNo) -> bool) {
+        if self.eviction.corrupt.is_empty() || !self.can_evict_only_corrupt(log) {
+            return;
+        }
+        let mut kept = self.eviction.corrupt.clone();
+        if let Some(oldest) = kept.iter().copied().find(|segment| may_give_up(*segment)) {
+            kept.remove(&oldest);
+            self.eviction.set_corrupt(kept);
+        }
     }
 
     /// Evicts the oldest uploaded segments when space is low, or the log exceeds its allowance.
@@ -155,9 +175,6 @@ impl Tier {
             + (FREE_SEGMENTS_MIN * segment_bytes).max(log.half_capacity_bytes(&step.cx.config) / FREE_SPACE_DIVISOR);
         let free_bytes = log.free_bytes();
         let last = self.eviction.last_uploaded;
-        if !self.eviction.corrupt.is_empty() && self.can_evict_only_corrupt(log) {
-            self.eviction.set_corrupt(self.eviction.corrupt.iter().skip(1).copied().collect());
-        }
         if free_bytes + log.segments().freeable_by_checkpoint(true) * segment_bytes >= wanted
             || self.eviction.evicted_through >= last
         {

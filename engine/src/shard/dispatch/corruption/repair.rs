@@ -16,7 +16,7 @@ use crate::shard::read::search::{Copies, Hole, ReadMode};
 use crate::shard::repair::inspector::InspectorStep;
 use crate::shard::repair::salvage::{Attempt, Purpose, Salvage, SalvageStep};
 use crate::shard::repair::scrubber::ScrubFinding;
-use crate::shard::repair::{RecordLocation, RepairState};
+use crate::shard::repair::{AttemptResult, RecordLocation, RepairState};
 use crate::shard::step_budget::{READ_COST, StepKind};
 use crate::stream::index::IndexEntry;
 
@@ -108,7 +108,8 @@ impl Dispatcher {
     fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
         // The journal of a storage class must stay short, and its bucket has the intact copy.
         if step.cx.config.has_tier && step.cx.config.class_group().is_none() {
-            self.tier.keep_corrupt(step.log, &self.repairs.corrupt_segments(step.log));
+            let corrupt = self.repairs.corrupt_segments(step.log);
+            self.tier.keep_corrupt(step.log, corrupt, |segment| self.repairs.may_give_up(segment));
         }
     }
 
@@ -171,7 +172,7 @@ impl Dispatcher {
                 self.tier.on_row_salvaged(step, &self.indexer, &row, repair_frames(&frames));
             }
             Purpose::Attempt(attempt) if failure.is_some() && holes.is_empty() => {
-                self.repairs.end_attempt(step, attempt.range_id, RepairState::Pending, &[]);
+                self.repairs.end_attempt(step, attempt.range_id, AttemptResult::without_holes(RepairState::Pending));
             }
             Purpose::Attempt(attempt) => match copies {
                 Copies::Tier => self.on_tier_checked(step, attempt, holes),
@@ -185,7 +186,11 @@ impl Dispatcher {
 
     fn on_tier_checked(&mut self, step: &Step<'_>, mut attempt: Attempt, holes: Vec<Hole>) {
         if holes.is_empty() && attempt.location.segment_in(step.log).is_none() {
-            return self.repairs.end_attempt(step, attempt.range_id, RepairState::Repaired, &[]);
+            return self.repairs.end_attempt(
+                step,
+                attempt.range_id,
+                AttemptResult::without_holes(RepairState::Repaired),
+            );
         }
         let seq_nums = &mut attempt.location.records.seq_nums;
         let markers =
@@ -213,7 +218,7 @@ impl Dispatcher {
         {
             self.replace_segment(step, segment);
         }
-        self.repairs.end_attempt(step, attempt.range_id, state, &[]);
+        self.repairs.end_attempt(step, attempt.range_id, AttemptResult::without_holes(state));
     }
 
     fn on_copies_checked(
@@ -237,10 +242,14 @@ impl Dispatcher {
         }
         let markers = attempt.tier_holes.iter().flatten().filter_map(|hole| hole.marker);
         let mut patches = markers.filter_map(|(chunk, marker)| Some((chunk, patch_for(marker, frames)?)));
-        if let Some((slot, (chunk, patch))) = step.groups.slot(attempt.location.records.group).zip(patches.next()) {
+        let led_slot =
+            step.groups.slot(attempt.location.records.group).filter(|slot| step.groups[*slot].leader_state.is_some());
+        let patch = led_slot.zip(patches.next());
+        let is_tier_settled = attempt.tier_holes.is_some() && patch.is_none();
+        if let Some((slot, (chunk, patch))) = patch {
             self.tier.queue_patch(slot, chunk, patch);
         }
-        self.repairs.end_attempt(step, attempt.range_id, state, holes);
+        self.repairs.end_attempt(step, attempt.range_id, AttemptResult { state, holes, is_tier_settled });
     }
 }
 

@@ -43,6 +43,7 @@ impl Dispatcher {
         self.confirm_orphans(step, orphans);
         self.tier.merge_chunks(step);
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
+        self.tier.give_up_corrupt_if_full(step.log, |segment| self.repairs.may_give_up(segment));
         self.tier.evict_uploaded_segments(step, checkpoint_interval_bytes);
         step.cx.evictable_segments_count = self.tier.cached_segments_count(&step.cx.config, step.log);
         self.erase_journal(step);
