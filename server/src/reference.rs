@@ -20,12 +20,12 @@ fn no_command_or_flag_is_removed() {
     reference::check_stable_list(&path, visible_items(&root, "millrace"), |item| check_item(&root, item));
 }
 
-/// Returns a line for each visible subcommand of `parent`, and for each of their own flags.
+/// Returns a line for each visible subcommand of `parent`, and for each of the [`spellings`] of their own flags.
 fn visible_items(parent: &Command, parent_path: &str) -> Vec<String> {
     let mut items = Vec::new();
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let path = format!("{parent_path} {}", command.get_name());
-        let flags = own_arguments(parent, command).filter_map(Arg::get_long);
+        let flags = own_arguments(parent, command).flat_map(|arg| spellings(arg, arg.get_long()));
         items.extend(flags.map(|flag| format!("{path} --{flag}")));
         items.extend(visible_items(command, &path));
         items.push(path);
@@ -38,9 +38,26 @@ fn check_item(root: &Command, item: &str) -> Result<(), String> {
     let (path, flag) = item.split_once(" --").map_or((item, None), |(path, flag)| (path, Some(flag)));
     let command = path.split(' ').skip(1).try_fold(root, Command::find_subcommand).ok_or("no such command")?;
     let Some(flag) = flag else { return Ok(()) };
-    let has_name =
-        |arg: &Arg| arg.get_long() == Some(flag) || arg.get_all_aliases().is_some_and(|all| all.contains(&flag));
-    command.get_arguments().any(has_name).then_some(()).ok_or_else(|| "no such flag".to_owned())
+    let all_spellings = |arg: &Arg| {
+        let names = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+        names.flat_map(|name| spellings(arg, Some(name))).collect::<Vec<_>>()
+    };
+    let mut known = command.get_arguments().flat_map(all_spellings);
+    known.any(|known| known == flag).then_some(()).ok_or_else(|| "no such flag, value or variable".to_owned())
+}
+
+/// Returns the ways to set a flag with this long name, without its dashes: the name alone, with each of its
+/// choices, with its short name, and with its environment variable.
+fn spellings(arg: &Arg, long: Option<&str>) -> Vec<String> {
+    let Some(long) = long else { return Vec::new() };
+    let mut spellings = vec![long.to_owned()];
+    if arg.get_action().takes_values() {
+        let choices = arg.get_possible_values();
+        spellings.extend(choices.iter().flat_map(PossibleValue::get_name_and_aliases).map(|it| format!("{long}={it}")));
+    }
+    spellings.extend(arg.get_short().map(|short| format!("{long} or -{short}")));
+    spellings.extend(arg.get_env().map(|variable| format!("{long} or ${}", variable.display())));
+    spellings
 }
 
 /// Returns the visible arguments that `command` does not inherit, without `--help` and the settings of `serve`.
