@@ -1,6 +1,6 @@
 """Checks that the `--json` output of the commands keeps its fields and their types.
 
-It covers the commands that work with one running server, and the fields that they print in this test.
+It covers the commands in `COMMANDS`, and the fields that they print in this test.
 """
 
 import baseline
@@ -10,6 +10,7 @@ from harness.servers.millrace_process import wait_until
 
 ROOT_TOKEN = "root-token-of-these-tests"
 JSON_TYPES = {str: "string", int: "number", float: "number", bool: "boolean", type(None): "null", list: "array"}
+RECORD = b'{"headers": [["name", "value"]], "body": "body"}\n'
 # Each command with its arguments, in the order in which they run.
 COMMANDS = [
     ("basin create", "some-basin"),
@@ -20,11 +21,14 @@ COMMANDS = [
     ("stream list", "some-basin"),
     ("stream configure", "some-basin/stream --retention 3d"),
     ("consumer create", "some-basin/consumer"),
-    ("append", "some-basin/stream"),
+    ("append", "some-basin/stream --format json"),
     ("read", "some-basin/stream"),
     ("tail", "some-basin/stream"),
     ("stream describe", "some-basin/stream"),
     ("consumer list", "some-basin"),
+    ("consumer describe", "some-basin/consumer"),
+    ("consumer lag", "some-basin/consumer"),
+    ("consumer peek", "some-basin/consumer"),
     ("consumer seek", "some-basin/consumer --to now --yes"),
     ("consumer delete", "some-basin/consumer --yes"),
     ("trim", "some-basin/stream --before 1 --yes"),
@@ -52,6 +56,12 @@ COMMANDS = [
     ("whoami", ""),
     ("health", ""),
     ("cluster status", ""),
+    ("token revoke", "token --yes"),
+    ("network-policy delete", "policy --yes"),
+    ("consumer-group delete", "group --yes"),
+    ("topic delete", "topic --yes"),
+    ("stream delete", "some-basin/stream --yes"),
+    ("basin delete", "some-basin --yes"),
 ]
 
 
@@ -80,7 +90,7 @@ def test_json_output_keeps_its_fields(tmp_path, driver):
     with KafkaNode(tmp_path, driver, root_token=ROOT_TOKEN) as node:
         cli = Cli(node.target, S2_ACCESS_TOKEN=ROOT_TOKEN)
         wait_until(lambda: sync_latency_us(cli) is not None, "the status is complete", interval=0.2)
-        outputs = {name: cli.json(*name.split(), *arguments.split(), data=b"body\n") for name, arguments in COMMANDS}
+        outputs = {name: cli.json(*name.split(), *arguments.split(), data=RECORD) for name, arguments in COMMANDS}
     baseline.check("command-json.txt", record(outputs), baseline.missing_lines)
 
 

@@ -41,7 +41,11 @@ def test_all_packages_have_the_same_binary(files):
     folder = files["tar"].parent
     packaged = SCRIPT["tar_binary"](files["tar"])
     write_image(folder / PATTERNS["image"], packaged)
-    assert SCRIPT["common_binary"](folder, platform.machine()).startswith(b"\x7fELF")
+    common = SCRIPT["common_binary"](folder, platform.machine())
+    assert common.startswith(b"\x7fELF")
+    # Releases are built on Debian 12. With a newer C library, the binary may need newer symbols.
+    if platform.libc_ver() == ("glibc", "2.36"):
+        SCRIPT["check_requirements"](common, platform.machine())
 
 
 def test_sbom_lists_every_linked_crate_and_no_test_tool(files):
