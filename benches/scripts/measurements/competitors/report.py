@@ -49,6 +49,7 @@ ROWS = {
         Row("bulk.write_mib", "Bulk write", "MiB/s"),
         Row("bulk.read_mib", "Bulk read of recent records", "MiB/s"),
         Row("catch-up.interleaved_mib", "Cold read of one stream among 17", "MiB/s"),
+        Row("catch-up.interleaved_ms", "Time for its 1,000 records", "ms", False),
         Row("memory.startup_mib", "Memory after startup", "MiB"),
     ],
     "cluster": [

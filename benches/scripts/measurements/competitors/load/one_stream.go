@@ -112,10 +112,11 @@ func interleave(ctx context.Context, target stream, settings options) (results, 
 	return nil, errors.Join(errs...)
 }
 
-// catchUp measures the throughput of reading the stream that interleave has written.
+// catchUp measures the throughput and the duration of reading the stream that interleave has written.
 func catchUp(ctx context.Context, target stream, _ options) (results, error) {
+	start := time.Now()
 	mib, err := readAll(ctx, target, interleavedRecords)
-	return results{"interleaved_mib": mib}, err
+	return results{"interleaved_mib": mib, "interleaved_ms": time.Since(start).Seconds() * 1000}, err
 }
 
 // readAll reads the first records of a stream, and returns the throughput in MiB/s.
