@@ -121,12 +121,16 @@ def bad_frame(account):
 
 
 def basin_deletion_pending(account):
-    # Deleting a basin with many streams takes some time.
-    basin = account.create_basin({"create_stream_on_append": True})
-    with concurrent.futures.ThreadPoolExecutor(8) as pool:
-        assert all(a.status == 200 for a in pool.map(lambda n: basin.stream(f"s{n}").append("x"), range(200)))
-    assert account.send("DELETE", "/basins/" + basin.name).status == 202
-    return account.send("POST", "/basins", {"basin": basin.name})
+    def create_after_deletion():
+        """Returns `None` if the deletion has finished first, although a basin with many streams takes some time."""
+        basin = account.create_basin({"create_stream_on_append": True})
+        with concurrent.futures.ThreadPoolExecutor(8) as pool:
+            assert all(a.status == 200 for a in pool.map(lambda n: basin.stream(f"s{n}").append("x"), range(200)))
+        assert account.send("DELETE", "/basins/" + basin.name).status == 202
+        response = account.send("POST", "/basins", {"basin": basin.name})
+        return None if response.status == 201 else response
+
+    return millrace_process.wait_until(create_after_deletion, "a creation arrives during a deletion", 120)
 
 
 def basin_not_found(account):
