@@ -1,7 +1,7 @@
 //! Delays the index tables of segments that a snapshot install has changed, until a checkpoint records the change.
 //!
 //! No log entry describes an install, so a crash undoes it. A table that was built in the meantime would then disagree
-//! with the recovered streams.
+//! with the recovered streams. The same holds for the entries that recovery discards from a corrupt log.
 
 use crate::log::SegmentNo;
 
@@ -33,6 +33,13 @@ impl UnsavedSegments {
     /// table would lack its rows. If the same stream is then copied again, those records would count as present.
     pub(crate) fn record_snapshot_purge(&mut self, segment: SegmentNo) {
         self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
+    }
+
+    /// Withholds the tables from `segment` on, whose entries recovery has discarded because the log is corrupt.
+    ///
+    /// If the read error is transient, the next recovery replays those entries, and the tables would lack their rows.
+    pub(crate) fn record_discard(&mut self, segment: SegmentNo) {
+        self.unsaved = Some(segment);
     }
 
     /// Records that a checkpoint has started, which covers all snapshot records so far.

@@ -212,7 +212,8 @@ impl Shard {
             at = next;
         };
         replayer.restore_replicas(&segments);
-        if at != from {
+        let has_skipped_corruption = at != from;
+        if has_skipped_corruption {
             // Every later checkpoint starts after the corruption, and a replica leaves its silence only through one.
             at = end.log;
             replayer.state.iter_mut().for_each(|group| group.overwritten_to = at.end);
@@ -285,11 +286,15 @@ impl Shard {
         let all_groups = config.routes.data_groups().len().min(GROUPS_MAX.into()) + 1;
 
         let writer = LogWriter::new(geometry, end.log, config.extent_bytes_max, all_groups, config.in_flight_max);
+        let mut indexer = Indexer::new(tables, cleaner, index_bytes);
+        if has_skipped_corruption {
+            indexer.record_discard(replay_from);
+        }
         let shard = Self {
             log: Log::new(&config, writer, space, deleted_bytes, end.log.end),
             dispatcher: Dispatcher {
                 tier: Tier::new(&state, SegmentNo(through)),
-                indexer: Indexer::new(tables, cleaner, index_bytes),
+                indexer,
                 checkpointer: Checkpointer::new(at.end),
                 reader: Reader::default(),
                 subscriptions: Subscriptions::default(),

@@ -289,8 +289,9 @@ fn a_forced_survivor_keeps_the_entries_that_it_did_not_know_to_be_committed() {
     assert_eq!(nodes.bodies(), [&b"acknowledged"[..], b"next"]);
 }
 
-/// Writes a last checkpoint on node 1, and more segments after it. Then corrupts the log, and forces the replica.
-fn force_after_corruption(nodes: &mut Nodes, segments_count: usize) {
+/// Writes a last checkpoint on node 1, and more segments after it. Then corrupts the log, and restarts the node.
+/// Returns the place of the flipped bit.
+fn restart_after_corruption(nodes: &mut Nodes, segments_count: usize) -> (SegmentNo, usize) {
     let mut effects = nodes.rig(1).with_step(Dispatcher::begin_checkpoint);
     nodes.rig(1).execute(&mut effects);
     nodes.rig(1).no_checkpoints = true;
@@ -303,8 +304,27 @@ fn force_after_corruption(nodes: &mut Nodes, segments_count: usize) {
     disk.segments.get_mut(&segment).expect("just found")[offset] ^= 1;
     shard.cx.config.membership.store.epoch = 5;
     nodes.restart(1);
+    (segment, offset)
+}
+
+fn force_after_corruption(nodes: &mut Nodes, segments_count: usize) {
+    restart_after_corruption(nodes, segments_count);
     let order = force(nodes, 1, Some(INITIAL_MEMBER));
     nodes.command(1, order);
+}
+
+#[test]
+fn discarded_records_are_readable_if_the_next_start_finds_the_log_intact() {
+    with_large_stack(|| {
+        let mut nodes = Nodes::new(&config(), 1);
+        assert!(nodes.append(b"kept"));
+        let (segment, offset) = restart_after_corruption(&mut nodes, 1);
+        nodes.run(2000);
+        nodes.rig(1).disk.segments.get_mut(&segment).expect("the log is kept")[offset] ^= 1;
+        nodes.restart(1);
+        nodes.command(1, force(&nodes, 1, Some(INITIAL_MEMBER)));
+        assert_eq!(nodes.bodies().len(), 11);
+    });
 }
 
 #[test]
