@@ -74,6 +74,10 @@ def test_one_seed_violates_no_invariant(arguments):
         "--swarm --consumers --seed 1798837012008 --minutes 2",
         # A record becomes readable just after an upload has left it out, and the log is full.
         "--tier --seed 1799074943023 --minutes 2",
+        # A node skips a corrupt extent, which is intact again at its next start.
+        "--multi-shard --seed 1799081961005 --minutes 1",
+        # The faults end before a finalization has succeeded, and a member is dead.
+        "--upgrade --swarm --seed 1799081961003 --minutes 2",
         # The cleaner of a full log waits for a slow merge.
         "--nodes 3 --seed 1798837012011 --minutes 1",
         # A leader with a larger log gets a burst for which neither follower has space.

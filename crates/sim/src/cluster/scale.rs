@@ -135,8 +135,7 @@ impl Cluster {
 
     /// Lets a node die. If one is dead already, it sometimes returns, is removed, or gets a new disk.
     fn kill_or_revive(&mut self, node: usize) {
-        let is_dead = |it: &usize| !self.nodes[*it].is_powered && !self.is_removed(*it);
-        let Some(dead) = (0..self.nodes.len()).find(is_dead) else {
+        let Some(dead) = self.dead_node() else {
             if self.is_dispensable(node) && self.claim_loss(node) {
                 self.counts.disks_lost += 1;
                 self.power_off(node);
@@ -149,6 +148,17 @@ impl Cluster {
             2 => self.wipe(dead),
             _ => {}
         }
+    }
+
+    /// Removes a dead node, which would prevent the finalization of an upgrade.
+    pub(super) fn remove_dead_node(&mut self) {
+        if let Some(dead) = self.dead_node() {
+            self.command(ClusterRequest::Remove(vec![self.nodes[dead].id()]));
+        }
+    }
+
+    fn dead_node(&self) -> Option<usize> {
+        (0..self.nodes.len()).find(|node| !self.nodes[*node].is_powered && !self.is_removed(*node))
     }
 
     pub(super) fn is_removed(&self, node: usize) -> bool {

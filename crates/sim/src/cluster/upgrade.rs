@@ -92,6 +92,7 @@ impl Cluster {
             if self.now_us >= until_us {
                 return Err(violation!("no finalization succeeds although no fault is active"));
             }
+            self.remove_dead_node();
             self.run_for(RETRY_US)?;
         }
         Ok(())
