@@ -105,7 +105,8 @@ def test_a_server_runs_out_of_streams_and_log_space(tmp_path, driver):
 
 @pytest.mark.full
 def test_a_bucket_fails_and_records_are_corrupted_before_their_upload(tmp_path, driver):
-    arguments = [*ARGUMENTS, "--tier", Bucket.URL, "--tier-flush", "2s"]
+    # The server would repair a corrupt record from a larger cache.
+    arguments = [*ARGUMENTS, "--tier", Bucket.URL, "--tier-flush", "2s", "--cache-bytes-max", "1MiB"]
     server = Millrace(tmp_path / "data", driver, arguments)
     with Bucket().endpoint() as endpoint:
         server.environment = endpoint.environment

@@ -17,6 +17,7 @@ pytestmark = pytest.mark.full
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 STREAMS = {f"s{number:02}": {} for number in range(24)}
 WRITTEN = "millrace_shard_extent_bytes_total"
+PENDING = "millrace_shard_tier_pending_upload_bytes"
 
 
 @pytest.fixture
@@ -37,9 +38,10 @@ def test_moves_copy_no_tiered_records_and_removals_delete_none(cluster, tmp_path
     # More than a log, so that many records are only in the tier.
     for number in range(2 * mib):
         acknowledged.append(initial_members[0], f"s{number % len(STREAMS):02}", os.urandom(1 << 18).hex())
+    wait_until(lambda: not any(node.metric(PENDING) for node in initial_members), "all records are uploaded", 120)
     new = cluster.grow(3)
     cluster.remove(*initial_members)
-    assert all(node.metric(WRITTEN) < (mib << 20) / 2 for node in new)
+    assert max(node.metric(WRITTEN) for node in new) < (mib << 20) / 2
     acknowledged.append_to_all(new[0])
     acknowledged.check(new[1])
     subprocess.run([binary(), "tier", "verify", f"file:{tmp_path / 'tier'}"], check=True, timeout=300)
