@@ -27,6 +27,9 @@ class Transactions:
     def __init__(self, cluster, bootstrap):
         self.cluster, self.topic, self.committed = cluster, cluster.create_topic(PARTITIONS), []
         timeouts = dict.fromkeys(("transaction.timeout.ms", "message.timeout.ms"), WAIT_SECONDS * 1000)
+        # After its coordinator has left the metadata, `send_offsets_to_transaction` ignores its timeout, and continues
+        # only when some connection opens or closes (issues 5456 and 5511 of librdkafka).
+        timeouts["connections.max.idle.ms"] = 10_000
         self.producer = cluster.producer({"bootstrap.servers": bootstrap, "transactional.id": "numbers", **timeouts})
         self.group = cluster.consumer("numbers").consumer_group_metadata()
         retry(self.producer.init_transactions)

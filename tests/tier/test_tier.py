@@ -76,6 +76,15 @@ def objects(bucket):
     return list(bucket.rglob("*.chunk"))
 
 
+def stored_bytes(bucket):
+    """Returns the size of all chunks, of which the server may be deleting some."""
+    total = 0
+    for path in objects(bucket):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_size
+    return total
+
+
 def is_uploaded(server, bucket, groups_count=1 + 8):
     """Returns whether the tier has every sealed segment and a catalog of each group.
 
@@ -235,14 +244,10 @@ def test_objects_of_deleted_streams_are_garbage_collected(tmp_path):
             lambda: server.metric("millrace_shard_tier_pending_upload_bytes") == 0 and objects(tmp_path / "bucket"),
             "chunks are uploaded",
         )
-        before = sum(path.stat().st_size for path in objects(tmp_path / "bucket"))
+        before = stored_bytes(tmp_path / "bucket")
         assert dead.send("DELETE").status in (200, 202)
         held = 60 << 20
-        wait_until(
-            lambda: sum(path.stat().st_size for path in objects(tmp_path / "bucket")) < held,
-            "the chunks are deleted",
-            240,
-        )
+        wait_until(lambda: stored_bytes(tmp_path / "bucket") < held, "the chunks are deleted", 240)
         assert before > held
         check(live, 0, 20)
 
@@ -685,8 +690,7 @@ def test_nothing_is_uploaded_to_a_wrong_location(tmp_path):
         check(stream, 0, 1)
         wait_until(lambda: server.metric("millrace_shard_tier_reads_total") > 0, "a read from the tier", 10)
         # An upload that is in flight during the swap may reach the wrong directory; the server then repeats it.
-        stored_bytes = lambda: sum(path.stat().st_size for path in objects(bucket))
-        wait_until(lambda: stored_bytes() >= count * RANDOM_BYTES, "all records are uploaded")
+        wait_until(lambda: stored_bytes(bucket) >= count * RANDOM_BYTES, "all records are uploaded")
         bucket.rename(tmp_path / "not-mounted")
         bucket.mkdir()
         response = stream.read(seq_num=30, count=1)
