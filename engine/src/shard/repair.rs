@@ -118,7 +118,7 @@ struct ListedRange {
     pause_us: u64,
 }
 
-/// What an attempt has found.
+/// The findings of an attempt.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AttemptResult<'a> {
     pub(crate) state: RepairState,
