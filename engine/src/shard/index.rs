@@ -155,14 +155,9 @@ impl Indexer {
         self.tables.verify_and_cache(at, bytes)
     }
 
-    /// Records that recovery has discarded the entries from `segment` on.
+    /// Records that a snapshot, or the recovery of a corrupt log, has discarded records in `segment`.
     pub(crate) fn record_discard(&mut self, segment: SegmentNo) {
         self.unsaved.record_discard(segment);
-    }
-
-    /// Records that a snapshot purged a stream with records in `segment`.
-    pub(crate) fn record_snapshot_purge(&mut self, segment: SegmentNo) {
-        self.unsaved.record_snapshot_purge(segment);
     }
 
     /// Records that a snapshot's records were written to `segment`.

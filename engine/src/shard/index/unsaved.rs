@@ -27,19 +27,13 @@ impl UnsavedSegments {
         self.unsaved.get_or_insert(segment);
     }
 
-    /// Withholds the table of a segment from which a stream was purged until a checkpoint records the purge.
+    /// Withholds the tables from `segment` on, until a checkpoint reflects that records in it were discarded.
     ///
-    /// The purge is not in the log. After a crash the stream would come back from the previous checkpoint, and the
-    /// table would lack its rows. If the same stream is then copied again, those records would count as present.
-    pub(crate) fn record_snapshot_purge(&mut self, segment: SegmentNo) {
-        self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
-    }
-
-    /// Withholds the tables from `segment` on, whose entries recovery has discarded because the log is corrupt.
-    ///
-    /// If the read error is transient, the next recovery replays those entries, and the tables would lack their rows.
+    /// No log entry describes the discard, so after a crash the records could come back, and a table would lack their
+    /// rows. A stream that a snapshot has purged comes back from the previous checkpoint. The entries that recovery has
+    /// dropped from a corrupt log come back if the read error was transient.
     pub(crate) fn record_discard(&mut self, segment: SegmentNo) {
-        self.unsaved = Some(segment);
+        self.unsaved = Some(self.unsaved.map_or(segment, |first| first.min(segment)));
     }
 
     /// Records that a checkpoint has started, which covers all snapshot records so far.

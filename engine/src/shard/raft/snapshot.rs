@@ -658,7 +658,7 @@ impl Replicator {
     pub(crate) fn pin_released(&mut self, log: &mut Log, indexer: &mut Indexer, op: &ControlOp, change: &ApplyEffects) {
         for entry in &change.released {
             if matches!(op, ControlOp::PurgeStream { .. }) {
-                indexer.record_snapshot_purge(log.geometry().segment(entry.lsn));
+                indexer.record_discard(log.geometry().segment(entry.lsn));
             }
             if self.snapshots.pinned.insert(log.geometry().segment(entry.lsn)) {
                 log.retain_segment(entry.lsn);
