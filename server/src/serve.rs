@@ -628,7 +628,7 @@ fn print_banner(
         outln!("tier: {}, with up to {} MiB of memory", settings.tier, tier_bytes >> 20);
     }
     outln!(
-        "total memory: up to {} MiB, plus up to 48 KiB per connection",
+        "total memory: up to {} MiB, plus about 48 KiB per connection",
         sizing::total_bytes(settings, node.report().placement.shards_count, node.report().memory) >> 20
     );
     let compaction_bytes = compaction::bytes_max(settings, node.report().placement.shards_count);

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from harness.protocols import raw_h2, raw_http
-from harness.protocols.raw_h2 import DATA, WINDOW_UPDATE, frame
+from harness.protocols.raw_h2 import DATA, END_HEADERS, HEADERS, WINDOW_UPDATE, frame
 from probe import Probe
 
 MIB = 1 << 20
@@ -74,6 +74,16 @@ def one_byte_frames(stream, connections):
             connection.send(frame(DATA, 0, session, b"\0") * 15_000)
 
 
+def incomplete_frames(stream, connections):
+    """Withholds the last byte of large frames: of an unknown type, of headers, and of data for a closed stream."""
+    for kind, flags, stream_id in [(0x77, 0, 0), (HEADERS, END_HEADERS, 3), (DATA, 0, 1)] * 200:
+        connection = raw_h2.Connection(stream.target)
+        connections.append(connection.socket)
+        with contextlib.suppress(OSError, EOFError):
+            connection.get("/health")
+            connection.send(frame(kind, flags, stream_id, bytes(MIB))[:-1])
+
+
 class MemorySampler(threading.Thread):
     """Samples the server's peak resident memory and peak memory budget usage."""
 
@@ -101,7 +111,9 @@ def held_bytes(server):
     return server.metric("millrace_worker_buffered_bytes")
 
 
-@pytest.mark.parametrize("attack", [headers_without_bodies, incomplete_http1_headers, unread_windows, one_byte_frames])
+@pytest.mark.parametrize(
+    "attack", [headers_without_bodies, incomplete_http1_headers, unread_windows, one_byte_frames, incomplete_frames]
+)
 def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     server = serve("--workers=1", f"--worker-bytes-max={WORKER_BYTES}", "--stream-limits=appends-per-second=100")
     account = raw_http.Account(server.target)
@@ -126,3 +138,25 @@ def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     while (left := held_bytes(server)) >= 64 << 10 and time.monotonic() < until:
         time.sleep(0.1)
     assert left < 64 << 10, f"{left} bytes are still held after all clients disconnected"
+
+
+def test_idle_http1_connections_do_not_keep_the_buffers_of_large_requests(serve):
+    server = serve("--workers=1")
+    stream = raw_http.Account(server.target).create_basin().create_stream()
+    # The condition fails, so the server stores and caches nothing.
+    body = raw_http.append_input([bytes(900_000)], match_seq_num=1)
+    headers = {"s2-basin": stream.basin.name, "content-type": "application/protobuf", "content-length": len(body)}
+    with contextlib.ExitStack() as connections:
+
+        def append_on_new_connections(count):
+            for _ in range(count):
+                conversation = connections.enter_context(raw_http.Conversation(server.target))
+                conversation.send_head("POST", f"/v1{stream.path}/records", headers)
+                conversation.socket.sendall(body)
+                assert conversation.read_head() == 412
+
+        append_on_new_connections(50)
+        before = server.resident_bytes()
+        append_on_new_connections(400)
+        kept_kib = (server.resident_bytes() - before) // 400 // 1024
+    assert kept_kib < 96, "twice the estimate of the banner"

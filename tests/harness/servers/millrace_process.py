@@ -90,7 +90,7 @@ def has_io_uring():
 def memory_bound(server):
     """Returns the resident memory limit in bytes from the startup banner, plus the allowance for connections so far."""
     matches = re.findall(
-        r"total memory: up to (\d+) MiB, plus up to (\d+) KiB per connection",
+        r"total memory: up to (\d+) MiB, plus (?:up to|about) (\d+) KiB per connection",
         server.log_path.read_text("utf-8", "replace"),
     )
     assert matches, server.log_end()

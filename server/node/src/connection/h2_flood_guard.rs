@@ -100,6 +100,12 @@ impl FrameMeter {
         self.in_header_block
     }
 
+    /// Returns the payload bytes that have arrived of an incomplete frame, or 0 between frames.
+    #[must_use]
+    pub const fn partial_frame_bytes(&self) -> u32 {
+        if self.inbound.remaining == 0 { 0 } else { self.inbound.len - self.inbound.remaining }
+    }
+
     fn try_spend(&mut self, cost: u32, now: u32) -> bool {
         let secs = now.saturating_sub(self.credited_at);
         self.credited_at = now;
@@ -135,6 +141,8 @@ const fn cost_of(head: H2FrameHeader, open: u32) -> u32 {
 #[derive(Debug)]
 struct FrameParser {
     kind: u8,
+    /// Payload bytes of the current frame.
+    len: u32,
     /// Remaining payload bytes of the current frame.
     remaining: u32,
     /// The first part of a frame header that spans two chunks.
@@ -160,7 +168,7 @@ struct H2FrameHeader {
 impl FrameParser {
     /// Creates a parser at a frame boundary.
     const fn new() -> Self {
-        Self { kind: 0, remaining: 0, head: [0; HEAD_BYTES], head_len: 0 }
+        Self { kind: 0, len: 0, remaining: 0, head: [0; HEAD_BYTES], head_len: 0 }
     }
 
     fn parse(&mut self, mut bytes: &[u8], mut on_event: impl FnMut(FrameEvent)) {
@@ -190,6 +198,7 @@ impl FrameParser {
                 H2FrameHeader::read(&self.head)
             };
             self.kind = head.kind;
+            self.len = head.len;
             self.remaining = head.len;
             on_event(FrameEvent::Header(head));
         }

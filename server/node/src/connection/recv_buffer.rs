@@ -1,5 +1,6 @@
 //! Accounting of data that a connection has received but no handler has read: data in HTTP/2 flow-control windows,
-//! HTTP/1.1 read-ahead, and incomplete request heads. The connection is charged until a handler reads the data.
+//! HTTP/1.1 read-ahead, and incomplete frames and request heads. The connection is charged until a handler reads the
+//! data.
 //!
 //! The frame meter reports arrivals, and request bodies report reads. The totals are not kept per stream, so padding
 //! and data for closed streams make them drift. They are reset whenever the buffers must be empty.
@@ -17,6 +18,8 @@ pub struct RecvBuffer {
     frames: Cell<usize>,
     /// Bytes of an incomplete request head.
     head_bytes: Cell<usize>,
+    /// Bytes of an incomplete HTTP/2 frame. The other counts include them only if the frame belongs to a request.
+    partial_frame_bytes: Cell<usize>,
     /// Number of request bodies that are still open.
     pub bodies: Cell<u32>,
     /// True while socket reads are paused until some buffered data is consumed.
@@ -32,6 +35,7 @@ impl RecvBuffer {
             bytes: Cell::new(0),
             frames: Cell::new(0),
             head_bytes: Cell::new(0),
+            partial_frame_bytes: Cell::new(0),
             bodies: Cell::new(0),
             is_paused: Cell::new(false),
             charge: RefCell::new(Charge::new(budget_client, MemoryCategory::Received)),
@@ -48,6 +52,13 @@ impl RecvBuffer {
         self.bytes.set(self.bytes.get() + received.data_bytes as usize);
         self.frames.set(self.frames.get() + received.data_frames as usize);
         self.update_charge();
+    }
+
+    /// Records how much of an incomplete HTTP/2 frame has arrived. h2 buffers even the frames that it will ignore.
+    pub fn set_partial_frame_bytes(&self, bytes: usize) {
+        if self.partial_frame_bytes.replace(bytes) != bytes {
+            self.update_charge();
+        }
     }
 
     /// Records received bytes of an HTTP/1.1 request body.
@@ -102,7 +113,8 @@ impl RecvBuffer {
     }
 
     fn update_charge(&self) {
-        let bytes = self.bytes.get() + self.frames.get() * FRAME_OVERHEAD_BYTES + self.head_bytes.get();
+        let request_bytes = self.bytes.get() + self.frames.get() * FRAME_OVERHEAD_BYTES + self.head_bytes.get();
+        let bytes = request_bytes.max(self.partial_frame_bytes.get());
         let mut charge = self.charge.borrow_mut();
         if charge.bytes() != bytes {
             let is_new = charge.bytes() == 0;
@@ -118,7 +130,7 @@ const UNPAUSED_BYTES_MAX: usize = 64 << 10;
 /// doubling.
 const FRAME_OVERHEAD_BYTES: usize = 640;
 
-/// Size of the HTTP/1.1 read buffer. Session inputs up to this size are contiguous and need no copy.
+/// Size limit of hyper's HTTP/1.1 buffers. Only a very large request head makes the read buffer grow this far.
 pub const HTTP1_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use node::connection::h2_flood_guard::FrameMeter;
 use node::connection::send_fairness::{LimitedWrite, SendQuota, limit_write};
 use node::connection::timeouts::{ClientConnection, ConnectionGuard, ConnectionMonitor};
 use node::shutdown_phase::ShutdownPhase;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use super::bad_request;
@@ -100,6 +100,7 @@ impl<S> MonitoredSocket<S> {
             return Err(std::io::Error::other("HTTP/2 frame flood"));
         };
         self.connection.on_h2_read(now, received, meter.in_header_block());
+        self.connection.recv_buffer.set_partial_frame_bytes(meter.partial_frame_bytes() as usize);
         Ok(())
     }
 
@@ -215,7 +216,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for MonitoredSocket<S> {
         }
         self.pause = None;
         let before = buf.filled().len();
-        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let bytes_max = match self.protocol {
+            ClientProtocol::Preface(_) | ClientProtocol::Http1 => HTTP1_READ_BYTES_MAX,
+            ClientProtocol::Http2(_) => u64::MAX,
+        };
+        let polled = Pin::new(&mut (&mut self.stream).take(bytes_max)).poll_read(cx, buf);
         if buf.filled().len() > before {
             self.record_read(&buf.filled()[before..])?;
         }
@@ -287,6 +292,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MonitoredSocket<S> {
 
 /// The HTTP/2 client connection preface.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Size limit of one HTTP/1.1 read. hyper doubles its buffer whenever a read fills it, and keeps the buffer until the
+/// connection closes. Reads that never fill 16 KiB keep an idle connection small, even after a large request.
+const HTTP1_READ_BYTES_MAX: u64 = (16 << 10) - 1;
 /// Maximum read pause for a connection that is over its share of received data.
 const PAUSE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Time for the client to close its side. After that, the socket is closed regardless of unread data.
