@@ -84,8 +84,8 @@ struct ClassShardOwner {
     failure_logged_us: Option<u64>,
     /// Times of the first and the last failure in the current series.
     failed_us: Option<(u64, u64)>,
-    /// True if another deployment owned the tier during the last burst.
-    was_superseded: bool,
+    /// The reason for which the deployment was halted during the last burst.
+    last_halt: Option<Halt>,
 }
 
 enum ClassShardState {
@@ -112,7 +112,7 @@ impl ClassShardOwner {
             stats_published_us: 0,
             failure_logged_us: None,
             failed_us: None,
-            was_superseded: false,
+            last_halt: None,
         }
     }
 
@@ -168,7 +168,7 @@ impl ClassShardOwner {
             }
         }
         self.poll_open_result(now);
-        self.close_after_hand_back();
+        self.reopen_after_halt();
         self.serve(now, term == self.term);
         // Let accepted writes finish first. Each either becomes durable or is rejected by the journal.
         if term != self.term && !self.in_flight.is_busy() {
@@ -181,12 +181,21 @@ impl ClassShardOwner {
         self.send_responses();
     }
 
-    /// Closes the shard when this deployment gets its tier back, so that it reopens at once. The other deployment may
-    /// have fenced the journal, which the next append would discover by failing.
-    fn close_after_hand_back(&mut self) {
-        let is_superseded = self.halt() == Some(Halt::Superseded);
-        let is_handed_back = std::mem::replace(&mut self.was_superseded, is_superseded) && !is_superseded;
-        if is_handed_back && !matches!(self.state, ClassShardState::Opening(_)) {
+    /// Reopens the shard at once when a halt ends, so that the next append succeeds.
+    ///
+    /// Attempts to open it have failed during the halt, and started a backoff. If it has stayed open until a hand-back,
+    /// the other deployment may have fenced its journal.
+    fn reopen_after_halt(&mut self) {
+        let halt = self.halt();
+        let last_halt = std::mem::replace(&mut self.last_halt, halt);
+        let should_reopen = match self.state {
+            ClassShardState::Closed { .. } => last_halt.is_some() && halt.is_none(),
+            ClassShardState::Unused | ClassShardState::Open(_) => {
+                last_halt == Some(Halt::Superseded) && halt != last_halt
+            }
+            ClassShardState::Opening(_) => false,
+        };
+        if should_reopen {
             self.in_flight.fail_all(&Unavailable::TierUnreachable, &Unavailable::TierTimeout);
             self.state = ClassShardState::Closed { until_us: 0 };
         }
