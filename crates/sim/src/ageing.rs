@@ -39,10 +39,9 @@ fn costs_follow_the_live_data_for_a_year() -> Result<(), ScenarioViolation> {
     Ok(())
 }
 
-const COSTS: [&str; 6] = [
+const COSTS: [&str; 5] = [
     "bytes of memory for the index",
     "bytes of index tables and checkpoints on disk",
-    "evicted segments that steps visit",
     "work units of the longest step",
     "bytes that a restart reads",
     "bytes uploaded in a day",
@@ -56,6 +55,8 @@ struct AgeingScenario {
     node: RestoreNode,
     basin_id: BasinId,
     day: u64,
+    /// The most index tables on any day. Merges keep it logarithmic in the age.
+    tables_count_max: u64,
 }
 
 impl AgeingScenario {
@@ -70,7 +71,7 @@ impl AgeingScenario {
             holder: Holder::ANONYMOUS,
         })?;
         let Reply::Basin(info, _) = reply else { return Err(violation!("the basin cannot be created: {reply:?}")) };
-        Ok(Self { config, node, basin_id: info.id, day: 0 })
+        Ok(Self { config, node, basin_id: info.id, day: 0, tables_count_max: 0 })
     }
 
     /// Runs three months, and returns the highest value that each cost had on any day.
@@ -111,11 +112,18 @@ impl AgeingScenario {
         self.measure(self.node.uploaded_bytes() - uploaded_before)
     }
 
-    fn measure(&self, uploaded_bytes: u64) -> Result<Costs, ScenarioViolation> {
+    fn measure(&mut self, uploaded_bytes: u64) -> Result<Costs, ScenarioViolation> {
         let stats = self.node.shard().stats();
         let disk = self.node.disk();
         let manifest =
             disk.tables().map(|list| Manifest::decode(list).expect("the list is intact")).unwrap_or_default();
+        // Steps visit the evicted segments. Each table keeps one as its anchor, until the scan after its next merge.
+        let evicted_count = stats.tier_only_bytes / SEGMENT_BYTES;
+        let tables_count = self.tables_count_max.max(manifest.tables().len() as u64);
+        self.tables_count_max = tables_count;
+        if evicted_count > tables_count + DAY_SEGMENTS {
+            return Err(violation!("day {} has {evicted_count} evicted segments, but {tables_count} tables", self.day));
+        }
         let tables_bytes: u64 = manifest.tables().iter().map(TableInfo::image_bytes).sum();
         let tails_bytes: u64 = manifest.tables().iter().map(|info| disk.table_tail(info).len() as u64).sum();
         let checkpoint_bytes = disk.checkpoint(CheckpointCopy::First).map_or(0, <[u8]>::len) as u64;
@@ -123,7 +131,6 @@ impl AgeingScenario {
         Ok([
             stats.index_bytes + stats.tables_bytes,
             tables_bytes + 2 * checkpoint_bytes,
-            stats.tier_only_bytes / SEGMENT_BYTES,
             stats.longest_steps.work.into_iter().max().unwrap_or(0),
             checkpoint_bytes + tails_bytes + recovered.replayed_bytes,
             uploaded_bytes,
