@@ -219,6 +219,8 @@ def test_small_read_fetches_few_chunks_of_another_stream(server, endpoint):
     for _ in range(3):
         assert all(stream.append("small").status == 200 for stream in short)
         fill(long, 20)
+    # Lookups know the arrival time to a second, and a fast machine would fill most chunks within the same one.
+    time.sleep(2)
     fill(long, 260)
     server.kill()
     server.start()
