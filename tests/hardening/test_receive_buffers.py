@@ -7,11 +7,14 @@ import time
 import pytest
 
 from harness.protocols import raw_h2, raw_http
-from harness.protocols.raw_h2 import DATA, END_HEADERS, HEADERS, WINDOW_UPDATE, frame
+from harness.protocols.raw_h2 import DATA, END_HEADERS, END_STREAM, GOAWAY, HEADERS, WINDOW_UPDATE, frame
+from harness.servers.millrace_process import wait_until
 from probe import Probe
 
 MIB = 1 << 20
 WORKER_BYTES = 64 * MIB
+WHOLE_REQUEST = END_HEADERS | END_STREAM
+HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 
 
 def headers_without_bodies(stream, connections):
@@ -84,6 +87,21 @@ def incomplete_frames(stream, connections):
             connection.send(frame(kind, flags, stream_id, bytes(MIB))[:-1])
 
 
+def indexed_headers(stream, connections):
+    """Adds entries to the HPACK table, each of which keeps the buffer of its whole frame."""
+    indexed_authority = b"\x41\x09localhost"
+    head = b"\x82\x86" + raw_h2.literal(b":path", b"/health") + indexed_authority
+    head += raw_h2.literal(b"filler", b"y" * 500_000)
+    for _ in range(10):
+        connection = raw_h2.Connection(stream.target, timeout=0.5)
+        connections.append(connection.socket)
+        with contextlib.suppress(OSError):
+            # This request stays open, so the connection is never idle.
+            connection.open("POST", HEALTH_WATCH, {"content-type": "application/grpc"}, ends=False)
+            for stream_id in range(3, 160, 2):
+                connection.send(frame(HEADERS, WHOLE_REQUEST, stream_id, head))
+
+
 class MemorySampler(threading.Thread):
     """Samples the server's peak resident memory and peak memory budget usage."""
 
@@ -112,7 +130,15 @@ def held_bytes(server):
 
 
 @pytest.mark.parametrize(
-    "attack", [headers_without_bodies, incomplete_http1_headers, unread_windows, one_byte_frames, incomplete_frames]
+    "attack",
+    [
+        headers_without_bodies,
+        incomplete_http1_headers,
+        unread_windows,
+        one_byte_frames,
+        incomplete_frames,
+        indexed_headers,
+    ],
 )
 def test_memory_stays_within_the_bound_and_others_are_served(serve, attack):
     server = serve("--workers=1", f"--worker-bytes-max={WORKER_BYTES}", "--stream-limits=appends-per-second=100")
@@ -160,3 +186,31 @@ def test_idle_http1_connections_do_not_keep_the_buffers_of_large_requests(serve)
         append_on_new_connections(400)
         kept_kib = (server.resident_bytes() - before) // 400 // 1024
     assert kept_kib < 96, "twice the estimate of the banner"
+
+
+def test_a_health_checker_is_asked_to_reconnect_but_an_authenticated_client_is_not(serve):
+    server = serve("--workers=1")
+
+    def receives_goaway(path):
+        with raw_h2.Connection(server.target) as connection:
+            for _ in range(200):
+                stream_id = connection.open("GET", path)
+                while (received := connection.read_frame())[2] != stream_id:
+                    if received[0] == GOAWAY:
+                        return True
+        return False
+
+    assert receives_goaway("/health")
+    assert not receives_goaway("/v1/basins")
+
+
+def test_a_body_that_follows_its_rejection_leaves_no_charge(serve):
+    server = serve("--workers=1", "--root-token", "mr_" + "a" * 40)
+    with raw_http.Conversation(server.target) as conversation:
+        conversation.send_head("POST", "/v1/streams/any/records", {"content-length": 900_000})
+        assert conversation.read_head() == 401
+        conversation.socket.sendall(bytes(900_000))
+        # A body that counted as a request head would stay charged until the timeout for heads closed the connection.
+        time.sleep(1)
+        wait_until(lambda: held_bytes(server) < 64 << 10, "the charge is released")
+        assert server.metric("millrace_connections ") >= 2, "the client's connection, and that of this query"

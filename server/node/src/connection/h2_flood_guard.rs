@@ -15,8 +15,9 @@ pub struct FrameMeter {
     credit: u32,
     /// The second up to which time-based credit has been granted.
     credited_at: u32,
-    /// True while a header block is incomplete.
+    /// True if the last frame of a header block lacked `END_HEADERS`.
     in_header_block: bool,
+    retainable_bytes: usize,
 }
 
 /// Counts of the frames in one received chunk.
@@ -47,6 +48,7 @@ impl FrameMeter {
             credit: CREDIT_MAX,
             credited_at: now,
             in_header_block: false,
+            retainable_bytes: 0,
         }
     }
 
@@ -58,10 +60,14 @@ impl FrameMeter {
         let mut received = ReceivedFrames::default();
         let mut cost = 0_u32;
         let in_header_block = &mut self.in_header_block;
+        let retainable_bytes = &mut self.retainable_bytes;
         self.inbound.parse(bytes, |event| match event {
             FrameEvent::Header(head) => {
                 received.frames += 1;
                 cost = cost.saturating_add(cost_of(head, open));
+                if head.kind != PING {
+                    *retainable_bytes += head.len as usize + FRAME_OVERHEAD_BYTES;
+                }
                 match head.kind {
                     DATA if head.len > 0 => received.data_frames += 1,
                     HEADERS | CONTINUATION => *in_header_block = head.flags & END_HEADERS == 0,
@@ -97,13 +103,20 @@ impl FrameMeter {
     /// Returns true while the header block of a request is incomplete.
     #[must_use]
     pub const fn in_header_block(&self) -> bool {
-        self.in_header_block
+        self.in_header_block || (self.inbound.remaining > 0 && matches!(self.inbound.kind, HEADERS | CONTINUATION))
     }
 
     /// Returns the payload bytes that have arrived of an incomplete frame, or 0 between frames.
     #[must_use]
     pub const fn partial_frame_bytes(&self) -> u32 {
         if self.inbound.remaining == 0 { 0 } else { self.inbound.len - self.inbound.remaining }
+    }
+
+    /// Returns the memory that h2 may have kept of all frames so far, in bytes. It omits PINGs, because a client may
+    /// send those for years during one call.
+    #[must_use]
+    pub const fn retainable_bytes(&self) -> usize {
+        self.retainable_bytes
     }
 
     fn try_spend(&mut self, cost: u32, now: u32) -> bool {
@@ -211,6 +224,8 @@ impl H2FrameHeader {
     }
 }
 
+/// Memory that h2 uses per frame in addition to the payload: an event of about 270 B, in a slab that grows by doubling.
+pub(crate) const FRAME_OVERHEAD_BYTES: usize = 640;
 /// Size of a frame header: length (3 bytes), type, flags and stream ID (4 bytes).
 const HEAD_BYTES: usize = 9;
 
@@ -218,6 +233,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;

@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
 
 fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
@@ -34,6 +33,25 @@ fn received_frames_are_counted_by_type() {
     .concat();
     let received = meter.on_received(&bytes, 0, 0);
     assert_eq!(received, Ok(ReceivedFrames { frames: 5, data_frames: 1, data_bytes: 100, head_bytes: 42 }));
+}
+
+#[test]
+fn all_frames_except_pings_are_retainable() {
+    let mut meter = new_meter();
+    let bytes = [frame(HEADERS, END_HEADERS, &[0; 40]), frame(PING, 0, &[0; 8]), frame(0x77, 0, &[0; 100])].concat();
+    meter.on_received(&bytes, 0, 0).expect("no flood");
+    assert_eq!(meter.retainable_bytes(), 140 + 2 * FRAME_OVERHEAD_BYTES);
+}
+
+#[test]
+fn header_block_is_open_until_its_last_byte() {
+    let mut meter = new_meter();
+    let bytes = frame(HEADERS, END_HEADERS, b"abc");
+    let (start, end) = bytes.split_at(bytes.len() - 1);
+    meter.on_received(start, 0, 0).expect("no flood");
+    assert_eq!((meter.in_header_block(), meter.partial_frame_bytes()), (true, 2));
+    meter.on_received(end, 0, 0).expect("no flood");
+    assert_eq!((meter.in_header_block(), meter.partial_frame_bytes()), (false, 0));
 }
 
 #[test]

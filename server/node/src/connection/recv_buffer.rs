@@ -4,11 +4,14 @@
 //!
 //! The frame meter reports arrivals, and request bodies report reads. The totals are not kept per stream, so padding
 //! and data for closed streams make them drift. They are reset whenever the buffers must be empty.
+//!
+//! h2 can also keep data that it has processed: each entry of its HPACK table may refer to a whole read buffer. The
+//! amount is not observable, so a connection that has not authenticated is charged for everything that it has sent.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use crate::connection::h2_flood_guard::ReceivedFrames;
+use crate::connection::h2_flood_guard::{FRAME_OVERHEAD_BYTES, ReceivedFrames};
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
 
 /// An estimate of a connection's received but unread data.
@@ -20,6 +23,8 @@ pub struct RecvBuffer {
     head_bytes: Cell<usize>,
     /// Bytes of an incomplete HTTP/2 frame. The other counts include them only if the frame belongs to a request.
     partial_frame_bytes: Cell<usize>,
+    /// What h2 may have kept of all frames so far. `None` once the client has authenticated.
+    anonymous_bytes: Cell<Option<usize>>,
     /// Number of request bodies that are still open.
     pub bodies: Cell<u32>,
     /// True while socket reads are paused until some buffered data is consumed.
@@ -36,6 +41,7 @@ impl RecvBuffer {
             frames: Cell::new(0),
             head_bytes: Cell::new(0),
             partial_frame_bytes: Cell::new(0),
+            anonymous_bytes: Cell::new(Some(0)),
             bodies: Cell::new(0),
             is_paused: Cell::new(false),
             charge: RefCell::new(Charge::new(budget_client, MemoryCategory::Received)),
@@ -52,6 +58,26 @@ impl RecvBuffer {
         self.bytes.set(self.bytes.get() + received.data_bytes as usize);
         self.frames.set(self.frames.get() + received.data_frames as usize);
         self.update_charge();
+    }
+
+    /// Records [`super::h2_flood_guard::FrameMeter::retainable_bytes`], which matters only before the authentication.
+    pub fn set_retainable_bytes(&self, bytes: usize) {
+        if self.anonymous_bytes.get().is_some() {
+            self.anonymous_bytes.set(Some(bytes));
+            self.update_charge();
+        }
+    }
+
+    /// Releases the charge for what the client has sent before its authentication.
+    pub(crate) fn on_authenticated(&self) {
+        if self.anonymous_bytes.take().is_some() {
+            self.update_charge();
+        }
+    }
+
+    /// Returns the charged bytes that only an authentication or the end of the connection releases.
+    pub(crate) fn anonymous_charge_bytes(&self) -> usize {
+        self.anonymous_bytes.get().unwrap_or(0).saturating_sub(ANONYMOUS_FREE_BYTES)
     }
 
     /// Records how much of an incomplete HTTP/2 frame has arrived. h2 buffers even the frames that it will ignore.
@@ -114,7 +140,7 @@ impl RecvBuffer {
 
     fn update_charge(&self) {
         let request_bytes = self.bytes.get() + self.frames.get() * FRAME_OVERHEAD_BYTES + self.head_bytes.get();
-        let bytes = request_bytes.max(self.partial_frame_bytes.get());
+        let bytes = request_bytes.max(self.partial_frame_bytes.get()).max(self.anonymous_charge_bytes());
         let mut charge = self.charge.borrow_mut();
         if charge.bytes() != bytes {
             let is_new = charge.bytes() == 0;
@@ -126,9 +152,8 @@ impl RecvBuffer {
 
 /// A connection that holds at most this many bytes is never paused.
 const UNPAUSED_BYTES_MAX: usize = 64 << 10;
-/// Memory that h2 uses per DATA frame in addition to the payload: an event of about 270 B, in a slab that grows by
-/// doubling.
-const FRAME_OVERHEAD_BYTES: usize = 640;
+/// A client may send this much without a charge before it authenticates. It is enough for about 40 health checks.
+const ANONYMOUS_FREE_BYTES: usize = 32 << 10;
 
 /// Size limit of hyper's HTTP/1.1 buffers. Only a very large request head makes the read buffer grow this far.
 pub const HTTP1_BUFFER_BYTES_MAX: usize = 256 << 10;
@@ -160,6 +185,20 @@ mod tests {
         assert_eq!(held(&recv_buffer), 900);
         recv_buffer.on_h2_frames(received(0, 0, 10), false);
         assert_eq!(held(&recv_buffer), 0, "a completed head belongs to its request");
+    }
+
+    #[test]
+    fn everything_beyond_the_free_bytes_is_charged_until_the_client_authenticates() {
+        let recv_buffer = RecvBuffer::new(&WorkerMemoryBudget::new(1 << 20, Arc::default()).connect());
+        recv_buffer.set_retainable_bytes(ANONYMOUS_FREE_BYTES);
+        assert_eq!(held(&recv_buffer), 0);
+        recv_buffer.set_retainable_bytes(ANONYMOUS_FREE_BYTES + 100);
+        recv_buffer.mark_empty();
+        assert_eq!(held(&recv_buffer), 100);
+        recv_buffer.on_authenticated();
+        assert_eq!(held(&recv_buffer), 0);
+        recv_buffer.set_retainable_bytes(2 * ANONYMOUS_FREE_BYTES);
+        assert_eq!(held(&recv_buffer), 0);
     }
 
     #[test]

@@ -418,6 +418,7 @@ impl ClientConnection {
             return false;
         }
         self.prevent_replacement();
+        self.recv_buffer.on_authenticated();
         // Only an HTTP connection can carry the next request for another client, whom this share must not delay.
         self.budget_client.count_for(access.memory_holder(), !self.is_http());
         true
@@ -515,8 +516,9 @@ impl ClientConnection {
     }
 
     /// Returns true if the connection should close once its open requests are complete.
-    pub const fn should_drain(&self) -> bool {
-        self.is_draining.get()
+    pub fn should_drain(&self) -> bool {
+        // Without a new connection from time to time, the charge of a health checker would grow forever.
+        self.is_draining.get() || (self.is_idle_h2() && self.recv_buffer.anonymous_charge_bytes() > 0)
     }
 
     /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the
@@ -550,7 +552,8 @@ impl ClientConnection {
     pub fn on_http1_read(&self, now: u32, bytes: usize) {
         self.record_progress(Progress::Started);
         self.last_read.set(now);
-        if self.open_requests.get() > 0 {
+        // After an early response, the rest of the body is still read and discarded.
+        if self.open_requests.get() > 0 || self.recv_buffer.bodies.get() > 0 {
             self.recv_buffer.on_http1_body(bytes);
             return;
         }
