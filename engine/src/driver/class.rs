@@ -187,14 +187,16 @@ impl ClassShardOwner {
     /// the other deployment may have fenced its journal.
     fn reopen_after_halt(&mut self) {
         let halt = self.halt();
-        let last_halt = std::mem::replace(&mut self.last_halt, halt);
         let should_reopen = match self.state {
-            ClassShardState::Closed { .. } => last_halt.is_some() && halt.is_none(),
+            ClassShardState::Closed { .. } => self.last_halt.is_some() && halt.is_none(),
             ClassShardState::Unused | ClassShardState::Open(_) => {
-                last_halt == Some(Halt::Superseded) && halt != last_halt
+                self.last_halt == Some(Halt::Superseded) && halt != self.last_halt
             }
+            // This attempt may have started during the halt, so the decision waits for its result.
+            ClassShardState::Opening(_) if halt.is_none() => return,
             ClassShardState::Opening(_) => false,
         };
+        self.last_halt = halt;
         if should_reopen {
             self.in_flight.fail_all(&Unavailable::TierUnreachable, &Unavailable::TierTimeout);
             self.state = ClassShardState::Closed { until_us: 0 };
