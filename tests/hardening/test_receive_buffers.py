@@ -13,8 +13,8 @@ from probe import Probe
 
 MIB = 1 << 20
 WORKER_BYTES = 64 * MIB
+WITH_TOKENS = ["--root-token", "mr_" + "a" * 40]
 WHOLE_REQUEST = END_HEADERS | END_STREAM
-HEALTH_WATCH = "/grpc.health.v1.Health/Watch"
 
 
 def headers_without_bodies(stream, connections):
@@ -96,9 +96,7 @@ def indexed_headers(stream, connections):
         connection = raw_h2.Connection(stream.target, timeout=0.5)
         connections.append(connection.socket)
         with contextlib.suppress(OSError):
-            # This request stays open, so the connection is never idle.
-            connection.open("POST", HEALTH_WATCH, {"content-type": "application/grpc"}, ends=False)
-            for stream_id in range(3, 160, 2):
+            for stream_id in range(1, 160, 2):
                 connection.send(frame(HEADERS, WHOLE_REQUEST, stream_id, head))
 
 
@@ -188,24 +186,38 @@ def test_idle_http1_connections_do_not_keep_the_buffers_of_large_requests(serve)
     assert kept_kib < 96, "twice the estimate of the banner"
 
 
+@pytest.mark.full
 def test_a_health_checker_is_asked_to_reconnect_but_an_authenticated_client_is_not(serve):
     server = serve("--workers=1")
 
-    def receives_goaway(path):
-        with raw_h2.Connection(server.target) as connection:
-            for _ in range(200):
-                stream_id = connection.open("GET", path)
-                while (received := connection.read_frame())[2] != stream_id:
-                    if received[0] == GOAWAY:
-                        return True
-        return False
+    def receives_goaway(connection, path):
+        stream_id = connection.open("GET", path)
+        while (received := connection.read_frame())[0] != GOAWAY:
+            if received[2] == stream_id:
+                return False
+        return True
 
-    assert receives_goaway("/health")
-    assert not receives_goaway("/v1/basins")
+    def poll():
+        assert not receives_goaway(client, "/v1/basins")
+        return receives_goaway(checker, "/health")
+
+    with raw_h2.Connection(server.target) as client, raw_h2.Connection(server.target) as checker:
+        wait_until(poll, "the checker is asked to reconnect", 180, 0.2)
+        assert not receives_goaway(client, "/v1/basins")
+
+
+def test_a_large_append_with_a_wrong_token_gets_no_goaway(serve):
+    """S2's Python SDK would drop the 401, or the response to its retry with a new token."""
+    server = serve("--workers=1", *WITH_TOKENS)
+    with raw_h2.Connection(server.target) as connection:
+        stream_id = connection.open("POST", "/v1/streams/any/records", {"authorization": "Bearer wrong"}, ends=False)
+        connection.send(frame(DATA, END_STREAM, stream_id, bytes(60_000)))
+        kinds, is_closed = connection.frames_until_end(2)
+    assert GOAWAY not in kinds and not is_closed
 
 
 def test_a_body_that_follows_its_rejection_leaves_no_charge(serve):
-    server = serve("--workers=1", "--root-token", "mr_" + "a" * 40)
+    server = serve("--workers=1", *WITH_TOKENS)
     with raw_http.Conversation(server.target) as conversation:
         conversation.send_head("POST", "/v1/streams/any/records", {"content-length": 900_000})
         assert conversation.read_head() == 401

@@ -46,6 +46,9 @@ const SLOW_WRITE_SECS_MAX: u32 = 3_600;
 const IDLE_SECS_MAX: u32 = 180;
 /// Idle timeout of an HTTP/2 connection without open streams, in seconds. Any byte, even a ping, resets it.
 const IDLE_H2_SECS_MAX: u32 = 600;
+/// Time after which a connection with a charge for anonymous frames gets a GOAWAY, in seconds. It leaves time to retry
+/// with a new token, because some clients drop their unread responses at a GOAWAY.
+const ANONYMOUS_SECS_MAX: u32 = 60;
 /// Minimum interval between log lines about frame floods, in seconds.
 const FLOOD_LOG_INTERVAL_SECS: u32 = 10;
 /// Minimum interval between log lines about memory evictions, in seconds.
@@ -222,6 +225,7 @@ impl ConnectionMonitor {
             self.budget.tick(now);
             let stalled: Vec<_> = self.connections.borrow().values().filter(|c| c.is_stalled(now)).cloned().collect();
             stalled.iter().for_each(|c| self.close_stalled(c));
+            self.connections.borrow().values().for_each(|c| c.drain_if_anonymous(now));
             self.abort_unauthorized();
             on_tick(now);
             self.ticked.notify_waiters();
@@ -516,9 +520,16 @@ impl ClientConnection {
     }
 
     /// Returns true if the connection should close once its open requests are complete.
-    pub fn should_drain(&self) -> bool {
-        // Without a new connection from time to time, the charge of a health checker would grow forever.
-        self.is_draining.get() || (self.is_idle_h2() && self.recv_buffer.anonymous_charge_bytes() > 0)
+    pub const fn should_drain(&self) -> bool {
+        self.is_draining.get()
+    }
+
+    /// Asks a client that never authenticates to reconnect, because its charge would otherwise grow forever.
+    fn drain_if_anonymous(&self, now: u32) {
+        let is_old = now - self.seconds_at_start > ANONYMOUS_SECS_MAX;
+        if is_old && self.recv_buffer.anonymous_charge_bytes() > 0 && !self.is_draining.replace(true) {
+            self.wake();
+        }
     }
 
     /// Starts a poll of the connection's task. Returns true if the connection must close now; otherwise registers the

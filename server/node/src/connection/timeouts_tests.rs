@@ -40,6 +40,21 @@ fn each_kind_of_stall_has_its_own_timeout() {
 }
 
 #[test]
+fn only_an_old_connection_that_has_sent_much_without_authenticating_is_drained() {
+    let is_drained = |connection: &ClientConnection, bytes, now| {
+        connection.recv_buffer.set_retainable_bytes(bytes);
+        connection.drain_if_anonymous(now);
+        connection.should_drain()
+    };
+    assert!(is_drained(&connection(), 100_000, ANONYMOUS_SECS_MAX + 1));
+    assert!(!is_drained(&connection(), 100_000, ANONYMOUS_SECS_MAX));
+    assert!(!is_drained(&connection(), 1000, ANONYMOUS_SECS_MAX + 1));
+    let authenticated = connection();
+    authenticated.recv_buffer.on_authenticated();
+    assert!(!is_drained(&authenticated, 100_000, ANONYMOUS_SECS_MAX + 1));
+}
+
+#[test]
 fn excess_request_is_rejected_and_charged_until_it_ends() {
     let budget = WorkerMemoryBudget::new(1 << 20, Arc::default());
     let monitor = Rc::new(ConnectionMonitor::new(Rc::clone(&budget), Arc::default()));
