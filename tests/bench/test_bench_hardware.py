@@ -199,5 +199,5 @@ def test_the_command_of_the_bare_metal_guide_measures_three_nodes(tmp_path, driv
     assert ROOT_TOKEN not in page and results["server"]["omissions"] == []
     assert not any("did not reach" in warning for warning in results["warnings"])
     assert [[drive["state"] for drive in node["drives"]] for node in results["server"]["nodes"]] == [["online"] * 3] * 3
-    explained = set(re.findall(r"^\| `(.*?)`", section, re.M))
+    explained = set(re.findall(r"`(\S+)` should reach", section))
     assert explained and explained | {"open-loop", "sweep"} <= {row["name"] for row in results["rows"]}

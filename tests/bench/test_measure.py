@@ -23,7 +23,7 @@ RUNS = {
     "count-allocations": ([*COUNTS, "allocations"], 1),
     "count-switches": ([*COUNTS, "switches"], 2),
     "count-idle-messages": ([*COUNTS, "idle-messages"], 1),
-    "many-streams": (["many-streams", *SMALL, "--only", "single"], 3),
+    "many-streams": (["many-streams", *SMALL, "--only", "single"], 4),
     "million-streams": (["million-streams", *SMALL], 7),
     "consumers": (["consumers", *SMALL], 9),
     "client-pauses": (["client-pauses", "--repeat", "1"], 2 * (len(LANGUAGES) + 1)),
