@@ -37,7 +37,7 @@ def topic(small_node):
 @pytest.fixture(autouse=True)
 def victim(small_node, topic):
     """A producer whose transaction is open during the attack, and must commit afterwards."""
-    producer = TransactionClient(small_node).start()
+    producer = TransactionClient(small_node, timeout_ms=900_000).start()
     producer.write(topic, [b"victim"])
     producer.write_offsets(topic, {(topic, 0): 1})
     yield producer

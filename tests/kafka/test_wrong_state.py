@@ -92,4 +92,7 @@ def test_apache_kafka_responds_as_recorded(tmp_path):
         actual = {name: responses(broker, name) for name in CASES}
     if os.environ.get("UPDATE_RECORD"):
         RECORD.write_text(json.dumps(actual, indent=1) + "\n")
-    assert actual == json.loads(RECORD.read_text())
+    recorded = json.loads(RECORD.read_text())
+    assert actual.keys() == recorded.keys()
+    for name in CASES:
+        assert actual[name] == recorded[name], name
