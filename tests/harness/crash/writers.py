@@ -100,7 +100,9 @@ class Session(Writer):
         oracle = self.oracles[0] if self.rng.random() < 0.6 else self.rng.choice(self.oracles)
         unacked = collections.deque()
         with raw_http.Session.append(self.basin.stream(oracle.name), timeout=60) as session:
-            session.read_head()
+            if (status := session.read_head()) != 200:
+                assert status == 503, f"{self.name}: a session failed with {status}"
+                return
             for _ in range(self.rng.randint(1, 200)):
                 batch = self.new_batch()
                 oracle.begin(batch)
