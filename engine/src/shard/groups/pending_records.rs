@@ -92,8 +92,8 @@ impl PendingRecords {
 
     /// Records that the tier has the records of the entries up to `index`.
     pub(crate) fn drop_through_entry(&mut self, index: u64) {
-        let index = planted!(index, FollowerSkipsRecords => if self.flushing_count == 0 { u64::MAX } else { index });
-        let last = self.runs.iter().rposition(|run| run.last_entry.is_some_and(|last| last <= index));
+        let tiered = planted!(index, FollowerSkipsRecords => if self.flushing_count == 0 { u64::MAX } else { index });
+        let last = self.runs.iter().rposition(|run| run.last_entry.is_some_and(|last| last <= tiered));
         self.drop_first(last.map_or(0, |last| last + 1));
     }
 

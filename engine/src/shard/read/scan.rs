@@ -116,8 +116,8 @@ fn scan_entries(
     if limits.keeps_fetched && matches!(source, LogSource::Disk(_)) {
         limits.batches = usize::MAX;
     }
-    let end_seq_num = planted!(end_seq_num, ReadUncommitted | ReadBeforeQuorum => u64::MAX);
-    let mut collector = Collector::new(read.next_seq_num, read.seek, end_seq_num, limits);
+    let stop_seq_num = planted!(end_seq_num, ReadUncommitted | ReadBeforeQuorum => u64::MAX);
+    let mut collector = Collector::new(read.next_seq_num, read.seek, stop_seq_num, limits);
     let stream_key = (read.target.group, stream.id);
     let started_in = entry.first_seq_num;
     let (ended, ended_in) = planted!(

@@ -79,8 +79,8 @@ impl Dispatcher {
 
     /// Appends a gap to each of the next streams, from the table slot `from` on, and fences the holders of their
     /// leases.
-    fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, count: u64) -> Option<u64> {
-        let count = planted!(count, RecoveryReusesSeqNums => 0);
+    fn skip_seq_nums(&mut self, step: &mut Step<'_>, slot: GroupSlot, from: usize, gap: u64) -> Option<u64> {
+        let count = planted!(gap, RecoveryReusesSeqNums => 0);
         let group = &step.groups[slot];
         let id = group.id;
         let frames_count = skip_frames(id, StreamId(0), Position::default(), count, 0).count();
