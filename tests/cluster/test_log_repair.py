@@ -161,7 +161,8 @@ def test_corrupt_records_are_named_until_they_are_repaired_or_trimmed(cluster, t
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("has_tier", [False, True])
 def test_one_pass_repairs_a_hundred_records_that_no_client_reads(tmp_path, driver, has_tier):
-    tier = ["--tier", f"file:{tmp_path / 'tier'}"] if has_tier else []
+    # The newest records are repaired only after their upload, and `scrub --wait` ends after 45 s without a repair.
+    tier = ["--tier", f"file:{tmp_path / 'tier'}", "--tier-flush", "20s"] if has_tier else []
     with Cluster(tmp_path, driver, [*ARGUMENTS, *tier]) as cluster:
         basin = RetryingBasin.create(cluster.nodes[0].target)
         streams = [basin.create_stream(name=f"s{number}") for number in range(10)]
