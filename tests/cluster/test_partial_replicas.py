@@ -39,9 +39,12 @@ def test_moves_copy_no_tiered_records_and_removals_delete_none(cluster, tmp_path
     for number in range(2 * mib):
         acknowledged.append(initial_members[0], f"s{number % len(STREAMS):02}", os.urandom(1 << 18).hex())
     wait_until(lambda: not any(node.metric(PENDING) for node in initial_members), "all records are uploaded", 120)
-    new = cluster.grow(3)
-    cluster.remove(*initial_members)
-    assert max(node.metric(WRITTEN) for node in new) < (mib << 20) / 2
+    new = initial_members
+    # In the second round, the sources have only placeholders, in a segment that is still open.
+    for _ in range(2):
+        old, new = new, cluster.grow(3)
+        cluster.remove(*old)
+        assert max(node.metric(WRITTEN) for node in new) < (mib << 20) / 4
     acknowledged.append_to_all(new[0])
     acknowledged.check(new[1])
     subprocess.run([binary(), "tier", "verify", f"file:{tmp_path / 'tier'}"], check=True, timeout=300)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use model::{GroupId, StreamId};
 
 use crate::format::batch::UnsupportedBatch;
+use crate::format::frame::FrameHeader;
 use crate::log::Lsn;
 use crate::log::buffer::read_buffer_bytes;
 use crate::read::cache::TailCache;
@@ -36,6 +37,8 @@ pub enum ScanOutcome {
     Corrupt(Lsn),
     /// The frame before this position is intact, but this version does not support it.
     Unsupported(Lsn, UnsupportedBatch),
+    /// The frame before this position is a placeholder for records in the tier.
+    Placeholder(Lsn, FrameHeader),
     /// The step's budget is used up. The scan continues at this position.
     Paused(Lsn),
     /// The collector is full.
@@ -101,6 +104,7 @@ pub fn gather<'a>(
                 | ScanOutcome::Truncated(..)
                 | ScanOutcome::Corrupt(_)
                 | ScanOutcome::Unsupported(..)
+                | ScanOutcome::Placeholder(..)
                 | ScanOutcome::Paused(_)
                 | ScanOutcome::Full) => return (outcome, entry.first_seq_num),
             }
@@ -118,6 +122,9 @@ fn offer_frames(frames: &mut FrameIter, budget: &mut u32, collector: &mut Collec
                 Ok(Flow::More) => {}
                 Ok(Flow::Full) => return ScanOutcome::Full,
                 Err(UnreadableFrame::Corrupt) => return ScanOutcome::Corrupt(frames.position()),
+                Err(UnreadableFrame::Unsupported(_)) if frame.is_tiered() => {
+                    return ScanOutcome::Placeholder(frames.position(), frame);
+                }
                 Err(UnreadableFrame::Unsupported(unsupported)) => {
                     return ScanOutcome::Unsupported(frames.position(), unsupported);
                 }

@@ -71,8 +71,8 @@ pub(crate) struct Reader {
 pub(crate) enum ReadStall {
     /// The records are corrupt or unreadable, in this segment if it is known. The string describes the problem.
     Corrupt(PendingRead, Option<SegmentNo>, String),
-    /// The next record is in the tier.
-    Tiered(PendingRead),
+    /// The next record is in the tier. The header is that of its placeholder in the log, if the read has found one.
+    Tiered(PendingRead, Option<FrameHeader>),
     /// The records are in these ranges, which are not in memory. The first one is in this segment.
     Fetch(PendingRead, SegmentNo, LogRanges),
 }
@@ -465,9 +465,9 @@ impl Reader {
                     record_frames_scanned(step.cx, scan_budget);
                     return Some(ReadStall::Corrupt(read, Some(segment), problem));
                 }
-                ReadProgress::Tiered => {
+                ReadProgress::Tiered(placeholder) => {
                     record_frames_scanned(step.cx, scan_budget);
-                    return Some(ReadStall::Tiered(read));
+                    return Some(ReadStall::Tiered(read, placeholder));
                 }
                 ReadProgress::Retry => {}
                 ReadProgress::Fetch(ranges) => {

@@ -5,7 +5,7 @@ use model::planted_bugs::planted;
 
 use crate::event::Reply;
 use crate::format::batch::UnsupportedBatch;
-use crate::format::frame::TIERED;
+use crate::format::frame::{FrameHeader, TIERED};
 use crate::log::{Lsn, SegmentNo};
 use crate::read::collect::Collector;
 use crate::read::spans::{LogSource, ScanOutcome, gather};
@@ -24,8 +24,8 @@ pub(crate) enum ReadProgress {
     /// The records are not where the index points.
     Corrupt(SegmentNo, String),
     Retry,
-    /// The records are in the tier.
-    Tiered,
+    /// The records are in the tier. The header is that of their placeholder in the log, if the read has found one.
+    Tiered(Option<FrameHeader>),
     Fetch(LogRanges),
 }
 
@@ -90,7 +90,7 @@ fn scan_entries(
         return ReadProgress::Retry;
     }
     if read.mode == ReadMode::Holes(Copies::Tier) {
-        return ReadProgress::Tiered;
+        return ReadProgress::Tiered(None);
     }
     let seen_to = if read.entry_seq_num == entry.first_seq_num { read.resume_at } else { Lsn(0) };
     let from = seen_to.max(stream.index.scan_start(entry, read.next_seq_num));
@@ -129,7 +129,8 @@ fn scan_entries(
             from, &source, stream_key, scan_budget, &mut collector,
         )
     );
-    let has_failed = matches!(ended, ScanOutcome::Unsupported(..) | ScanOutcome::Corrupt(_));
+    let has_failed =
+        matches!(ended, ScanOutcome::Unsupported(..) | ScanOutcome::Placeholder(..) | ScanOutcome::Corrupt(_));
     let last = has_failed.then(|| spans.find(|entry| entry.first_seq_num == ended_in)).flatten();
     read.arrived_s = last.map_or(read.arrived_s, |last| last.last_arrived_s);
     let progress =
@@ -195,8 +196,10 @@ fn finish_scan(
         ScanOutcome::Exhausted(lsn) | ScanOutcome::Corrupt(lsn) => {
             return on_unreadable_frame(step, indexer, read, stream, lsn, "are corrupt");
         }
-        ScanOutcome::Unsupported(_, UnsupportedBatch::PayloadKind(TIERED)) if step.cx.config.has_tier => {
-            return ReadProgress::Tiered;
+        ScanOutcome::Placeholder(_, frame) if step.cx.config.has_tier => return ReadProgress::Tiered(Some(frame)),
+        ScanOutcome::Placeholder(lsn, _) => {
+            let description = format!("cannot be read: the frame has {}", UnsupportedBatch::PayloadKind(TIERED));
+            return on_unreadable_frame(step, indexer, read, stream, lsn, &description);
         }
         ScanOutcome::Unsupported(lsn, problem) => {
             return on_unreadable_frame(

@@ -82,7 +82,11 @@ impl Dispatcher {
         match stall {
             Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, segment, problem),
             Some(ReadStall::Fetch(read, segment, ranges)) => self.start_log_read(step, read, segment, ranges),
-            Some(ReadStall::Tiered(read)) => self.read_tier(step, read),
+            Some(ReadStall::Tiered(mut read, placeholder)) => {
+                if !placeholder.is_some_and(|frame| self.replicator.forward_placeholder(&mut read, &frame)) {
+                    self.read_tier(step, read);
+                }
+            }
             None => {}
         }
     }

@@ -131,9 +131,23 @@ impl RecordsResponse {
     pub(super) fn add_placeholders(&mut self, at: usize, rows: &[Row]) {
         let Some(first) = rows.first() else { return self.add_unavailable(at) };
         let Some(last) = rows.last() else { return self.add_unavailable(at) };
-        let group = self.group;
         let reached = Position { seq_num: last.end_seq_num, timestamp: last.last_timestamp };
         let first = Position { seq_num: first.key.first_seq_num, timestamp: first.first_timestamp };
+        self.add_tiered(at, first, reached, |part| rows.iter().for_each(|row| part.push_placeholder(row)));
+    }
+
+    /// Ends a read with a copy of a placeholder in the log.
+    pub(super) fn forward_placeholder(&mut self, at: usize, frame: &FrameHeader) {
+        let first = Position { seq_num: frame.first_seq_num, timestamp: frame.first_timestamp };
+        let end = Position { seq_num: frame.end_seq_num(), timestamp: frame.last_timestamp };
+        let header = FrameHeader::new(FrameKind::Moved, self.group).without_records(TIERED, frame.stream, first, end);
+        let header = FrameHeader { metered_bytes: frame.metered_bytes, arrived_s: frame.arrived_s, ..header };
+        self.add_tiered(at, first, end, |part| part.encoded.push(Bytes::copy_from_slice(&header.encode())));
+    }
+
+    /// Ends a read with the placeholders that `push` encodes, which stand for the records from `first` to `reached`.
+    fn add_tiered(&mut self, at: usize, first: Position, reached: Position, push: impl FnOnce(&mut RangePart)) {
+        let group = self.group;
         self.add(at, reached, |part| {
             if !part.encode(group) {
                 return (0, 0);
@@ -141,7 +155,7 @@ impl RecordsResponse {
             let before = part.encoded.len();
             let trimmed = gap_frames(group, part.range.stream, Position { timestamp: 0, ..part.reached }, first);
             part.encoded.extend(trimmed.map(|header| Bytes::copy_from_slice(&header.encode())));
-            rows.iter().for_each(|row| part.push_placeholder(row));
+            push(part);
             part.encoded_to = reached.seq_num;
             (0, part.encoded.len() - before)
         });

@@ -3,6 +3,7 @@
 //! A backup requests records in the same way as a replica.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use model::planted_bugs::planted;
 use model::{Feature, NodeId};
@@ -11,6 +12,7 @@ use tiering::{Chunk, ChunkList};
 use crate::event::{BackupMessage, Effects, Now, Read, Reply, ReplyTo};
 use crate::format::checkpoint::{GroupRow, PieceKind, PieceWriter};
 use crate::format::chunk_list::PAGE_CHUNKS;
+use crate::format::frame::FrameHeader;
 use crate::format::peer::{RecordRange, SnapshotCursor, SnapshotMessage};
 use crate::log::SegmentNo;
 use crate::shard::checkpoint::Checkpointer;
@@ -317,33 +319,49 @@ impl Replicator {
     /// Completes a snapshot's read of tiered records with placeholders, so that the receiver needs no more disk space
     /// than the sender. Returns false if the read must continue: it is not for a snapshot, or needs only part of a row.
     pub(crate) fn send_placeholders(&mut self, log: &Log, read: &mut PendingRead, uploaded_through: SegmentNo) -> bool {
-        let source = &mut self.snapshots.source;
-        let Some((id, part)) = source.reads.get(&read.to().token).filter(|_| read.to().worker == SNAPSHOT_WORKER)
-        else {
-            return false;
-        };
-        // A backup must not depend on the tier.
-        let Some(OpenResponse { to: Recipient::Replica(_), response, .. }) = source.responses.get(id) else {
-            return false;
-        };
-        let Some((row, end)) = read.rows().next().filter(|_| response.kind != RequestKind::Records) else {
-            return false;
-        };
-        let range = response.remaining_range(*part);
-        if row.first_seq_num < read.next_seq_num() || end.seq_num > range.end {
-            if end.seq_num > read.next_seq_num() {
-                read.stop_at(end.seq_num);
-            }
-            return false;
-        }
+        let Some((row, end)) = read.rows().next() else { return false };
+        let Some(range) = self.range_for_placeholder(read, row.first_seq_num..end.seq_num) else { return false };
         let is_tiered = |row: &IndexEntry| log.geometry().segment(row.lsn) <= uploaded_through;
         let rows = read.rows().take_while(|(row, end)| is_tiered(row) && end.seq_num <= range.end);
         let rows: Vec<_> =
             rows.map(|(row, end)| row.to_row(read.target().group, range.stream, end, log.geometry())).collect();
-        if let Some((response, part)) = source.end_read(read.to().token) {
+        if let Some((response, part)) = self.snapshots.source.end_read(read.to().token) {
             response.add_placeholders(part, &rows);
         }
         true
+    }
+
+    /// Like [`Self::send_placeholders`], for a placeholder that an earlier snapshot has written to this log. Its
+    /// segment does not count as uploaded while it is open, which can be for days.
+    pub(crate) fn forward_placeholder(&mut self, read: &mut PendingRead, frame: &FrameHeader) -> bool {
+        let range = self.range_for_placeholder(read, frame.first_seq_num..frame.end_seq_num());
+        if range.is_none_or(|range| range.stream != frame.stream) {
+            return false;
+        }
+        if let Some((response, part)) = self.snapshots.source.end_read(read.to().token) {
+            response.forward_placeholder(part, frame);
+        }
+        true
+    }
+
+    /// Returns the rest of a snapshot's range, if `read` is for one and a placeholder may stand for all of `seq_nums`.
+    /// A read that needs only some of them is limited to those, so that the next one can start at a placeholder.
+    fn range_for_placeholder(&self, read: &mut PendingRead, seq_nums: Range<u64>) -> Option<RecordRange> {
+        let source = &self.snapshots.source;
+        let (id, part) = source.reads.get(&read.to().token).filter(|_| read.to().worker == SNAPSHOT_WORKER)?;
+        // A backup must not depend on the tier.
+        let OpenResponse { to: Recipient::Replica(_), response, .. } = source.responses.get(id)? else { return None };
+        if response.kind == RequestKind::Records {
+            return None;
+        }
+        let range = response.remaining_range(*part);
+        if seq_nums.start < read.next_seq_num() || seq_nums.end > range.end {
+            if seq_nums.end > read.next_seq_num() {
+                read.stop_at(seq_nums.end);
+            }
+            return None;
+        }
+        Some(range)
     }
 }
 
