@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
 SMALL = {
     "persistence": {"size": "1Gi"},
     "resources": {"requests": {"cpu": 1}},
-    "settings": {"segment-bytes": "16MiB", "streams-max": 2_000_000, "groups": 12},
+    "settings": {"segment-bytes": "16MiB", "streams-max": 2_000_000, "raft-groups": 12},
 }
 STREAMS = {f"stream-{number}": {} for number in range(6)}
 

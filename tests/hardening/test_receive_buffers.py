@@ -187,7 +187,7 @@ def test_idle_http1_connections_do_not_keep_the_buffers_of_large_requests(serve)
 
 
 @pytest.mark.full
-def test_a_health_checker_is_asked_to_reconnect_but_an_authenticated_client_is_not(serve):
+def test_a_health_checker_gets_a_goaway_but_an_authenticated_client_does_not(serve):
     server = serve("--workers=1")
 
     def receives_goaway(connection, path):
@@ -202,7 +202,7 @@ def test_a_health_checker_is_asked_to_reconnect_but_an_authenticated_client_is_n
         return receives_goaway(checker, "/health")
 
     with raw_h2.Connection(server.target) as client, raw_h2.Connection(server.target) as checker:
-        wait_until(poll, "the checker is asked to reconnect", 180, 0.2)
+        wait_until(poll, "the checker gets a GOAWAY", 180, 0.2)
         assert not receives_goaway(client, "/v1/basins")
 
 

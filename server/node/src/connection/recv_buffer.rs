@@ -23,7 +23,7 @@ pub struct RecvBuffer {
     head_bytes: Cell<usize>,
     /// Bytes of an incomplete HTTP/2 frame. The other counts include them only if the frame belongs to a request.
     partial_frame_bytes: Cell<usize>,
-    /// What h2 may have kept of all frames so far. `None` once the client has authenticated.
+    /// Bytes that h2 may have kept of all frames so far. `None` once the client has authenticated.
     anonymous_bytes: Cell<Option<usize>>,
     /// Number of request bodies that are still open.
     pub bodies: Cell<u32>,

@@ -524,7 +524,7 @@ impl ClientConnection {
         self.is_draining.get()
     }
 
-    /// Asks a client that never authenticates to reconnect, because its charge would otherwise grow forever.
+    /// Sends a GOAWAY to a client that never authenticates, because its charge would otherwise grow forever.
     fn drain_if_anonymous(&self, now: u32) {
         let is_old = now - self.seconds_at_start > ANONYMOUS_SECS_MAX;
         if is_old && self.recv_buffer.anonymous_charge_bytes() > 0 && !self.is_draining.replace(true) {
