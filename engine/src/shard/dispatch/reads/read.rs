@@ -83,7 +83,8 @@ impl Dispatcher {
             Some(ReadStall::Corrupt(read, segment, problem)) => self.start_read_repair(step, read, segment, problem),
             Some(ReadStall::Fetch(read, segment, ranges)) => self.start_log_read(step, read, segment, ranges),
             Some(ReadStall::Tiered(mut read, placeholder)) => {
-                if !placeholder.is_some_and(|frame| self.replicator.forward_placeholder(&mut read, &frame)) {
+                let is_sent = placeholder.is_some_and(|frame| self.replicator.forward_placeholder(&mut read, &frame));
+                if !is_sent {
                     self.read_tier(step, read);
                 }
             }
