@@ -17,6 +17,7 @@ pub struct FrameMeter {
     credited_at: u32,
     /// True if the last frame of a header block lacked `END_HEADERS`.
     in_header_block: bool,
+    /// The declared sizes of all frames except PINGs, with their overhead.
     retainable_bytes: usize,
 }
 
@@ -116,7 +117,9 @@ impl FrameMeter {
     /// send those for years during one call.
     #[must_use]
     pub const fn retainable_bytes(&self) -> usize {
-        self.retainable_bytes
+        // A frame counts only as it arrives, or a few headers could fill the budget.
+        let awaited_bytes = if self.inbound.kind == PING { 0 } else { self.inbound.remaining as usize };
+        self.retainable_bytes - awaited_bytes
     }
 
     fn try_spend(&mut self, cost: u32, now: u32) -> bool {

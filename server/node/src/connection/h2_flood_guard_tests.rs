@@ -41,6 +41,8 @@ fn all_frames_except_pings_are_retainable() {
     let bytes = [frame(HEADERS, END_HEADERS, &[0; 40]), frame(PING, 0, &[0; 8]), frame(0x77, 0, &[0; 100])].concat();
     meter.on_received(&bytes, 0, 0).expect("no flood");
     assert_eq!(meter.retainable_bytes(), 140 + 2 * FRAME_OVERHEAD_BYTES);
+    meter.on_received(&frame(DATA, 0, &[0; 1000])[..HEAD_BYTES + 1], 0, 0).expect("no flood");
+    assert_eq!(meter.retainable_bytes(), 141 + 3 * FRAME_OVERHEAD_BYTES, "only what has arrived counts");
 }
 
 #[test]
