@@ -32,6 +32,8 @@ def test_the_warnings_about_spellings_change_with_the_finalization(tmp_path, dri
     server.environment["MILLRACE_FAULTS"] = "level:is=3,"
     with server:
         assert NEW_SPELLING in server.log() and OLD_SPELLING not in server.log()
+        # A directory whose log has never been written counts as new, and would start at the latest level.
+        raw_http.Account(server.target).create_basin()
     server.environment["MILLRACE_FAULTS"] = ""
     with server:
         (warning,) = warnings()
