@@ -34,6 +34,18 @@ pub struct ReceivedFrames {
     pub(crate) head_bytes: u32,
 }
 
+/// What a connection has received so far, as far as it determines the memory that h2 holds.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct InboundState {
+    /// True while the header block of a request is incomplete.
+    pub(crate) in_header_block: bool,
+    /// The payload bytes that have arrived of an incomplete frame, or 0 between frames.
+    pub(crate) partial_frame_bytes: usize,
+    /// The memory that h2 may have kept of all frames so far, in bytes. It omits PINGs, because a client may send those
+    /// for years during one call.
+    pub(crate) retainable_bytes: usize,
+}
+
 /// The client sent more control frames than its requests and responses justify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameFlood;
@@ -101,25 +113,17 @@ impl FrameMeter {
         self.credit = self.credit.saturating_add(earned).min(CREDIT_MAX).saturating_sub(cost);
     }
 
-    /// Returns true while the header block of a request is incomplete.
+    /// Returns the state after the bytes that have been received so far.
     #[must_use]
-    pub const fn in_header_block(&self) -> bool {
-        self.in_header_block || (self.inbound.remaining > 0 && matches!(self.inbound.kind, HEADERS | CONTINUATION))
-    }
-
-    /// Returns the payload bytes that have arrived of an incomplete frame, or 0 between frames.
-    #[must_use]
-    pub const fn partial_frame_bytes(&self) -> u32 {
-        if self.inbound.remaining == 0 { 0 } else { self.inbound.len - self.inbound.remaining }
-    }
-
-    /// Returns the memory that h2 may have kept of all frames so far, in bytes. It omits PINGs, because a client may
-    /// send those for years during one call.
-    #[must_use]
-    pub const fn retainable_bytes(&self) -> usize {
+    pub const fn inbound_state(&self) -> InboundState {
+        let FrameParser { kind, len, remaining, .. } = self.inbound;
         // A frame counts only as it arrives, or a few headers could fill the budget.
-        let awaited_bytes = if self.inbound.kind == PING { 0 } else { self.inbound.remaining as usize };
-        self.retainable_bytes - awaited_bytes
+        let awaited_bytes = if kind == PING { 0 } else { remaining as usize };
+        InboundState {
+            in_header_block: self.in_header_block || (remaining > 0 && matches!(kind, HEADERS | CONTINUATION)),
+            partial_frame_bytes: if remaining == 0 { 0 } else { (len - remaining) as usize },
+            retainable_bytes: self.retainable_bytes - awaited_bytes,
+        }
     }
 
     fn try_spend(&mut self, cost: u32, now: u32) -> bool {

@@ -40,9 +40,9 @@ fn all_frames_except_pings_are_retainable() {
     let mut meter = new_meter();
     let bytes = [frame(HEADERS, END_HEADERS, &[0; 40]), frame(PING, 0, &[0; 8]), frame(0x77, 0, &[0; 100])].concat();
     meter.on_received(&bytes, 0, 0).expect("no flood");
-    assert_eq!(meter.retainable_bytes(), 140 + 2 * FRAME_OVERHEAD_BYTES);
+    assert_eq!(meter.inbound_state().retainable_bytes, 140 + 2 * FRAME_OVERHEAD_BYTES);
     meter.on_received(&frame(DATA, 0, &[0; 1000])[..HEAD_BYTES + 1], 0, 0).expect("no flood");
-    assert_eq!(meter.retainable_bytes(), 141 + 3 * FRAME_OVERHEAD_BYTES, "only what has arrived counts");
+    assert_eq!(meter.inbound_state().retainable_bytes, 141 + 3 * FRAME_OVERHEAD_BYTES, "only what has arrived counts");
 }
 
 #[test]
@@ -51,9 +51,9 @@ fn header_block_is_open_until_its_last_byte() {
     let bytes = frame(HEADERS, END_HEADERS, b"abc");
     let (start, end) = bytes.split_at(bytes.len() - 1);
     meter.on_received(start, 0, 0).expect("no flood");
-    assert_eq!((meter.in_header_block(), meter.partial_frame_bytes()), (true, 2));
+    assert_eq!((meter.inbound_state().in_header_block, meter.inbound_state().partial_frame_bytes), (true, 2));
     meter.on_received(end, 0, 0).expect("no flood");
-    assert_eq!((meter.in_header_block(), meter.partial_frame_bytes()), (false, 0));
+    assert_eq!((meter.inbound_state().in_header_block, meter.inbound_state().partial_frame_bytes), (false, 0));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn header_block_is_open_until_end_headers() {
         [(HEADERS, 0, true), (CONTINUATION, 0, true), (CONTINUATION, END_HEADERS, false), (HEADERS, END_HEADERS, false)]
     {
         meter.on_received(&frame(kind, flags, b"x"), 0, 0).expect("no flood");
-        assert_eq!(meter.in_header_block(), open);
+        assert_eq!(meter.inbound_state().in_header_block, open);
     }
 }
 

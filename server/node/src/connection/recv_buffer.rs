@@ -11,7 +11,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use crate::connection::h2_flood_guard::{FRAME_OVERHEAD_BYTES, ReceivedFrames};
+use crate::connection::h2_flood_guard::{FRAME_OVERHEAD_BYTES, InboundState, ReceivedFrames};
 use crate::memory::{BudgetClient, Charge, MemoryCategory};
 
 /// An estimate of a connection's received but unread data.
@@ -48,24 +48,17 @@ impl RecvBuffer {
         }
     }
 
-    /// Records received HTTP/2 frames. `in_head` is true if they end inside a header block.
-    pub(crate) fn on_h2_frames(&self, received: ReceivedFrames, in_head: bool) {
-        let head_bytes = if in_head { self.head_bytes.get() + received.head_bytes as usize } else { 0 };
-        if received.data_bytes == 0 && received.data_frames == 0 && head_bytes == self.head_bytes.get() {
-            return;
-        }
+    /// Records received HTTP/2 frames, and the state that they end in. h2 buffers even the frames that it will ignore.
+    pub(crate) fn on_h2_frames(&self, received: ReceivedFrames, state: InboundState) {
+        let head_bytes = if state.in_header_block { self.head_bytes.get() + received.head_bytes as usize } else { 0 };
         self.head_bytes.set(head_bytes);
         self.bytes.set(self.bytes.get() + received.data_bytes as usize);
         self.frames.set(self.frames.get() + received.data_frames as usize);
-        self.update_charge();
-    }
-
-    /// Records [`super::h2_flood_guard::FrameMeter::retainable_bytes`], which matters only before the authentication.
-    pub fn set_retainable_bytes(&self, bytes: usize) {
+        self.partial_frame_bytes.set(state.partial_frame_bytes);
         if self.anonymous_bytes.get().is_some() {
-            self.anonymous_bytes.set(Some(bytes));
-            self.update_charge();
+            self.anonymous_bytes.set(Some(state.retainable_bytes));
         }
+        self.update_charge();
     }
 
     /// Releases the charge for what the client has sent before its authentication.
@@ -78,13 +71,6 @@ impl RecvBuffer {
     /// Returns the charged bytes that only an authentication or the end of the connection releases.
     pub(crate) fn anonymous_charge_bytes(&self) -> usize {
         self.anonymous_bytes.get().unwrap_or(0).saturating_sub(ANONYMOUS_FREE_BYTES)
-    }
-
-    /// Records how much of an incomplete HTTP/2 frame has arrived. h2 buffers even the frames that it will ignore.
-    pub fn set_partial_frame_bytes(&self, bytes: usize) {
-        if self.partial_frame_bytes.replace(bytes) != bytes {
-            self.update_charge();
-        }
     }
 
     /// Records received bytes of an HTTP/1.1 request body.
@@ -174,30 +160,35 @@ mod tests {
         let recv_buffer = RecvBuffer::new(&WorkerMemoryBudget::new(1 << 20, Arc::default()).connect());
         let received =
             |data_frames, data_bytes, head_bytes| ReceivedFrames { frames: 9, data_frames, data_bytes, head_bytes };
-        recv_buffer.on_h2_frames(received(2, 300, 0), false);
+        let in_head = InboundState { in_header_block: true, ..InboundState::default() };
+        recv_buffer.on_h2_frames(received(2, 300, 0), InboundState::default());
         assert_eq!(held(&recv_buffer), 300 + 2 * FRAME_OVERHEAD_BYTES);
         recv_buffer.on_consumed(100);
         assert_eq!(held(&recv_buffer), 200 + FRAME_OVERHEAD_BYTES);
         recv_buffer.on_consumed(190);
         assert_eq!(held(&recv_buffer), 0, "padding is released with the last frame");
-        recv_buffer.on_h2_frames(received(0, 0, 500), true);
-        recv_buffer.on_h2_frames(received(0, 0, 400), true);
+        recv_buffer.on_h2_frames(received(0, 0, 500), in_head);
+        recv_buffer.on_h2_frames(received(0, 0, 400), in_head);
         assert_eq!(held(&recv_buffer), 900);
-        recv_buffer.on_h2_frames(received(0, 0, 10), false);
+        recv_buffer.on_h2_frames(received(0, 0, 10), InboundState::default());
         assert_eq!(held(&recv_buffer), 0, "a completed head belongs to its request");
     }
 
     #[test]
     fn everything_beyond_the_free_bytes_is_charged_until_the_client_authenticates() {
         let recv_buffer = RecvBuffer::new(&WorkerMemoryBudget::new(1 << 20, Arc::default()).connect());
-        recv_buffer.set_retainable_bytes(ANONYMOUS_FREE_BYTES);
+        let receive_until = |retainable_bytes| {
+            let state = InboundState { retainable_bytes, ..InboundState::default() };
+            recv_buffer.on_h2_frames(ReceivedFrames::default(), state);
+        };
+        receive_until(ANONYMOUS_FREE_BYTES);
         assert_eq!(held(&recv_buffer), 0);
-        recv_buffer.set_retainable_bytes(ANONYMOUS_FREE_BYTES + 100);
+        receive_until(ANONYMOUS_FREE_BYTES + 100);
         recv_buffer.mark_empty();
         assert_eq!(held(&recv_buffer), 100);
         recv_buffer.on_authenticated();
         assert_eq!(held(&recv_buffer), 0);
-        recv_buffer.set_retainable_bytes(2 * ANONYMOUS_FREE_BYTES);
+        receive_until(2 * ANONYMOUS_FREE_BYTES);
         assert_eq!(held(&recv_buffer), 0);
     }
 

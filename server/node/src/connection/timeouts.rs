@@ -19,7 +19,7 @@ use telemetry::metrics::WorkerMetrics;
 use tokio::sync::Notify;
 
 use crate::auth::{Access, TokenCache};
-use crate::connection::h2_flood_guard::ReceivedFrames;
+use crate::connection::h2_flood_guard::{InboundState, ReceivedFrames};
 use crate::connection::recv_buffer::RecvBuffer;
 use crate::connection::send_fairness::SendScheduler;
 use crate::connection::share::ConnectionShare;
@@ -580,18 +580,18 @@ impl ClientConnection {
         self.is_h2.set(true);
     }
 
-    /// Records a read of HTTP/2 frames. `in_head` is true if they end inside a header block.
-    pub fn on_h2_read(&self, now: u32, received: ReceivedFrames, in_head: bool) {
+    /// Records a read of HTTP/2 frames, and the state that they end in.
+    pub fn on_h2_read(&self, now: u32, received: ReceivedFrames, state: InboundState) {
         self.last_read.set(now);
         self.reads.set(self.reads.get().wrapping_add(1));
         self.frames_this_poll.set(self.frames_this_poll.get().saturating_add(received.frames));
         if self.open_requests.get() == 0 {
             self.recv_buffer.mark_empty();
         }
-        self.recv_buffer.on_h2_frames(received, in_head);
+        self.recv_buffer.on_h2_frames(received, state);
         if self.has_seen_request.get() {
             let since = self.head_since.get().unwrap_or(now);
-            self.head_since.set(in_head.then_some(since));
+            self.head_since.set(state.in_header_block.then_some(since));
         }
     }
 

@@ -13,6 +13,10 @@ fn timeout_second(connection: &ClientConnection) -> u32 {
     (0..1000).find(|now| connection.is_stalled(*now)).unwrap_or(u32::MAX)
 }
 
+const BETWEEN_HEADS: InboundState =
+    InboundState { in_header_block: false, partial_frame_bytes: 0, retainable_bytes: 0 };
+const IN_HEAD: InboundState = InboundState { in_header_block: true, ..BETWEEN_HEADS };
+
 fn frames(frames: u32) -> ReceivedFrames {
     ReceivedFrames { frames, ..ReceivedFrames::default() }
 }
@@ -41,8 +45,8 @@ fn each_kind_of_stall_has_its_own_timeout() {
 
 #[test]
 fn only_an_old_connection_that_has_sent_much_without_authenticating_is_drained() {
-    let is_drained = |connection: &ClientConnection, bytes, now| {
-        connection.recv_buffer.set_retainable_bytes(bytes);
+    let is_drained = |connection: &ClientConnection, retainable_bytes, now| {
+        connection.on_h2_read(0, frames(1), InboundState { retainable_bytes, ..BETWEEN_HEADS });
         connection.drain_if_anonymous(now);
         connection.should_drain()
     };
@@ -98,18 +102,18 @@ fn http2_has_the_same_head_timeout_as_http1() {
     let connection = Rc::new(ClientConnection { head_since: Cell::new(Some(5)), ..connection() });
     connection.on_h2_preface();
     for now in 5..15 {
-        connection.on_h2_read(now, frames(10), false);
+        connection.on_h2_read(now, frames(10), BETWEEN_HEADS);
     }
     assert!(!connection.is_stalled(15) && connection.is_stalled(16), "other frames do not extend the timeout");
     drop(OpenRequest::new(&monitor, &connection));
-    connection.on_h2_read(20, frames(1), false);
+    connection.on_h2_read(20, frames(1), BETWEEN_HEADS);
     assert!(!connection.is_stalled(20 + IDLE_H2_SECS_MAX), "the idle timeout applies between requests");
-    connection.on_h2_read(20, frames(1), true);
-    connection.on_h2_read(25, frames(1), true);
+    connection.on_h2_read(20, frames(1), IN_HEAD);
+    connection.on_h2_read(25, frames(1), IN_HEAD);
     let _open = OpenRequest::new(&monitor, &connection);
     assert!(!connection.is_stalled(30), "a completed head stops the timeout");
-    connection.on_h2_read(30, frames(1), true);
-    connection.on_h2_read(39, frames(1), true);
+    connection.on_h2_read(30, frames(1), IN_HEAD);
+    connection.on_h2_read(39, frames(1), IN_HEAD);
     assert!(
         !connection.is_stalled(40) && connection.is_stalled(41),
         "an incomplete head times out even while a session is open"

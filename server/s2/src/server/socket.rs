@@ -99,9 +99,7 @@ impl<S> MonitoredSocket<S> {
             self.monitor.abort_flooding(&self.connection);
             return Err(std::io::Error::other("HTTP/2 frame flood"));
         };
-        self.connection.on_h2_read(now, received, meter.in_header_block());
-        self.connection.recv_buffer.set_retainable_bytes(meter.retainable_bytes());
-        self.connection.recv_buffer.set_partial_frame_bytes(meter.partial_frame_bytes() as usize);
+        self.connection.on_h2_read(now, received, meter.inbound_state());
         Ok(())
     }
 
