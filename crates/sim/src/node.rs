@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use engine::allowances::{Ledger, Resources};
-use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, UploadJob, UploadedChunk};
+use engine::event::{BasinInfo, CheckpointPart, Effects, Event, Now, TableJob, TierJob, UploadJob, UploadedChunk};
 use engine::log::{Lsn, SegmentNo};
 use engine::shard::{Shard, ShardConfig, segments_min};
 use model::{AccessToken, BasinName, GroupId, ShardId, StreamId, TokenId};
 use tiering::TierError;
 
 use crate::coverage::{Fault, Phase};
-use crate::disk::{Disk, DiskJobId};
+use crate::disk::{Disk, DiskJob, DiskJobId, TearMode};
 use crate::oracle::ShardOracle;
 use crate::profile::Profile;
+use crate::rng::Rng;
 
 /// The clocks of a node.
 #[derive(Debug, Clone, Copy)]
@@ -283,6 +284,17 @@ impl SimShard {
             self.revert_bit_rot();
         }
         self.disk.store(job)
+    }
+
+    /// Ends the I/O in flight, as [`Disk::crash`] does. An upload that leaves out corrupt records may still arrive.
+    pub(crate) fn crash(&mut self, tear: TearMode, rng: &mut Rng) -> (u64, u64) {
+        for job in self.disk.in_flight() {
+            if let DiskJob::Tier(TierJob::Upload(UploadJob { repair: Some((key, _)), .. })) = job {
+                self.incomplete_in_tier.insert((key.group, key.stream));
+            }
+        }
+        self.revert_bit_rot();
+        self.disk.crash(tear, rng)
     }
 
     /// Reverts all bit rot in reverse order, because the same bit may have flipped twice.

@@ -408,7 +408,8 @@ fn check_prefixes(sim_shard: &SimShard, recovered_shard: &mut RecoveredShard, di
                 break;
             }
             let Some(Reply::Read(read)) = reply else {
-                let message = format!("stream `{}`: cannot read the restored records from {next}", stream.name);
+                let name = &stream.name;
+                let message = format!("stream `{name}`: cannot read the restored records from {next}: {reply:?}");
                 return violated(Rule::Recovery, message);
             };
             let before = next;

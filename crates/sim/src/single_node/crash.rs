@@ -60,8 +60,7 @@ impl SingleNodeSim {
         let tear = self.rng.pick(&TearMode::ALL);
         let Self { nodes, rng, .. } = self;
         let sim_shard = &mut nodes[node].shards[at];
-        sim_shard.revert_bit_rot();
-        let (kept, lost) = sim_shard.disk.crash(tear, rng);
+        let (kept, lost) = sim_shard.crash(tear, rng);
         sim_shard.reset_volatile_state();
         let shard = sim_shard.config.shard;
         if kept > 0 && lost > 0 {
