@@ -34,7 +34,7 @@ pub struct ReceivedFrames {
     pub(crate) head_bytes: u32,
 }
 
-/// What a connection has received so far, as far as it determines the memory that h2 holds.
+/// The state of the input of a connection, as far as it determines the memory that h2 holds.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct InboundState {
     /// True while the header block of a request is incomplete.
