@@ -1,5 +1,6 @@
 //! Simulated object storage: the tier's bucket. Node crashes do not affect it.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -142,16 +143,14 @@ impl Bucket {
 
     /// Performs the adoption of a rewound group, and stores its copies of chunks.
     pub(crate) fn adopt(&mut self, job: &AdoptionJob) -> Result<Vec<AdoptedChange>, TierError> {
-        let mut copies = Vec::new();
+        let view = AdoptionView(RefCell::new(self));
         let upload = |id, object| {
-            copies.push((id, object));
+            let mut bucket = view.0.borrow_mut();
+            bucket.counts.adopted += 1;
+            bucket.chunks.put(job.leader.group, id, object);
             std::future::ready(Ok(()))
         };
-        let view = RestoreView { bucket: self, omissions: None };
-        let adoption = expect_ready(job.perform(&view, PACKING.compression, upload));
-        self.counts.adopted += copies.len() as u64;
-        copies.into_iter().for_each(|(id, object)| self.chunks.put(job.leader.group, id, object));
-        adoption
+        expect_ready(job.perform(&view, PACKING.compression, upload))
     }
 
     /// Lists a group's chunks, including chunks that no replica references.
@@ -227,6 +226,49 @@ impl Bucket {
             Some((name.rsplit_once('/')?.1, age, bytes.len() as u64))
         });
         split_catalogs_and_notes(group, files)
+    }
+}
+
+/// A bucket as an adoption uses it, which reads some of its own copies again.
+struct AdoptionView<'a>(RefCell<&'a mut Bucket>);
+
+impl AdoptionView<'_> {
+    fn with_view<T>(&self, read: impl FnOnce(&RestoreView<'_>) -> T) -> T {
+        read(&RestoreView { bucket: &self.0.borrow(), omissions: None })
+    }
+}
+
+impl InventoryStore for AdoptionView<'_> {
+    async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
+        self.with_view(|view| expect_ready(view.list_groups()))
+    }
+
+    async fn list_catalogs(&self, group: GroupId) -> Result<(Vec<CatalogObject>, Vec<CatalogObject>), TierError> {
+        self.with_view(|view| expect_ready(view.list_catalogs(group)))
+    }
+
+    async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
+        self.with_view(|view| expect_ready(view.list_chunks(group)))
+    }
+
+    async fn read(&self, names: Vec<String>) -> Result<Vec<(String, Bytes)>, TierError> {
+        self.with_view(|view| expect_ready(view.read(names)))
+    }
+
+    async fn read_indexes(
+        &self,
+        group: GroupId,
+        chunks: Vec<(ChunkId, u64)>,
+    ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
+        self.with_view(|view| expect_ready(view.read_indexes(group, chunks)))
+    }
+
+    async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
+        self.with_view(|view| expect_ready(view.read_header(group, id)))
+    }
+
+    async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
+        self.with_view(|view| expect_ready(view.read_frames(group, chunk)))
     }
 }
 

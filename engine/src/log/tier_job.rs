@@ -306,7 +306,7 @@ pub enum AdoptedChange {
     AddChunk(Chunk),
     /// Removes a chunk from the list.
     RemoveChunk(ChunkId),
-    /// Trims a stream, because the lost history has removed these records and their chunks are gone.
+    /// Trims a stream, because the lost history has removed these records and some of their chunks are gone.
     Trim {
         /// The stream.
         stream: StreamId,

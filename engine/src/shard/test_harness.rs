@@ -492,7 +492,7 @@ impl Rig {
                 self.step(Event::Tier(failed.expect("these jobs have a result")));
             }
             TierJob::CheckHistory(check) => {
-                let history = tiering::expect_ready(check.perform(&self.disk));
+                let history = tiering::expect_ready(check.perform(&self.disk.inventory()));
                 self.step(Event::Tier(TierDone::HistoryChecked(check.leader, history)));
             }
             TierJob::SetDiverged(is_diverged) => self.step(Event::Halt(is_diverged.then_some(model::Halt::Diverged))),

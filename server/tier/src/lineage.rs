@@ -55,7 +55,7 @@ impl TierContext {
         }
         for change in result.iter().flatten() {
             if let AdoptedChange::Trim { name, up_to, .. } = change {
-                tracing::warn!(raft_group = group.0, stream = %name, up_to, "trimming records whose chunks are gone");
+                tracing::warn!(raft_group = group.0, stream = %name, up_to, "repeating a trim of the lost replicas");
             }
         }
         request.complete(TierDone::Adopted(job.leader, result));

@@ -8,7 +8,8 @@
 //! - **In another chunk.** That can also hold later records of the lost history, and is then copied without them. The
 //!   original stays in the bucket until an operator confirms the rewind.
 //! - **In the dropped chunk itself**, if it has not been deleted yet.
-//! - **In a newer base**, after key compaction. Its records are copied into the group's streams.
+//! - **In a newer base**, after key compaction. Its records are copied into the group's streams, where they also
+//!   replace all earlier records.
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
 //! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. Group 0

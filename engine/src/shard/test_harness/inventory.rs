@@ -1,11 +1,14 @@
 //! The harness's tier as the jobs that compare it with a log read it.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use model::GroupId;
 use table::Row;
 use tiering::catalogs::{CatalogKind, CatalogObject};
 use tiering::inventory::InventoryStore;
-use tiering::{Chunk, ChunkId, Compression, TierError, expect_ready};
+use tiering::{Chunk, ChunkId, Compression, MemoryChunkStore, TierError, expect_ready};
 
 use super::MemoryDisk;
 use crate::event::{AdoptedChange, AdoptionJob};
@@ -14,25 +17,33 @@ use crate::format::checkpoint::{GroupRow, next_piece};
 use crate::format::codec::Reader;
 
 impl MemoryDisk {
+    pub(super) fn inventory(&mut self) -> Inventory<'_> {
+        Inventory { catalogs: &self.catalogs, tier: RefCell::new(&mut self.tier) }
+    }
+
     /// Performs an adoption, and stores its copies of chunks.
     pub(super) fn adopt(
         &mut self,
         job: &AdoptionJob,
         compression: Compression,
     ) -> Result<Vec<AdoptedChange>, TierError> {
-        let mut copies = Vec::new();
+        let inventory = self.inventory();
         let upload = |id, object| {
-            copies.push((id, object));
+            inventory.tier.borrow_mut().put(job.leader.group, id, object);
             std::future::ready(Ok(()))
         };
-        let adoption = expect_ready(job.perform(self, compression, upload));
-        copies.into_iter().for_each(|(id, object)| self.tier.put(job.leader.group, id, object));
-        adoption
+        expect_ready(job.perform(&inventory, compression, upload))
     }
 }
 
-/// A group's only catalog is named after the group.
-impl InventoryStore for MemoryDisk {
+/// The catalogs and chunks of a [`MemoryDisk`]. A group's only catalog is named after the group.
+pub(super) struct Inventory<'a> {
+    catalogs: &'a BTreeMap<GroupId, Vec<u8>>,
+    /// An adoption stores chunks, and reads some of them again.
+    tier: RefCell<&'a mut MemoryChunkStore>,
+}
+
+impl InventoryStore for Inventory<'_> {
     async fn list_groups(&self) -> Result<Vec<GroupId>, TierError> {
         Ok(self.catalogs.keys().copied().collect())
     }
@@ -48,7 +59,8 @@ impl InventoryStore for MemoryDisk {
     }
 
     async fn list_chunks(&self, group: GroupId) -> Result<Vec<(ChunkId, u64)>, TierError> {
-        let objects = self.tier.objects().filter(|(owner, ..)| *owner == group);
+        let tier = self.tier.borrow();
+        let objects = tier.objects().filter(|(owner, ..)| *owner == group);
         Ok(objects.map(|(_, id, object)| (id, object.len() as u64)).collect())
     }
 
@@ -62,16 +74,16 @@ impl InventoryStore for MemoryDisk {
         group: GroupId,
         chunks: Vec<(ChunkId, u64)>,
     ) -> Result<Vec<(Chunk, Vec<Row>)>, TierError> {
-        let mut found = self.tier.load_chunks(group)?;
+        let mut found = self.tier.borrow().load_chunks(group)?;
         found.retain(|(chunk, _)| chunks.iter().any(|(id, _)| *id == chunk.id));
         Ok(found)
     }
 
     async fn read_header(&self, group: GroupId, id: ChunkId) -> Result<Bytes, TierError> {
-        self.tier.get_range(group, id, 0..tiering::HEADER_BYTES as u64)
+        self.tier.borrow().get_range(group, id, 0..tiering::HEADER_BYTES as u64)
     }
 
     async fn read_frames(&self, group: GroupId, chunk: Chunk) -> Result<Bytes, TierError> {
-        self.tier.read_frames(group, &chunk)
+        self.tier.borrow().read_frames(group, &chunk)
     }
 }

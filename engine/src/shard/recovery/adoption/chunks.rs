@@ -31,6 +31,20 @@ pub(super) struct ChunkAdoption<'a, S, U> {
     listed: Vec<Chunk>,
 }
 
+/// Records that are taken from a newer base although a chunk may have them, because that base fills a later hole.
+///
+/// The base may lack the tombstone or the value that supersedes one of them. The hole may also have held the marker
+/// that lists which of them are aborted.
+struct ReplacedRange {
+    /// The compacted stream.
+    owner: StreamId,
+    /// The stream that stores the records: the owner, or a part of its base.
+    id: StreamId,
+    seq_nums: Range<u64>,
+    /// True if the records may be aborted, so that they must be dropped even if the base is unreadable.
+    is_required: bool,
+}
+
 /// The streams of the newest catalog.
 type CatalogStreams<'a> = BTreeMap<StreamId, &'a Stream>;
 
@@ -64,17 +78,24 @@ where
         let has_found_all = self.take_replacements(&unknown).await?;
         self.keep_needed(&dropped).await?;
         let streams: CatalogStreams<'_> = catalog.rows.iter().map(|(_, stream)| (stream.id, &**stream)).collect();
-        let bases = self.copy_bases(&streams, &catalog.chunks, &dropped).await?;
+        let (bases, replaced) = self.take_bases(&streams, &catalog.chunks).await?;
+        if !has_found_all {
+            // If a replacement is missing, the dropped chunks stay listed, so that `millrace tier verify` reports them.
+            let listed = ids_of(&self.listed);
+            self.listed.extend(dropped.iter().filter(|chunk| !listed.contains(&chunk.id)));
+        }
+        self.drop_records(&replaced).await?;
 
         let listed = ids_of(&self.listed);
         let added = self.listed.iter().filter(|chunk| !own.contains(&chunk.id));
         let removal = |chunk: &Chunk| (!listed.contains(&chunk.id)).then_some(AdoptedChange::RemoveChunk(chunk.id));
         let mut changes: Vec<_> = added.copied().map(AdoptedChange::AddChunk).collect();
         changes.extend(safe.iter().filter_map(removal));
-        changes.extend(bases.into_iter().map(AdoptedChange::AddChunk));
+        // The trims precede the bases, because a later leader finds them only while the holes remain.
         changes.extend(self.job.streams.iter().filter_map(|stream| self.trim_of(stream, &streams)));
-        // If a replacement is missing, the dropped chunks stay listed, so that `millrace tier verify` reports them.
-        changes.extend(dropped.iter().filter(|_| has_found_all).filter_map(removal));
+        changes.extend(bases.into_iter().map(AdoptedChange::AddChunk));
+        // The dropped chunks go last, because a later leader searches only while one of them is listed.
+        changes.extend(dropped.iter().filter_map(removal));
         Ok(changes)
     }
 
@@ -150,14 +171,55 @@ where
         Ok(())
     }
 
-    /// Copies the compacted records of the remaining holes from the bases in `chunks`, and returns the copies.
-    async fn copy_bases(
+    /// Fills the remaining holes from the bases in `chunks`. Returns the copies, and the records that they replace.
+    async fn take_bases(
         &mut self,
         streams: &CatalogStreams<'_>,
         chunks: &[Chunk],
-        dropped: &[Chunk],
-    ) -> Result<Vec<Chunk>, TierError> {
-        self.drop_records_without_pages(streams).await?;
+    ) -> Result<(Vec<Chunk>, Vec<ReplacedRange>), TierError> {
+        let holes = self.holes.clone();
+        let mut replaced: Vec<_> = self.job.streams.iter().flat_map(|it| self.replaced_ranges(it, streams)).collect();
+        loop {
+            replaced.iter().for_each(|range| self.holes.widen(range.id, range.seq_nums.clone()));
+            let copies = self.copy_bases(streams, chunks).await?;
+            let is_incomplete = |range: &&ReplacedRange| {
+                let untrimmed = streams[&range.owner].first_seq_num()..range.seq_nums.end;
+                self.holes.within(range.id, untrimmed).next().is_some()
+            };
+            let incomplete: BTreeSet<_> = replaced.iter().filter(is_incomplete).map(|range| range.owner).collect();
+            // A stream whose newer base is partly unreadable keeps the records that it has.
+            let ranges_count = replaced.len();
+            replaced.retain(|range| range.is_required || !incomplete.contains(&range.owner));
+            if replaced.len() == ranges_count {
+                return Ok((copies, replaced));
+            }
+            self.holes = holes.clone();
+        }
+    }
+
+    /// Returns the records of a stream up to the end of the last hole that a newer base fills.
+    fn replaced_ranges(&self, stream: &SurvivingStream, streams: &CatalogStreams<'_>) -> Vec<ReplacedRange> {
+        let Some(link) = streams.get(&stream.id).and_then(|newer| newer.base.as_deref()) else { return Vec::new() };
+        // The newer base can share parts with the stream's own, and replaces only what it has trimmed from those.
+        let below = |end: u64| {
+            stored_ranges(stream).map(move |(id, seq_nums)| {
+                let shared_start = link.range_of(id).map_or(u64::MAX, |shared| shared.start);
+                (id, seq_nums.start..seq_nums.end.min(shared_start).min(end))
+            })
+        };
+        let holes = below(link.end_seq_num()).flat_map(|(id, seq_nums)| self.holes.within(id, seq_nums));
+        let end = holes.map(|hole| hole.end).filter(|end| *end > link.first_seq_num).max().unwrap_or(0);
+        let ranges = below(end).filter(|(_, seq_nums)| !seq_nums.is_empty()).map(|(id, seq_nums)| ReplacedRange {
+            owner: stream.id,
+            id,
+            seq_nums,
+            is_required: id == stream.id && stream.has_aborted_pages,
+        });
+        ranges.collect()
+    }
+
+    /// Copies the compacted records of the holes from the bases in `chunks`, and returns the copies.
+    async fn copy_bases(&mut self, streams: &CatalogStreams<'_>, chunks: &[Chunk]) -> Result<Vec<Chunk>, TierError> {
         let mut targets = BTreeMap::<StreamId, Vec<StreamId>>::new();
         for stream in self.job.streams.iter() {
             for (part, compacted) in base_ranges(streams, stream.id) {
@@ -190,39 +252,38 @@ where
             }
         }
         // A read searches the chunks near the original arrival of its records, and a base has the time of its pass.
-        let oldest_s = dropped.iter().map(|chunk| chunk.arrived_s.0).min().unwrap_or(u32::MAX);
-        copies.iter_mut().for_each(|copy| copy.arrived_s.0 = copy.arrived_s.0.min(oldest_s));
-        Ok(copies)
+        let oldest_s = self.job.chunks.iter().map(|chunk| chunk.arrived_s.0).min().unwrap_or(u32::MAX);
+        Ok(copies.into_iter().map(|copy| arrived_by(copy, oldest_s)).collect())
     }
 
-    /// Widens the holes of each transactional stream that a base will fill to all its earlier records, and rewrites the
-    /// chunks that have those. A hole may have held the marker that lists which of them are aborted.
-    async fn drop_records_without_pages(&mut self, streams: &CatalogStreams<'_>) -> Result<(), TierError> {
-        let mut replaced = Holes::default();
-        let mut is_needed = false;
-        for stream in self.job.streams.iter().filter(|stream| stream.has_aborted_pages) {
-            let compacted_end = base_ranges(streams, stream.id).map(|(_, seq_nums)| seq_nums.end).max().unwrap_or(0);
-            if let Some(last) = self.holes.within(stream.id, 0..compacted_end).last() {
-                replaced.push(stream.id, stream.stored.start..last.end);
-                self.holes.widen(stream.id, stream.stored.start..last.end);
-                is_needed = true;
-            }
-        }
-        if !is_needed {
-            return Ok(());
-        }
-        for batch in self.listed.clone().chunks(INDEXES_MAX) {
-            for (chunk, rows) in self.read_indexes(batch).await? {
-                if rows.iter().any(|row| replaced.needs(row)) {
-                    let frames = self.store.read_frames(self.job.leader.group, chunk).await?;
-                    let select = |stream, seq_nums| FrameCopy::outside_holes(&replaced, stream, seq_nums);
-                    let copy = copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select)?;
-                    let copy = self.store_copy(copy).await?;
-                    self.listed.retain(|listed| listed.id != chunk.id);
-                    self.listed.extend(copy);
+    /// Rewrites the listed chunks that have `replaced` records without them.
+    ///
+    /// A corrupt chunk stays listed, unless it has records that must be dropped.
+    async fn drop_records(&mut self, replaced: &[ReplacedRange]) -> Result<(), TierError> {
+        let mut obsolete = Holes::default();
+        replaced.iter().for_each(|range| obsolete.push(range.id, range.seq_nums.clone()));
+        let required: BTreeSet<_> = replaced.iter().filter(|range| range.is_required).map(|range| range.id).collect();
+        let group = self.job.leader.group;
+        let mut rewritten = BTreeSet::new();
+        for batch in self.listed.clone().chunks(INDEXES_MAX).filter(|_| !replaced.is_empty()) {
+            for (chunk, mut rows) in self.read_indexes(batch).await? {
+                rows.retain(|row| obsolete.needs(row));
+                if rows.is_empty() {
+                    continue;
                 }
+                let select = |stream, seq_nums| FrameCopy::outside_holes(&obsolete, stream, seq_nums);
+                let copy = |frames: Bytes| copy_chunk(group, self.next_id, self.compression, &frames, select);
+                let copy = match self.store.read_frames(group, chunk).await.and_then(copy) {
+                    Err(TierError::Lost(_)) if !rows.iter().any(|row| required.contains(&row.key.stream)) => continue,
+                    result => self.store_copy(result?).await?,
+                };
+                // The original may be the copy of a base, which is listed with an earlier time than its frames have.
+                let original = batch.iter().find(|listed| listed.id == chunk.id).unwrap_or(&chunk);
+                self.listed.extend(copy.map(|copy| arrived_by(copy, original.arrived_s.0)));
+                rewritten.insert(chunk.id);
             }
         }
+        self.listed.retain(|chunk| !rewritten.contains(&chunk.id));
         Ok(())
     }
 
@@ -250,6 +311,11 @@ where
         self.next_id.number += 1;
         Ok(Some(chunk))
     }
+}
+
+/// Extends the arrival times of a chunk back to `oldest_s` (Unix seconds).
+fn arrived_by(chunk: Chunk, oldest_s: u32) -> Chunk {
+    Chunk { arrived_s: (chunk.arrived_s.0.min(oldest_s), chunk.arrived_s.1), ..chunk }
 }
 
 fn ids_of<'a>(chunks: impl IntoIterator<Item = &'a Chunk>) -> BTreeSet<ChunkId> {

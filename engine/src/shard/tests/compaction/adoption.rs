@@ -72,13 +72,18 @@ fn force(survivor: &mut Rig) {
     survivor.advance_time(5_000);
 }
 
+/// Writes to another stream until the log has none of the earlier records.
+fn evict(rig: &mut Rig) {
+    for _ in 0..8 {
+        rig.fill_segment();
+        rig.advance_time(1_000);
+    }
+}
+
 /// Appends the value `new`, and returns all records once they are only in the tier, after a restart.
 fn continue_and_read(mut survivor: Rig) -> Vec<String> {
     append_chunks(&mut survivor, "z", "new");
-    for _ in 0..8 {
-        survivor.fill_segment();
-        survivor.advance_time(1_000);
-    }
+    evict(&mut survivor);
     let mut restarted = start(survivor.disk);
     restarted.advance_time(5_000);
     let records = read_from(&mut restarted, ReadStart::SeqNum(0));
@@ -135,6 +140,53 @@ fn records_are_adopted_from_a_newer_base() {
         });
         force(&mut survivor);
         assert_eq!(continue_and_read(survivor), ["0 old", "2 old", "4 old", "5 old", "7 new"]);
+    }
+}
+
+/// Returns a survivor with the chunk of a key's old value, but not that of its tombstone, which has since expired.
+fn survivor_without_a_tombstone(has_base: bool) -> Rig {
+    let mut leader = compacted(leader_without_streams(), CompactionConfig { tombstone_retention_ms: 1, ..eager() });
+    append_chunks(&mut leader, "a deleted", "old");
+    if has_base {
+        compact(&mut leader);
+        leader.advance_time(6_000);
+    }
+    let early: Vec<_> = leader.disk.tier.objects().map(|(group, id, object)| (group, id, object.to_vec())).collect();
+    append(&mut leader, &[("deleted", None), ("b", Some("old"))]);
+    evict(&mut leader);
+    let mut survivor = survivor_of(leader, |leader| {
+        for key in ["c", "d"] {
+            append_chunks(leader, key, "lost");
+            compact(leader);
+            leader.advance_time(20_000);
+        }
+    });
+    early.into_iter().for_each(|(group, id, object)| survivor.disk.tier.put(group, id, object));
+    survivor
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_deleted_key_does_not_return_if_only_the_chunk_of_its_old_value_is_left() {
+    for has_base in [false, true] {
+        let mut survivor = survivor_without_a_tombstone(has_base);
+        force(&mut survivor);
+        assert_eq!(continue_and_read(survivor), ["0 old", "3 old", "4 new"]);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_survivor_keeps_its_records_if_the_newer_base_is_lost() {
+    let mut survivor = survivor_without_a_tombstone(false);
+    let group = target("s").group;
+    let chunks = survivor.disk.tier.load_chunks(group).unwrap();
+    let (base, _) = chunks.iter().max_by_key(|(chunk, _)| chunk.id).unwrap();
+    survivor.disk.tier.delete(group, base.id);
+    force(&mut survivor);
+    for seq_num in [0, 1] {
+        let reply = survivor.read("s", ReadStart::SeqNum(seq_num));
+        assert!(matches!(&reply, Reply::Read(read) if !read.is_empty()), "{reply:?}");
     }
 }
 
