@@ -78,6 +78,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--tier --seed 1799104053014 --minutes 2",
         # After a recovery, a survivor has the chunk of a key's old value, but only a newer base for its later ones.
         "--operator recover --kafka --tier --seed 1799104053006 --minutes 2",
+        # A follower with a full log learns only from snapshots that the tier has its corrupt segments.
+        "--upgrade --nodes 3 --tier --seed 1799120426007 --minutes 1",
         # A node skips a corrupt extent, which is intact again at its next start.
         "--multi-shard --seed 1799081961005 --minutes 1",
         # The faults end before a finalization has succeeded, and a member is dead.

@@ -319,6 +319,8 @@ pub(crate) enum InstallStep {
     Wait,
     /// The install was suspended for lack of log space.
     Suspended,
+    /// The snapshot is durable, and Raft resumes from it.
+    Finished,
     /// A row that is current to entry `as_of` is next. `is_fetched` is true if the page's records were requested.
     Row { slot: GroupSlot, as_of: u64, row: Box<Stream>, is_fetched: bool },
 }
@@ -393,7 +395,7 @@ impl Replicator {
             InstallPhase::Complete | InstallPhase::Checkpointing => return InstallStep::Wait,
             InstallPhase::Durable => {
                 self.resume_from_snapshot(step, slot);
-                return InstallStep::Wait;
+                return InstallStep::Finished;
             }
         }
         if let Some((as_of, row)) = install.rows.pop_front() {

@@ -28,7 +28,7 @@ fn large_checkpoints_are_further_apart() {
 }
 
 /// Closes the current segment, and lets it get its table and be uploaded.
-fn close_segment(rig: &mut Rig) {
+pub(super) fn close_segment(rig: &mut Rig) {
     let mut effects = rig.with_step(|dispatcher, step| assert!(dispatcher.close_segment(step)));
     rig.execute(&mut effects);
     rig.advance_time(6_000);

@@ -8,6 +8,7 @@ use model::config::BasinConfig;
 use model::{BasinId, GroupId, Holder, NodeId};
 use tiering::{Chunk, ChunkId};
 
+use super::age::close_segment;
 use super::indivisible::{assert_frames, frames_read, mixed_frames, read_locally, stage_frame};
 use crate::event::{Append, Event, Op, PeerMessage, Read, ReadLimits, ReadStart, Reply, ReplyTo, Target};
 use crate::format::catalog;
@@ -238,6 +239,26 @@ fn a_snapshot_sends_one_placeholder_for_many_tiered_appends() {
         let rows_count = in_tables + (indexer.index_bytes() / crate::stream::index::ENTRY_BYTES) as u64;
         assert!((80..=80 * 3).contains(&rows_count), "{rows_count} rows");
         pair.assert_replicas_match();
+    });
+}
+
+#[test]
+fn a_snapshot_shows_which_local_segments_are_in_the_tier() {
+    with_large_stack(|| {
+        let mut pair = Pair::new(&ShardConfig { has_tier: true, tier_flush_us: 1_000_000, ..config() }, 1);
+        pair.append();
+        (0..300).for_each(|_| pair.tick());
+        let segment = pair.learner.shard.log.segments().current().expect("the record is in a segment");
+        close_segment(&mut pair.learner);
+
+        // The learner misses the entry of the upload, and receives no later one.
+        pair.leader.advance_time(3_000);
+        pair.append_unseen(50);
+        pair.leader.advance_time(6_000);
+        pair.leader.to_peers.clear();
+        assert!(!pair.learner.shard.dispatcher.tier.has_uploaded(segment));
+        pair.catch_up(5000, |_| {});
+        assert!(pair.learner.shard.dispatcher.tier.has_uploaded(segment));
     });
 }
 

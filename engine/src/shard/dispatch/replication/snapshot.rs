@@ -52,7 +52,8 @@ impl Dispatcher {
         loop {
             let (slot, as_of, row, is_fetched) = match self.replicator.next_install_step(step) {
                 InstallStep::Wait => return,
-                InstallStep::Suspended => return self.tier.request_check(),
+                // The snapshot may have raised the tiered index, and a full log can append no entry that does.
+                InstallStep::Suspended | InstallStep::Finished => return self.tier.request_check(),
                 InstallStep::Row { slot, as_of, row, is_fetched } => (slot, as_of, row, is_fetched),
             };
             match self.prepare_snapshot_row(step, slot, as_of, &row) {
