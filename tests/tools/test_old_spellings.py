@@ -56,6 +56,10 @@ def test_a_script_of_the_previous_version_keeps_working(tmp_path, driver):
             output("limit", "set", "--basin", stream.basin.name, "--appends-per-second=9", flag, *endpoint)
             assert f'"burst_ms": {burst_ms}' in json.dumps(output("limit", "list", *endpoint))
 
+        for no_limit in ["0", "off"]:
+            limits = ["--appends-per-second=9", f"--bytes-per-second={no_limit}", f"--sessions={no_limit}"]
+            assert output("limit", "set", "--basin", stream.basin.name, *limits, *endpoint)["sessions"] == 0
+
         first, second = (output("backup", "--to", backups, *endpoint)["name"] for _ in range(2))
         listed = output("backup", "--list", "--to", backups, *endpoint)
         assert len(listed) == 2 and listed == output("backup", "list", "--from", backups)

@@ -1,5 +1,7 @@
 //! `millrace limit`: manages the rate limits of single principals and basins.
 
+use std::str::FromStr;
+
 use api::rate_limit::PATH;
 use serde_json::{Value, json};
 
@@ -58,14 +60,14 @@ struct Subject {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Limits {
-    /// Batches per second. 0, the default, means no limit
-    #[arg(long, value_name = "COUNT")]
+    /// Batches per second. `off`, the default, means no limit
+    #[arg(long, value_name = "COUNT", value_parser = parse_limit::<u64>)]
     appends_per_second: Option<u64>,
-    /// Metered bytes of appends per second, such as `10MiB`. 0, the default, means no limit
-    #[arg(long, value_name = "SIZE")]
+    /// Metered bytes of appends per second, such as `10MiB`. `off`, the default, means no limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_limit::<ByteSize>)]
     bytes_per_second: Option<ByteSize>,
-    /// Open sessions and Kafka consumer connections. 0, the default, means no limit
-    #[arg(long, value_name = "COUNT")]
+    /// Open sessions and Kafka consumer connections. `off`, the default, means no limit
+    #[arg(long, value_name = "COUNT", value_parser = parse_limit::<u64>)]
     sessions: Option<u64>,
 }
 
@@ -103,6 +105,11 @@ pub(crate) async fn run(args: LimitArgs) -> anyhow::Result<()> {
             manager.output.print(&json!({ "deleted": true }), || format!("removed {label}"))
         }
     }
+}
+
+/// Parses a number or `off`, for which the API uses 0.
+fn parse_limit<T: FromStr>(text: &str) -> Result<T, T::Err> {
+    if text == "off" { "0" } else { text }.parse()
 }
 
 fn row(entry: &Value) -> Vec<String> {

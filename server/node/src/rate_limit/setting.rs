@@ -34,7 +34,7 @@ pub enum InvalidLimits {
     UnknownKey(String),
     #[error("{0} is given twice; remove one of them")]
     Repeated(String),
-    #[error("{key} must be a whole number, but is `{value}`")]
+    #[error("{key} must be a whole number or `off`, but is `{value}`")]
     NotANumber { key: String, value: String },
     #[error("bytes-per-second: {0}")]
     ByteRate(InvalidSize),
@@ -82,6 +82,7 @@ impl ScopeLimits {
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), InvalidLimits> {
+        let value = if value == "off" && key != "burst" { "0" } else { value };
         let field = match key {
             "appends-per-second" => &mut self.appends_per_second,
             "bytes-per-second" => {
@@ -206,6 +207,7 @@ mod tests {
         for (text, formatted) in [
             ("", ""),
             ("appends-per-second=0", ""),
+            ("appends-per-second=off, bytes-per-second=off, sessions=off", ""),
             ("appends-per-second=200", "appends-per-second=200"),
             (" bytes-per-second = 100 MiB ,", "bytes-per-second=100MiB"),
             ("sessions=5, burst=1000ms,appends-per-second=1", "appends-per-second=1, sessions=5"),

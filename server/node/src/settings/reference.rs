@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 use reference::markdown::{code_list, help_text, table};
 
 use super::print::{ResolvedSetting, UNSET};
-use super::spelling::{ADDED_SETTINGS, FORMER_NAMES, FormerName};
+use super::spelling::{FORMER_NAMES, FormerName};
 use super::tests::{file, load};
 use super::{SETTINGS, SettingInfo};
 
@@ -52,8 +52,7 @@ fn render() -> String {
     }
     page += include_str!("reference_old_spellings.md");
     page += "\n";
-    let released = FORMER_NAMES.iter().filter(|former| !ADDED_SETTINGS.contains(&former.setting));
-    page + &table(["Old name", "Unit of its value", "Current name"], released.map(former_name_row))
+    page + &table(["Old name", "Unit of its value", "Current name"], FORMER_NAMES.iter().map(former_name_row))
 }
 
 fn former_name_row(former: &FormerName) -> [String; 3] {

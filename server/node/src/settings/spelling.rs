@@ -1,6 +1,7 @@
 //! The ways in which a setting can be written, including those of version 0.7.0, which still work.
 
 use anyhow::Context as _;
+use commands::size::ByteSize;
 
 /// The former name of a renamed setting. It works as a flag, a variable and a key, but the help omits it.
 #[derive(Debug)]
@@ -57,8 +58,6 @@ pub(super) const FORMER_NAMES: &[FormerName] = &[
         "s",
     ),
     duration("kafka-lag-interval", "kafka-lag-interval-secs", "MILLRACE_KAFKA_LAG_INTERVAL_SECS", "s"),
-    duration("erasure-deadline", "erasure-deadline-days", "MILLRACE_ERASURE_DEADLINE_DAYS", "d"),
-    duration("scrub-interval", "scrub-interval-days", "MILLRACE_SCRUB_INTERVAL_DAYS", "d"),
     duration("tier-flush", "tier-flush-secs", "MILLRACE_TIER_FLUSH_SECS", "s"),
     duration("tier-orphan-age", "tier-orphan-age-secs", "MILLRACE_TIER_ORPHAN_AGE_SECS", "s"),
     duration("audit-retention", "audit-retention-days", "MILLRACE_AUDIT_RETENTION_DAYS", "d"),
@@ -66,7 +65,7 @@ pub(super) const FORMER_NAMES: &[FormerName] = &[
 
 /// The settings that version 0.7.0 has under no name.
 pub(super) const ADDED_SETTINGS: [&str; 3] = ["allowed-hosts", "erasure-deadline", "scrub-interval"];
-/// The settings in whose items `burst-ms=N` is the old spelling of `burst=Nms`.
+/// The settings in whose items `burst-ms=N` is the old spelling of `burst=Nms`, and `0` that of `off`.
 pub(super) const RATE_LIMITS: [&str; 3] = ["token-limits", "basin-limits", "stream-limits"];
 
 /// The forms that a setting's value may have beyond those of its type.
@@ -131,11 +130,14 @@ impl Spelling {
         let mut items = Vec::new();
         for item in text.split(',') {
             let (key, value) = item.split_once('=').unwrap_or_default();
-            self.is_new |= key.trim() == "burst";
+            self.is_new |= key.trim() == "burst" || value.trim() == "off";
             if key.trim() == "burst-ms" {
                 let ms: u64 = value.trim().parse().ok().context("burst-ms must be a whole number")?;
                 self.is_old = true;
                 items.push(format!("burst={ms}ms"));
+            } else if key.trim() != "burst" && value.parse::<ByteSize>() == Ok(ByteSize(0)) {
+                self.is_old = true;
+                items.push(format!("{key}=off"));
             } else {
                 items.push(item.to_owned());
             }

@@ -93,6 +93,15 @@ fn a_new_spelling_causes_a_warning_only_while_a_rollback_is_possible() {
 }
 
 #[test]
+fn zero_is_the_old_spelling_of_a_rate_limit_that_is_off() {
+    let old = load(&["--token-limits=bytes-per-second=0B,sessions=0"]).expect("valid");
+    let current = load(&["--token-limits=bytes-per-second=off,sessions=off"]).expect("valid");
+    assert_eq!(values(&old), values(&current));
+    assert_eq!(warning_counts(&old), [0, 1]);
+    assert_eq!(warning_counts(&current), [1, 0]);
+}
+
+#[test]
 fn an_overridden_line_of_the_file_still_prevents_a_rollback() {
     let (_dir, path) = file(r#"workers = "auto""#);
     let loaded = load(&["--config", &path, "--workers=2"]).expect("valid");
