@@ -86,6 +86,33 @@ pub enum PieceKind {
     VacantSlots = 33,
 }
 
+impl PieceKind {
+    /// Returns the kind that is stored as `code`, or `None` if this version does not know it.
+    #[must_use]
+    pub const fn from_code(code: u8) -> Option<Self> {
+        Some(match code {
+            1 => Self::Header,
+            2 => Self::Group,
+            4 => Self::Basins,
+            5 => Self::End,
+            6 => Self::Tokens,
+            8 => Self::Cold,
+            9 => Self::Rows,
+            10 => Self::Tiered,
+            11 => Self::TieredSegments,
+            20 => Self::KeyedRows,
+            21 => Self::Tombstones,
+            22 => Self::PendingUploads,
+            23 => Self::DeletionTimes,
+            30 => Self::FeatureLevel,
+            31 => Self::Delta,
+            32 => Self::ChunkChanges,
+            33 => Self::VacantSlots,
+            _ => return None,
+        })
+    }
+}
+
 /// An encoder for a sequence of pieces.
 #[derive(Debug, Default)]
 pub struct PieceWriter(Vec<u8>);
@@ -423,10 +450,14 @@ impl TieredSegments {
     ///
     /// # Errors
     ///
-    /// If the payload ends within a field.
+    /// If the payload ends within a field, or is that of another kind.
     pub fn decode(payload: &[u8]) -> Result<Self, Malformed> {
         let mut p = Reader::new(payload);
         let mut segments = Self { through: p.u64()?, ..Self::default() };
+        // A piece of stream rows has a Raft index in the upper half. No log has that many segments.
+        if segments.through > u64::from(u32::MAX) {
+            return Err(Malformed);
+        }
         for _ in 0..p.u32()? {
             segments.evicted.insert(SegmentNo(p.u64()?), p.u64()?);
         }
@@ -500,7 +531,7 @@ impl DeletionTimes {
         w
     }
 
-    /// Decodes the payload of the piece, and ignores any further bytes.
+    /// Decodes the payload of the piece.
     ///
     /// # Errors
     ///
@@ -512,7 +543,7 @@ impl DeletionTimes {
         let time = |(segment, at_s)| Ok((SegmentNo(segment), u32::try_from(at_s).map_err(|_| Malformed)?));
         let written = get_pairs(&mut p)?.into_iter().map(time).collect::<Result<_, _>>()?;
         let leftovers = get_pairs(&mut p)?.into_iter().map(time).collect::<Result<_, _>>()?;
-        Ok(Self { written, leftovers, due_through_s, prepared_through })
+        p.is_empty().then_some(Self { written, leftovers, due_through_s, prepared_through }).ok_or(Malformed)
     }
 }
 

@@ -11,6 +11,7 @@
 pub(crate) mod delta;
 pub(crate) mod keyed_rows;
 pub(crate) mod load;
+mod order;
 pub(crate) mod page;
 pub(crate) mod rows;
 

@@ -17,6 +17,7 @@ use crate::keyed_rows::KeyedRows;
 use crate::log::writer::LogEnd;
 use crate::log::{Geometry, Lsn, SegmentNo};
 use crate::shard::checkpoint::keyed_rows::get_keyed_rows;
+use crate::shard::checkpoint::order::PieceOrder;
 use crate::shard::groups::tiered::TieredState;
 use crate::stream::checkpoint_row::get_row;
 use crate::stream::op::get_basin;
@@ -73,6 +74,42 @@ impl LoadedCheckpoint {
         let tracked_from = SegmentNo(last_segment.0 + 1);
         UploadRow { uploaded_through: SegmentNo(through), tracked_from, last_entries, with_records: BTreeSet::new() }
     }
+
+    fn add_piece(&mut self, kind: PieceKind, payload: &[u8]) -> Result<(), Malformed> {
+        match kind {
+            PieceKind::Header => self.replay = CheckpointHeader::decode(payload)?.replay,
+            PieceKind::Group => self.groups.push(GroupRow::decode(payload)?),
+            PieceKind::Basins => decode_whole(payload, |p| get_basins(p, self))?,
+            PieceKind::End => apply_end_piece(CheckpointEnd::decode(payload)?, self)?,
+            PieceKind::Rows => decode_whole(payload, |p| get_rows(p, &mut self.streams))?,
+            PieceKind::Cold => self.cold = ColdSegments::decode(payload)?,
+            PieceKind::Tokens => decode_whole(payload, |p| get_tokens(p, &mut self.tokens))?,
+            PieceKind::Tiered => self.add_tiered(payload)?,
+            PieceKind::TieredSegments => self.tiered_segments = TieredSegments::decode(payload)?,
+            PieceKind::KeyedRows => {
+                let (group, rows) = decode_whole(payload, get_keyed_rows)?;
+                self.keyed_rows.entry(group).or_default().apply(&rows);
+            }
+            PieceKind::Tombstones => self.tombstones = decode_tombstones(payload)?,
+            PieceKind::PendingUploads => self.pending_uploads = Some(PendingUploads::decode(payload)?),
+            PieceKind::DeletionTimes => self.deletion_times = Some(DeletionTimes::decode(payload)?),
+            PieceKind::FeatureLevel | PieceKind::Delta | PieceKind::ChunkChanges | PieceKind::VacantSlots => {
+                return Err(Malformed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the chunk list of a group. Only a group that has used the tier has one, which follows its group piece.
+    fn add_tiered(&mut self, payload: &[u8]) -> Result<(), Malformed> {
+        let (group, up_to, chunks) = decode_whole(payload, get_tiered)?;
+        let is_expected = self.groups.iter().any(|row| row.id == group) && self.tiered.iter().all(|it| it.0 != group);
+        if !is_expected || (up_to == 0 && chunks.is_empty()) {
+            return Err(Malformed);
+        }
+        self.tiered.push((group, TieredState { up_to, chunks: chunks.into_iter().collect() }));
+        Ok(())
+    }
 }
 
 /// Decodes a checkpoint. `expected` is the directory ID, shard and segment size that it must belong to.
@@ -96,43 +133,17 @@ pub(crate) fn load(bytes: &[u8], expected: (u128, ShardId, u64)) -> Result<Loade
         deletion_times: None,
         keyed_rows: BTreeMap::new(),
     };
-    let mut has_ended = false;
+    let mut order = PieceOrder::default();
     while !r.is_empty() {
         let (kind, payload) = next_piece(&mut r).map_err(corrupt)?;
-        let mut p = Reader::new(payload);
-        match kind {
-            1 => {
-                let head = CheckpointHeader::decode(payload).map_err(corrupt)?;
-                if head.identity != expected {
-                    return Err("the checkpoint belongs to another data directory or shard".into());
-                }
-                loaded.replay = head.replay;
-            }
-            2 => loaded.groups.push(GroupRow::decode(payload).map_err(corrupt)?),
-            4 => get_basins(&mut p, &mut loaded).map_err(corrupt)?,
-            5 => {
-                apply_end_piece(CheckpointEnd::decode(payload).map_err(corrupt)?, &mut loaded).map_err(corrupt)?;
-                has_ended = true;
-            }
-            9 => get_rows(&mut p, &mut loaded.streams).map_err(corrupt)?,
-            8 => loaded.cold = ColdSegments::decode(payload).map_err(corrupt)?,
-            6 => get_tokens(&mut p, &mut loaded.tokens).map_err(corrupt)?,
-            10 => {
-                let (group, up_to, chunks) = get_tiered(&mut p).map_err(corrupt)?;
-                loaded.tiered.push((group, TieredState { up_to, chunks: chunks.into_iter().collect() }));
-            }
-            11 => loaded.tiered_segments = TieredSegments::decode(payload).map_err(corrupt)?,
-            20 => {
-                let (group, rows) = get_keyed_rows(&mut p).map_err(corrupt)?;
-                loaded.keyed_rows.entry(group).or_default().apply(&rows);
-            }
-            21 => loaded.tombstones = decode_tombstones(payload).map_err(corrupt)?,
-            22 => loaded.pending_uploads = Some(PendingUploads::decode(payload).map_err(corrupt)?),
-            23 => loaded.deletion_times = Some(DeletionTimes::decode(payload).map_err(corrupt)?),
-            _ => return Err("the checkpoint was written by a newer version of Millrace".into()),
+        let kind = PieceKind::from_code(kind).ok_or("the checkpoint was written by a newer version of Millrace")?;
+        order.accept(kind).map_err(corrupt)?;
+        if kind == PieceKind::Header && CheckpointHeader::decode(payload).map_err(corrupt)?.identity != expected {
+            return Err("the checkpoint belongs to another data directory or shard".into());
         }
+        loaded.add_piece(kind, payload).map_err(corrupt)?;
     }
-    if has_ended { Ok(loaded) } else { Err("the checkpoint is truncated".into()) }
+    if order.has_ended() { Ok(loaded) } else { Err("the checkpoint is truncated".into()) }
 }
 
 /// Returns the replay start of the checkpoint that begins with `head`. Of two checkpoints, the newer has the later
@@ -143,6 +154,14 @@ pub(crate) fn replay_end(head: &[u8]) -> Option<Lsn> {
         return None;
     }
     CheckpointHeader::decode(payload).ok().map(|head| head.replay.end)
+}
+
+/// Fails unless `get` reads the whole payload. No checksum covers the kind of a piece, and the start of a payload can
+/// be valid for another kind.
+fn decode_whole<T>(payload: &[u8], get: impl FnOnce(&mut Reader<'_>) -> Result<T, Malformed>) -> Result<T, Malformed> {
+    let mut p = Reader::new(payload);
+    let value = get(&mut p)?;
+    if p.is_empty() { Ok(value) } else { Err(Malformed) }
 }
 
 /// Reads the payload that [`put_tiered`] wrote.

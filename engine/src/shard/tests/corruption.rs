@@ -1,14 +1,19 @@
 //! Tests of startup with corrupt or missing files: the shard fails with an error that names them, recovers, or reports
 //! the corruption on read.
 
+use std::ops::Range;
+
 use model::config::BasinConfig;
 use model::{Failure, Holder};
 
+use super::tier;
 use crate::event::{Op, ReadStart, Reply};
+use crate::format::checkpoint::{CheckpointHeader, PieceKind, next_piece, open};
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
 use crate::shard::Dispatcher;
+use crate::shard::checkpoint::load::load;
 use crate::shard::log::decode;
 use crate::shard::test_harness::*;
 use crate::shard::*;
@@ -243,6 +248,63 @@ fn recovery_uses_the_newest_intact_checkpoint_copy() {
             recover_from(flipped(newer, at), flipped(older, at)).expect_err("both copies are corrupt").to_string();
         assert!(error.contains("the checkpoint is corrupt"), "{error}");
     }
+}
+
+/// No checksum covers the kind of a piece.
+#[test]
+fn a_checkpoint_with_a_flipped_bit_in_the_kind_of_any_piece_is_rejected() {
+    let mut checkpoints = vec![
+        include_bytes!("../../../tests/fixtures/0.7.0/samples/tier-checkpoint.bin").to_vec(),
+        include_bytes!("../../../tests/fixtures/0.7.0/samples/diverged-checkpoint.bin").to_vec(),
+    ];
+    for mut rig in [Rig::new(), tier::rig()] {
+        rig.append("s", &[b"x"]);
+        rig.advance_time(60_000);
+        let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
+        rig.execute(&mut effects);
+        rig.advance_time(1000);
+        checkpoints.push(rig.disk.checkpoint.expect("the checkpoint is complete"));
+    }
+    for checkpoint in checkpoints {
+        assert_flipped_kinds_are_rejected(&checkpoint);
+        // Only the shard of group 0 has basins and tokens. On the others, stream rows follow the groups directly.
+        assert_flipped_kinds_are_rejected(&without_pieces(&checkpoint, &[PieceKind::Basins, PieceKind::Tokens]));
+    }
+}
+
+fn assert_flipped_kinds_are_rejected(intact: &[u8]) {
+    let pieces = piece_ranges(intact);
+    let (_, header) = next_piece(&mut open(intact).unwrap()).unwrap();
+    let identity = CheckpointHeader::decode(header).unwrap().identity;
+    load(intact, identity).unwrap();
+    for at in pieces.iter().map(|piece| piece.start) {
+        for wrong in (0..8).map(|bit| intact[at] ^ (1 << bit)) {
+            let mut corrupt = intact.to_vec();
+            corrupt[at] = wrong;
+            assert!(load(&corrupt, identity).is_err(), "kind {wrong} is accepted for {} at {at}", intact[at]);
+        }
+    }
+}
+
+fn without_pieces(checkpoint: &[u8], kinds: &[PieceKind]) -> Vec<u8> {
+    let mut rest = checkpoint.to_vec();
+    for piece in piece_ranges(checkpoint).into_iter().rev() {
+        if kinds.iter().any(|kind| *kind as u8 == checkpoint[piece.start]) {
+            rest.drain(piece);
+        }
+    }
+    rest
+}
+
+fn piece_ranges(checkpoint: &[u8]) -> Vec<Range<usize>> {
+    let mut pieces = open(checkpoint).unwrap();
+    let mut ranges = Vec::new();
+    while !pieces.is_empty() {
+        let start = checkpoint.len() - pieces.rest().len();
+        next_piece(&mut pieces).unwrap();
+        ranges.push(start..checkpoint.len() - pieces.rest().len());
+    }
+    ranges
 }
 
 /// Recovery does not read the log before the checkpoint, so corruption there is found only by reads.
