@@ -90,6 +90,26 @@ fn a_restore_from_the_tier_has_the_records_around_the_gap() {
 }
 
 #[test]
+fn a_restore_that_lacks_the_trim_of_corrupt_records_ends_the_stream_before_them() {
+    let mut rig = tier::rig();
+    rig.append("s", &[b"before"]);
+    rig.advance_time(120_000);
+    rig.held_catalogs = Some(Vec::new());
+    rig.is_tier_down = true;
+    rig.append("s", &[BODY]);
+    rig.append("s", &[b"after"]);
+    rig.request(Op::Append(append_op("s", command("trim", &2u64.to_be_bytes()))));
+    rig.fill_segment();
+    rig.advance_time(600_000);
+    corrupt_body(&mut rig);
+    rig.is_tier_down = false;
+    rig.advance_time(120_000);
+    assert!(rig.shard.stats().repaired_rows_total > 0, "an upload has met the corrupt row");
+    let mut restored = Rig::recover_with(tier::tiered(), tier::restored(&rig.disk, 0).0).expect("intact").0;
+    assert_eq!(seq_nums(&mut restored), [0]);
+}
+
+#[test]
 fn records_that_become_readable_during_their_upload_reach_the_tier() {
     let mut rig = rig_with_a_hole(tier::tiered());
     hold_the_upload_with_the_hole(&mut rig);

@@ -169,6 +169,11 @@ impl Dispatcher {
                     let rest = Hole::new(next_seq_num..row.end_seq_num, row.last_timestamp, row.arrived_s);
                     frames.push((rest.frame(records.group, records.stream), Bytes::new()));
                 }
+                // An upload leaves out trimmed records. If it stored their gap, a restore whose catalog lacks the trim
+                // would join the records before and after them, without reporting a loss.
+                let stream = step.groups.applied_stream(records.group, records.stream);
+                let first_live_seq_num = stream.map_or(u64::MAX, |stream| stream.trim_point);
+                frames.retain(|(header, _)| header.end_seq_num() > first_live_seq_num);
                 self.tier.on_row_salvaged(step, &self.indexer, &row, repair_frames(&frames));
             }
             Purpose::Attempt(attempt) if failure.is_some() && holes.is_empty() => {
