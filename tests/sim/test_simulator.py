@@ -80,6 +80,10 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator recover --kafka --tier --seed 1799104053006 --minutes 2",
         # A follower with a full log learns only from snapshots that the tier has its corrupt segments.
         "--upgrade --nodes 3 --tier --seed 1799120426007 --minutes 1",
+        # An upload meets corrupt records that are trimmed, and the site is lost before a catalog has that trim.
+        "--operator copies --nodes 3 --seed 1799138010001 --minutes 3",
+        # After `tier abandon`, a node receives a snapshot before it has stored the tier's feature level.
+        "--upgrade --operator copies --nodes 3 --seed 1799138010007 --minutes 2",
         # A node skips a corrupt extent, which is intact again at its next start.
         "--multi-shard --seed 1799081961005 --minutes 1",
         # The faults end before a finalization has succeeded, and a member is dead.

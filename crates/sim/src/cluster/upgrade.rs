@@ -21,6 +21,8 @@ pub(super) struct Upgrade {
     pub(super) rng: Rng,
     /// The highest level that the tier is known to have.
     pub(super) tier_level: FeatureLevel,
+    /// The level that group 0 has taken from the tier since its latest rewind, without a finalization.
+    pub(super) abandon_level: Option<FeatureLevel>,
     attempt: Option<FinalizationAttempt>,
     is_finalized: bool,
 }
@@ -44,12 +46,19 @@ enum StepOutcome {
 
 impl Upgrade {
     pub(super) fn new(seed: u64, level: FeatureLevel) -> Self {
-        Self { rng: Rng::new(seed ^ 0x6c65_7665_6c73), tier_level: level, attempt: None, is_finalized: false }
+        Self {
+            rng: Rng::new(seed ^ 0x6c65_7665_6c73),
+            tier_level: level,
+            abandon_level: None,
+            attempt: None,
+            is_finalized: false,
+        }
     }
 
     /// Handles a rewind of group 0, which can lose a level that has not reached the tier.
     pub(super) fn on_rewind(&mut self) {
         self.attempt = None;
+        self.abandon_level = None;
         self.is_finalized &= self.tier_level == TARGET;
     }
 }

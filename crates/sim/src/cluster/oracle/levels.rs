@@ -2,7 +2,8 @@
 //!
 //! - no shard writes or sends a format before group 0 has committed its level;
 //! - a finalization commits a level only after every member requires it;
-//! - no node stores or receives a format whose level it does not require;
+//! - no node stores a format whose level it does not require;
+//! - no node receives one either, unless `tier abandon` has committed the level, which skips that step (ADR 0087);
 //! - the level of the tier never decreases, and a restore has at least that level;
 //! - in the end, all nodes and the tier have the latest level.
 
@@ -40,7 +41,8 @@ impl Cluster {
         } else if let Event::Peer { message, .. } = event
             && let Some(report) = scan_message(message)?
         {
-            self.check_required(node, "receives a snapshot page", report.level)
+            let is_exempt = self.upgrade.abandon_level.is_some_and(|level| report.level <= level);
+            if is_exempt { Ok(()) } else { self.check_required(node, "receives a snapshot page", report.level) }
         } else if matches!(event, Event::Tier(TierDone::CatalogWritten(_))) {
             self.observe_tier_level(node)
         } else {
@@ -59,6 +61,7 @@ impl Cluster {
         if level <= self.upgrade.tier_level {
             // Old copies take the level from the tier, without a finalization.
             self.counts.levels_regained += 1;
+            self.upgrade.abandon_level = Some(level);
             return Ok(());
         }
         self.counts.finalizations += 1;
