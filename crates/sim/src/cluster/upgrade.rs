@@ -21,8 +21,9 @@ pub(super) struct Upgrade {
     pub(super) rng: Rng,
     /// The highest level that the tier is known to have.
     pub(super) tier_level: FeatureLevel,
-    /// The level that group 0 has taken from the tier since its latest rewind, without a finalization.
-    pub(super) abandon_level: Option<FeatureLevel>,
+    /// The nodes and their incarnations that ran when group 0 took the level from the tier, without a finalization.
+    /// Their connections are older, so no handshake raises their level.
+    pub(super) running_at_abandon: Vec<(usize, u32)>,
     attempt: Option<FinalizationAttempt>,
     is_finalized: bool,
 }
@@ -49,7 +50,7 @@ impl Upgrade {
         Self {
             rng: Rng::new(seed ^ 0x6c65_7665_6c73),
             tier_level: level,
-            abandon_level: None,
+            running_at_abandon: Vec::new(),
             attempt: None,
             is_finalized: false,
         }
@@ -58,7 +59,6 @@ impl Upgrade {
     /// Handles a rewind of group 0, which can lose a level that has not reached the tier.
     pub(super) fn on_rewind(&mut self) {
         self.attempt = None;
-        self.abandon_level = None;
         self.is_finalized &= self.tier_level == TARGET;
     }
 }

@@ -3,7 +3,7 @@
 //! - no shard writes or sends a format before group 0 has committed its level;
 //! - a finalization commits a level only after every member requires it;
 //! - no node stores a format whose level it does not require;
-//! - no node receives one either, unless `tier abandon` has committed the level, which skips that step (ADR 0087);
+//! - no node receives one either, except a process that ran when `tier abandon` committed the level (ADR 0087);
 //! - the level of the tier never decreases, and a restore has at least that level;
 //! - in the end, all nodes and the tier have the latest level.
 
@@ -41,7 +41,7 @@ impl Cluster {
         } else if let Event::Peer { message, .. } = event
             && let Some(report) = scan_message(message)?
         {
-            let is_exempt = self.upgrade.abandon_level.is_some_and(|level| report.level <= level);
+            let is_exempt = self.upgrade.running_at_abandon.contains(&(node, self.nodes[node].incarnation));
             if is_exempt { Ok(()) } else { self.check_required(node, "receives a snapshot page", report.level) }
         } else if matches!(event, Event::Tier(TierDone::CatalogWritten(_))) {
             self.observe_tier_level(node)
@@ -61,7 +61,8 @@ impl Cluster {
         if level <= self.upgrade.tier_level {
             // Old copies take the level from the tier, without a finalization.
             self.counts.levels_regained += 1;
-            self.upgrade.abandon_level = Some(level);
+            self.upgrade.running_at_abandon =
+                self.running_nodes().into_iter().map(|node| (node, self.nodes[node].incarnation)).collect();
             return Ok(());
         }
         self.counts.finalizations += 1;
