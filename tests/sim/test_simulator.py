@@ -84,6 +84,8 @@ def test_one_seed_violates_no_invariant(arguments):
         "--operator copies --nodes 3 --seed 1799138010001 --minutes 3",
         # After `tier abandon`, a node receives a snapshot before it has stored the tier's feature level.
         "--upgrade --operator copies --nodes 3 --seed 1799138010007 --minutes 2",
+        # After a recovery, a client's read and a search for expired records read from the tier in the same step.
+        "--tier --seed 1799140067036 --minutes 2",
         # A node skips a corrupt extent, which is intact again at its next start.
         "--multi-shard --seed 1799081961005 --minutes 1",
         # The faults end before a finalization has succeeded, and a member is dead.

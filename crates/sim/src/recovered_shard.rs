@@ -66,17 +66,18 @@ impl RecoveredShard {
         let mut effects = Effects::default();
         let request = Request { reply_to, arrived_us: self.now.mono_us, forwarded_by: None, op };
         self.shard.step(self.now, Event::Request(request), &mut effects);
+        // Background work, such as a search for expired records, can read in the same step as the request.
         let mut log_reads = Vec::new();
+        let mut table_reads = Vec::new();
+        let mut tier_reads = Vec::new();
         loop {
-            let mut next_block = None;
-            let mut next_tiered = None;
             let mut pauses = false;
             for effect in effects.drain() {
                 match effect {
                     Effect::Reply { to, reply } if to == reply_to => return Some(reply),
                     Effect::ReadLog { id, segment, offset, len } => log_reads.push((id, segment, offset, len)),
-                    Effect::ReadTable { id, table, offset, len } => next_block = Some((id, table, offset, len)),
-                    Effect::Tier(TierJob::Read(id, wanted)) => next_tiered = Some((id, wanted)),
+                    Effect::ReadTable { id, table, offset, len } => table_reads.push((id, table, offset, len)),
+                    Effect::Tier(TierJob::Read(id, wanted)) => tier_reads.push((id, wanted)),
                     Effect::Pause => pauses = true,
                     Effect::Reply { .. }
                     | Effect::Table(_)
@@ -97,12 +98,12 @@ impl RecoveredShard {
                     | Effect::SendGroup { .. } => {}
                 }
             }
-            if let Some((id, wanted)) = next_tiered {
+            if let Some((id, wanted)) = tier_reads.pop() {
                 let result = VerifiedFrames::find(&disk.tier.chunks, &self.known_chunks, &wanted);
                 self.shard.step(self.now, Event::Tier(TierDone::Read(id, result)), &mut effects);
                 continue;
             }
-            if let Some((id, table, offset, len)) = next_block {
+            if let Some((id, table, offset, len)) = table_reads.pop() {
                 let offset = usize::try_from(offset).expect("tables fit memory");
                 let bytes = bytes::Bytes::copy_from_slice(disk.table_bytes(table, offset, len as usize));
                 self.shard.step(self.now, Event::LogRead { id, result: Ok(bytes) }, &mut effects);
