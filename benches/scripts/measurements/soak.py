@@ -7,6 +7,9 @@ scrubber starts every five minutes. The small log and cache fill within the firs
 
 The table has the peak of each quarter. A resource has levelled off if the last peak exceeds the second by at most 15 %.
 At full scale, the exit status is 1 otherwise. `--out` receives the samples.
+
+The sockets of a node exclude the connections that the client keeps open. Its pool grows to the number of concurrent
+requests, so each stall of the machine adds some.
 """
 
 import asyncio
@@ -15,6 +18,7 @@ import itertools
 import json
 import os
 import random
+import socket
 import time
 
 import millrace
@@ -29,6 +33,8 @@ STREAMS_PER_SECOND = 20
 RECORDS_PER_STREAM = 5
 RECORD_BYTES = 4096
 GROWTH_MAX = 1.15
+# The state of an open connection in /proc/net/tcp.
+TCP_ESTABLISHED = "01"
 FLAGS = [*cores(1), "--log-bytes-max", "512MiB", "--cache-bytes-max", "16MiB", "--tier-cache-bytes-max", "16MiB"]
 EXPIRING = millrace.StreamConfig(retention=120, delete_on_empty=120)
 
@@ -66,6 +72,14 @@ def file_sizes(folder):
             with contextlib.suppress(FileNotFoundError):
                 sizes.append(os.stat(os.path.join(parent, name)).st_size)
     return sizes
+
+
+def descriptors_count(node):
+    """Returns the number of files and sockets of a node, without the connections that are open at their client."""
+    address = f"{socket.inet_aton(node.host)[::-1].hex()}:{node.port:04x}".upper()
+    with open("/proc/net/tcp") as table:
+        connections_count = sum(line.split()[2:4] == [address, TCP_ESTABLISHED] for line in table)
+    return len(os.listdir(f"/proc/{node.pid}/fd")) - connections_count
 
 
 class Soak:
@@ -127,7 +141,7 @@ class Soak:
         objects = file_sizes(self.tier)
         return {
             "Resident memory of a node, MiB": max(node.resident_bytes() for node in nodes) / MIB,
-            "Open files and sockets of a node": max(len(os.listdir(f"/proc/{node.pid}/fd")) for node in nodes),
+            "Open files and sockets of a node": max(map(descriptors_count, nodes)),
             "Streams of a node": max(node.metric("millrace_shard_streams{") for node in nodes),
             "Files of a node": max(map(len, files)),
             "Their size, MiB": max(map(sum, files)) / MIB,
