@@ -21,9 +21,7 @@ pub fn h2_frames(input: &[u8]) {
     assert_eq!(sum, expected);
     if let Ok(received) = expected {
         assert_eq!(received, reference_counts(bytes));
-        assert_eq!(whole.in_header_block(), split.in_header_block());
-        assert_eq!(whole.partial_frame_bytes(), split.partial_frame_bytes());
-        assert_eq!(whole.retainable_bytes(), split.retainable_bytes());
+        assert_eq!(whole.inbound_state(), split.inbound_state());
         // Measure the remaining credit by counting accepted PINGs. This works only at a frame boundary.
         let pings = |meter: &mut FrameMeter| (0..1 << 16).find(|_| meter.on_received(PING, 7, open).is_err());
         if ends_between_frames(bytes) {
