@@ -20,6 +20,7 @@ WORKSPACE = [
     "--exclude=millrace-microbenchmarks",
     "--features=millrace-server/faults,millrace-sim/mutations",
 ]
+FUZZ_WORKSPACE = ["--manifest-path=tests/fuzz/Cargo.toml", "--target-dir=target/fuzz-seeds"]
 CLIPPY = ["cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings"]
 # The reasons that `#[ignore]` may give. `.ci/run` runs the first kind, and the slice `simulation` the second. The third
 # kind is a measurement or a tool that has no assertion.
@@ -144,6 +145,11 @@ def select_tests(*names):
 
 def clippy():
     run(*CLIPPY)
+
+
+def check_fuzz_targets():
+    """The targets have a workspace of their own, so nothing else notices when a change of the server breaks them."""
+    run("cargo", "check", "--locked", "--quiet", *FUZZ_WORKSPACE, "--all-targets")
 
 
 def clippy_without_test_features():
