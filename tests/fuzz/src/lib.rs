@@ -24,7 +24,7 @@ pub use grpc::grpc;
 pub use h2_frames::h2_frames;
 pub use json::json;
 pub use kafka::kafka;
-pub use log::log_extents;
+pub use log::{checkpoint_streams, log_extents};
 pub use peers::peers;
 pub use protobuf::protobuf;
 pub use query::query;

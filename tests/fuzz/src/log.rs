@@ -27,7 +27,7 @@ pub fn log_extents(input: &[u8]) {
     match input.u8() % 5 {
         0 => arbitrary_segment(&mut input),
         1 => written_log(&mut input),
-        2 => checkpoint(&mut input),
+        2 => _ = checkpoint_streams(input.rest()),
         3 => operation(input.rest()),
         _ => batch(&mut input),
     }
@@ -247,10 +247,13 @@ fn frame(input: &mut FuzzInput<'_>) -> Frame {
 }
 
 /// Builds a checkpoint from the input's piece kinds and payloads, and checks that its rows survive a round trip.
-fn checkpoint(input: &mut FuzzInput<'_>) {
+/// Returns the number of its streams, or `None` if the engine rejects the checkpoint.
+#[must_use]
+pub fn checkpoint_streams(input: &[u8]) -> Option<usize> {
+    let mut input = FuzzInput::new(input);
     let mut pieces = Vec::new();
     while !input.is_empty() {
-        let kind = input.u8() & 15;
+        let kind = input.u8() & 31;
         let len = usize::from(input.u16() & 0x3ff);
         let mut payload = input.take(len).to_vec();
         if kind == 1 {
@@ -262,13 +265,16 @@ fn checkpoint(input: &mut FuzzInput<'_>) {
         }
         pieces.push((kind, payload));
     }
-    let Ok(rows) = load_checkpoint(&pieces) else { return };
+    let rows = load_checkpoint(&pieces).ok()?;
     let mut run = Vec::new();
     run.extend_from_slice(&0u32.to_le_bytes());
     run.extend_from_slice(&0u64.to_le_bytes());
     run.extend_from_slice(&u32::try_from(rows.len()).expect("a few").to_le_bytes());
     rows.iter().for_each(|row| run.extend_from_slice(row));
-    assert_eq!(load_checkpoint(&[(9, run), (5, vec![0; 8])]), Ok(rows), "rows read back");
+    // Every valid checkpoint starts with its header.
+    let header = pieces.swap_remove(0);
+    assert_eq!(load_checkpoint(&[header, (9, run), (5, vec![0; 8])]).as_ref(), Ok(&rows), "rows read back");
+    Some(rows.len())
 }
 
 fn load_checkpoint(pieces: &[(u8, Vec<u8>)]) -> Result<Vec<Vec<u8>>, String> {

@@ -62,6 +62,13 @@ fn extents_of_the_log() {
     check("log_extents", targets::log_extents);
 }
 
+/// A seed that no longer decodes would leave the fuzzer at the first error.
+#[test]
+fn the_checkpoint_seed_has_a_stream() {
+    let after_selector = &include_bytes!("../seeds/log_extents/checkpoint")[1..];
+    assert_eq!(targets::checkpoint_streams(after_selector), Some(1));
+}
+
 #[test]
 fn tables_of_the_index() {
     check("tables", targets::tables);
