@@ -25,6 +25,8 @@ RESIDENT_BYTES_MAX = 256 << 20
 @pytest.fixture(scope="module")
 def small_node(tmp_path_factory, driver):
     arguments = ["--workers", "1", "--shards", "1", "--worker-bytes-max", "32MiB", "--cache-bytes-max", "16MiB"]
+    # The members send no heartbeats. On a slow machine, the first would otherwise expire before their group is full.
+    arguments += ["--kafka-consumer-session-timeout", "600s"]
     with KafkaNode(tmp_path_factory.mktemp("hostile"), driver, arguments) as server:
         yield server
 

@@ -255,8 +255,9 @@ def test_commands_page_through_thousands_of_topics_and_partitions(start_cluster)
     topics = [{"name": name, "num_partitions": 1, "replication_factor": -1} for name in names]
     assert {it.error_code for it in cluster.call("CreateTopics", 5, topics=topics, timeout_ms=60_000).topics} == {0}
     assert [topic["name"] for topic in cli.json("topic", "list")] == names
-    wide, values = cluster.create_topic(1100), [str(n) for n in range(3000)]
-    cli.run("topic", "produce", wide, "-K", ":", data="".join(f"{n}:{n}\n" for n in values).encode())
+    wide, values = cluster.create_topic(1100), [str(n) for n in range(100)]
+    produced = cli.json("topic", "produce", wide, "-K", ":", data="".join(f"{n}:{n}\n" for n in values).encode())
+    assert max(map(int, produced["last_offsets"])) >= 1000, "no record is beyond the first page of partitions"
     assert sorted(consumed(cli, wide)) == sorted(values)
     described = cli.json("topic", "describe", wide)
     assert described["size_bytes"] == sum(partition["size_bytes"] for partition in described["partitions"]) > 0
