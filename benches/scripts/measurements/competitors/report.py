@@ -63,7 +63,7 @@ ROWS = {
         *LOW_RATE,
         *HIGH_RATE,
         Row("scheduled-1000.cpu_percent", "CPU usage of the proxy at that rate", "% of a core", False),
-        *latency_rows("consumer-200", "Delivery from 10,000 streams at 200/s"),
+        *latency_rows("consumer-200", "10,000 streams, delivery at 200/s"),
     ],
 }
 TITLES = {"single": "One node", "cluster": "Three nodes", "zones": "Three nodes, {round_trip_ms:g} ms round trip"}
