@@ -75,9 +75,16 @@ def health(server):
     return response.body.decode()
 
 
-def write_applications(path, keys=APPLICATION_KEYS, prefix="users/"):
+def settings_error(folder, *flags):
+    command = [binary(), "serve", "--check-config", "--data", folder / "data", *flags]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    assert result.returncode == 2, result.stderr
+    return result.stderr
+
+
+def write_applications(path, keys=APPLICATION_KEYS, prefix="users/", lifetime='lifetime-max = "10m"'):
     scope = f'{{ basins.exact = "{BASIN}", streams.prefix = "{prefix}", ops = ["read", "append"] }}'
-    fields = f'audience = "{AUDIENCE}"\nlifetime-secs-max = 600\nscope = {scope}\n'
+    fields = f'audience = "{AUDIENCE}"\n{lifetime}\nscope = {scope}\n'
     temporary = path.with_suffix(".new")
     temporary.write_text(f"[chat]\npublic-keys = {json.dumps([key.pem() for key in keys])}\n{fields}")
     return temporary.rename(path)
@@ -352,6 +359,31 @@ def test_changes_to_the_application_keys_apply_without_a_restart(tmp_path, drive
         wait_until(lambda: append(server, token, stream).status == 401, "the narrower scope applies to a cached token")
 
 
+def test_old_spelling_of_the_lifetime_limits_the_tokens(tmp_path, driver):
+    path = write_applications(tmp_path / "applications.toml", lifetime="lifetime-secs-max = 600")
+    now = int(time.time())
+    with serve(tmp_path, driver, "--application-keys", path) as server:
+        tokens = [application_token(iat=now, exp=now + secs) for secs in (600, 601)]
+        assert [append(server, token, "users/bob/inbox").status for token in tokens] == [200, 401]
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "reason"),
+    [
+        ("", "lifetime-max is missing"),
+        ("lifetime-max = 600", "a duration with a unit"),
+        ('lifetime-max = "0s"', "from one second to one day"),
+        ('lifetime-max = "1500ms"', "a whole number of seconds"),
+        ('lifetime-max = "25h"', "from one second to one day"),
+        ("lifetime-secs-max = 86401", "lifetime-secs-max must be"),
+        ('lifetime-max = "10m"\nlifetime-secs-max = 600', "remove one of them"),
+    ],
+)
+def test_invalid_lifetime_is_refused(tmp_path, lifetime, reason):
+    path = write_applications(tmp_path / "applications.toml", lifetime=lifetime)
+    assert reason in settings_error(tmp_path, "--application-keys", path)
+
+
 @pytest.mark.parametrize("replacement", ["public-keys = []\n", ""], ids=["empty", "absent"])
 def test_removing_the_only_key_of_an_application_revokes_its_tokens(tmp_path, driver, replacement):
     path, stream = write_applications(tmp_path / "applications.toml", APPLICATION_KEYS[:1]), "users/bob/inbox"
@@ -376,6 +408,4 @@ def test_removing_the_only_key_of_an_application_revokes_its_tokens(tmp_path, dr
     ],
 )
 def test_settings_that_would_not_protect_the_server_are_refused(tmp_path, flags, reason):
-    command = [binary(), "serve", "--check-config", "--data", tmp_path / "data", *flags.split()]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
-    assert result.returncode == 2 and reason in result.stderr, result.stderr
+    assert reason in settings_error(tmp_path, *flags.split())

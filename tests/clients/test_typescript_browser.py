@@ -24,7 +24,7 @@ ROOT_TOKEN = "root-token-of-these-tests"
 KEYS = """[website]
 public-keys = [%s]
 audience = "agent-demo"
-lifetime-secs-max = 900
+lifetime-max = "15m"
 scope = { basins.exact = "agent-demo", streams.prefix = "runs/", ops = ["read"] }
 """
 # Gives the page one token from the test. The later ones come from the website.

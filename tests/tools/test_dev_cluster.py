@@ -170,7 +170,7 @@ def test_ctrl_c_stops_the_cluster_and_a_detached_restart_keeps_the_data(tmp_path
 
 @pytest.mark.full
 def test_lag_delays_appends_and_clients_leave_a_paused_node(tmp_path):
-    with foreground(tmp_path, "--lag", "20000") as (_, banner):
+    with foreground(tmp_path, "--lag", "20ms") as (_, banner):
         stream = create_stream(endpoint(banner))
         started = time.monotonic()
         succeed(lambda: stream.append("delayed"))

@@ -8,6 +8,11 @@ from run_tool import SMALL, millrace
 
 OLD_SPELLING = "has an old spelling"
 NEW_SPELLING = "version 0.7.0 does not understand"
+ROOT_TOKEN = "root-token-of-these-tests"
+APPLICATIONS = """
+old = { audience = "a", scope.ops = ["read"], lifetime-secs-max = 900 }
+new = { audience = "a", scope.ops = ["read"], lifetime-max = "1h" }
+"""
 
 
 def output(*arguments):
@@ -43,6 +48,28 @@ def test_the_warnings_about_spellings_change_with_the_finalization(tmp_path, dri
         assert 'Write `tier-flush = "5s"`' in warning
     with server:
         assert OLD_SPELLING in server.log()
+
+
+def test_the_warnings_include_the_file_of_the_application_keys(tmp_path, driver):
+    applications = tmp_path / "applications.toml"
+    applications.write_text(APPLICATIONS)
+    flags = ["--application-keys", str(applications), "--root-token", ROOT_TOKEN]
+    server = Millrace(tmp_path / "data", driver, [*SMALL, *flags])
+
+    def run_as_root(*arguments):
+        result = millrace(*arguments, "--endpoint", server.target, environment={"S2_ACCESS_TOKEN": ROOT_TOKEN})
+        assert result.returncode == 0, result
+
+    server.binary = faults_binary()
+    server.environment["MILLRACE_FAULTS"] = "level:is=3,"
+    with server:
+        assert "`lifetime-secs-max = 3600`" in server.log() and "application `old`" not in server.log()
+        run_as_root("basin", "create", "first-write")
+    server.environment["MILLRACE_FAULTS"] = ""
+    with server:
+        run_as_root("cluster", "finalize", "--yes")
+        (warning,) = millrace("serve", "--check-config", *flags, "--data", server.data).stderr.splitlines()
+        assert "application `old`" in warning and 'Write `lifetime-max = "15m"`' in warning
 
 
 def test_a_script_of_the_previous_version_keeps_working(tmp_path, driver):

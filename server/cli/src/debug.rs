@@ -18,6 +18,7 @@ use node::settings::SettingsArgs;
 use serde_json::json;
 
 use self::bundle::{Bundle, Contents, Destination};
+use crate::doctor::parse_timeout;
 
 /// Arguments of `millrace debug`.
 #[derive(Debug, clap::Args)]
@@ -47,8 +48,8 @@ struct BundleArgs {
     #[arg(long, value_name = "FILE")]
     log_file: Vec<PathBuf>,
     /// Maximum time for each part
-    #[arg(long, value_name = "SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_timeout)]
+    timeout: Duration,
     #[command(flatten)]
     settings: SettingsArgs,
     #[command(flatten)]
@@ -69,11 +70,10 @@ async fn create_bundle(args: &BundleArgs) -> anyhow::Result<()> {
     let name = format!("millrace-debug-{}Z", now.chars().take(19).collect::<String>().replace([':', '-'], ""));
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
     let destination = Destination::create(&path)?;
-    let timeout = Duration::from_secs(args.timeout);
     let mut bundle = Bundle::default();
     bundle.redactor.add(args.connection.token.as_deref().unwrap_or_default());
-    collect_from_server(&mut bundle, &args.connection, timeout).await;
-    local::collect(&mut bundle, &args.settings, &args.log_file, timeout);
+    collect_from_server(&mut bundle, &args.connection, args.timeout).await;
+    local::collect(&mut bundle, &args.settings, &args.log_file, args.timeout);
     let parts = bundle.parts();
     let version = telemetry::version::full();
     let endpoint = args.connection.url();

@@ -17,7 +17,8 @@ use std::process::ExitCode;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
+use commands::duration::parse_duration;
 use commands::output::{self, CommandError, EXIT_USAGE, OutputArgs, escape};
 use commands::progress;
 use engine::driver::{DriveListing, list_drives};
@@ -36,8 +37,8 @@ pub struct DoctorArgs {
     #[arg(long)]
     strict: bool,
     /// Maximum time for each check, after which it fails
-    #[arg(long, value_name = "SECONDS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = parse_timeout)]
+    timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -64,7 +65,7 @@ struct Row {
 #[must_use]
 pub fn doctor(args: &DoctorArgs) -> ExitCode {
     let run = || {
-        let subject = load(&args.settings, Duration::from_secs(args.timeout))
+        let subject = load(&args.settings, args.timeout)
             .context(CommandError::new("cannot load the settings").status(EXIT_USAGE))?;
         let report = examine(&subject, args.strict);
         args.output.print(&report, || report.text())?;
@@ -126,6 +127,13 @@ fn run_check(subject: &Arc<Subject>, check: impl FnOnce(&Subject) -> Outcome + S
     within(subject.timeout, move || check(&shared)).unwrap_or_else(|error| {
         Outcome::fail(error.to_string(), "look for a disk, mount or service that hangs, or raise --timeout")
     })
+}
+
+/// Parses the time limit of a check. A number without a unit is in seconds.
+pub(crate) fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
+    let timeout = parse_duration(text)?;
+    ensure!((Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout), "it must be from 1s to 1h");
+    Ok(timeout)
 }
 
 /// The time after which [`list_drives`] reports that a drive does not respond.

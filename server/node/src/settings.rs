@@ -38,6 +38,7 @@ use engine::shard::ErasureDeadline;
 use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
 use model::{FeatureLevel, RetentionPolicy};
 use peers::compression::PeerCompression;
+use telemetry::certificates::optional_path;
 use telemetry::log::LogFormat;
 
 use self::advertise::Advertise;
@@ -571,7 +572,7 @@ impl LoadedSettings {
     /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
     #[must_use]
     pub fn spelling_warnings(&self, level: FeatureLevel) -> Vec<String> {
-        spelling_warnings::warnings(&self.resolved, level)
+        spelling_warnings::warnings(&self.resolved, optional_path(&self.settings.application_keys).as_deref(), level)
     }
 
     /// Returns all warnings, for a command that only examines the settings. Those about spellings need an existing data

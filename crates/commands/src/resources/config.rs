@@ -2,8 +2,7 @@
 //!
 //! A request contains only the fields that the user has set, so the same flags create and reconfigure.
 
-use std::time::Duration;
-
+use anyhow::anyhow;
 use model::RetentionPolicy;
 use serde_json::{Map, Value, json};
 
@@ -28,8 +27,8 @@ pub(super) struct StreamConfigArgs {
     /// Source of the timestamps of records
     #[arg(long, value_name = "MODE", value_parser = ["client-prefer", "client-require", "arrival"])]
     timestamping: Option<String>,
-    /// Delete a stream once it has no records left, and its last append is this old. `0s` means never
-    #[arg(long, value_name = "DURATION", value_parser = parse_seconds)]
+    /// Delete a stream once it has no records left, and its last append is this old. `off` keeps empty streams
+    #[arg(long, value_name = "DURATION", value_parser = parse_deletion_age)]
     delete_on_empty: Option<u64>,
     /// Further fields of the stream configuration in the JSON of the HTTP API, such as `{"compaction":{}}`. A null
     /// resets a field
@@ -113,7 +112,7 @@ fn stream_fields(config: &Value) -> Vec<(&'static str, String)> {
         ("Retention size", config["retention_bytes"].as_u64().map(format_bytes)),
         ("Timestamping", text(&config["timestamping"]["mode"])),
         ("Uncapped timestamps", text(&config["timestamping"]["uncapped"])),
-        ("Delete on empty", deletion.map(|secs| if secs == 0 { "never".to_owned() } else { format_seconds(secs) })),
+        ("Delete on empty", deletion.map(|secs| if secs == 0 { "off".to_owned() } else { format_seconds(secs) })),
         ("Compaction", text(&config["compaction"])),
     ];
     all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
@@ -135,8 +134,12 @@ fn parse_retention(text: &str) -> anyhow::Result<Value> {
     })
 }
 
-fn parse_seconds(text: &str) -> anyhow::Result<u64> {
-    let duration: Duration = humantime::parse_duration(text)?;
+/// Parses a time in seconds, or `off`, for which the API uses 0. `0s` is the old spelling of `off`.
+fn parse_deletion_age(text: &str) -> anyhow::Result<u64> {
+    if text == "off" {
+        return Ok(0);
+    }
+    let duration = humantime::parse_duration(text).map_err(|_| anyhow!("expected a duration such as 12h, or off"))?;
     anyhow::ensure!(duration.subsec_nanos() == 0, "expected a whole number of seconds");
     Ok(duration.as_secs())
 }

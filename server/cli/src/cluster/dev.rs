@@ -22,6 +22,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand, value_parser};
 use commands::dev_balancer::Balancer;
+use commands::duration::Period;
 use commands::output::{self, EXIT_USAGE, OutputArgs, format_count};
 
 use self::control::{Description, NodeDescription, NodeState, Request, Target};
@@ -69,9 +70,10 @@ struct StartOptions {
     /// free port
     #[arg(long, value_name = "PORT")]
     peer_port: Option<u16>,
-    /// Delay each message between nodes by this time, with up to 40 % of jitter, to simulate availability zones
-    #[arg(long, value_name = "MICROSECONDS", value_parser = value_parser!(u32).range(1..=1_000_000))]
-    lag: Option<u32>,
+    /// Delay each message between nodes by this time, such as `500us`, with up to 40 % of jitter, to simulate
+    /// availability zones
+    #[arg(long = "lag", value_name = "DURATION", value_parser = parse_lag_us)]
+    lag_us: Option<u32>,
     /// Further flags of `millrace serve` for every node, in which `{host}` stands for the node's IP address. With
     /// `--drives`, each node gets a new subdirectory of every drive. The nodes ignore MILLRACE_* environment variables
     #[arg(last = true, value_name = "FLAGS")]
@@ -218,4 +220,23 @@ async fn balance(listen: SocketAddr, nodes: &[SocketAddr]) -> anyhow::Result<()>
     balancer.forward(listener, None);
     output::print(&format!("listening on {listen}"))?;
     std::future::pending().await
+}
+
+/// Parses a delay into microseconds. A number without a unit is the old spelling, and is in microseconds.
+fn parse_lag_us(text: &str) -> anyhow::Result<u32> {
+    let lag = text.parse().map(Period::from_micros).or_else(|_| text.parse())?;
+    let lag_us = u32::try_from(lag.as_micros()).ok().filter(|us| (1..=1_000_000).contains(us));
+    lag_us.context("it must be from 1us to 1s")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lag_has_a_unit_or_is_in_microseconds() {
+        for (text, lag_us) in [("20ms", Some(20_000)), ("500", Some(500)), ("0", None), ("2s", None), ("soon", None)] {
+            assert_eq!(parse_lag_us(text).ok(), lag_us, "{text}");
+        }
+    }
 }

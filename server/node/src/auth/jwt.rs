@@ -3,7 +3,7 @@
 //! The `iss` claim selects the keys. Nothing else in a token is believed before its signature is verified, and no URL
 //! or key in its header is ever used. See ADR 0078 and docs/guides/access.md.
 
-mod applications;
+pub(crate) mod applications;
 pub mod cache;
 mod crypto;
 pub mod error;

@@ -4,16 +4,27 @@
 //! must therefore keep the old spellings, and gets a warning for a new one. Only after the finalization of the upgrade
 //! does it get a warning for an old one.
 
+use std::path::Path;
+
 use commands::redact::redact_urls;
 use model::FeatureLevel;
 
 use super::print::{ResolvedSetting, Source};
 use super::spelling::ADDED_SETTINGS;
+use crate::auth::jwt::applications::{LifetimeSpelling, lifetime_spellings};
 
 /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
-pub(super) fn warnings(settings: &[ResolvedSetting], level: FeatureLevel) -> Vec<String> {
-    let warning = if level < LEVEL_WITHOUT_ROLLBACK { new_spelling_warning } else { old_spelling_warning };
-    settings.iter().filter_map(warning).collect()
+/// The lifetime of each application in the file `application_keys` counts as a setting.
+pub(super) fn warnings(
+    settings: &[ResolvedSetting],
+    application_keys: Option<&Path>,
+    level: FeatureLevel,
+) -> Vec<String> {
+    let can_roll_back = level < LEVEL_WITHOUT_ROLLBACK;
+    let warning = if can_roll_back { new_spelling_warning } else { old_spelling_warning };
+    let lifetimes = application_keys.map(lifetime_spellings).unwrap_or_default();
+    let lifetime_warnings = lifetimes.iter().filter_map(|spelling| lifetime_warning(spelling, can_roll_back));
+    settings.iter().filter_map(warning).chain(lifetime_warnings).collect()
 }
 
 fn new_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
@@ -38,6 +49,23 @@ fn old_spelling_warning(setting: &ResolvedSetting) -> Option<String> {
     let remedy = if redact_urls(&current) == current { format!("`{current}`") } else { "an array".to_owned() };
     let name = setting.written_name();
     Some(format!("{name} ({}) has an old spelling, which still works. Write {remedy} instead", setting.source))
+}
+
+fn lifetime_warning(spelling: &LifetimeSpelling, can_roll_back: bool) -> Option<String> {
+    let LifetimeSpelling { application, lifetime_max, is_old } = spelling;
+    let source = format!("application `{application}` in application-keys");
+    match (is_old, can_roll_back) {
+        (false, true) => Some(format!(
+            "version 0.7.0 does not understand lifetime-max ({source}). Before a rollback, write \
+             `lifetime-secs-max = {}` instead",
+            lifetime_max.as_secs_u32()
+        )),
+        (true, false) => Some(format!(
+            "lifetime-secs-max ({source}) has an old spelling, which still works. Write \
+             `lifetime-max = \"{lifetime_max}\"` instead"
+        )),
+        (true, true) | (false, false) => None,
+    }
 }
 
 /// The first feature level that version 0.7.0 refuses.

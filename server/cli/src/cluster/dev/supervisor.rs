@@ -85,7 +85,7 @@ impl Supervisor {
             layout,
             port: http.local_addr()?.port(),
             kafka_port: kafka.local_addr()?.port(),
-            lag_us: options.lag,
+            lag_us: options.lag_us,
             serve_flags,
         };
         let mut balancer = Balancer::default();

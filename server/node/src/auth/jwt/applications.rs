@@ -4,13 +4,14 @@
 //! has only the application's public keys.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use api::status::ErrorBody;
+use commands::duration::Period;
 use model::grant::GrantIndex;
 use model::principal::APPLICATION;
 use model::token::ResourceSet;
@@ -34,6 +35,14 @@ pub(super) struct Applications {
     reload_error: Mutex<Option<String>>,
 }
 
+/// The way in which the file gives the longest lifetime of an application's tokens.
+pub(crate) struct LifetimeSpelling {
+    pub(crate) application: String,
+    pub(crate) lifetime_max: Period,
+    /// True for `lifetime-secs-max`, which is the only spelling that version 0.7.0 accepts.
+    pub(crate) is_old: bool,
+}
+
 /// The limits on the tokens of an application.
 #[derive(Clone, PartialEq)]
 struct Application {
@@ -51,8 +60,22 @@ struct ApplicationToml {
     #[serde(default)]
     public_keys: Vec<String>,
     audience: String,
-    lifetime_secs_max: u64,
+    lifetime_max: Option<Period>,
+    /// The old spelling of `lifetime_max`. Never remove it, because the format of the file is stable.
+    lifetime_secs_max: Option<u64>,
     scope: Value,
+}
+
+/// Returns the spelling of each application in the file. It omits what is invalid, which [`Applications::load`]
+/// reports.
+pub(crate) fn lifetime_spellings(path: &Path) -> Vec<LifetimeSpelling> {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    let tables: BTreeMap<String, ApplicationToml> = toml::from_str(&text).unwrap_or_default();
+    let spelling = |(application, table): (String, ApplicationToml)| {
+        let lifetime_max = table.lifetime_max().ok()?;
+        Some(LifetimeSpelling { application, lifetime_max, is_old: table.lifetime_secs_max.is_some() })
+    };
+    tables.into_iter().filter_map(spelling).collect()
 }
 
 impl Applications {
@@ -155,6 +178,21 @@ impl Application {
     }
 }
 
+impl ApplicationToml {
+    /// Returns the longest lifetime of a token, which is a whole number of seconds.
+    fn lifetime_max(&self) -> anyhow::Result<Period> {
+        let (key, lifetime) = match (self.lifetime_max, self.lifetime_secs_max) {
+            (Some(lifetime), None) => ("lifetime-max", lifetime),
+            (None, Some(secs)) => ("lifetime-secs-max", Period::from_secs(secs)),
+            (Some(_), Some(_)) => bail!("lifetime-secs-max is the old spelling of lifetime-max; remove one of them"),
+            (None, None) => bail!("lifetime-max is missing; add a line such as `lifetime-max = \"15m\"`"),
+        };
+        let is_valid = lifetime.0.subsec_nanos() == 0 && (Period::from_secs(1)..=LIFETIME_MAX).contains(&lifetime);
+        ensure!(is_valid, "{key} must be a whole number of seconds, from one second to one day");
+        Ok(lifetime)
+    }
+}
+
 fn parse(text: &str) -> anyhow::Result<Vec<TrustedKey<Application>>> {
     let tables: BTreeMap<String, ApplicationToml> = toml::from_str(text)?;
     let mut keys = Vec::new();
@@ -165,15 +203,12 @@ fn parse(text: &str) -> anyhow::Result<Vec<TrustedKey<Application>>> {
 }
 
 fn parse_application(name: &str, table: ApplicationToml) -> anyhow::Result<Vec<TrustedKey<Application>>> {
-    let ApplicationToml { public_keys, audience, lifetime_secs_max, scope } = table;
+    let lifetime_secs_max = table.lifetime_max()?.0.as_secs();
+    let ApplicationToml { public_keys, audience, scope, .. } = table;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     ensure!(is_plain && (1..=64).contains(&name.len()), "the name must be 1 to 64 letters, digits, `-` and `_`");
     ensure!(public_keys.len() <= KEYS_MAX, "public-keys must list at most {KEYS_MAX} keys");
     ensure!(!audience.is_empty(), "audience must not be empty");
-    ensure!(
-        (1..=LIFETIME_SECS_MAX).contains(&lifetime_secs_max),
-        "lifetime-secs-max must be from 1 to {LIFETIME_SECS_MAX}"
-    );
     let grants = parse_scope(scope).map_err(|reason| anyhow!("the scope is invalid: {reason}"))?.grants();
     let application = Application { name: name.to_owned(), audience, lifetime_secs_max, grants };
     public_keys.iter().map(|pem| Ok(TrustedKey::new(PublicKey::from_pem(pem)?, application.clone()))).collect()
@@ -193,7 +228,7 @@ const SCOPE_CLAIM: &str = "millrace_scope";
 const AUTO_PREFIX_CLAIM: &str = "millrace_auto_prefix_streams";
 /// Keys of one application. A forged token is checked against each.
 const KEYS_MAX: usize = 4;
-/// One day. A single token cannot be revoked.
-const LIFETIME_SECS_MAX: u64 = 86_400;
+/// A single token cannot be revoked.
+const LIFETIME_MAX: Period = Period::from_days(1);
 const REASON_CHARS_MAX: usize = 200;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

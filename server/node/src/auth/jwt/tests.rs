@@ -23,7 +23,7 @@ fn new_key() -> KeyPair {
 /// Returns a cache that trusts `key`, and its verifier.
 fn trusting(key: &KeyPair, bytes_max: usize) -> (JwtCache, Arc<JwtVerifier>) {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let limits = "audience = 'a'\nlifetime-secs-max = 3600\nscope.ops = ['list-basins']";
+    let limits = "audience = 'a'\nlifetime-max = '1h'\nscope.ops = ['list-basins']";
     std::fs::write(file.path(), format!("[chat]\npublic-keys = [{:?}]\n{limits}", key.public_key_pem())).unwrap();
     let verifier = Arc::new(JwtVerifier::load(None, Some(file.path().to_owned()), 1).unwrap());
     let identities = ExternalIdentities { jwt: Some(Arc::clone(&verifier)), certificate_name: CertificateName::None };
