@@ -132,6 +132,9 @@ def test_every_command_has_a_man_page(tmp_path):
     pages = {page.name: page.read_text() for page in (tmp_path / "man1").iterdir()}
     assert set(pages) == {"-".join(["millrace", *path]) + ".1" for path in commands()}
     assert r"\-\-log\-bytes\-max" in pages["millrace-serve.1"]
+    assert "MILLRACE_ZONE" in pages["millrace-serve.1"]
+    option_without_description = re.compile(r"^\.TP\n.*\n\n", re.M)
+    assert [name for name, page in pages.items() if option_without_description.search(page)] == []
     assert not any("planted" in page for page in pages.values())
 
 

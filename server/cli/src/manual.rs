@@ -51,7 +51,19 @@ pub fn man(args: &ManArgs, root: Command) -> anyhow::Result<()> {
 /// Returns the number of pages written.
 fn write_pages(command: &Command, dir: &Path) -> std::io::Result<usize> {
     let source = format!("millrace {}", telemetry::version::VERSION);
-    Man::new(command.clone()).source(source).manual("Millrace Manual").generate_to(dir)?;
+    Man::new(with_long_help_only(command.clone())).source(source).manual("Millrace Manual").generate_to(dir)?;
     let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
     Ok(1 + visible.map(|subcommand| write_pages(subcommand, dir)).sum::<std::io::Result<usize>>()?)
+}
+
+/// Removes what distinguishes `-h` from `--help`. `clap_mangen` would omit the description of every option that `-h`
+/// hides.
+fn with_long_help_only(command: Command) -> Command {
+    let command = command.mut_args(|arg| arg.hide_short_help(false));
+    // An empty text only suppresses the end of `-h`, and would become an empty section.
+    if command.get_after_long_help().is_some_and(|text| text.to_string().is_empty()) {
+        command.after_help(None::<&str>).after_long_help(None::<&str>)
+    } else {
+        command
+    }
 }
