@@ -9,16 +9,13 @@ import os
 import re
 import shlex
 import subprocess
-import time
-import types
 
 import pytest
-from cryptography.hazmat.primitives import serialization
 
 from harness.commands import guides
 from harness.servers.millrace_process import binary, free_port, wait_until
 from harness.services.certificate_authority import Authority
-from harness.services.identity_provider import Key, Provider
+from harness.services.identity_provider import Provider
 
 ROOT_TOKEN = "the-root-token-of-these-tests"
 
@@ -208,18 +205,15 @@ def test_an_analyst_reads_with_a_jwt(guide, root):
 
 
 @pytest.mark.guide("guides/access.md", "Let an application sign tokens")
-def test_a_user_reads_with_a_token_that_the_application_has_signed(guide, root):
+def test_a_user_reads_with_a_token_that_the_application_has_signed(guide, root, monkeypatch):
     public_key = root.run(guide.script())
     (keys,) = texts("guides/access.md", "toml")
     (root.folder / "keys.toml").write_text(re.sub(r"-----BEGIN.*KEY-----\n", public_key, keys, flags=re.S))
     root.start("millrace serve --application-keys keys.toml")
     root.run("millrace basin create chat-messages; echo x | millrace append chat-messages/users/42/inbox")
 
-    key = Key("EdDSA")
-    key.private = serialization.load_pem_private_key((root.folder / "chat.key").read_bytes(), None)
-    # PyJWT is not a dependency of the tests.
-    jwt = types.SimpleNamespace(encode=lambda claims, key, algorithm: key.sign(claims, alg=algorithm, kid=None))
-    variables = {"jwt": jwt, "time": time, "private_key": key}
+    monkeypatch.chdir(root.folder)
+    variables = {}
     (program,) = texts("guides/access.md", "python")
     exec(program, variables)
     assert root.run("millrace read chat-messages/users/42/inbox", S2_ACCESS_TOKEN=variables["token"]) == "x\n"
