@@ -17,7 +17,7 @@ use model::principal::APPLICATION;
 use model::token::ResourceSet;
 use model::{Grant, Scope};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 use telemetry::clock::latest_ms;
 
 use super::error::JwtError;
@@ -29,7 +29,7 @@ use super::keys::{
 pub(super) struct Applications {
     path: PathBuf,
     keys: KeySet<Application>,
-    /// A checksum of the contents in use, without comments and layout. They hold only public keys and limits.
+    /// A checksum of the public keys and limits in use. It ignores comments, layout and spelling.
     checksum: AtomicU32,
     /// The reason that the file's current contents are not in use.
     reload_error: Mutex<Option<String>>,
@@ -139,10 +139,10 @@ impl Applications {
         if loaded_text.as_ref() == Some(&text) {
             return Ok(false);
         }
-        let keys = parse(&text).with_context(context)?;
-        let mut contents: Value = toml::from_str(&text).with_context(context)?;
-        contents.sort_all_objects();
-        self.checksum.store(crc32c::crc32c(contents.to_string().as_bytes()), Ordering::Relaxed);
+        let tables = toml::from_str(&text).with_context(context)?;
+        let checksum = checksum_of(&tables);
+        let keys = parse(tables).with_context(context)?;
+        self.checksum.store(checksum, Ordering::Relaxed);
         *loaded_text = Some(text);
         Ok(self.keys.replace(keys))
     }
@@ -193,8 +193,17 @@ impl ApplicationToml {
     }
 }
 
-fn parse(text: &str) -> anyhow::Result<Vec<TrustedKey<Application>>> {
-    let tables: BTreeMap<String, ApplicationToml> = toml::from_str(text)?;
+fn checksum_of(tables: &BTreeMap<String, ApplicationToml>) -> u32 {
+    let values = |(name, table): (&String, &ApplicationToml)| {
+        let lifetime_max_secs = table.lifetime_max().ok().map(Period::as_secs_u32);
+        json!([name, table.public_keys, table.audience, lifetime_max_secs, table.scope])
+    };
+    let mut contents: Value = tables.iter().map(values).collect();
+    contents.sort_all_objects();
+    crc32c::crc32c(contents.to_string().as_bytes())
+}
+
+fn parse(tables: BTreeMap<String, ApplicationToml>) -> anyhow::Result<Vec<TrustedKey<Application>>> {
     let mut keys = Vec::new();
     for (name, table) in tables {
         keys.extend(parse_application(&name, table).with_context(|| format!("application `{name}`"))?);

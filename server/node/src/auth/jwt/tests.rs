@@ -1,4 +1,4 @@
-//! Unit tests of the JWT cache. tests/api/test_jwt.py covers the checks of a token.
+//! Unit tests of the JWT cache and the keys' checksum. tests/api/test_jwt.py covers the checks of a token.
 
 use std::time::Duration;
 
@@ -99,4 +99,19 @@ async fn forged_tokens_from_one_address_delay_another_address_by_one_verificatio
         join(join_all(flood), authenticate(&sign(&key, user), connection, "192.0.2.2")).await;
         assert!(results.borrow()[..2].contains(&None));
     }
+}
+
+#[test]
+fn the_checksum_of_application_keys_depends_on_their_values_and_not_on_their_spelling() {
+    let checksum = |text: &str| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), text).unwrap();
+        Applications::load(file.path().to_owned()).unwrap().checksum()
+    };
+    let text = "[chat]\naudience = 'production'\nlifetime-max = '15m'\nscope.ops = ['list-basins']\n";
+    assert_eq!(checksum(&text.replace("lifetime-max = '15m'", "lifetime-secs-max = 900")), checksum(text));
+    for (old, new) in [("chat", "shop"), ("production", "staging"), ("15m", "16m"), ("list-basins", "read")] {
+        assert_ne!(checksum(&text.replace(old, new)), checksum(text), "{new}");
+    }
+    assert_ne!(checksum(&format!("{text}public-keys = [{:?}]", new_key().public_key_pem())), checksum(text));
 }
