@@ -21,7 +21,7 @@ import (
 )
 
 // version is that of the module's tag. The build information lacks it if the module is replaced by a directory.
-const version = "0.8.0"
+const version = "0.9.0"
 
 const (
 	defaultRetryTime   = 30 * time.Second

@@ -6,15 +6,16 @@ import tempfile
 
 from .runner import ROOT, Failure, run
 
-VERSION = "0.7.0"
-COMMIT = "de77da1e"
+VERSION = "0.8.0"
+COMMIT = "88998674"
 FOLDER = ROOT / "target/old-release" / COMMIT
 BINARY = FOLDER / "millrace"
 PYTHON_CLIENT = FOLDER / "python"
+GO_CLIENT = FOLDER / "go"
 
 
 def build():
-    """Builds the release without optimisation, unless `FOLDER` has it. Keeps only the binary and the Python client."""
+    """Builds the release without optimisation, unless `FOLDER` has it. Keeps only the binary and two clients."""
     if FOLDER.exists():
         return
     FOLDER.parent.mkdir(parents=True, exist_ok=True)
@@ -28,6 +29,7 @@ def build():
         kept.mkdir()
         (source / "target/debug/millrace").rename(kept / BINARY.name)
         (source / "clients/python").rename(kept / PYTHON_CLIENT.name)
+        (source / "clients/go").rename(kept / GO_CLIENT.name)
         kept.rename(FOLDER)
 
 

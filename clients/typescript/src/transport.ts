@@ -17,7 +17,7 @@ import { abortable, Semaphore, within } from "./waiting.js";
 /** Further requests wait here. In a browser's own queue, they would look like requests to a silent node. */
 export const REQUESTS_MAX = IS_NODE ? 256 : 6;
 /** Has the version in package.json. */
-const USER_AGENT = "millrace-typescript/0.8.0";
+const USER_AGENT = "millrace-typescript/0.9.0";
 /** Chromium does not let a page set `user-agent`. gRPC-Web uses the same substitute. */
 const USER_AGENT_HEADER = IS_NODE ? "user-agent" : "x-user-agent";
 const TOKEN_TIMEOUT_MS = 30_000;

@@ -25,7 +25,7 @@ from .errors import AttemptError
 
 T = TypeVar("T")
 
-_USER_AGENT = "millrace-python/0.8.0"
+_USER_AGENT = "millrace-python/0.9.0"
 """Has the version in pyproject.toml. A vendored or frozen copy of the package has no metadata to read it from."""
 
 _AVOIDANCE_TIME = 5.0
