@@ -60,7 +60,7 @@ def run_on(node, command):
 
 
 def test_a_full_stop_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
-    check_config, drain, caught_up, status = changelog_commands("Upgrade from 0.5.0 or 0.6.0")
+    check_config, stop, caught_up, status = changelog_commands("Upgrade from 0.5.0 or 0.6.0")
     with new_cluster(tmp_path, driver) as cluster:
         *upgraded, forgotten = cluster.nodes
         for node in cluster.nodes:
@@ -72,7 +72,7 @@ def test_a_full_stop_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused
         for node in cluster.nodes:
             run_on(node, check_config)
         for node in cluster.nodes:
-            run_on(node, drain)
+            run_on(node, stop)
             assert node.process.wait(30) == 0
         for node in upgraded:
             install(node, THIS_VERSION)
