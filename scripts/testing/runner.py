@@ -2,7 +2,6 @@
 
 import collections
 import contextlib
-import datetime
 import os
 import pathlib
 import re
@@ -93,7 +92,6 @@ class Runner(contextlib.AbstractContextManager):
     def __init__(self, tier):
         self.tier = tier
         self.results = []
-        self.commit = describe_commit()
 
     def run_part(self, name, function):
         print(f"== {self.tier}: {name}")
@@ -104,13 +102,6 @@ class Runner(contextlib.AbstractContextManager):
         finally:
             tests = ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items() if count)
             self.results.append(Result(name, time.monotonic() - started, children_cpu_seconds() - cpu_before, tests))
-
-    def table_row(self):
-        """Returns the last part as a row of the table of deep slices."""
-        last = self.results[-1]
-        return (
-            f"| `{last.name}` | {self.commit} | {datetime.date.today()} | {last.seconds / 60:.0f} min | {last.tests} |"
-        )
 
     def __exit__(self, error_type, *_):
         total = Result(
@@ -127,11 +118,3 @@ class Runner(contextlib.AbstractContextManager):
 def children_cpu_seconds():
     times = os.times()
     return times.children_user + times.children_system
-
-
-def describe_commit():
-    """Returns the abbreviated commit, with a mark if files have changed. A source archive has no commit."""
-    if not shutil.which("git"):
-        return "unknown"
-    command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
-    return subprocess.run(command, capture_output=True, text=True).stdout.strip() or "unknown"

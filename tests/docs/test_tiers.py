@@ -30,9 +30,8 @@ def test_every_slice_of_system_tests_has_a_command(slices):
     assert set(selection.SLICES) <= slices
 
 
-@pytest.mark.parametrize("page", ["docs/contributors/testing.md", "docs/contributors/verification.md"])
-def test_every_slice_is_documented(slices, page):
-    assert first_column(page, "Deep slices") == slices
+def test_every_slice_is_documented(slices):
+    assert first_column("docs/contributors/testing.md", "Deep slices") == slices
 
 
 def test_the_weekly_workflow_runs_every_slice_that_needs_no_arguments(slices):

@@ -1,4 +1,4 @@
-"""The recorded results of the foreign test suites, the reasons for differences, and the page that shows both."""
+"""The recorded results of the foreign test suites, the reasons for differences, and the page that summarises them."""
 
 import collections
 import fnmatch
@@ -7,23 +7,26 @@ import pathlib
 import textwrap
 import tomllib
 
-from foreign_suites import FAIL, PASS, SUITES
+from foreign_suites import PASS, SUITES
 from harness.kafka import apache_kafka
 from harness.servers.millrace_process import ROOT
 
 RESULTS = pathlib.Path(__file__).resolve().parent / "suite_results"
 PAGE = ROOT / "docs/contributors/kafka-test-suites.md"
-NOT_RUN = "not run"
 
 INTRODUCTION = f"""\
 <!-- Generated. To update it, run: target/venv/bin/python tests/kafka/run_suites.py --page -->
 
 # Kafka test suites
 
-Kafka clients have their own tests, which run against a broker. This page shows the result of each test on Millrace and
-on Apache Kafka {apache_kafka.VERSION}. The tests are unmodified. Each broker is a single node, or three
-nodes for the tests that need three replicas. It creates topics with four partitions, and a single node of Apache Kafka
-has its ACL authorizer enabled.
+Kafka clients have their own tests, which run against a broker. This page compares their results on Millrace and on
+Apache Kafka {apache_kafka.VERSION}.
+
+`tests/kafka/suite_results` has the result of each test. Its `differences.toml` lists the tests to which each reason
+below applies.
+
+The tests are unmodified. Each broker is a single node, or three nodes for the tests that need three replicas. It
+creates topics with four partitions, and a single node of Apache Kafka has its ACL authorizer enabled.
 
 Some tests depend on timing, so a failed test is repeated once and passes if either run passes. A test can also skip
 itself, for example if the broker does not advertise a feature. [Testing](testing.md#kafka-tests) has the commands.
@@ -69,13 +72,5 @@ def page():
     lines += ["", "## Reasons for differences", "", "| Reason | Explanation |", "|---|---|"]
     lines += [f"| {each['name']} | {' '.join(each['explanation'].split())} |" for each in differences()]
     for name, suite in SUITES.items():
-        lines += ["", f"## {name}", "", textwrap.fill(" ".join(suite.__doc__.split()), 120), ""]
-        lines += ["| Test | Apache Kafka | Millrace | Reason |", "|---|---|---|---|"]
-        lines += [row(name, test, result, millrace[name].get(test, NOT_RUN)) for test, result in kafka[name].items()]
+        lines += ["", f"## {name}", "", textwrap.fill(" ".join(suite.__doc__.split()), 120)]
     return "\n".join(lines) + "\n"
-
-
-def row(suite, test, on_kafka, on_millrace):
-    differs = on_kafka == PASS and on_millrace != PASS
-    reason = (difference(suite, test) or {"name": "Unknown"})["name"] if differs else ""
-    return f"| `{test}` | {on_kafka} | {'**fail**' if differs and on_millrace == FAIL else on_millrace} | {reason} |"
