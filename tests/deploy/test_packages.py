@@ -40,6 +40,7 @@ def test_both_packages_have_the_program_and_its_documentation(packages, prefix, 
         assert (root / "share/man/man1/millrace-cluster-status.1.gz").exists()
         assert "serve" in (root / "share/bash-completion/completions/millrace").read_text()
         assert (root / "share/doc/millrace/LICENSE-MIT").exists()
+        assert (root / "share/doc/millrace/docs/getting-started/quick-start.md").exists()
         licences = (root / "share/doc/millrace/THIRD-PARTY-LICENSES").read_text()
         assert re.search(r"^tokio \S+: MIT$", licences, re.M) and "preact" in licences.lower()
         assert "\nproptest " not in licences

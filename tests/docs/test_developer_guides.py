@@ -112,12 +112,11 @@ def python_commands(page):
 
 
 @pytest.mark.guide("getting-started/clients.md", "S2's clients")
-def test_the_python_programs_of_the_manual_and_the_readmes_print_their_records(guide, terminal):
+def test_the_python_programs_of_the_manual_and_the_clients_readme_print_their_records(guide, terminal):
     terminal.start("millrace serve")
-    ours, of_s2 = python_commands("getting-started/clients.md")
+    ours, chat, of_s2 = python_commands("getting-started/clients.md")
     assert terminal.run(ours) == "0 hello\n1 world\n"
     assert "4 b'4'" in terminal.run(guide.script() + of_s2)
-    [chat] = python_commands("../README.md")
     terminal.start(chat, until="rooms/lobby ['hello']")
     asynchronous, blocking, member, manager = python_commands("../clients/python/README.md")
     assert terminal.run(asynchronous) == "stored from 0\n1001 998\n1002 999\n"

@@ -19,7 +19,6 @@ from harness.protocols import raw_http
 from harness.servers.millrace_process import ROOT, Millrace, binary, free_port
 
 DOCUMENTED_ADDRESS = "127.0.0.1:8080"
-DOCUMENTED_KAFKA_ADDRESS = "127.0.0.1:9092"
 
 
 def blocks(page, language):
@@ -31,17 +30,14 @@ AGENT_TUTORIAL = ROOT / "docs/getting-started/agent.md"
 
 
 def test_shell_examples_of_the_readme_succeed(tmp_path, driver):
-    """All blocks run in one shell, because later blocks use the variables of earlier ones."""
     script = "\n".join(blocks(ROOT / "README.md", "sh"))
     assert script
-    kafka_address = f"127.0.0.1:{free_port()}"
-    with Millrace(tmp_path / "data", driver, ["--kafka-listen", kafka_address]) as server:
-        script = script.replace(DOCUMENTED_ADDRESS, f"{server.host}:{server.port}")
-        script = script.replace(DOCUMENTED_KAFKA_ADDRESS, kafka_address)
+    with Millrace(tmp_path / "data", driver) as server:
         (tmp_path / "millrace").symlink_to(os.path.abspath(binary()))
         path = f"{tmp_path}:{os.environ['PATH']}"
         environment = {"no_proxy": server.host, "PATH": path, "S2_ACCOUNT_ENDPOINT": server.target}
-        run("bash", "-euxo", "pipefail", "-c", script, cwd=tmp_path, environment=environment)
+        output = run("bash", "-euxo", "pipefail", "-c", script, cwd=tmp_path, environment=environment)
+    assert "hi\nbye\n" in output
 
 
 @pytest.mark.ci
@@ -54,7 +50,7 @@ def test_curl_appends_to_many_streams_as_the_reference_shows(target):
 
 
 def test_python_example_keeps_the_configuration_of_an_existing_basin_and_stream(tmp_path, driver):
-    _, program = blocks(ROOT / "docs/getting-started/clients.md", "python")
+    *_, program = blocks(ROOT / "docs/getting-started/clients.md", "python")
     with Millrace(tmp_path / "data", driver) as server:
         environment = {"no_proxy": "*", "S2_ACCOUNT_ENDPOINT": server.target, "S2_BASIN_ENDPOINT": server.target}
         run(sys.executable, "-c", program, environment=environment)

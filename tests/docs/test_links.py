@@ -5,6 +5,7 @@ import functools
 import os
 import pathlib
 import re
+import runpy
 
 from harness.servers.millrace_process import ROOT
 
@@ -70,6 +71,14 @@ def test_no_link_leaves_the_books():
     links = [(page, link) for page in books.rglob("*.md") for link in relative_links(page)]
     outside = [(page, link) for page, link in links if not (page.parent / link).resolve().is_relative_to(books)]
     assert [f"{page.relative_to(ROOT)}: {link}" for page, link in outside] == []
+
+
+def test_the_links_of_the_packaged_documents_resolve(tmp_path):
+    """The README and the changelog name a file that the packages lack by its path, instead of linking to it."""
+    runpy.run_path(str(ROOT / "scripts/package"))["stage_repository_files"](tmp_path)
+    pages = list(tmp_path.rglob("*.md"))
+    assert tmp_path / "share/doc/millrace/README.md" in pages
+    assert [f"{page.relative_to(tmp_path)}: {link}" for page in pages for link in broken_links(page)] == []
 
 
 def test_cited_documentation_paths_exist():
