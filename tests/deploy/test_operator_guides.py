@@ -144,8 +144,7 @@ def test_servers_start_with_tls_and_further_listeners(guide, host):
 
 
 @pytest.mark.guide("guides/sizing.md")
-@pytest.mark.guide("guides/check-a-machine.md")
-@pytest.mark.guide("guides/report-a-bug.md")
+@pytest.mark.guide("guides/troubleshoot.md", "Check a machine", "Create a bundle")
 @pytest.mark.guide("guides/monitor.md", "Collect metrics")
 @pytest.mark.guide("guides/upgrade.md", "Restart a single server")
 @pytest.mark.guide("guides/back-up.md", "Copy a data directory")
