@@ -31,7 +31,7 @@ const POWERS_OF_TWO = Array.from({ length: 50 }, (_, exponent) => 2 ** exponent)
 export function Chart(props: ChartProps) {
   const { title, times, series, format, placeholder } = props;
   const container = useRef<HTMLDivElement>(null);
-  const plot = useRef<uPlot>();
+  const plot = useRef<uPlot>(null);
   const [hovered, setHovered] = useState<number | null>(null);
   const data: uPlot.AlignedData = [times, ...series.map(({ values }) => values)];
   useEffect(() => {

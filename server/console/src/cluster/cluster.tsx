@@ -33,7 +33,7 @@ export function ClusterPage() {
           {(status) => [
             <Conditions status={status} />,
             status.warnings?.map((warning) => <Notice tone="warning">{warning}</Notice>),
-            status.upgrade && <UpgradeNotice {...status.upgrade} />,
+            <UpgradeNotice {...status.upgrade} />,
             <Tabs tabs={tabs(status)} />,
           ]}
         </Await>
@@ -78,7 +78,7 @@ function Nodes({ status }: { status: ClusterStatus }) {
         </Stat>
         <LagStat status={status} />
         <TierStat status={status} />
-        {status.upgrade && <FeatureLevelStat {...status.upgrade} />}
+        <FeatureLevelStat {...status.upgrade} />
       </div>
       <Card title="Nodes" note={isPartial && `Details are from ${formatCount(status.queried_count, "node")}`}>
         <LongTable columns={NODE_COLUMNS} rows={nodes} limit={50} />

@@ -105,8 +105,7 @@ export interface ClusterStatus {
   nodes: ClusterNode[];
   queried_count: number;
   placement: ReplicaPlacement | null;
-  /** Absent if a node of version 0.7.0 has served the request. */
-  upgrade?: UpgradeStatus;
+  upgrade: UpgradeStatus;
   groups_count: number;
   leaders_count: number;
   groups: RaftGroup[];
