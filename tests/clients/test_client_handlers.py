@@ -246,7 +246,6 @@ def test_no_batch_exceeds_the_record_limit(start, basin, limit):
     assert member.finish() == 0
     assert lines_of(member, "record") == [("s", seq_num, 1) for seq_num in range(40)]
     assert max(each.records_count for each in starts_of(member)) <= limit
-    assert not any("record limit" in line for line in member.log)
 
 
 @pytest.mark.rule("Retry causes")

@@ -274,7 +274,7 @@ GREEN_PROGRAM = """
 
 def run(program, endpoint, stream):
     source = PRELUDE + textwrap.dedent(program)
-    # Python 3.12 warns of a fork in a process with threads.
+    # Python warns of a fork in a process with threads.
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", source, endpoint, stream.basin.name, stream.name]
     return subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
 

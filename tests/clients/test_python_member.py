@@ -185,11 +185,11 @@ def test_success_runs_again_after_an_earlier_event_has_run_again():
 
 def test_success_is_remembered_although_later_events_have_run():
     member = started_member()
-    for _ in range(2):
+    for expected_jobs in (["1:0", "1:1", "1:2"], []):
         for seq_num in range(3):
             deliver(member, 1, seq_num, at_position=seq_num == 0)
-        handled = handle_all(member)
-    assert handled == []
+        assert handle_all(member) == expected_jobs
+        assert commit(member) == (["1:2"], [])
 
 
 def test_oldest_of_too_many_successes_is_forgotten():
@@ -206,7 +206,7 @@ def test_oldest_of_too_many_successes_is_forgotten():
 
 def is_busy_at(member, now):
     member.return_streams_if_busy(now)
-    return member.start_report(now)["report"].get("busy")
+    return member.start_report(now)["report"]["busy"]
 
 
 def test_busy_member_returns_waiting_streams_and_takes_them_again():
@@ -222,21 +222,21 @@ def test_busy_member_returns_waiting_streams_and_takes_them_again():
     deliver(member, 2, 0, now=2, at_position=True, may_return=True, report_after=100)
     assert is_busy_at(member, 3) and not member.is_report_due()
     member.end_job(job, None)
-    assert member.is_report_due() and "busy" not in member.start_report(now=3)["report"]
+    assert member.is_report_due() and member.start_report(now=3)["report"]["busy"] is False
     assert handle_all(member) == ["2:0"] and commit(member)[1] == [{"cursor": "1:1", "unstarted": True}]
 
 
-@pytest.mark.parametrize("reason", ["old server", "free slot", "stopping", "new session"])
+@pytest.mark.parametrize("reason", ["not allowed", "free slot", "stopping", "new session"])
 def test_member_that_is_not_busy_returns_nothing(reason):
     member = started_member(concurrency=2 if reason == "free slot" else 1)
     deliver(member, 1, 0, may_return=True)
     member.start_job(now=0)
-    deliver(member, 2, 0, may_return=reason != "old server")
+    deliver(member, 2, 0, may_return=reason != "not allowed")
     if reason == "stopping":
         member.stop()
     if reason == "new session":
         reconnect(member)
-    assert is_busy_at(member, 5) is None and commit(member) == ([], [])
+    assert is_busy_at(member, 5) is False and commit(member) == ([], [])
 
 
 def test_abandoned_job_occupies_its_slot():

@@ -321,10 +321,8 @@ class Member:
                 "finished": self.session.finished,
                 "long_jobs": [self._long_job(job.event) for job in self.jobs if self._is_long(job, now)],
                 "stopping": self.is_stopping,
+                "busy": self.session.is_busy,
             }
-            # Version 0.7.0 rejects this field.
-            if self.session.is_busy:
-                body["report"]["busy"] = True
         return body
 
     def _ack(self, event: Delivery) -> None:

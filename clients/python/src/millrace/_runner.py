@@ -39,7 +39,6 @@ class RunOptions:
     query: Mapping[str, Any]
     concurrency: int
     job_time_max: float
-    batch_records_max: int | None
 
 
 class MemberThread:
@@ -85,7 +84,6 @@ class _Runner:
         path = f"/consumers/{quote(options.consumer)}"
         self._committer = Committer(transport, path, options.headers, self._member, self._end_session)
         self._has_left = False
-        self._has_warned_of_limit = False
         self._is_dispatch_scheduled = False
         # It is set while the member may open a session, and has room for its events.
         self._may_receive = asyncio.Event()
@@ -195,15 +193,7 @@ class _Runner:
         elif event.name == "ping" and "member_id" in event.data and not self._has_left:
             self._member.start_session(event.data["member_id"], event.data["session_id"])
         elif event.name in ("batch", "trimmed"):
-            if isinstance(content, Batch):
-                self._check_record_limit(content)
             self._member.receive(Delivery.decode(content, event.data, event.size_bytes), time.monotonic())
-
-    def _check_record_limit(self, batch: Batch) -> None:
-        limit = self._options.batch_records_max
-        if limit and len(batch.records) > limit and not self._has_warned_of_limit:
-            self._has_warned_of_limit = True
-            logger.warning("the server ignores the record limit of %d for batches; upgrade the server", limit)
 
     def _end_session(self) -> None:
         self._member.end_session()

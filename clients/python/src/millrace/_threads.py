@@ -6,11 +6,8 @@ import queue
 import sys
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from .errors import Error
-
-T = TypeVar("T")
 
 
 class ThreadPool:
@@ -49,7 +46,7 @@ class ThreadPool:
                 self._unfinished_count -= 1
 
 
-def call_in_daemon_thread(function: Callable[[], T], name: str) -> asyncio.Future[T]:
+def call_in_daemon_thread[T](function: Callable[[], T], name: str) -> asyncio.Future[T]:
     """With `asyncio.to_thread`, a function that hangs would keep the program from exiting."""
     result: concurrent.futures.Future[T] = concurrent.futures.Future()
     result.set_running_or_notify_cancel()
@@ -60,11 +57,7 @@ def call_in_daemon_thread(function: Callable[[], T], name: str) -> asyncio.Futur
         except Exception as error:
             result.set_exception(error)
 
-    try:
-        threading.Thread(target=call, name=name, daemon=True).start()
-    except RuntimeError:
-        # Python 3.12 starts no thread during `atexit`.
-        call()
+    threading.Thread(target=call, name=name, daemon=True).start()
     return asyncio.wrap_future(result)
 
 

@@ -98,7 +98,6 @@ class Consumer:
         job_time_max: float = JOB_TIME_MAX,
         batch_records_max: int | None = None,
         member_name: str | None = None,
-        name: str | None = None,
         commit_timeout: float | None = None,
         include_commands: bool = False,
     ) -> None:
@@ -116,9 +115,8 @@ class Consumer:
             concurrency: The number of streams that are handled at the same time, at most 1,000.
             job_time_max: The seconds after which a handler is cancelled, and its batch fails.
             batch_records_max: The maximum number of records in a batch. With 1, each record is committed on its own,
-                which suits long jobs. A server of version 0.7.0 ignores it.
+                which suits long jobs.
             member_name: The name that operators see. The default is the host name and the process ID.
-            name: The name of `member_name` in version 0.7.0.
             commit_timeout: The seconds after which the server fails a batch that is neither committed nor running.
             include_commands: If true, batches include the records that fence or trim a stream.
 
@@ -138,11 +136,11 @@ class Consumer:
             "consumer": self.name,
             "concurrency": concurrency,
             "batch_records_max": batch_records_max,
-            "member_name": member_name or name or f"{socket.gethostname()[:100]}:{os.getpid()}",
+            "member_name": member_name or f"{socket.gethostname()[:100]}:{os.getpid()}",
             "commit_timeout_secs": None if commit_timeout is None else math.ceil(commit_timeout),
             "include_commands": "true" if include_commands else None,
         }
-        options = RunOptions(self.name, self._headers, query, concurrency, job_time_max, batch_records_max)
+        options = RunOptions(self.name, self._headers, query, concurrency, job_time_max)
         handlers = Handlers(handler, concurrency, asyncio.get_running_loop())
         member = MemberThread(self._transports.settings, options, handlers)
         result = asyncio.wrap_future(member.result)

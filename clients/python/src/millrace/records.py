@@ -84,7 +84,7 @@ class Batch:
     attempt: int = 1
     """1, plus the number of times that the first record has failed. It starts again when the leader changes."""
     retry_cause: RetryCause | None = None
-    """Why the previous attempt has failed. None in the first attempt, and until an upgrade from 0.7.0 is finalized."""
+    """Why the previous attempt has failed. None in the first attempt."""
     _lazy: dict[str, threading.Event] = dataclasses.field(default_factory=dict, repr=False, compare=False)
 
     @property
