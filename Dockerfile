@@ -2,10 +2,10 @@
 #
 #   docker build --tag millrace --build-arg MILLRACE_COMMIT="$(git rev-parse --short=12 HEAD)" .
 
-FROM rust:1-bookworm AS base
+FROM rust:1.100-trixie AS base
 
 FROM base AS build
-RUN apt-get update && apt-get install -y --no-install-recommends python3 && rm -rf /var/lib/apt/lists/*
+COPY --from=python:3.15-slim-trixie /usr/local /usr/local
 WORKDIR /src
 COPY . .
 ARG MILLRACE_COMMIT
@@ -17,7 +17,7 @@ RUN mkdir /out/prefix && tar -xzf /out/millrace-*.tar.gz -C /out/prefix --strip-
 FROM scratch AS package
 COPY --from=build /out/prefix /
 
-FROM debian:bookworm-slim
+FROM debian:trixie-slim
 LABEL org.opencontainers.image.title="Millrace" org.opencontainers.image.licenses="MIT OR Apache-2.0"
 # Certificate authorities, for connections to object storage.
 COPY --from=base /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt

@@ -5,11 +5,6 @@ on:
     branches: [main]
   pull_request:
   workflow_call:
-    inputs:
-      toolchain:
-        description: The version of Rust
-        type: string
-        required: true
 
 permissions:
   contents: read
@@ -18,19 +13,15 @@ concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true
 
-env:
-  RUSTUP_TOOLCHAIN: ${{ inputs.toolchain || 'stable' }}
-
 jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - name: Install the toolchain
-        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - uses: ./.github/actions/set-up
       - name: Run the quick tier and the CI tier
         run: .ci/run
 
@@ -38,12 +29,12 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install the toolchain, and a C compiler for the build scripts
         run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+          rustup toolchain install --no-self-update
           rustup target add aarch64-unknown-linux-gnu
           sudo apt-get update
           sudo apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross

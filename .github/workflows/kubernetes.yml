@@ -24,9 +24,12 @@ jobs:
     env:
       KUBECONFIG: /tmp/kind.kubeconfig
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Build the image
         run: docker build --tag millrace:test .
       - name: Create the cluster
@@ -44,7 +47,7 @@ jobs:
       - name: Run the guide
         run: |
           python3 -m venv target/venv
-          target/venv/bin/pip install --quiet --requirement tests/requirements.txt --editable ./tests
+          target/venv/bin/pip install --quiet --no-deps --requirement tests/requirements.txt --editable ./tests
           export MILLRACE_BIN=$PWD/target/millrace
           docker cp "$(docker create millrace:test):/usr/local/bin/millrace" "$MILLRACE_BIN"
           # The volumes of kind share one file system, on which a node does not label a replaced drive.

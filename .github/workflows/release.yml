@@ -11,8 +11,6 @@ permissions:
   contents: read
 
 env:
-  # The compiler that tests and builds a release. This variable overrides rust-toolchain.toml.
-  RUSTUP_TOOLCHAIN: 1.95.0
   IMAGE: ghcr.io/${{ github.repository }}
 
 defaults:
@@ -23,12 +21,13 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
-    outputs:
-      toolchain: ${{ env.RUSTUP_TOOLCHAIN }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Compare the tag with the versions and the changelog
         if: github.ref_type == 'tag'
         run: scripts/release check "$GITHUB_REF_NAME" "github.com/$GITHUB_REPOSITORY"
@@ -36,19 +35,16 @@ jobs:
   test:
     needs: check
     uses: ./.github/workflows/ci.yml
-    with:
-      toolchain: ${{ needs.check.outputs.toolchain }}
 
   test-arm64:
     needs: check
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - name: Install the toolchain
-        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - uses: ./.github/actions/set-up
       - name: Run the quick tier
         run: scripts/test
 
@@ -59,22 +55,24 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     # A binary from the runner's own system would need a newer glibc than `scripts/release verify` allows.
-    container: rust:1-bookworm
+    container: python:3.15-bookworm
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Install the toolchain and the tools
         run: |
-          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+          curl --fail --silent --show-error https://sh.rustup.rs | sh -s -- -y --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+          "$HOME/.cargo/bin/rustup" toolchain install --no-self-update
           apt-get update
-          apt-get install -y --no-install-recommends python3 python3-venv dpkg-dev
+          apt-get install -y --no-install-recommends dpkg-dev
       - name: Build the binary and its packages
         run: MILLRACE_COMMIT=${GITHUB_SHA::12} scripts/package --format tar deb server-wheel sbom --output dist
       - name: Install the Debian package
         run: apt-get install -y ./dist/millrace_*.deb && millrace --version
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: part-server-${{ runner.arch }}
           path: dist
@@ -87,43 +85,45 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: part-server-${{ runner.arch }}
           path: dist
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Build the image from the tarball, and test it
         run: scripts/release image dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: part-image-${{ runner.arch }}
           path: dist/*-image.tar.gz
 
   assemble:
     needs: image
-    # This image has Python, Node and Helm.
+    # This image has Helm.
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           pattern: part-*
           merge-multiple: true
           path: dist
-      - name: Install the toolchain
-        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --no-self-update
+      - uses: ./.github/actions/set-up
       - name: Build the files that do not depend on the architecture
         run: |
           scripts/package --format wheel sdist npm crate console-sbom --output dist
           scripts/release chart dist "$IMAGE"
       - name: Compare the binaries, and write the checksums
         run: scripts/release verify dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: dist
@@ -140,13 +140,16 @@ jobs:
       contents: write # The release, and the tag of the Go module
       packages: write # The image
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: dist
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - name: Publish
         env:
           GH_TOKEN: ${{ github.token }}

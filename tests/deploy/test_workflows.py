@@ -39,5 +39,14 @@ def test_publishing_waits_for_every_other_job():
 
 def test_a_release_uses_an_exact_and_supported_version_of_rust():
     minimum = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["rust-version"]
-    pinned = re.fullmatch(r"1\.(\d+)\.\d+", RELEASE["env"]["RUSTUP_TOOLCHAIN"])
+    channel = tomllib.loads((ROOT / "rust-toolchain.toml").read_text())["toolchain"]["channel"]
+    pinned = re.fullmatch(r"1\.(\d+)\.\d+", channel)
     assert int(pinned[1]) >= int(minimum.split(".")[1])
+    assert not any("RUSTUP_TOOLCHAIN" in path.read_text() for path in WORKFLOWS.glob("*.yml")), "it overrides the file"
+
+
+def test_images_have_the_required_versions_of_rust_and_python():
+    rust = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["rust-version"]
+    python = (ROOT / ".python-version").read_text().strip()
+    text = (ROOT / "Dockerfile").read_text() + (WORKFLOWS / "release.yml").read_text()
+    assert set(re.findall(r"\b(rust|python):([\d.]+)", text)) == {("rust", rust), ("python", python)}
