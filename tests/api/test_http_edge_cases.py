@@ -26,7 +26,7 @@ def send_raw(target, data, timeout=10):
             client.settimeout(1 if received else timeout)
             try:
                 chunk = client.recv(65536)
-            except (TimeoutError, ConnectionError):
+            except TimeoutError, ConnectionError:
                 return received
             if not chunk:
                 return received

@@ -234,7 +234,7 @@ def test_acknowledged_lease_survives_a_kill(tmp_path):
                         if response.status == 200:
                             acknowledged[name] = response.json()
                             turns.append(name)
-                    except (OSError, raw_http.http.client.HTTPException):
+                    except OSError, raw_http.http.client.HTTPException:
                         return
 
             threads = [threading.Thread(target=work, args=(name,)) for name in names]

@@ -70,7 +70,7 @@ class TlsServer(millrace_process.Millrace):
     def healthy(self):
         try:
             return self.request("GET", "/health")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def certificate(self):

@@ -103,7 +103,7 @@ def is_restorable(folder, driver, acknowledged):
         succeeded(restore(f"file:{trial / 'tier'}", server.data, "--force", "--segment-bytes", "16MiB", shards=1))
         with server:
             acknowledged.check(server)
-    except (AssertionError, shutil.Error):
+    except AssertionError, shutil.Error:
         return False
     return True
 

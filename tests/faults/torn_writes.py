@@ -87,7 +87,7 @@ def write(directory, driver, rng):
             try:
                 while session.read_frame() is not None:
                     acked += 1
-            except (OSError, EOFError, raw_http.http.client.HTTPException, AssertionError):
+            except OSError, EOFError, raw_http.http.client.HTTPException, AssertionError:
                 pass
         expect(first["start"]["seq_num"] == 80, f"{first}")
     return sent[:acked], sent

@@ -60,7 +60,7 @@ def push(client, stream_id, data, seconds=2):
             data = data[sent:]
             if not sent:
                 client.receive(0.05)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         pass
 
 

@@ -407,7 +407,7 @@ def test_slow_and_unauthenticated_clients_time_out_but_idle_ones_do_not(start_no
         for name in steps.keys() - closed_after.keys():
             try:
                 steps[name]()
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 closed_after[name] = time.monotonic() - started
         time.sleep(0.5)
     assert 18 < closed_after["chatty"] < closed_after["trickling"] and silent.is_closed_by_broker()

@@ -32,7 +32,7 @@ def serving_connection(broker, topic):
         try:
             connection = broker.connect_to_leader(topic)
             return connection.list_offset(topic, -1).error_code == 0 and connection
-        except (ConnectionError, EOFError):
+        except ConnectionError, EOFError:
             return None
 
     return wait_until(connect, "the leader serves the partition")

@@ -39,7 +39,7 @@ class TlsServer(Millrace):
     def healthy(self):
         try:
             return self.request("GET", "/health")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
 

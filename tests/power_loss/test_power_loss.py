@@ -187,7 +187,7 @@ def client(basin, name, number, history, rng, stop):
                     stream.trim(starts[-RETAINED_BATCHES])
             elif response.status not in history.may_fail:
                 history.problems.append(f"an append failed with {response}")
-        except (OSError, EOFError, raw_http.http.client.HTTPException):
+        except OSError, EOFError, raw_http.http.client.HTTPException:
             return
 
 

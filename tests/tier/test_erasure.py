@@ -35,7 +35,7 @@ def files_with(folder, text):
         try:
             with path.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as content:
                 return content.find(text.encode()) >= 0
-        except (FileNotFoundError, IsADirectoryError, ValueError):
+        except FileNotFoundError, IsADirectoryError, ValueError:
             return False
 
     return [path for path in folder.rglob("*") if contains(path)]

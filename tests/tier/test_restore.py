@@ -481,7 +481,7 @@ def load_until_killed(stream, generations, generation):
             generations.append(generation)
             while not append(stream, len(generations) - 1, generation):
                 time.sleep(0.05)
-    except (OSError, raw_http.http.client.HTTPException):
+    except OSError, raw_http.http.client.HTTPException:
         pass
 
 

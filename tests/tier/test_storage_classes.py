@@ -76,7 +76,7 @@ class Writers:
             body = f"{writer} {count}"
             try:
                 response = reopen(stream, node).append(body)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 time.sleep(0.05)
                 continue
             if response.status == 200:

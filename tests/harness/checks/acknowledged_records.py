@@ -16,7 +16,7 @@ def attempt(request):
     """Returns the response if it is 200, or None after a failure that a client would retry."""
     try:
         response = request()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     assert response.status == 200 or response.status in RETRYABLE, response
     return response if response.status == 200 else None

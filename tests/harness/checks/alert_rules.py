@@ -60,7 +60,7 @@ class Prometheus:
         headers = {"authorization": f"Bearer {self.token}"} if self.token else {}
         try:
             response = raw_http.request(node.target, "GET", "/metrics", headers, timeout=10)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return "up 0"
         return f"up 1\n{response.body.decode()}" if response.status == 200 else "up 0"
 

@@ -67,7 +67,7 @@ class KafkaNode(Millrace, Clients):
                 socket.create_connection((self.host, self.kafka_port)).close()
                 return has_tls or self.healthy()
             return len(self.metadata().brokers) >= broker_count
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
 
 

@@ -79,7 +79,7 @@ class Connection:
                 kinds.append(self.read_frame()[0])
             except TimeoutError:
                 break
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 return kinds, True
         return kinds, False
 

@@ -304,7 +304,7 @@ class Cluster:
     def passes(self, node, check):
         try:
             return raw_http.request(node.target, "GET", check, timeout=5).status == 200
-        except (OSError, raw_http.http.client.HTTPException):
+        except OSError, raw_http.http.client.HTTPException:
             return False
 
     def sleep_and_check(self, deadline):

@@ -157,7 +157,7 @@ class Millrace:
     def is_halted(self):
         try:
             response = raw_http.request(self.target, "GET", "/readyz", timeout=5)
-        except (OSError, raw_http.http.client.HTTPException):
+        except OSError, raw_http.http.client.HTTPException:
             return False
         return response.status == 503 and b"is halted" in response.body
 
@@ -182,7 +182,7 @@ class Millrace:
     def healthy(self):
         try:
             return raw_http.request(self.target, "GET", "/health", timeout=5).status == 200
-        except (OSError, raw_http.http.client.HTTPException):
+        except OSError, raw_http.http.client.HTTPException:
             return False
 
     def alive(self):
@@ -219,7 +219,7 @@ class Millrace:
             try:
                 if raw_http.request(self.target, "GET", "/health", timeout=5).status == 503:
                     return
-            except (OSError, raw_http.http.client.HTTPException):
+            except OSError, raw_http.http.client.HTTPException:
                 pass  # The connection opened just before the drain and was closed as idle, so retry.
         raise RuntimeError(f"the server did not start draining:\n{self.log_end()}")
 
