@@ -101,6 +101,15 @@ def test_a_single_server_has_no_permissions_and_its_service_ignores_further_pods
     assert objects["Service", "millrace"]["spec"]["selector"]["statefulset.kubernetes.io/pod-name"] == "millrace-0"
 
 
+@pytest.mark.parametrize(
+    ("resources", "sets_workers"),
+    [({}, True), ({"requests": {"cpu": None}}, False), ({"requests": {"cpu": None}, "limits": {"cpu": 4}}, True)],
+)
+def test_the_workers_follow_the_cpu_request_only_if_there_is_one(resources, sets_workers):
+    (server,) = render(resources=resources)["StatefulSet", "millrace"]["spec"]["template"]["spec"]["containers"]
+    assert any(variable["name"] == "MILLRACE_WORKERS" for variable in server["env"]) == sets_workers
+
+
 def test_each_drive_has_a_claim_and_is_labelled_with_the_settings_of_the_server():
     drives = {"count": 2, "size": "2Ti", "storageClass": "nvme"}
     stateful_set = render(persistence={"size": "5Gi", "drives": drives})["StatefulSet", "millrace"]["spec"]

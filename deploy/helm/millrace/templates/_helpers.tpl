@@ -196,8 +196,11 @@ env:
   {{- end }}
   - {name: MILLRACE_LISTEN, value: "{{ .Values.bindAddress }}:8080"}
   - {name: MILLRACE_MONITORING_LISTEN, value: "{{ .Values.bindAddress }}:8090"}
+  {{- /* A limit is also the default request. Without either, the value would be 0, which the server rejects. */}}
+  {{- if or ((.Values.resources).requests).cpu ((.Values.resources).limits).cpu }}
   - name: MILLRACE_WORKERS
     valueFrom: {resourceFieldRef: {resource: requests.cpu}}
+  {{- end }}
   {{- if gt (int .Values.replicas) 1 }}
   - {name: MILLRACE_JOIN_SECRET_FILE, value: /etc/millrace/secret/join-secret}
   # Kubernetes 1.35 copies this label from the machine to the pod. Before that, the zone is empty.
