@@ -33,8 +33,7 @@ x-environment: &environment
   MILLRACE_LOG_BYTES_MAX: 1GiB
   MILLRACE_SEGMENT_BYTES: 32MiB
   MILLRACE_TIER: s3://millrace/tier
-  # The old spelling of MILLRACE_TIER_FLUSH=10s, which version 0.7.0 also understands after a rollback.
-  MILLRACE_TIER_FLUSH_SECS: "10"
+  MILLRACE_TIER_FLUSH: 10s
   AWS_ENDPOINT: http://minio:9000
   AWS_ALLOW_HTTP: "true"
   AWS_REGION: us-east-1

@@ -359,8 +359,8 @@ def test_changes_to_the_application_keys_apply_without_a_restart(tmp_path, drive
         wait_until(lambda: append(server, token, stream).status == 401, "the narrower scope applies to a cached token")
 
 
-def test_old_spelling_of_the_lifetime_limits_the_tokens(tmp_path, driver):
-    path = write_applications(tmp_path / "applications.toml", lifetime="lifetime-secs-max = 600")
+def test_the_lifetime_of_the_application_limits_its_tokens(tmp_path, driver):
+    path = write_applications(tmp_path / "applications.toml", lifetime='lifetime-max = "600s"')
     now = int(time.time())
     with serve(tmp_path, driver, "--application-keys", path) as server:
         tokens = [application_token(iat=now, exp=now + secs) for secs in (600, 601)]

@@ -352,7 +352,7 @@ def test_connection_beyond_the_limit_gets_a_429(start):
 )
 def test_invalid_limits_are_rejected_with_a_hint(tmp_path, text, message):
     config = tmp_path / "millrace.toml"
-    config.write_text(f'stream-limits = "{text}"\n')
+    config.write_text(f'stream-limits = ["{text}"]\n')
     for arguments in (["--stream-limits", text], ["--config", str(config)]):
         result = subprocess.run(
             [millrace_process.binary(), "serve", "--print-config", *arguments],

@@ -317,7 +317,7 @@ def test_a_restore_chooses_as_many_shards_as_a_new_server(tmp_path):
     shards = lambda data: len(succeeded(finish(spawn("inspect", "--json", data)))["shards"])
     with Millrace(tmp_path / "data", "inline") as server:
         back_up(server, tmp_path / "backups")
-    succeeded(restore(tmp_path / "backups", tmp_path / "restored", shards=0))
+    succeeded(restore(tmp_path / "backups", tmp_path / "restored", shards="auto"))
     assert shards(tmp_path / "restored") == shards(tmp_path / "data") > 0
 
 

@@ -55,11 +55,10 @@ def test_stream_configuration_changes_only_the_given_fields(cli, basin):
     assert "cannot read" in cli.error("read", name)
 
 
-@pytest.mark.parametrize("off", ["off", "0s"])
-def test_delete_on_empty_can_be_turned_off(cli, stream, off):
+def test_delete_on_empty_can_be_turned_off(cli, stream):
     configure = ["stream", "configure", address(stream)]
     assert cli.json(*configure, "--delete-on-empty", "1h")["delete_on_empty"] == {"min_age_secs": 3600}
-    config = cli.json(*configure, "--delete-on-empty", off)
+    config = cli.json(*configure, "--delete-on-empty", "off")
     assert not (config.get("delete_on_empty") or {}).get("min_age_secs")
 
 

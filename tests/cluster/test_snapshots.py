@@ -30,7 +30,7 @@ def slot_of(name):
 
 
 def names_in_one_group(cluster, count):
-    data_groups_count = len(cluster.status("--groups")["groups"]) - 1
+    data_groups_count = len(cluster.status("--raft-groups")["groups"]) - 1
     names = map("".join, itertools.product(string.ascii_letters + string.digits, repeat=4))
     names = list(itertools.islice((name for name in names if slot_of(name) % data_groups_count == 0), count))
     assert len({cluster.group_of(f"{BASIN}/{name}") for name in names[:: count // 5]}) == 1

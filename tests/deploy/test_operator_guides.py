@@ -61,7 +61,7 @@ class Host(Machine):
 
     def start_node(self, seeds=FIRST_NODES):
         self.configure({"peer-listen": f"{self.host}:7070", "zone": f"zone-{self.host.split('.')[2]}"})
-        self.configure({"join": ",".join(f"{seed}:7070" for seed in seeds), "join-secret-file": "/etc/millrace/secret"})
+        self.configure({"join": [f"{seed}:7070" for seed in seeds], "join-secret-file": "/etc/millrace/secret"})
         self.type(START)
         return self
 
@@ -160,11 +160,11 @@ def test_a_server_is_checked_restarted_and_copied(guide, server):
 @pytest.mark.guide("guides/change-drives.md", "Replace, add or remove a drive", "Remove a working drive")
 def test_a_server_starts_with_two_drives_and_gives_up_one(guide, host):
     host.shell("install -d -o millrace /mnt/millrace/0 /mnt/millrace/1")
-    host.configure({"drives": "/mnt/millrace/0,/mnt/millrace/1", "shards": 2})
+    host.configure({"drives": ["/mnt/millrace/0", "/mnt/millrace/1"], "shards": 2})
     host.type(guide.script("Set up a bare-metal server"))
     host.write_record()
     host.type(guide.script("Replace, add or remove a drive", "Remove a working drive"))
-    host.configure({"drives": "/mnt/millrace/0"})
+    host.configure({"drives": ["/mnt/millrace/0"]})
     host.type("sudo rm -r /mnt/millrace/1", START)
     host.check_record()
 

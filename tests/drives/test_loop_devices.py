@@ -53,7 +53,7 @@ def mount(file_system):
 def server(tmp_path, driver, mount):
     server = DriveServer(tmp_path / "data", driver)
     # The default, which follows the size of each drive.
-    server.set_flag("--log-bytes-max", 0)
+    server.set_flag("--log-bytes-max", "auto")
     mount(server)
     server.drive("add")
     with server:

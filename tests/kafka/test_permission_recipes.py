@@ -248,10 +248,12 @@ def test_the_team_lead_runs_its_team_and_touches_no_other(root, follow):
     secret = lead.text("token", "issue", "team-a-writer", "--role", "writer", *names).strip()
     writer = log_in(root, "team-a-writer", secret)
     reader = log_in(root, "team-a-reader", lead.text("token", "issue", "team-a-reader", "--no-scope").strip())
-    grant_id = lead.text("grant", "add", "team-a-reader", "--role", "reader", *names, "--groups", "team-a.g").strip()
+    grant_id = lead.text(
+        "grant", "add", "team-a-reader", "--role", "reader", *names, "--consumer-groups", "team-a.g"
+    ).strip()
     assert writer.produce("team-a.orders", [b"x"]) == [0]
     consume_and_commit(reader, "team-a.g", "team-a.orders")
-    assert "team-a.orders" in lead.text("group", "describe", "team-a.g")
+    assert "team-a.orders" in lead.text("consumer-group", "describe", "team-a.g")
     assert grant_id in lead.text("grant", "list") and "team-a-writer" in lead.text("token", "list")
     for command in (
         ["stream", "create", in_basin("team-a.logs")],
@@ -260,7 +262,7 @@ def test_the_team_lead_runs_its_team_and_touches_no_other(root, follow):
         ["stream", "delete", in_basin("team-a.logs"), "--yes"],
         ["grant", "remove", grant_id],
         ["token", "revoke", "team-a-writer", "--yes"],
-        ["group", "delete", "team-a.g", "--yes"],
+        ["consumer-group", "delete", "team-a.g", "--yes"],
         ["topic", "delete", "team-a.orders", "--yes"],
     ):
         lead.run(*command)

@@ -1,4 +1,4 @@
-"""Tests `millrace topic` and `millrace group`, with real Kafka clients as the reference."""
+"""Tests `millrace topic` and `millrace consumer-group`, with real Kafka clients as the reference."""
 
 import json
 import time
@@ -166,14 +166,14 @@ def test_follower_sees_new_records_and_new_partitions(node):
 def test_group_continues_between_the_command_and_a_kafka_consumer(broker):
     cli, topic, group = Cli(broker.target), broker.create_topic(), unique("group")
     broker.produce(topic, [b"a", b"b", b"c", b"d"])
-    assert consumed(cli, topic, "--group", group, "-n", 2) == ["a", "b"]
+    assert consumed(cli, topic, "--consumer-group", group, "-n", 2) == ["a", "b"]
     member = broker.consumer(group)
     member.subscribe([topic])
     [message] = poll(member, 1)
     assert message.value() == b"c"
     member.commit(message, asynchronous=False)
 
-    refused = cli.run("topic", "consume", topic, "--group", group, status=1)
+    refused = cli.run("topic", "consume", topic, "--consumer-group", group, status=1)
     assert refused.stdout == b"" and b"has members" in refused.stderr
     assert cli.json("consumer-group", "reset-offsets", group, "--to", "earliest", "--dry-run")["members_count"] == 1
     assert "has members" in cli.error("consumer-group", "reset-offsets", group, "--to", "earliest", "--yes")
@@ -184,7 +184,7 @@ def test_group_continues_between_the_command_and_a_kafka_consumer(broker):
 
     member.close()
     wait_until(lambda: cli.json("consumer-group", "describe", group)["state"] == "Empty", "the member has left")
-    assert consumed(cli, topic, "--group", group) == ["d"]
+    assert consumed(cli, topic, "--consumer-group", group) == ["d"]
 
 
 def test_every_node_resets_and_deletes_offsets(broker):
@@ -235,8 +235,8 @@ def test_commands_need_only_the_grants_of_a_kafka_client(start_node):
     producer.run("topic", "produce", "mine", data=b"x\n")
     assert producer.json("topic", "describe", "mine")["partitions"][0]["end_offset"] is None
     assert "may not read" in producer.error("topic", "consume", "mine")
-    assert consumed(consumer, "mine", "--group", "g") == ["x"]
-    assert "consume-group" in consumer.error("topic", "consume", "mine", "--group", "other")
+    assert consumed(consumer, "mine", "--consumer-group", "g") == ["x"]
+    assert "consume-group" in consumer.error("topic", "consume", "mine", "--consumer-group", "other")
     assert "permission_denied" in consumer.error(
         "consumer-group", "seek", "g", "-t", "theirs", "--to", "latest", "--dry-run"
     )

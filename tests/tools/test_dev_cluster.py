@@ -92,8 +92,8 @@ def test_cluster_survives_a_failover_and_dies_with_its_supervisor(tmp_path):
         assert [node["state"] for node in control(folder, "kill", name)["nodes"]] == ["stopped", "running", "running"]
         succeed(lambda: stream.append("without node 1"))
         assert health(folder) in ("DEGRADED", "UNAVAILABLE")
-        control(folder, "start", "1")
-        pids = [node["pid"] for node in control(folder, "pause", "2")["nodes"]]
+        control(folder, "start", "127.0.0.11")
+        pids = [node["pid"] for node in control(folder, "pause", "127.0.0.12")["nodes"]]
         assert all(map(is_running, pids))
         supervisor.kill()
         wait_until(lambda: not any(map(is_running, pids)), "the nodes exit, even the paused one")
@@ -106,7 +106,9 @@ def test_a_node_is_added_and_the_first_one_is_removed(tmp_path, nodes_count):
         succeed(lambda: stream.append("kept"))
         first, *others = control(tmp_path, "add")["nodes"]
         assert [node["zone"] for node in others[:3]] == ["zone-2", "zone-3", "zone-1"] and len(others) == nodes_count
-        assert [node["pid"] for node in control(tmp_path, "remove", "1")["nodes"]] == [node["pid"] for node in others]
+        assert [node["pid"] for node in control(tmp_path, "remove", "127.0.0.11")["nodes"]] == [
+            node["pid"] for node in others
+        ]
         assert not is_running(first["pid"])
         assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
 
@@ -119,7 +121,7 @@ def test_each_node_has_its_own_directory_on_each_drive(tmp_path):
         stream = create_stream(endpoint(banner))
         succeed(lambda: stream.append("kept"))
         assert len(control(folder, "add")["nodes"]) == 4
-        nodes = control(folder, "remove", "1")["nodes"]
+        nodes = control(folder, "remove", "127.0.0.11")["nodes"]
         control(folder, "down")
     for index, drive in enumerate(drives):
         (own,) = drive.iterdir()
@@ -159,8 +161,8 @@ def test_ctrl_c_stops_the_cluster_and_a_detached_restart_keeps_the_data(tmp_path
         assert succeed(lambda: stream.read(seq_num=0)).json()["records"][0]["body"] == "kept"
         brokers = subprocess.run(["kcat", "-L", "-b", cluster["kafka"]], capture_output=True, text=True).stdout
         assert cluster["nodes"][0]["kafka"] in brokers
-        control(tmp_path, "stop", "1")
-        control(tmp_path, "start", "1")
+        control(tmp_path, "stop", "127.0.0.11")
+        control(tmp_path, "start", "127.0.0.11")
         wait_until(lambda: health(tmp_path) == "HEALTHY", "the cluster is healthy", 90)
     finally:
         control(tmp_path, "down")
@@ -179,7 +181,7 @@ def test_lag_delays_appends_and_clients_leave_a_paused_node(tmp_path):
         with socket.create_connection(raw_http.host_and_port(endpoint(banner)), 30) as client:
             client.sendall(b"GET /health HTTP/1.1\r\nhost: localhost\r\n\r\n")
             assert client.recv(4096).startswith(b"HTTP/1.1 200")
-            control(tmp_path, "pause", "1")
+            control(tmp_path, "pause", "127.0.0.11")
             while client.recv(4096):
                 pass
         succeed(lambda: stream.append("through another node"))
@@ -188,7 +190,7 @@ def test_lag_delays_appends_and_clients_leave_a_paused_node(tmp_path):
 @pytest.mark.full
 def test_a_partition_lasts_until_it_is_healed(tmp_path):
     with foreground(tmp_path, program=faults_binary()):
-        node = control(tmp_path, "cut", "1")["nodes"][0]
+        node = control(tmp_path, "cut", "127.0.0.11")["nodes"][0]
         readiness = lambda: raw_http.request(node["endpoint"], "GET", "/readyz").status
         wait_until(lambda: readiness() == 503, "the node is cut off")
         control(tmp_path, "heal")

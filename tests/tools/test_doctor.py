@@ -43,11 +43,11 @@ def test_a_usable_machine_passes_and_is_left_unchanged(tmp_path):
 def test_settings_come_from_the_file_the_environment_and_flags(tmp_path):
     ports = [free_port() for _ in range(3)]
     (tmp_path / "settings.toml").write_text(f"listen = 1\nkafka-listen = {ports[1]}\n")
-    environment = {"MILLRACE_PEER_LISTEN": str(ports[2]), "MILLRACE_LISEN": "1"}
+    environment = {"MILLRACE_PEER_LISTEN": str(ports[2]), "MILLRACE_COLOUR": "1"}
     command = ["doctor", "--config", "settings.toml", "--listen", ports[0], "--strict", *SMALL]
     result = millrace(*command, environment=environment, cwd=tmp_path)
     assert all(f"127.0.0.1:{port} is free" in result.stdout for port in ports), result
-    assert result.returncode == 1 and "did you mean MILLRACE_LISTEN?" in result.stdout and " 0 failed" in result.stdout
+    assert result.returncode == 1 and "MILLRACE_COLOUR is ignored" in result.stdout and " 0 failed" in result.stdout
 
 
 def test_each_problem_fails_its_own_check(tmp_path):
@@ -154,7 +154,7 @@ def test_checks_that_hang_time_out_and_still_clean_up(tmp_path):
     os.mkfifo(tmp_path / "pipe")
     with bucket.endpoint() as endpoint:
         endpoint.intercept = lambda request: request.operation == "GET" and released.wait(60)
-        arguments = ["--timeout", "6", "--tier", Bucket.URL, "--tls-cert", "pipe", "--tls-key", "pipe"]
+        arguments = ["--timeout", "6s", "--tier", Bucket.URL, "--tls-cert", "pipe", "--tls-key", "pipe"]
         rows = doctor("data", *arguments, environment=endpoint.environment, cwd=tmp_path)
         released.set()
     assert failures(rows) == {

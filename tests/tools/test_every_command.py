@@ -97,7 +97,7 @@ def test_missing_nodes_directories_and_tiers_are_named_in_the_error(tmp_path):
         (missing, ["cluster", "recover", "--data", missing, peer]),
         (missing, ["cluster", "recover", "--data", missing, "--metadata"]),
         (missing, ["cluster", "dev", "status", "--dir", missing]),
-        (missing, ["cluster", "dev", "kill", "1", "--dir", missing]),
+        (missing, ["cluster", "dev", "kill", "127.0.0.11", "--dir", missing]),
         (missing, ["stop", "--data", missing]),
         (missing, ["drive", "list", "--data", missing]),
         (missing, ["inspect", missing]),

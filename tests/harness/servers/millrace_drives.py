@@ -77,7 +77,8 @@ class DriveServer(Millrace):
     def follow(self, commands, start):
         """Runs commands from the guide. `start` stands for the start of the service."""
         config = self.data.with_name(f"{self.data.name}-settings.toml")
-        config.write_text(f'data = "{self.data}"\ndrives = "{self.drives_flag()[1]}"\n')
+        drives = json.dumps(self.drives_flag()[1].split(","))
+        config.write_text(f'data = "{self.data}"\ndrives = {drives}\n')
         for words in commands:
             match words:
                 case ["sudo", "systemctl", "stop", "millrace"]:
@@ -104,7 +105,7 @@ class DriveServer(Millrace):
         """Returns the labels and the value of each sample of a metric. There are none while the server restarts."""
         try:
             page = raw_http.request(self.target, "GET", "/metrics").body.decode()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return []
         lines = re.findall(rf"^{name}\{{(.*)\}} (\S+)$", page, re.M)
         return [(dict(re.findall(r'(\w+)="([^"]*)"', labels)), float(value)) for labels, value in lines]

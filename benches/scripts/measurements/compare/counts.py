@@ -131,7 +131,7 @@ def system_calls(version, folder):
     """Uses `perf`, because `strace` slows the server so much that it takes other paths."""
     counted = folder / "perf.csv"
     # The number of busy polls depends on the speed of the client.
-    with Millrace(folder / "data", arguments=[*ONE_WORKER, *SEGMENTS, "--busy-poll-us", "0"]) as server:
+    with Millrace(folder / "data", arguments=[*ONE_WORKER, *SEGMENTS, "--busy-poll", "off"]) as server:
         perf = ["perf", "stat", "-x,", "-o", counted, "-e", "raw_syscalls:sys_enter", "-p", server.pid, "--"]
         for mode, label in {"session": "", "session-with-reader": " with a reader at the tail"}.items():
             stream = new_stream(server)

@@ -15,7 +15,7 @@ of a cluster. The bucket is an S3 emulator in this process, which delays each re
 records evict the measured ones from the log, and a restart empties the caches.
 
 Only the time of `scattered` and the rates of `bulk` need an idle machine, and `--repeat` applies only to them.
-MILLRACE_BIN may name any version from 0.7.0 on.
+MILLRACE_BIN may name any version from 0.8.0 on.
 """
 
 import functools

@@ -46,8 +46,8 @@ def send_burst(pending):
 
 @contextlib.contextmanager
 def new_deployment(settings, *flags, flush_seconds, log_mib=128, groups_count=None, environment=None):
-    flags = [*cores(1), "--busy-poll-us", 0, "--log-bytes-max", f"{log_mib}MiB", *flags]
-    flags += ["--tier", Bucket.URL, "--tier-flush-secs", flush_seconds]
+    flags = [*cores(1), "--busy-poll", "off", "--log-bytes-max", f"{log_mib}MiB", *flags]
+    flags += ["--tier", Bucket.URL, "--tier-flush", f"{flush_seconds}s"]
     flags += ["--raft-groups", groups_count or settings.groups]
     with Bucket().endpoint() as endpoint:
         endpoint.intercept = lambda _: time.sleep(LATENCY_SECONDS)
