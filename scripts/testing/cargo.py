@@ -21,7 +21,19 @@ WORKSPACE = [
     "--features=millrace-server/faults,millrace-sim/mutations",
 ]
 FUZZ_WORKSPACE = ["--manifest-path=tests/fuzz/Cargo.toml", "--target-dir=target/fuzz-seeds"]
-CLIPPY = ["cargo", "clippy", "--locked", "--workspace", "--all-targets", "--all-features", "--", "-Dwarnings"]
+# Each of these has a workspace of its own.
+SEPARATE_PACKAGES = ["proto/generator", "tests/rust", "tests/fuzz"]
+# All use one target directory, so a dependency with the same version and features is checked only once.
+CLIPPY = [
+    ["cargo", "clippy", "--locked", *selection, "--all-targets", "--", "-Dwarnings"]
+    for selection in [
+        ["--workspace", "--all-features"],
+        *([f"--manifest-path={package}/Cargo.toml", "--target-dir=target"] for package in SEPARATE_PACKAGES),
+    ]
+]
+# `--examples` enables the features of the dev-dependencies, so Cargo reuses the dependencies that clippy has checked.
+DOC_SELECTION = ["--workspace", "--all-features", "--lib", "--bins", "--examples"]
+DOC = ["env", "RUSTDOCFLAGS=-Dwarnings", "cargo", "doc", "--locked", "--no-deps", "--keep-going", *DOC_SELECTION]
 # The reasons that `#[ignore]` may give. `.ci/run` runs the first kind, and the slice `simulation` the second. The third
 # kind is a measurement or a tool that has no assertion.
 IGNORE_REASONS = ["slow", "very slow", "manual"]
@@ -144,12 +156,8 @@ def select_tests(*names):
 
 
 def clippy():
-    run(*CLIPPY)
-
-
-def check_fuzz_targets():
-    """The targets have a workspace of their own, so nothing else notices when a change of the server breaks them."""
-    run("cargo", "check", "--locked", "--quiet", *FUZZ_WORKSPACE, "--all-targets")
+    for command in CLIPPY:
+        run(*command)
 
 
 def clippy_without_test_features():

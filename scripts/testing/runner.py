@@ -5,6 +5,7 @@ import contextlib
 import os
 import pathlib
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -55,8 +56,9 @@ def output_of(*command):
 
 
 @contextlib.contextmanager
-def on_idle_cpu(*command):
-    """Runs a command at the lowest priority until the block ends. Discards its output and its exit status."""
+def on_idle_cpu(*commands):
+    """Runs commands in turn at the lowest priority until the block ends. Discards their output and exit statuses."""
+    command = ["sh", "-c", "; ".join(map(shlex.join, commands))]
     streams = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.DEVNULL)
     # It must stay in this session, because Linux can give each session an equal share regardless of priorities.
     with subprocess.Popen(["nice", "-n", "19", *command], process_group=0, **streams) as process:
