@@ -7,7 +7,7 @@ import { build } from "esbuild";
 
 const licence = await readFile(new URL("node_modules/eventsource-parser/LICENSE", import.meta.url), "utf8");
 const outfile = process.argv[2] ?? "dist/millrace.js";
-const common = { absWorkingDir: import.meta.dirname, bundle: true, format: "esm", target: "es2023" };
+const common = { absWorkingDir: import.meta.dirname, bundle: true, format: "esm", target: "es2024" };
 await build({
   ...common,
   entryPoints: ["src/index.ts"],

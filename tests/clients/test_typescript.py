@@ -18,7 +18,7 @@ import { Client } from "@millrace/client";
 const [endpoints, ...paths] = process.argv.slice(1);
 const [ca, cert, key] = paths.map((path) => readFileSync(path, "utf8"));
 const basin = new Client({ endpoints, tls: { ca, cert, key } }).basin("tls-basin");
-await basin.ensure({ create_stream_on_append: true });
+await basin.ensure({ createStreamOnAppend: true });
 await basin.stream("s").append("private");
 for await (const record of basin.stream("s").read()) console.log(record.text);
 """

@@ -22,7 +22,7 @@ import { Client } from "@millrace/client";
 
 const [endpoints, handles, count] = process.argv.slice(1);
 const basin = new Client({ endpoints }).basin(crypto.randomUUID());
-await basin.ensure({ create_stream_on_append: true });
+await basin.ensure({ createStreamOnAppend: true });
 const streams = Array.from({ length: 200 }, (_, number) => basin.stream(`runs/${number}`));
 const body = "x".repeat(64);
 

@@ -8,7 +8,7 @@ import { AttemptError, decoding } from "./errors.js";
 import { readBody, type Request, type Response } from "./http.js";
 import { doubled, Retrier, silenceError, TIMEOUT_MS_MAX } from "./retry.js";
 import type { Route, Transport } from "./transport.js";
-import { deferred, Scope, throwIfAborted, within } from "./waiting.js";
+import { Scope, throwIfAborted, within } from "./waiting.js";
 
 /** A request of this size fits into TCP's initial congestion window. */
 const ONE_ROUND_TRIP_BYTES = 16 << 10;
@@ -117,7 +117,7 @@ export class HedgedRequest<Result> {
     const [oldest, second] = this.#open.keys();
     const replaced = this.plan.openMax === 1 ? oldest : second;
     if (replaced) this.#abandon(replaced);
-    const failure = deferred<AttemptError>();
+    const failure = Promise.withResolvers<AttemptError>();
     this.#onRejection = failure.resolve;
     // A repeat needs no slot, because the attempts at a frozen node could hold all of them.
     const release = oldest || this.plan.isUrgent ? undefined : await this.#acquireSlot(signal);

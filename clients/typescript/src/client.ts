@@ -3,7 +3,7 @@
 import { encodeToken, type Scope, type TokenOptions } from "./access.js";
 import { AppendContext } from "./append/queue.js";
 import { toBase64 } from "./bytes.js";
-import { type BasinConfig, encodeBasinConfig, type HttpBasinConfig } from "./config.js";
+import { type BasinConfig, encodeBasinConfig } from "./config.js";
 import { Consumer } from "./consumer.js";
 import { check } from "./errors.js";
 import { toJson } from "./fields.js";
@@ -110,7 +110,7 @@ export class Basin {
    *
    * If it exists, the token needs only one of the operations `create-basin`, `get-basin-config` and `list-streams`.
    */
-  async ensure(config: BasinConfig | HttpBasinConfig = {}, options?: CallOptions): Promise<void> {
+  async ensure(config: BasinConfig = {}, options?: CallOptions): Promise<void> {
     const signal = signalOf(options);
     const body = toJson({ basin: this.name, config: encodeBasinConfig(config) });
     const lookups: Request[] = [

@@ -1,6 +1,6 @@
 // The configurations of basins and streams, and their encoding in JSON.
 //
-// The fields of the HTTP API pass through. The client rejects other names, which the server ignores if they are null.
+// The client rejects unknown fields, because a default in their place could delete records.
 
 import { check } from "./errors.js";
 import { type Json, mapPresent, present } from "./fields.js";
@@ -53,36 +53,24 @@ export interface Compaction {
   minDirtyAgeMs?: number;
 }
 
-/** A basin's configuration with the fields of the HTTP API, as in version 0.7.0. */
-export interface HttpBasinConfig {
-  default_stream_config?: object | null;
-  stream_cipher?: string | null;
-  create_stream_on_append?: boolean;
-  create_stream_on_read?: boolean;
-}
-
-/** A stream's configuration with the fields of the HTTP API, as in version 0.7.0. */
-export interface HttpStreamConfig {
+/** A stream's configuration in a response of the HTTP API. */
+interface HttpStreamConfig {
   storage_class?: string | null;
   retention_policy?: { age?: number; infinite?: object } | null;
   retention_bytes?: number | null;
   timestamping?: { mode?: string | null; uncapped?: boolean | null } | null;
   delete_on_empty?: { min_age_secs?: number } | null;
-  compaction?: { [name: `${string}_${string}`]: unknown } | null;
+  compaction?: Json | null;
 }
 
-const BASIN_FIELDS: Names<BasinConfig & HttpBasinConfig> = {
+const BASIN_FIELDS: Names<BasinConfig> = {
   defaultStreamConfig: true,
   streamCipher: true,
   createStreamOnAppend: true,
   createStreamOnRead: true,
-  default_stream_config: true,
-  stream_cipher: true,
-  create_stream_on_append: true,
-  create_stream_on_read: true,
 };
 
-const STREAM_FIELDS: Names<StreamConfig & HttpStreamConfig> = {
+const STREAM_FIELDS: Names<StreamConfig> = {
   storageClass: true,
   retentionMs: true,
   retentionBytes: true,
@@ -90,10 +78,6 @@ const STREAM_FIELDS: Names<StreamConfig & HttpStreamConfig> = {
   uncappedTimestamps: true,
   deleteOnEmptyMs: true,
   compaction: true,
-  storage_class: true,
-  retention_policy: true,
-  retention_bytes: true,
-  delete_on_empty: true,
 };
 
 const COMPACTION_KEYS: Record<keyof Compaction, string> = {
@@ -106,40 +90,33 @@ const COMPACTION_KEYS: Record<keyof Compaction, string> = {
   minDirtyAgeMs: "min_dirty_age_ms",
 };
 
-const COMPACTION_FIELDS: Names<Json> = Object.fromEntries(
-  [...Object.keys(COMPACTION_KEYS), ...Object.values(COMPACTION_KEYS)].map((name) => [name, true]),
-);
-
 /** @internal */
-export function encodeBasinConfig(config: BasinConfig | HttpBasinConfig): Json {
-  const fields = { ...config } as BasinConfig;
+export function encodeBasinConfig(config: BasinConfig): Json {
+  const fields = { ...config };
   checkNames(fields, BASIN_FIELDS, "field");
-  const { defaultStreamConfig, streamCipher, createStreamOnAppend, createStreamOnRead, ...others } = fields;
   return {
-    default_stream_config: mapPresent(defaultStreamConfig, encodeStreamConfig),
-    stream_cipher: streamCipher,
-    create_stream_on_append: createStreamOnAppend,
-    create_stream_on_read: createStreamOnRead,
-    ...others,
+    default_stream_config: mapPresent(fields.defaultStreamConfig, encodeStreamConfig),
+    stream_cipher: fields.streamCipher,
+    create_stream_on_append: fields.createStreamOnAppend,
+    create_stream_on_read: fields.createStreamOnRead,
   };
 }
 
 /** @internal */
-export function encodeStreamConfig(config: StreamChanges | HttpStreamConfig): Json {
-  const fields = { ...config } as StreamChanges;
+export function encodeStreamConfig(config: StreamChanges): Json {
+  const fields = { ...config };
   checkNames(fields, STREAM_FIELDS, "field");
-  const { storageClass, retentionMs, retentionBytes, deleteOnEmptyMs, ...rest } = fields;
-  const { timestamping, uncappedTimestamps, compaction, ...others } = rest;
-  const timestampingFields = timestamping && typeof timestamping === "object" ? timestamping : { mode: timestamping };
+  const { storageClass, retentionMs, retentionBytes, deleteOnEmptyMs, compaction } = fields;
+  const { timestamping, uncappedTimestamps } = fields;
+  check(typeof (timestamping ?? "") === "string", 'timestamping must be a string, such as "arrival"');
   const hasTimestamping = timestamping !== undefined || uncappedTimestamps !== undefined;
   return {
     storage_class: storageClass,
     retention_policy: mapPresent(retentionMs, (ms) => (ms === Infinity ? { infinite: {} } : { age: toSeconds(ms) })),
     retention_bytes: retentionBytes,
-    timestamping: hasTimestamping ? { uncapped: uncappedTimestamps, ...timestampingFields } : undefined,
+    timestamping: hasTimestamping ? { mode: timestamping, uncapped: uncappedTimestamps } : undefined,
     delete_on_empty: mapPresent(deleteOnEmptyMs, (ms) => ({ min_age_secs: toSeconds(ms) })),
     compaction: mapPresent(compaction, encodeCompaction),
-    ...others,
   };
 }
 
@@ -158,9 +135,9 @@ export function decodeStreamConfig(body: HttpStreamConfig): StreamConfig {
 
 function encodeCompaction(compaction: Compaction): Json {
   check(typeof compaction === "object", "compaction must be an object; null disables it");
-  checkNames<Json>({ ...compaction }, COMPACTION_FIELDS, "compaction field");
-  const keys: Record<string, string> = COMPACTION_KEYS;
-  return Object.fromEntries(Object.entries(compaction).map(([name, value]) => [keys[name] ?? name, value]));
+  checkNames(compaction, COMPACTION_KEYS, "compaction field");
+  const names = Object.keys(compaction) as (keyof Compaction)[];
+  return Object.fromEntries(names.map((name) => [COMPACTION_KEYS[name], compaction[name]]));
 }
 
 function decodeCompaction(body: Json): Compaction {

@@ -37,7 +37,7 @@ export interface Endpoint {
 }
 
 export function createEndpoint(url: string, tls?: TlsOptions): Endpoint {
-  check(IS_NODE || !tls, "the option tls needs Node 20.16 or newer");
+  check(IS_NODE || !tls, "the option tls needs Node.js; a browser uses its own certificates");
   return IS_NODE ? new NodeEndpoint(url, tls) : new FetchEndpoint(url);
 }
 

@@ -4,14 +4,7 @@ export type { Names, Scope, TokenOptions } from "./access.js";
 export type { Conditions } from "./append/writer.js";
 export { Basin, Client } from "./client.js";
 export type { KeyOptions } from "./client.js";
-export type {
-  BasinConfig,
-  Compaction,
-  HttpBasinConfig,
-  HttpStreamConfig,
-  StreamChanges,
-  StreamConfig,
-} from "./config.js";
+export type { BasinConfig, Compaction, StreamChanges, StreamConfig } from "./config.js";
 export { Consumer } from "./consumer.js";
 export type { ConsumerConfig, SeekOptions } from "./consumer.js";
 export { ConditionFailed, MillraceError, OutcomeUnknown, RetryLater, SignedOut } from "./errors.js";

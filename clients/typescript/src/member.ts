@@ -265,8 +265,7 @@ export class Member {
         finished: this.session.finished,
         long_jobs: this.#longJobs(now),
         stopping: this.isStopping,
-        // Version 0.7.0 rejects this field.
-        ...(this.session.isBusy && { busy: true }),
+        busy: this.session.isBusy,
       },
     };
   }

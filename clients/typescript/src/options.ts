@@ -6,7 +6,11 @@ import { check, MillraceError } from "./errors.js";
 export type Names<T> = Readonly<Record<keyof T, true>>;
 
 /** Throws `invalid` unless `given` is an object that has only known fields. `kind` is a noun, such as "option". */
-export function checkNames<T extends object>(given: T, known: Names<NoInfer<T>>, kind = "option"): void {
+export function checkNames<T extends object>(
+  given: T,
+  known: Record<keyof NoInfer<T>, unknown>,
+  kind = "option",
+): void {
   const isObject = typeof given === "object" && given !== null;
   if (!isObject) throw new MillraceError("invalid", `the ${kind}s must be an object, not ${typeof given}`);
   check(!(given instanceof AbortSignal), "put the signal into an object of options: { signal }");

@@ -8,7 +8,7 @@ import { checkNames, type Names } from "./options.js";
 import { type Ack, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, encodeRecord, type NewRecord } from "./records.js";
 import { type CallOptions, signalOf } from "./settings.js";
 import type { Transport } from "./transport.js";
-import { abortable, deferred } from "./waiting.js";
+import { abortable } from "./waiting.js";
 
 /** The memory that a buffered record needs, besides its JSON. */
 const RECORD_OVERHEAD_BYTES = 32;
@@ -37,7 +37,7 @@ class PendingBatch {
   memoryBytes = 0;
   isStarted = false;
   /** An error is a value here, because Node exits after an unhandled rejection. */
-  readonly result = deferred<Ack | MillraceError>();
+  readonly result = Promise.withResolvers<Ack | MillraceError>();
 
   hasRoom(meteredBytes: number): boolean {
     const fits = this.records.length < BATCH_RECORDS_MAX && this.meteredBytes + meteredBytes <= BATCH_BYTES_MAX;

@@ -96,7 +96,7 @@ export interface Batch {
   records: StoredRecord[];
   /** 1, plus the number of times that the first record has failed. It starts again when the leader changes. */
   attempt: number;
-  /** Why the previous attempt has failed. Absent in the first attempt, and until an upgrade from 0.7.0 is finalized. */
+  /** Why the previous attempt has failed. Absent in the first attempt. */
   retryCause?: RetryCause;
 }
 

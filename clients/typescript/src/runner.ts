@@ -30,13 +30,11 @@ export interface RunOptions {
   jobTimeMaxMs?: number;
   /**
    * The maximum number of records in a batch. With 1, each record is committed on its own, which suits long jobs. By
-   * default, there is no such limit. A server of version 0.7.0 ignores it.
+   * default, there is no such limit.
    */
   batchRecordsMax?: number;
   /** The name that operators see. In Node, the default is the host name and the process ID. */
   memberName?: string;
-  /** @deprecated Use `memberName`. */
-  name?: string;
   /** The milliseconds after which the server fails a batch that is neither committed nor running. */
   commitTimeoutMs?: number;
   /** If true, batches include the records that fence or trim a stream. */
@@ -49,7 +47,6 @@ const RUN_OPTIONS: Names<RunOptions> = {
   jobTimeMaxMs: true,
   batchRecordsMax: true,
   memberName: true,
-  name: true,
   commitTimeoutMs: true,
   includeCommands: true,
 };
@@ -65,7 +62,6 @@ export class Runner {
   readonly #mayReceive = new Condition(() => !this.#hasLeft && this.#member.queuedBytes < QUEUE_BYTES_MAX);
   #session?: Scope;
   #hasLeft = false;
-  #hasWarnedOfLimit = false;
   #sliceEndsAt = Infinity;
 
   constructor(
@@ -87,7 +83,7 @@ export class Runner {
       consumer: name,
       concurrency,
       batch_records_max: batchRecordsMax,
-      member_name: options.memberName ?? options.name ?? defaultName(),
+      member_name: options.memberName ?? defaultName(),
       commit_timeout_secs: Math.ceil(commitTimeoutMs / 1000),
       include_commands: options.includeCommands,
     };
@@ -203,16 +199,8 @@ export class Runner {
     } else if (name === "batch" || name === "trimmed") {
       const { stream, stream_id, end_seq_num, cursor, delivery } = data;
       const arrival = { stream, stream_id, end_seq_num, cursor, delivery, bytes, content: decodeEvent(event) };
-      if (arrival.content?.type === "batch") this.#checkRecordLimit(arrival.content);
       this.#member.receive(arrival, performance.now());
     }
-  }
-
-  #checkRecordLimit(batch: Batch): void {
-    const { batchRecordsMax = Infinity } = this.options;
-    if (batch.records.length <= batchRecordsMax || this.#hasWarnedOfLimit) return;
-    this.#hasWarnedOfLimit = true;
-    this.#logger.warn(`the server ignores the record limit of ${batchRecordsMax} for batches; upgrade the server`);
   }
 
   #endSession(): void {

@@ -4,13 +4,7 @@ import type { Multiplexers } from "./append/multiplexer.js";
 import { type AppendContext, AppendQueue } from "./append/queue.js";
 import { type Conditions, encodeAddress, Writer } from "./append/writer.js";
 import { query } from "./call.js";
-import {
-  decodeStreamConfig,
-  encodeStreamConfig,
-  type HttpStreamConfig,
-  type StreamChanges,
-  type StreamConfig,
-} from "./config.js";
+import { decodeStreamConfig, encodeStreamConfig, type StreamChanges, type StreamConfig } from "./config.js";
 import { check, checkInteger } from "./errors.js";
 import { toJson } from "./fields.js";
 import { type Headers, type Request, segment } from "./http.js";
@@ -60,7 +54,7 @@ export class Stream {
    *
    * If it exists, the token needs only `create-stream` or any operation on its records.
    */
-  async ensure(config: StreamConfig | HttpStreamConfig = {}, options?: CallOptions): Promise<void> {
+  async ensure(config: StreamConfig = {}, options?: CallOptions): Promise<void> {
     const signal = signalOf(options);
     const fields = encodeStreamConfig(config);
     const body = toJson({ stream: this.name, config: fields });

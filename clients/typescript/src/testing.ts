@@ -82,7 +82,7 @@ export async function startServer({ flags = [], ...unknown }: ServerOptions = {}
     newBasinName,
     async newBasin() {
       const basin = client.basin(newBasinName());
-      await basin.ensure({ create_stream_on_append: true });
+      await basin.ensure({ createStreamOnAppend: true });
       return basin;
     },
     async stop() {

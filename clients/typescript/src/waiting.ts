@@ -7,7 +7,7 @@ export const TIMER_MS_MAX = 2 ** 31 - 1;
 const ENDED = new AttemptError("aborted", "the call has ended");
 const callbacksBySignal = new WeakMap<AbortSignal, Set<() => void>>();
 
-/** Is aborted with any of its parents, and must be ended. `AbortSignal.any` leaks memory in Node 20. */
+/** Is aborted with any of its parents, and must be ended. In Node, `AbortSignal.any` needs ten times the CPU time. */
 export class Scope extends AbortController {
   readonly #unlinks: (() => void)[];
 
@@ -56,7 +56,7 @@ export class Semaphore {
       this.permits--;
       return;
     }
-    const { promise, resolve } = deferred<void>();
+    const { promise, resolve } = Promise.withResolvers<void>();
     this.#waiters.add(resolve);
     try {
       await abortable(promise, signal);
@@ -77,13 +77,6 @@ export class Semaphore {
   }
 }
 
-/** Node 20 lacks `Promise.withResolvers`. */
-export function deferred<T>(): { promise: Promise<T>; resolve: (value: T) => void } {
-  let resolve!: (value: T) => void;
-  const promise = new Promise<T>((given) => (resolve = given));
-  return { promise, resolve };
-}
-
 /** Stops waiting for `promise` when the signal is aborted. Its work continues. */
 export function abortable<T>(promise: Promise<T>, signal?: AbortSignal): Promise<T> {
   if (!signal) return promise;
@@ -100,7 +93,7 @@ export function abortable<T>(promise: Promise<T>, signal?: AbortSignal): Promise
  */
 export async function within<T>(promise: Promise<T>, timeoutMs: number, signal?: AbortSignal): Promise<T | undefined> {
   if (timeoutMs > TIMER_MS_MAX) return abortable(promise, signal);
-  const timeout = deferred<undefined>();
+  const timeout = Promise.withResolvers<undefined>();
   let timer = setTimeout(
     () => {
       timer = setTimeout(() => timeout.resolve(undefined), Math.ceil(0.25 * timeoutMs));

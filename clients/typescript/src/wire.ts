@@ -99,6 +99,6 @@ export interface Commit {
   cursors: string[];
   member_id?: string;
   failures?: Failure[];
-  report?: { session_id: number; finished: number; long_jobs: LongJob[]; stopping: boolean; busy?: true };
+  report?: { session_id: number; finished: number; long_jobs: LongJob[]; stopping: boolean; busy: boolean };
   leave?: boolean;
 }

@@ -18,7 +18,7 @@ const refuse = (response, status, body) => response.writeHead(status).end(JSON.s
 
 async function newBasin(client = connect(), config = {}) {
   const basin = client.basin(crypto.randomUUID());
-  await basin.ensure({ create_stream_on_append: true, ...config });
+  await basin.ensure({ createStreamOnAppend: true, ...config });
   return basin;
 }
 
@@ -161,19 +161,37 @@ test("a read ends at the tail, and fails beyond it", async () => {
 
 test("ensure leaves what exists unchanged", async () => {
   const basin = await newBasin();
-  await basin.ensure({ create_stream_on_append: false });
-  for (const age of [1000, 1]) await basin.stream("s").ensure({ retention_policy: { age } });
+  await basin.ensure({ createStreamOnAppend: false });
+  for (const age of [1000, 1]) await basin.stream("s").ensure({ retentionMs: 1000 * age });
   for (const prefix of ["first", "second"]) await basin.consumer("c").ensure({ prefix });
   await basin.stream("new").append("creates its stream");
   assert.equal((await (await raw(basin, "GET", "/streams/s")).json()).retention_policy.age, 1000);
   assert.match(await (await raw(basin, "GET", "/consumers/c")).text(), /"first"/);
 });
 
-test("a configuration may have the fields of the HTTP API", async () => {
-  const stream = (await newBasin()).stream("s");
-  await stream.ensure({ timestamping: { mode: "arrival", uncapped: true }, compaction: { key_header: "id" } });
-  const { timestamping, uncappedTimestamps, compaction } = await stream.config();
-  assert.deepEqual([timestamping, uncappedTimestamps, compaction.keyHeader], ["arrival", true, "id"]);
+test("the field names of the HTTP API are rejected, and nothing is created", async () => {
+  const client = connect();
+  const absent = client.basin(crypto.randomUUID());
+  const basin = await newBasin(client);
+  const stream = basin.stream("s");
+  for (const [call, message] of [
+    [() => absent.ensure({ create_stream_on_append: true }), /did you mean "createStreamOnAppend"/],
+    [() => absent.ensure({ create_stream_on_read: true }), /did you mean "createStreamOnRead"/],
+    [() => absent.ensure({ stream_cipher: "aegis-256" }), /did you mean "streamCipher"/],
+    [() => absent.ensure({ default_stream_config: {} }), /did you mean "defaultStreamConfig"/],
+    [() => absent.ensure({ defaultStreamConfig: { retention_policy: { infinite: {} } } }), /retentionMs/],
+    [() => stream.ensure({ retention_policy: { infinite: {} } }), /retentionMs/],
+    [() => stream.ensure({ retention_bytes: 1 << 30 }), /did you mean "retentionBytes"/],
+    [() => stream.ensure({ storage_class: "native" }), /did you mean "storageClass"/],
+    [() => stream.ensure({ delete_on_empty: { min_age_secs: 0 } }), /did you mean "deleteOnEmptyMs"/],
+    [() => stream.ensure({ timestamping: { mode: "arrival" } }), /timestamping must be a string/],
+    [() => stream.ensure({ compaction: { key_header: "id" } }), /did you mean "keyHeader"/],
+    [() => stream.configure({ timestamping: { uncapped: true } }), /timestamping must be a string/],
+  ]) {
+    await assert.rejects(call, { code: "invalid", outcome: "no_effect", message }, String(call));
+  }
+  await assert.rejects(stream.config(), { code: "stream_not_found" });
+  await assert.rejects(absent.stream("s").config(), { code: "basin_not_found" });
 });
 
 test("a mistake never widens a listing, a seek or a token, or resets a setting", async () => {
@@ -225,6 +243,7 @@ test("invalid arguments are refused", async () => {
     () => basin.stream(".."),
     () => basin.stream("s", { encryptionKey: "" }),
     () => basin.consumer("c").run(() => {}, { concurrency: 0 }),
+    () => basin.consumer("c").run(() => {}, { name: "worker" }),
     () => stream.append({ text: "not a body" }),
     () => stream.append("x", { matchSeqNum: NaN }),
     () => stream.read({ seqNum: 0, tailOffset: 0 }),
@@ -235,7 +254,7 @@ test("invalid arguments are refused", async () => {
 
 test("a key encrypts, and is refused without a cipher", async () => {
   const key = (byte) => ({ encryptionKey: new Uint8Array(32).fill(byte) });
-  const basin = await newBasin(connect(), { stream_cipher: "aegis-256" });
+  const basin = await newBasin(connect(), { streamCipher: "aegis-256" });
   await basin.stream("s", key(1)).append("secret");
   assert.deepEqual(await texts(basin.stream("s", key(1))), ["secret"]);
   await assert.rejects(texts(basin.stream("s", key(2))), { code: "decryption_failed" });

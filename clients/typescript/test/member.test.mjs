@@ -134,20 +134,20 @@ test("a busy member returns waiting streams and takes them again", () => {
   deliver(member, 2, 0, { now: 2000, at_position: true, may_return: true });
   assert(isBusyAt(member, 3000) && !member.isReportDue);
   member.endJob(job);
-  assert(member.isReportDue && !("busy" in member.startReport(3000).report));
+  assert(member.isReportDue && !member.startReport(3000).report.busy);
   assert.deepEqual(handleAll(member), ["2:0"]);
   assert.deepEqual(commit(member).at(-1), { cursor: "1:1", unstarted: true });
 });
 
 test("a member that is not busy returns nothing", () => {
-  for (const reason of ["old server", "free slot", "stopping", "new session"]) {
+  for (const reason of ["no permission", "free slot", "stopping", "new session"]) {
     const member = startedMember(reason === "free slot" ? 2 : 1);
     deliver(member, 1, 0, { may_return: true });
     member.startJob(0);
-    deliver(member, 2, 0, { may_return: reason !== "old server" });
+    deliver(member, 2, 0, { may_return: reason !== "no permission" });
     if (reason === "stopping") member.stop();
     if (reason === "new session") reconnect(member);
-    assert.equal(isBusyAt(member, 5000), undefined, reason);
+    assert.equal(isBusyAt(member, 5000), false, reason);
     assert.deepEqual(commit(member), [], reason);
   }
 });

@@ -136,9 +136,9 @@ export class Exchange {
   #explain(error: AttemptError, isShared: boolean): AttemptError {
     if (isShared && [400, 413, 422].includes(error.status)) return new SharedRejection("invalid", error.message);
     if (error.status !== 404) return error;
-    const advice = "upgrade the servers to Millrace 0.8.0 or newer, or check the endpoint";
-    const missing = new AttemptError("not_implemented", `${this.route.endpoint.url} lacks POST /v1/appends; ${advice}`);
-    // A browser's hidden first attempt may have reached a newer node.
+    const message = `${this.route.endpoint.url} lacks POST /v1/appends; check the endpoint`;
+    const missing = new AttemptError("not_implemented", message);
+    // A browser's hidden first attempt may have reached another server.
     missing.mayHaveEffect = !IS_NODE;
     return missing;
   }
