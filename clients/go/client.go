@@ -67,11 +67,6 @@ type Config struct {
 	// DialOptions are added to those of each connection, for example to install interceptors. Small appends share a
 	// streaming call, which has neither the values nor the metadata of their contexts.
 	DialOptions []grpc.DialOption
-
-	// Deprecated: Use RetryTime.
-	RetryTimeout time.Duration
-	// Deprecated: Use SilenceTime.
-	SilenceTimeout time.Duration
 }
 
 // A Client holds the connections to one server or cluster. It is safe for concurrent use.
@@ -97,11 +92,11 @@ func New(config Config) (*Client, error) {
 	if config.TLS != nil && !usesTLS {
 		return nil, localError(ErrInvalid, "Config.TLS needs endpoints that start with https://")
 	}
-	config.SilenceTime = cmp.Or(config.SilenceTime, config.SilenceTimeout, defaultSilenceTime)
+	config.SilenceTime = cmp.Or(config.SilenceTime, defaultSilenceTime)
 	if config.SilenceTime < silenceTimeMin {
 		return nil, localError(ErrInvalid, "Config.SilenceTime must be at least %v", silenceTimeMin)
 	}
-	config.RetryTime = cmp.Or(config.RetryTime, config.RetryTimeout, defaultRetryTime)
+	config.RetryTime = cmp.Or(config.RetryTime, defaultRetryTime)
 	config.Logger = cmp.Or(config.Logger, slog.Default().With("component", "millrace"))
 	security := insecure.NewCredentials()
 	if usesTLS {

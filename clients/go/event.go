@@ -31,8 +31,8 @@ type Event struct {
 	delivery delivery
 }
 
-// A RetryCause is the reason why the previous attempt of an event has failed. It is empty in the first attempt, and
-// until an upgrade from version 0.7.0 is finalized. A newer server can send other values than these constants.
+// A RetryCause is the reason why the previous attempt of an event has failed. It is empty in the first attempt.
+// A newer server can send other values than these constants.
 type RetryCause string
 
 const (
@@ -59,11 +59,6 @@ type RetryLater struct {
 	// Err is the cause, which operators see.
 	Err error
 }
-
-// RetryError is the name of [RetryLater] in version 0.7.0.
-//
-// Deprecated: Use [RetryLater].
-type RetryError = RetryLater
 
 // Error returns the text of the cause.
 func (e *RetryLater) Error() string {

@@ -112,10 +112,10 @@ func TestBusyMemberReturnsWaitingStreamsAndTakesThemAgain(t *testing.T) {
 
 func TestMemberThatIsNotBusyReturnsNothing(t *testing.T) {
 	for reason, change := range map[string]func(*member){
-		"old server":  func(m *member) { deliver(m, span(3, 0, 1)) },
-		"free slot":   func(m *member) { m.concurrency++ },
-		"stopping":    (*member).stop,
-		"new session": func(m *member) { reconnect(m, "first") },
+		"no permission": func(m *member) { deliver(m, span(3, 0, 1)) },
+		"free slot":     func(m *member) { m.concurrency++ },
+		"stopping":      (*member).stop,
+		"new session":   func(m *member) { reconnect(m, "first") },
 	} {
 		t.Run(reason, func(t *testing.T) {
 			m := joined(1)

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"math"
 	"runtime/debug"
-	"sync"
 	"time"
 
 	"millrace.example/clients/go/millracepb"
@@ -92,11 +91,10 @@ type runner struct {
 	subscription *Subscription
 	handler      Handler
 	// It has the values of the caller's context, and never ends.
-	ctx          context.Context
-	jobTimeMax   time.Duration
-	logger       *slog.Logger
-	hasJobEnded  signal
-	limitWarning sync.Once
+	ctx         context.Context
+	jobTimeMax  time.Duration
+	logger      *slog.Logger
+	hasJobEnded signal
 }
 
 // dispatch starts jobs until the context or the subscription ends.
@@ -227,19 +225,10 @@ func (r *runner) handle(ctx context.Context, event Event) error {
 		r.logger.Warn("records were trimmed before they were delivered",
 			"stream", event.Stream, "start_seq_num", event.Trimmed.Start, "end_seq_num", event.Trimmed.End)
 	case len(event.Records) > 0:
-		r.checkRecordLimit(event)
 		return r.handler(ctx, Batch{
 			Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
 			Attempt: event.Attempt, RetryCause: event.RetryCause,
 		})
 	}
 	return nil
-}
-
-func (r *runner) checkRecordLimit(event Event) {
-	if limit := int(r.subscription.request.BatchRecordsMax); limit > 0 && len(event.Records) > limit {
-		r.limitWarning.Do(func() {
-			r.logger.Warn("the server ignores the record limit for batches; upgrade the server", "limit", limit)
-		})
-	}
 }

@@ -156,7 +156,7 @@ func (c *sharedCall) end(err error) {
 		failure = &Error{Code: ErrClosed, Message: "the client is closed"}
 	case status.Code(err) == codes.Unimplemented:
 		failure.Code = errNotImplemented
-		failure.Message = "the server lacks the call AppendMany; upgrade all servers to Millrace 0.8 or later"
+		failure.Message = "the server lacks the call AppendMany; check the endpoint"
 	}
 	for _, e := range c.entries {
 		if e != nil {

@@ -26,7 +26,7 @@ type SubscribeOptions struct {
 	// while a handler runs. It is rounded up to seconds. The default is five minutes.
 	CommitTimeout time.Duration
 	// BatchRecordsMax is the maximum number of records in an event of a consumer. With 1, each record is committed on
-	// its own, which suits long jobs. By default, there is no such limit. A server of version 0.7.0 ignores it.
+	// its own, which suits long jobs. By default, there is no such limit.
 	BatchRecordsMax int
 	// IncludeCommands adds command records, such as fences and trims, to the events.
 	IncludeCommands bool

@@ -4,18 +4,7 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"time"
 )
-
-func TestSettingsKeepTheirOldNames(t *testing.T) {
-	client, err := New(Config{Endpoints: []string{"http://127.0.0.1:1"}, RetryTimeout: -1, SilenceTimeout: time.Minute})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
-	expect(t, client.config.RetryTime, -1)
-	expect(t, client.config.SilenceTime, time.Minute)
-}
 
 func TestErrNoResponseMatchesEachFailureWithoutAResponse(t *testing.T) {
 	for code, failure := range map[Code]*Error{
