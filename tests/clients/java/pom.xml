@@ -2,13 +2,17 @@
 <!-- grpc-java and its code generators. scripts/install-test-tools copies them. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>millrace</groupId>
+  <parent>
+    <groupId>millrace</groupId>
+    <artifactId>tests</artifactId>
+    <version>0</version>
+    <relativePath>../../pom.xml</relativePath>
+  </parent>
   <artifactId>grpc-test-client</artifactId>
-  <version>0</version>
   <packaging>pom</packaging>
   <properties>
-    <grpc.version>1.76.0</grpc.version>
-    <protoc.version>3.25.8</protoc.version>
+    <grpc.version>1.86.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
     <platform>linux-x86_64</platform>
   </properties>
   <profiles>
@@ -25,6 +29,12 @@
     </profile>
   </profiles>
   <dependencies>
+    <!-- The runtime must be as new as the generated code, and grpc-protobuf selects an older one. -->
+    <dependency>
+      <groupId>com.google.protobuf</groupId>
+      <artifactId>protobuf-java</artifactId>
+      <version>${protobuf.version}</version>
+    </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-netty-shaded</artifactId>
@@ -50,7 +60,7 @@
     <dependency>
       <groupId>com.google.protobuf</groupId>
       <artifactId>protoc</artifactId>
-      <version>${protoc.version}</version>
+      <version>${protobuf.version}</version>
       <classifier>${platform}</classifier>
       <type>exe</type>
     </dependency>

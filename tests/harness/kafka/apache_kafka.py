@@ -11,7 +11,7 @@ from harness.kafka.kafka_clients import Clients
 from harness.kafka.raw_kafka import Connection
 from harness.servers.millrace_process import ROOT, free_port, wait_until
 
-VERSION = "4.3.1"
+VERSION = "4.4.0"
 # Downloads and builds of other projects.
 TOOLS = pathlib.Path(os.environ.get("KAFKA_TOOLS") or ROOT / "target" / "kafka")
 # These options halve the CPU time of a short run. Benchmarks do not use them.

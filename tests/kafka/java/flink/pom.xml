@@ -2,11 +2,16 @@
 <!-- Flink, with the Kafka client that its connector selects. scripts/install-test-tools copies the JARs. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>millrace</groupId>
+  <parent>
+    <groupId>millrace</groupId>
+    <artifactId>tests</artifactId>
+    <version>0</version>
+    <relativePath>../../../pom.xml</relativePath>
+  </parent>
   <artifactId>kafka-test-flink</artifactId>
-  <version>0</version>
   <packaging>pom</packaging>
   <dependencies>
+    <!-- The latest Kafka connector is released only for Flink 2.2. -->
     <dependency>
       <groupId>org.apache.flink</groupId>
       <artifactId>flink-clients</artifactId>
@@ -29,8 +34,13 @@
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>2.0.20</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
 </project>
