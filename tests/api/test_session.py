@@ -265,7 +265,12 @@ def test_large_frames_are_compressed_as_requested(stream, accept_encoding, flag)
 
 @pytest.mark.parametrize(
     "agent,accept_encoding,flag",
-    [("s2-sdk-go/v0.19.0", "gzip", 0), ("s2-sdk-go/v0.19.0", "zstd, gzip", ZSTD), ("s2-sdk-rust/0.35.3", "gzip", GZIP)],
+    [
+        ("s2-sdk-go/v0.19.0", "gzip", 0),
+        ("s2-sdk-go/v0.19.0", "zstd, gzip", ZSTD),
+        ("s2-sdk-go/0.32.0", "gzip", GZIP),
+        ("s2-sdk-rust/0.35.3", "gzip", GZIP),
+    ],
 )
 def test_the_gzip_that_go_adds_by_itself_is_ignored(stream, agent, accept_encoding, flag):
     stream.append("x" * 4000)

@@ -168,10 +168,11 @@ pub(crate) fn header(headers: &HeaderMap, name: impl http::header::AsHeaderName)
 ///
 /// Go's HTTP library adds `gzip` to a request that lacks the header, and gzip slows reads more than tenfold. With
 /// compression on, S2's Go SDK sends `zstd, gzip` instead. The other SDKs send `gzip` alone if their user selects it,
-/// so only the user agent separates the two cases.
+/// so only the user agent separates the two cases. Since 0.30.0, the Go SDK does as the others do, and the version in
+/// its user agent has no `v`.
 #[must_use]
 pub(crate) fn requested_encodings(headers: &HeaderMap) -> Option<&str> {
-    let is_go_sdk = || header(headers, USER_AGENT).is_some_and(|agent| agent.starts_with("s2-sdk-go/"));
+    let is_go_sdk = || header(headers, USER_AGENT).is_some_and(|agent| agent.starts_with("s2-sdk-go/v"));
     header(headers, ACCEPT_ENCODING).filter(|codings| *codings != "gzip" || !is_go_sdk())
 }
 
