@@ -138,6 +138,8 @@ def main():
             recorded = suite_report.load(broker)
             recorded[name] = recorded[name] | results if arguments.k else results
             suite_report.save(broker, recorded)
+            if arguments.apache_kafka and not arguments.k:
+                suite_report.save_versions(name)
         is_partial = arguments.k or arguments.bootstrap
         for test in suite_report.unexplained(name, results):
             if test in results or not is_partial:

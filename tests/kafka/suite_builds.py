@@ -13,6 +13,7 @@ from harness.servers.millrace_process import ROOT
 
 HERE = pathlib.Path(__file__).resolve().parent
 # Confluent's JavaScript client contains the complete source of librdkafka, including its tests.
+# The version is that of the results in suite_results. A newer one needs a new record on Apache Kafka.
 LIBRDKAFKA_VERSION = "2.15.1"
 LIBRDKAFKA_PACKAGE = "@confluentinc/kafka-javascript@1.10.1"
 GO_ENVIRONMENT = {"GOTOOLCHAIN": "local", "GOCACHE": str(ROOT / "target/go-build"), "GOFLAGS": "-mod=readonly"}

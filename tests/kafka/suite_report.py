@@ -14,13 +14,13 @@ from harness.servers.millrace_process import ROOT
 RESULTS = pathlib.Path(__file__).resolve().parent / "suite_results"
 PAGE = ROOT / "docs/contributors/kafka-test-suites.md"
 
-INTRODUCTION = f"""\
+INTRODUCTION = """\
 <!-- Generated. To update it, run: target/venv/bin/python tests/kafka/run_suites.py --page -->
 
 # Kafka test suites
 
 Kafka clients have their own tests, which run against a broker. This page compares their results on Millrace and on
-Apache Kafka {apache_kafka.VERSION}.
+Apache Kafka. The table names the versions with which the results were recorded.
 
 `tests/kafka/suite_results` has the result of each test. Its `differences.toml` lists the tests to which each reason
 below applies.
@@ -41,6 +41,12 @@ def load(broker):
 
 def save(broker, results):
     (RESULTS / f"{broker}.json").write_text(json.dumps(results, indent=1, sort_keys=True) + "\n")
+
+
+def save_versions(suite):
+    """Notes the versions with which the results of a suite on Apache Kafka were recorded."""
+    versions = {"apache-kafka": apache_kafka.VERSION, "suite": SUITES[suite].version()}
+    save("versions", load("versions") | {suite: versions})
 
 
 def differences():
@@ -64,11 +70,14 @@ def unexplained(suite, results):
 
 def page():
     kafka, millrace = load("apache-kafka"), load("millrace")
-    lines = [INTRODUCTION, "| Suite | Tests | Pass on Apache Kafka | Of these, pass on Millrace |", "|---|---|---|---|"]
-    for name, suite in SUITES.items():
+    lines = [INTRODUCTION, "| Suite | Apache Kafka | Tests | Pass on Apache Kafka | Of these, pass on Millrace |"]
+    lines.append("|---|---|---|---|---|")
+    for name in SUITES:
+        versions = load("versions")[name]
         passing = [test for test, result in kafka[name].items() if result == PASS]
         both = [test for test in passing if millrace[name].get(test) == PASS]
-        lines.append(f"| [{name}](#{name}) {suite.version()} | {len(kafka[name])} | {len(passing)} | {len(both)} |")
+        counts = f"{len(kafka[name])} | {len(passing)} | {len(both)}"
+        lines.append(f"| [{name}](#{name}) {versions['suite']} | {versions['apache-kafka']} | {counts} |")
     lines += ["", "## Reasons for differences", "", "| Reason | Explanation |", "|---|---|"]
     lines += [f"| {each['name']} | {' '.join(each['explanation'].split())} |" for each in differences()]
     for name, suite in SUITES.items():
