@@ -11,7 +11,7 @@ import pytest
 from harness.protocols import raw_grpc, raw_http
 from harness.protocols.append_many import Call, Post
 from harness.protocols.raw_grpc import field, framed
-from harness.servers.millrace_process import Millrace, wait_until
+from harness.servers.millrace_process import Millrace
 from harness.services.fake_s3 import Bucket
 
 pytestmark = pytest.mark.millrace_only
@@ -215,27 +215,25 @@ def test_anonymous_http_entries_use_up_only_the_memory_share_of_their_basin(tmp_
     uploads_allowed.set()
     with Bucket().endpoint() as endpoint, contextlib.ExitStack() as stack:
         endpoint.intercept = lambda request: request.operation == "PUT" and not uploads_allowed.wait(120)
-        arguments = ["--tier", Bucket.URL, "--workers", "1", "--worker-bytes-max", "64MiB"]
+        arguments = ["--tier", Bucket.URL, "--workers", "1", "--worker-bytes-max", "32MiB"]
         server = Millrace(tmp_path / "data", driver, arguments)
         server.environment = endpoint.environment
         account = raw_http.Account(stack.enter_context(server).target)
         stack.callback(uploads_allowed.set)
         greedy, other = account.create_basin(), account.create_basin()
         slow = greedy.create_stream({"storage_class": "standard"})
-        fast_streams = [other.create_stream(), greedy.create_stream()]
         body = "x" * 500_000
+        # The server admits the entries of a request in one step, so no timeout can release memory between them.
+        entries = [entry(slow, body), entry(greedy.create_stream(), "x"), entry(other.create_stream(), body)]
         uploads_allowed.clear()
 
-        def is_admitted():
-            """The result of the second entry, which is invalid, shows that the first has started."""
-            entries = [entry(slow, body), entry(slow, append={"records": []})]
-            return next(stack.enter_context(Post(server.target, entries)).results)["id"] == 1
+        def statuses():
+            """Returns the statuses by ID. If the slow entry is rejected, its result precedes the other two."""
+            results, found = stack.enter_context(Post(server.target, entries)).results, {}
+            while not found.keys() >= {1, 2}:
+                result = next(results)
+                found[result["id"]] = result.get("status", 200)
+            return found
 
-        def is_only_the_greedy_basin_rejected():
-            assert not all(is_admitted() for _ in range(200))
-            other_status, greedy_status = (post(account, entry(each, body))[0].get("status") for each in fast_streams)
-            assert other_status is None
-            return greedy_status == 429
-
-        # On a slow machine, the first entries can time out and release their memory in between.
-        wait_until(is_only_the_greedy_basin_rejected, "the greedy basin has used up its share", 60)
+        attempts = (statuses() for _ in range(200))
+        assert next((each for each in attempts if 0 in each), "no limit") == {0: 429, 1: 429, 2: 200}

@@ -19,6 +19,7 @@ from harness.protocols import raw_http
 from harness.protocols.raw_http import Session
 from harness.protocols.raw_subscription import Subscription, create_consumer
 from harness.servers import millrace_process
+from harness.services.fake_s3 import Bucket
 
 pytestmark = pytest.mark.millrace_only
 
@@ -118,19 +119,6 @@ def bad_frame(account):
         status, body = raw_http.terminal(payload)
         return raw_http.Response(status, {"content-type": "application/json"}, json.dumps(body).encode())
     return response
-
-
-def basin_deletion_pending(account):
-    def create_after_deletion():
-        """Returns `None` if the deletion has finished first, although a basin with many streams takes some time."""
-        basin = account.create_basin({"create_stream_on_append": True})
-        with concurrent.futures.ThreadPoolExecutor(8) as pool:
-            assert all(a.status == 200 for a in pool.map(lambda n: basin.stream(f"s{n}").append("x"), range(200)))
-        assert account.send("DELETE", "/basins/" + basin.name).status == 202
-        response = account.send("POST", "/basins", {"basin": basin.name})
-        return None if response.status == 201 else response
-
-    return millrace_process.wait_until(create_after_deletion, "a creation arrives during a deletion", 120)
 
 
 def basin_not_found(account):
@@ -264,7 +252,6 @@ TRIGGERS = [
     bad_proto,
     bad_query,
     bad_frame,
-    basin_deletion_pending,
     basin_not_found,
     client_hangup,
     decryption_failed,
@@ -356,6 +343,17 @@ def test_too_many_tokens_trigger_quota_exhausted(start):
     check("quota_exhausted", response)
 
 
+def test_unfinished_deletion_triggers_basin_deletion_pending(start):
+    with Bucket().endpoint() as endpoint:
+        account = raw_http.Account(start("--tier", Bucket.URL, **endpoint.environment).target)
+        basin = account.create_basin()
+        assert basin.create_stream({"storage_class": "standard"}).append("x").status == 200
+        # The removal of a Standard stream needs an upload, so the deletion cannot finish.
+        endpoint.intercept = lambda request: request.operation == "PUT" and request.fail(503, "SlowDown")
+        assert account.send("DELETE", "/basins/" + basin.name).status == 202
+        check("basin_deletion_pending", account.send("POST", "/basins", {"basin": basin.name}))
+
+
 def test_too_many_sessions_trigger_rate_limited(start):
     server = start("--sessions-max", "1", "--workers", "1")
     stream = raw_http.Account(server.target).create_basin().create_stream()
@@ -440,6 +438,7 @@ TRIGGERED_SEPARATELY = {
     "writer_conflict",
     "authn",
     "permission_denied",
+    "basin_deletion_pending",
     "quota_exhausted",
     "rate_limited",
     "hot_server",
