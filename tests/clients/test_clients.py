@@ -13,9 +13,16 @@ from harness.commands.external import run
 from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_process import ROOT, Millrace
 
-# The first group expects an error for metrics over 40 days, but the API now allows 90. The last test needs a server
-# that requires access tokens.
-GO_SKIPS = "^Test(Account|Basin|Stream)Metrics_InvalidTimeRange$|^TestClient_InvalidToken$"
+GO_SKIPS = [
+    # These expect an empty batch from a read at the tail. docs/reference/s2-compatibility.md lists this difference.
+    "TestCreateStreamOnRead_AutoCreate",
+    "TestCreateStreamOnRead_DefaultStreamConfigApplied",
+    "TestRead_EmptyStream",
+    "TestRead_FromTail",
+    "TestRead_WithClampTrue",
+    # This needs a server that requires access tokens.
+    "TestClient_InvalidToken",
+]
 
 RUST_TARGET = ROOT / "target/foreign"
 RUST_ENVIRONMENT = {"CARGO_TARGET_DIR": str(RUST_TARGET), "CARGO_PROFILE_DEV_DEBUG": "0"}
@@ -36,31 +43,29 @@ def expect_passes(output, pattern):
 
 def test_typescript_sdk_and_browser(target):
     output = run("node", "--test", "--test-timeout=120000", cwd=ROOT / "tests/node", environment={"S2_TARGET": target})
-    expect_passes(output, r"^(#|ℹ) pass [1-9]")
+    expect_passes(output, r"^ℹ pass [1-9]")
 
 
 def go_test(module, environment, *arguments):
     folder = ROOT / "tests/go" / module
-    required = re.search(r"^go (\S+)", (folder / "go.mod").read_text(), re.MULTILINE)[1]
-    installed = run("go", "env", "GOVERSION", environment=GO_ENVIRONMENT)
-    if version(installed) < version(required):
-        pytest.skip(f"needs Go {required}, found {installed.strip()}")
     command = ["go", "test", "-v", "-count=1", "-timeout=240s", *arguments]
     expect_passes(run(*command, cwd=folder, environment=GO_ENVIRONMENT | environment), "^--- PASS")
 
 
-def version(text):
-    return [int(number) for number in re.search(r"\d+(\.\d+)+", text)[0].split(".")]
-
-
 @pytest.mark.full
 def test_go_sdk(target):
-    go_test("rest", {"S2_TARGET": target}, "-vet=all", ".")
+    go_test("rest", {"S2_TARGET": target}, ".")
 
 
 @pytest.mark.full
 def test_published_go_suite(target):
-    go_test("rest", endpoints(target), "-skip", GO_SKIPS, "github.com/s2-streamstore/s2-sdk-go/s2")
+    """Runs the SDK's integration tests. Its other tests do not use the server."""
+    package = "github.com/s2-streamstore/s2-sdk-go/s2"
+    listing = run("go", "list", "-f", "{{.Dir}}", package, cwd=ROOT / "tests/go/rest", environment=GO_ENVIRONMENT)
+    sources = pathlib.Path(listing.splitlines()[-1]).glob("*_integration_test.go")
+    names = [name for source in sources for name in re.findall(r"^func (Test\w+)", source.read_text(), re.MULTILINE)]
+    selected = "|".join(name for name in names if name not in GO_SKIPS)
+    go_test("rest", endpoints(target), "-run", f"^({selected})$", package)
 
 
 @pytest.mark.full

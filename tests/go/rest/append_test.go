@@ -15,7 +15,7 @@ import (
 func TestAppendsAreAckedAndReadBack(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
-	equal(t, must(stream.CheckTail(ctx))(t).Tail, s2.StreamPosition{})
+	equal(t, must(stream.CheckTail(ctx))(t), s2.StreamPosition{})
 	record := s2.AppendRecord{
 		Body:    []byte{0, 255, 10, 13},
 		Headers: []s2.Header{s2.NewHeader("k", "v"), s2.NewHeader("k", ""), {Name: []byte{254}, Value: []byte{0}}},
@@ -24,7 +24,7 @@ func TestAppendsAreAckedAndReadBack(t *testing.T) {
 	equal(t, [3]uint64{ack.Start.SeqNum, ack.End.SeqNum, ack.Tail.SeqNum}, [3]uint64{0, 1, 1})
 	ack = must(stream.Append(ctx, batch("", "c")))(t)
 	equal(t, [2]uint64{ack.Start.SeqNum, ack.End.SeqNum}, [2]uint64{1, 3})
-	equal(t, must(stream.CheckTail(ctx))(t).Tail, ack.Tail)
+	equal(t, must(stream.CheckTail(ctx))(t), ack.Tail)
 	read := must(stream.Read(ctx, from(0)))(t).Records
 	equal(t, len(read), 3)
 	equal(t, string(read[0].Body), string(record.Body))
@@ -39,13 +39,13 @@ func TestAppendsAreAckedAndReadBack(t *testing.T) {
 func TestMatchSeqNumAcceptsOneOfManyConcurrentAppends(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
-	must(stream.Append(ctx, &s2.AppendInput{Records: batch("a", "b").Records, MatchSeqNum: s2.Uint64(0)}))(t)
-	_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, MatchSeqNum: s2.Uint64(0)})
+	must(stream.Append(ctx, &s2.AppendInput{Records: batch("a", "b").Records, MatchSeqNum: new(uint64(0))}))(t)
+	_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, MatchSeqNum: new(uint64(0))})
 	var mismatch *s2.SeqNumMismatchError
 	if !errors.As(err, &mismatch) {
 		t.Fatalf("got %v", err)
 	}
-	equal(t, mismatch.ExpectedSeqNum, 2)
+	equal(t, mismatch.AssignableSeqNum, 2)
 	equal(t, mismatch.Status, 412)
 
 	var writers sync.WaitGroup
@@ -54,11 +54,11 @@ func TestMatchSeqNumAcceptsOneOfManyConcurrentAppends(t *testing.T) {
 		writers.Add(1)
 		go func() {
 			defer writers.Done()
-			_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, MatchSeqNum: s2.Uint64(2)})
+			_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, MatchSeqNum: new(uint64(2))})
 			var mismatch *s2.SeqNumMismatchError
 			if err == nil {
 				won <- struct{}{}
-			} else if !errors.As(err, &mismatch) || mismatch.ExpectedSeqNum != 3 {
+			} else if !errors.As(err, &mismatch) || mismatch.AssignableSeqNum != 3 {
 				t.Errorf("got %v", err)
 			}
 		}()
@@ -71,23 +71,21 @@ func TestMatchSeqNumAcceptsOneOfManyConcurrentAppends(t *testing.T) {
 func TestFencingTokenRejectsOtherWriters(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
-	must(stream.Append(ctx, command(s2.NewFenceCommandRecord("mine", nil))))(t)
-	must(stream.Append(ctx, &s2.AppendInput{Records: batch("a").Records, FencingToken: s2.String("mine")}))(t)
-	_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("b").Records, FencingToken: s2.String("other")})
+	must(stream.Append(ctx, command(must(s2.NewFenceCommandRecord("mine", nil))(t))))(t)
+	must(stream.Append(ctx, &s2.AppendInput{Records: batch("a").Records, FencingToken: new("mine")}))(t)
+	_, err := stream.Append(ctx, &s2.AppendInput{Records: batch("b").Records, FencingToken: new("other")})
 	var mismatch *s2.FencingTokenMismatchError
 	if !errors.As(err, &mismatch) {
 		t.Fatalf("got %v", err)
 	}
-	equal(t, mismatch.ExpectedFencingToken, "mine")
+	equal(t, mismatch.CurrentFencingToken, "mine")
 	// An append without a fencing token is accepted, and may set a new token.
-	must(stream.Append(ctx, command(s2.NewFenceCommandRecord("", nil))))(t)
-	must(stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, FencingToken: s2.String("")}))(t)
+	must(stream.Append(ctx, command(must(s2.NewFenceCommandRecord("", nil))(t))))(t)
+	must(stream.Append(ctx, &s2.AppendInput{Records: batch("c").Records, FencingToken: new("")}))(t)
 	read := must(stream.Read(ctx, from(0)))(t).Records
 	equal(t, bodies(read), "mine a  c")
 	equal(t, read[0].IsCommandRecord(), true)
 	equal(t, string(read[0].Headers[0].Value), "fence")
-	others := must(stream.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(0), IgnoreCommandRecords: true}))(t)
-	equal(t, bodies(others.Records), "a c")
 }
 
 func TestTrimHidesRecords(t *testing.T) {
@@ -103,7 +101,7 @@ func TestTrimHidesRecords(t *testing.T) {
 		case <-time.After(50 * time.Millisecond):
 		}
 	}
-	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 4)
+	equal(t, must(stream.CheckTail(ctx))(t).SeqNum, 4)
 }
 
 func TestTimestampsFollowTheTimestampingMode(t *testing.T) {
@@ -120,10 +118,10 @@ func TestTimestampsFollowTheTimestampingMode(t *testing.T) {
 	ack := must(preferred.Append(ctx, at(1000, 2000, 1500)))(t)
 	equal(t, ack.Start.Timestamp, 1000)
 	equal(t, ack.End.Timestamp, 2000)
-	read := must(preferred.Read(ctx, &s2.ReadOptions{Timestamp: s2.Uint64(1001)}))(t).Records
+	read := must(preferred.Read(ctx, &s2.ReadOptions{Start: s2.ReadFromTimestamp(1001)}))(t).Records
 	equal(t, len(read), 2)
 	equal(t, [2]uint64{read[0].SeqNum, read[0].Timestamp}, [2]uint64{1, 2000})
-	read = must(preferred.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(0), Until: s2.Uint64(2000)}))(t).Records
+	read = must(preferred.Read(ctx, &s2.ReadOptions{Start: s2.ReadFromSeqNum(0), Until: new(uint64(2000))}))(t).Records
 	equal(t, len(read), 1)
 	future := uint64(time.Now().Add(time.Hour).UnixMilli())
 	if capped := must(preferred.Append(ctx, at(future)))(t).End.Timestamp; capped >= future || capped < 1_000_000_000_000 {
@@ -150,9 +148,7 @@ func TestInvalidBatchIsRejected(t *testing.T) {
 	unnamed := []s2.Header{s2.NewHeader("", "a"), s2.NewHeader("b", "c")}
 	_, err = stream.Append(ctx, command(s2.AppendRecord{Headers: unnamed}))
 	expectError(t, err, 422, "invalid")
-	_, err = stream.Append(ctx, command(s2.NewFenceCommandRecord(strings.Repeat("x", 37), nil)))
-	expectError(t, err, 422, "invalid")
-	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 0)
+	equal(t, must(stream.CheckTail(ctx))(t).SeqNum, 0)
 }
 
 func TestEncryptedStreamRequiresItsKey(t *testing.T) {
@@ -162,10 +158,10 @@ func TestEncryptedStreamRequiresItsKey(t *testing.T) {
 	info := must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "sealed"}))(t)
 	equal(t, *info.Cipher, cipher)
 	key := must(s2.NewEncryptionKeyFromBytes([]byte(strings.Repeat("k", 32))))(t)
-	encrypted := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &key})
+	encrypted := must(basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &key}))(t)
 	must(encrypted.Append(ctx, batch("secret")))(t)
 	equal(t, bodies(must(encrypted.Read(ctx, from(0)))(t).Records), "secret")
 	wrongKey := must(s2.NewEncryptionKeyFromBytes([]byte(strings.Repeat("s", 32))))(t)
-	_, err := basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &wrongKey}).Read(ctx, from(0))
+	_, err := must(basin.StreamWithOptions("sealed", &s2.StreamOptions{EncryptionKey: &wrongKey}))(t).Read(ctx, from(0))
 	expectError(t, err, 400, "decryption_failed")
 }

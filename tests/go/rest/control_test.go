@@ -21,7 +21,7 @@ func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 			t.Fatalf("created at %v, deleted at %v", info.CreatedAt, info.DeletedAt)
 		}
 	}
-	page := must(s.Basins.List(ctx, &s2.ListBasinsArgs{Prefix: prefix, Limit: s2.Ptr(2)}))(t)
+	page := must(s.Basins.List(ctx, &s2.ListBasinsArgs{Prefix: prefix, Limit: new(2)}))(t)
 	equal(t, len(page.Basins), 2)
 	equal(t, page.HasMore, true)
 	page = must(s.Basins.List(ctx, &s2.ListBasinsArgs{Prefix: prefix, StartAfter: prefix + "-1"}))(t)
@@ -29,12 +29,12 @@ func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	equal(t, page.HasMore, false)
 
 	name := s2.BasinName(prefix + "-0")
-	express := s2.StorageClassExpress
+	express := "express"
 	change := s2.BasinReconfiguration{
-		CreateStreamOnAppend: s2.Bool(true),
+		CreateStreamOnAppend: new(true),
 		DefaultStreamConfig: &s2.StreamReconfiguration{
 			StorageClass:    &express,
-			RetentionPolicy: &s2.RetentionPolicy{Age: s2.Int64(77)},
+			RetentionPolicy: &s2.RetentionPolicy{Age: new(uint64(77))},
 		},
 	}
 	must(s.Basins.Reconfigure(ctx, s2.ReconfigureBasinArgs{Basin: name, Config: change}))(t)
@@ -52,12 +52,11 @@ func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	}
 
 	expectOK(t, s.Basins.Delete(ctx, name))
-	remaining := s.Basins.Iter(ctx, &s2.ListBasinsArgs{Prefix: prefix, Limit: s2.Ptr(1)})
 	count := 0
-	for remaining.Next() {
+	for _, err := range s.Basins.ListAll(ctx, &s2.ListAllBasinsArgs{Prefix: prefix}) {
+		expectOK(t, err)
 		count++
 	}
-	expectOK(t, remaining.Err())
 	equal(t, count, 2)
 	_, err := s.Basins.Create(ctx, s2.CreateBasinArgs{Basin: name})
 	expectError(t, err, 409, "basin_deletion_pending")
@@ -72,23 +71,22 @@ func TestStreamsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 		info := must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: name}))(t)
 		equal(t, info.Name, name)
 	}
-	page := must(basin.Streams.List(ctx, &s2.ListStreamsArgs{Prefix: "dir 0/", Limit: s2.Ptr(3)}))(t)
+	page := must(basin.Streams.List(ctx, &s2.ListStreamsArgs{Prefix: "dir 0/", Limit: new(3)}))(t)
 	equal(t, len(page.Streams), 3)
 	equal(t, page.HasMore, true)
-	all := basin.Streams.Iter(ctx, &s2.ListStreamsArgs{Limit: s2.Ptr(2)})
 	count := 0
-	for all.Next() {
+	for _, err := range basin.Streams.ListAll(ctx, nil) {
+		expectOK(t, err)
 		count++
 	}
-	expectOK(t, all.Err())
 	equal(t, count, 7)
 
 	name := s2.StreamName("dir 0/é0")
 	arrival := s2.TimestampingModeArrival
 	got := must(basin.Streams.Reconfigure(ctx, s2.ReconfigureStreamArgs{Stream: name, Config: s2.StreamReconfiguration{
 		RetentionPolicy: &s2.RetentionPolicy{Infinite: &s2.InfiniteRetention{}},
-		Timestamping:    &s2.TimestampingReconfiguration{Mode: &arrival, Uncapped: s2.Bool(true)},
-		DeleteOnEmpty:   &s2.DeleteOnEmptyReconfiguration{MinAgeSecs: s2.Int64(9)},
+		Timestamping:    &s2.TimestampingReconfiguration{Mode: &arrival, Uncapped: new(true)},
+		DeleteOnEmpty:   &s2.DeleteOnEmptyReconfiguration{MinAgeSecs: new(uint64(9))},
 	}}))(t)
 	equal(t, *got.Timestamping.Mode, arrival)
 	got = must(basin.Streams.GetConfig(ctx, name))(t)
@@ -135,7 +133,7 @@ func TestEnsureReportsItsResult(t *testing.T) {
 	name := s2.BasinName(unique("go"))
 	ensured := must(s.Basins.Ensure(ctx, s2.EnsureBasinArgs{Basin: name}))(t)
 	equal(t, ensured.Result, s2.ProvisionResultCreated)
-	appendable := &s2.BasinConfig{CreateStreamOnAppend: s2.Bool(true)}
+	appendable := &s2.BasinConfig{CreateStreamOnAppend: new(true)}
 	ensured = must(s.Basins.Ensure(ctx, s2.EnsureBasinArgs{Basin: name, Config: appendable}))(t)
 	equal(t, ensured.Result, s2.ProvisionResultUpdated)
 	ensured = must(s.Basins.Ensure(ctx, s2.EnsureBasinArgs{Basin: name, Config: appendable}))(t)
@@ -155,7 +153,8 @@ func TestMissingAndDuplicateResourcesReturnTheirErrorCodes(t *testing.T) {
 	must(basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "taken"}))(t)
 	_, err = basin.Streams.Create(ctx, s2.CreateStreamArgs{Stream: "taken"})
 	expectError(t, err, 409, "resource_already_exists")
-	expectError(t, basin.Streams.Delete(ctx, "missing"), 404, "stream_not_found")
+	// The SDK takes the status 404 for a successful deletion, if it has the resource's own code.
+	expectOK(t, basin.Streams.Delete(ctx, "missing"))
 	_, err = basin.Stream("missing").CheckTail(ctx)
 	expectError(t, err, 404, "stream_not_found")
 	_, err = basin.Stream("missing").Append(ctx, batch("a"))
@@ -164,7 +163,7 @@ func TestMissingAndDuplicateResourcesReturnTheirErrorCodes(t *testing.T) {
 	missingBasin := unique("nowhere")
 	_, err = s.Basins.GetConfig(ctx, s2.BasinName(missingBasin))
 	expectError(t, err, 404, "basin_not_found")
-	expectError(t, s.Basins.Delete(ctx, s2.BasinName(missingBasin)), 404, "basin_not_found")
+	expectOK(t, s.Basins.Delete(ctx, s2.BasinName(missingBasin)))
 	_, err = s.Basin(missingBasin).Streams.List(ctx, nil)
 	expectError(t, err, 404, "basin_not_found")
 	_, err = s.Basin(missingBasin).Stream("s").Append(ctx, batch("a"))
@@ -179,8 +178,8 @@ func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
 	issued := must(s.AccessTokens.Issue(ctx, s2.IssueAccessTokenArgs{
 		ID: id,
 		Scope: s2.AccessTokenScope{
-			Basins:   &s2.ResourceSet{Exact: s2.String(basin.Name())},
-			Streams:  &s2.ResourceSet{Prefix: s2.String("mine/")},
+			Basins:   &s2.ResourceSet{Exact: new(basin.Name())},
+			Streams:  &s2.ResourceSet{Prefix: new("mine/")},
 			OpGroups: &s2.PermittedOperationGroups{Basin: &s2.ReadWritePermissions{Read: true, Write: true}},
 			Ops:      []string{s2.OperationAppend, s2.OperationRead},
 		},
@@ -207,5 +206,6 @@ func TestATokenIsIssuedListedUsedAndRevoked(t *testing.T) {
 	expectOK(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}))
 	_, err = scopedBasin.Stream("s").Append(ctx, batch("b"))
 	expectError(t, err, 401, "authn")
-	expectError(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}), 404, "access_token_not_found")
+	// The SDK takes the error access_token_not_found for a success.
+	expectOK(t, s.AccessTokens.Revoke(ctx, s2.RevokeAccessTokenArgs{ID: id}))
 }

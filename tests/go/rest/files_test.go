@@ -23,8 +23,8 @@ func splitIntoBatches(content []byte) []*s2.AppendInput {
 		record := s2.AppendRecord{Body: content[:size]}
 		content = content[size:]
 		last := inputs[len(inputs)-1]
-		freeBytes := s2.MaxBatchMeteredBytes - s2.MeteredBatchBytes(last.Records)
-		if len(last.Records) > 0 && freeBytes < int64(s2.MeteredPayloadBytes(record)) {
+		freeBytes := s2.MaxBatchMeteredBytes - last.MeteredBytes()
+		if len(last.Records) > 0 && freeBytes < record.MeteredBytes() {
 			last = &s2.AppendInput{}
 			inputs = append(inputs, last)
 		}
@@ -56,8 +56,8 @@ func randomFileContent(t *testing.T) []byte {
 func TestFileRoundTripsThroughSessions(t *testing.T) {
 	ctx := start(t)
 	stream, content := newStream(t, ctx), randomFileContent(t)
-	session := must(stream.AppendSession(ctx, &s2.AppendSessionOptions{MaxInflightBytes: 16 << 20}))(t)
-	var tickets []*s2.BatchSubmitTicket
+	session := must(stream.AppendSession(ctx, &s2.AppendSessionOptions{MaxUnackedBytes: new(uint64(16 << 20))}))(t)
+	var tickets []*s2.Ticket
 	count := 0
 	for _, input := range splitIntoBatches(content) {
 		tickets = append(tickets, submit(t, ctx, session, input))

@@ -19,36 +19,33 @@ func TestAReadStopsAtItsLimits(t *testing.T) {
 		t.Helper()
 		return bodies(must(stream.Read(ctx, &options))(t).Records)
 	}
-	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(1), Count: s2.Uint64(2)}), "b c")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromSeqNum(1), Count: new(uint64(2))}), "b c")
 	// Each record has a metered size of nine bytes.
-	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(27)}), "a b c")
-	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(26)}), "a b")
-	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Bytes: s2.Uint64(8)}), "")
-	equal(t, read(s2.ReadOptions{SeqNum: s2.Uint64(0), Count: s2.Uint64(0)}), "")
-	equal(t, read(s2.ReadOptions{TailOffset: s2.Int64(1)}), "d")
-	equal(t, read(s2.ReadOptions{TailOffset: s2.Int64(99)}), "a b c d")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromSeqNum(0), Bytes: new(uint64(27))}), "a b c")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromSeqNum(0), Bytes: new(uint64(26))}), "a b")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromSeqNum(0), Bytes: new(uint64(8))}), "")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromTailOffset(1)}), "d")
+	equal(t, read(s2.ReadOptions{Start: s2.ReadFromTailOffset(99)}), "a b c d")
 }
 
 func TestReadingAtTheTailIsATypedErrorOrAWait(t *testing.T) {
 	ctx := start(t)
-	// With retries enabled, the SDK drops the tail from this error.
-	noRetries := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: 1}})
-	stream := newStreamWithConfig(t, ctx, noRetries, nil)
+	stream := newStream(t, ctx)
 	must(stream.Append(ctx, batch("a")))(t)
 	for _, seqNum := range []uint64{1, 9} {
 		_, err := stream.Read(ctx, from(seqNum))
-		var beyond *s2.RangeNotSatisfiableError
-		if !errors.As(err, &beyond) || beyond.Tail == nil {
+		var beyond *s2.ReadUnwrittenError
+		if !errors.As(err, &beyond) {
 			t.Fatalf("got %v", err)
 		}
 		equal(t, beyond.Tail.SeqNum, 1)
 	}
-	waited := must(stream.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(9), Clamp: s2.Bool(true), Wait: s2.Int32(1)}))(t)
+	waited := must(stream.Read(ctx, &s2.ReadOptions{Start: s2.ReadFromSeqNum(9), Clamp: new(true), Wait: new(uint32(1))}))(t)
 	equal(t, len(waited.Records), 0)
 
 	result := make(chan string)
 	go func() {
-		batch, err := stream.Read(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(1), Wait: s2.Int32(4)})
+		batch, err := stream.Read(ctx, &s2.ReadOptions{Start: s2.ReadFromSeqNum(1), Wait: new(uint32(4))})
 		if err != nil {
 			result <- err.Error()
 			return
@@ -93,7 +90,7 @@ func (r *encodingRecorder) RoundTrip(request *http.Request) (*http.Response, err
 
 func TestAReadIsCompressedOnlyIfTheUserEnablesIt(t *testing.T) {
 	ctx := start(t)
-	for compression, expected := range map[s2.CompressionType]string{s2.CompressionNone: "", s2.CompressionGzip: "zstd"} {
+	for compression, expected := range map[s2.CompressionType]string{s2.CompressionNone: "", s2.CompressionGzip: "gzip"} {
 		recorder := &encodingRecorder{}
 		options := s2.ClientOptions{Compression: compression, HTTPClient: &http.Client{Transport: recorder}}
 		stream := newStreamWithConfig(t, ctx, clientWith("ignored", options), nil)

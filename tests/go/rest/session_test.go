@@ -12,12 +12,12 @@ import (
 	"github.com/s2-streamstore/s2-sdk-go/s2"
 )
 
-func submit(t *testing.T, ctx context.Context, session *s2.AppendSession, input *s2.AppendInput) *s2.BatchSubmitTicket {
+func submit(t *testing.T, ctx context.Context, session *s2.AppendSession, input *s2.AppendInput) *s2.Ticket {
 	t.Helper()
-	return must(must(session.Submit(input))(t).Wait(ctx))(t)
+	return must(session.Submit(ctx, input))(t)
 }
 
-func ackOf(t *testing.T, ctx context.Context, ticket *s2.BatchSubmitTicket) *s2.AppendAck {
+func ackOf(t *testing.T, ctx context.Context, ticket *s2.Ticket) *s2.AppendAck {
 	t.Helper()
 	return must(ticket.Ack(ctx))(t)
 }
@@ -25,7 +25,7 @@ func ackOf(t *testing.T, ctx context.Context, ticket *s2.BatchSubmitTicket) *s2.
 // readSession reads the first count records with a read session.
 func readSession(t *testing.T, ctx context.Context, stream *s2.StreamClient, count uint64) []s2.SequencedRecord {
 	t.Helper()
-	session := must(stream.ReadSession(ctx, &s2.ReadOptions{SeqNum: s2.Uint64(0), Count: &count}))(t)
+	session := must(stream.ReadSession(ctx, &s2.ReadOptions{Start: s2.ReadFromSeqNum(0), Count: &count}))(t)
 	defer session.Close()
 	var records []s2.SequencedRecord
 	for session.Next() {
@@ -39,10 +39,10 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
 	session := must(stream.AppendSession(ctx, nil))(t)
-	var tickets []*s2.BatchSubmitTicket
+	var tickets []*s2.Ticket
 	for i := range uint64(500) {
 		// Each condition holds only if the batches arrive in order.
-		input := &s2.AppendInput{Records: batch(fmt.Sprint(i), "").Records, MatchSeqNum: s2.Uint64(2 * i)}
+		input := &s2.AppendInput{Records: batch(fmt.Sprint(i), "").Records, MatchSeqNum: new(uint64(2 * i))}
 		tickets = append(tickets, submit(t, ctx, session, input))
 	}
 	for i, ticket := range tickets {
@@ -50,7 +50,7 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 		equal(t, [2]uint64{ack.Start.SeqNum, ack.End.SeqNum}, [2]uint64{2 * uint64(i), 2*uint64(i) + 2})
 	}
 	expectOK(t, session.Close())
-	equal(t, session.LastAckedPosition().End.SeqNum, 1000)
+	equal(t, session.State().LastAck.End.SeqNum, 1000)
 	for i, record := range readSession(t, ctx, stream, 1000) {
 		equal(t, record.SeqNum, uint64(i))
 		if i%2 == 0 {
@@ -59,25 +59,20 @@ func TestAPipelinedSessionAcksInOrder(t *testing.T) {
 	}
 }
 
-// The SDK receives a session's acks, error and end from two channels, in no fixed order. It can miss an error that
-// closely follows an ack; the batch then times out and is resent in a new session. The test therefore waits for the ack
-// first and uses a short timeout.
 func TestFailedConditionEndsTheSessionAfterEarlierAcks(t *testing.T) {
 	ctx := start(t)
-	manyRetries := &s2.RetryConfig{MaxAttempts: 50, MaxBaseDelay: 100 * time.Millisecond}
-	options := s2.ClientOptions{RetryConfig: manyRetries, RequestTimeout: time.Second}
-	stream := newStreamWithConfig(t, ctx, clientWith("ignored", options), nil)
+	stream := newStream(t, ctx)
 	session := must(stream.AppendSession(ctx, nil))(t)
 	equal(t, ackOf(t, ctx, submit(t, ctx, session, batch("a"))).End.SeqNum, 1)
-	bad := submit(t, ctx, session, &s2.AppendInput{Records: batch("b").Records, MatchSeqNum: s2.Uint64(7)})
+	bad := submit(t, ctx, session, &s2.AppendInput{Records: batch("b").Records, MatchSeqNum: new(uint64(7))})
 	_, err := bad.Ack(ctx)
 	var mismatch *s2.SeqNumMismatchError
 	if !errors.As(err, &mismatch) {
 		t.Fatalf("got %v", err)
 	}
-	equal(t, mismatch.ExpectedSeqNum, 1)
-	expectOK(t, session.Close())
-	equal(t, must(stream.CheckTail(ctx))(t).Tail.SeqNum, 1)
+	equal(t, mismatch.AssignableSeqNum, 1)
+	equal(t, errors.As(session.Close(), &mismatch), true)
+	equal(t, must(stream.CheckTail(ctx))(t).SeqNum, 1)
 }
 
 func TestSessionOnAMissingStreamIsRejected(t *testing.T) {
@@ -86,7 +81,7 @@ func TestSessionOnAMissingStreamIsRejected(t *testing.T) {
 	session := must(missing.AppendSession(ctx, nil))(t)
 	_, err := submit(t, ctx, session, batch("a")).Ack(ctx)
 	expectError(t, err, 404, "stream_not_found")
-	expectOK(t, session.Close())
+	expectError(t, session.Close(), 404, "stream_not_found")
 	reader := must(missing.ReadSession(ctx, from(0)))(t)
 	equal(t, reader.Next(), false)
 	expectError(t, reader.Err(), 404, "stream_not_found")
@@ -98,8 +93,8 @@ func TestReadSessionBeyondTheTailIsRejected(t *testing.T) {
 	must(stream.Append(ctx, batch("a")))(t)
 	reader := must(stream.ReadSession(ctx, from(9)))(t)
 	equal(t, reader.Next(), false)
-	var beyond *s2.RangeNotSatisfiableError
-	if !errors.As(reader.Err(), &beyond) || beyond.Tail == nil {
+	var beyond *s2.ReadUnwrittenError
+	if !errors.As(reader.Err(), &beyond) {
 		t.Fatalf("got %v", reader.Err())
 	}
 	equal(t, beyond.Tail.SeqNum, 1)
@@ -108,18 +103,16 @@ func TestReadSessionBeyondTheTailIsRejected(t *testing.T) {
 func TestProducerBatchesAutomatically(t *testing.T) {
 	ctx := start(t)
 	stream := newStream(t, ctx)
-	session := must(stream.AppendSession(ctx, nil))(t)
-	producer := s2.NewProducer(ctx, s2.NewBatcher(ctx, &s2.BatchingOptions{MatchSeqNum: s2.Uint64(0)}), session)
-	var tickets []*s2.RecordSubmitTicket
+	producer := must(stream.Producer(ctx, &s2.ProducerOptions{MatchSeqNum: new(uint64(0))}))(t)
+	var tickets []*s2.RecordTicket
 	for i := range 2500 {
 		record := s2.AppendRecord{Body: []byte(fmt.Sprint(i))}
-		tickets = append(tickets, must(must(producer.Submit(record))(t).Wait(ctx))(t))
+		tickets = append(tickets, must(producer.Submit(ctx, record))(t))
 	}
 	for i, ticket := range tickets {
-		equal(t, must(ticket.Ack(ctx))(t).SeqNum(), uint64(i))
+		equal(t, must(ticket.Ack(ctx))(t).SeqNum, uint64(i))
 	}
 	expectOK(t, producer.Close())
-	expectOK(t, session.Close())
 }
 
 func TestTailingReaderCatchesUpAndReceivesNewRecords(t *testing.T) {
@@ -138,13 +131,14 @@ func TestTailingReaderCatchesUpAndReceivesNewRecords(t *testing.T) {
 		equal(t, tailingReader.Record().SeqNum, i)
 		equal(t, string(tailingReader.Record().Body), fmt.Sprint(i))
 	}
-	equal(t, tailingReader.NextReadPosition().SeqNum, 103)
+	next, _ := tailingReader.NextSeqNum()
+	equal(t, next, 103)
 }
 
 // The SDK abandons a session that is silent for 20 s, and retries are disabled here.
 func TestHeartbeatsKeepAnIdleReadSessionOpen(t *testing.T) {
 	ctx := start(t)
-	s := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: 1}})
+	s := clientWith("ignored", s2.ClientOptions{RetryConfig: &s2.RetryConfig{MaxAttempts: new(1)}})
 	stream := newStreamWithConfig(t, ctx, s, nil)
 	must(stream.Append(ctx, batch("a")))(t)
 	tailingReader := must(stream.ReadSession(ctx, from(1)))(t)
@@ -169,7 +163,7 @@ func TestHeartbeatsKeepAnIdleReadSessionOpen(t *testing.T) {
 
 func TestConcurrentSessionsAreIsolated(t *testing.T) {
 	ctx := start(t)
-	basin := newBasin(t, ctx, client(), &s2.BasinConfig{CreateStreamOnAppend: s2.Bool(true)})
+	basin := newBasin(t, ctx, client(), &s2.BasinConfig{CreateStreamOnAppend: new(true)})
 	for i := range 20 {
 		name := fmt.Sprint(i)
 		t.Run(name, func(t *testing.T) {
@@ -178,7 +172,7 @@ func TestConcurrentSessionsAreIsolated(t *testing.T) {
 			defer cancel()
 			stream := basin.Stream(s2.StreamName(name))
 			session := must(stream.AppendSession(ctx, nil))(t)
-			var last *s2.BatchSubmitTicket
+			var last *s2.Ticket
 			for range 50 {
 				last = submit(t, ctx, session, batch(name))
 			}

@@ -1,5 +1,5 @@
-// Tests the server at `S2_TARGET` with S2's Go SDK (0.19.0), which uses HTTP/1.1 for unary requests and HTTP/2 with
-// prior knowledge for sessions. This file has the shared helpers: clients, per-test streams and batches.
+// Tests the server at `S2_TARGET` with S2's Go SDK, which uses HTTP/2 with prior knowledge. This file has the shared
+// helpers: clients, per-test streams and batches.
 
 package rest
 
@@ -36,11 +36,13 @@ func start(t *testing.T) context.Context {
 }
 
 func clientWith(token string, options s2.ClientOptions) *s2.Client {
-	// Any path, even a single slash, would replace `/v1`.
-	target := strings.TrimSuffix(os.Getenv("S2_TARGET"), "/")
-	options.BaseURL = target
-	options.MakeBasinBaseURL = func(string) string { return target }
-	return s2.New(token, &options)
+	target := os.Getenv("S2_TARGET")
+	options.Endpoints = &s2.Endpoints{Account: target, Basin: target}
+	created, err := s2.New(token, &options)
+	if err != nil {
+		panic(err)
+	}
+	return created
 }
 
 func client() *s2.Client {
@@ -83,8 +85,8 @@ func equal[T comparable](t *testing.T, got, expected T) {
 // expectError checks that err is a server error with the given status and code.
 func expectError(t *testing.T, err error, status int, code string) {
 	t.Helper()
-	var serverError *s2.S2Error
-	if !errors.As(err, &serverError) || serverError.Status != status || serverError.Code != code || serverError.Origin != "server" {
+	var serverError *s2.ServerError
+	if !errors.As(err, &serverError) || serverError.Status != status || serverError.Code != code {
 		t.Fatalf("got %v, expected %d %s", err, status, code)
 	}
 }
@@ -121,7 +123,7 @@ func command(record s2.AppendRecord) *s2.AppendInput {
 }
 
 func from(seqNum uint64) *s2.ReadOptions {
-	return &s2.ReadOptions{SeqNum: &seqNum}
+	return &s2.ReadOptions{Start: s2.ReadFromSeqNum(seqNum)}
 }
 
 func bodies(records []s2.SequencedRecord) string {

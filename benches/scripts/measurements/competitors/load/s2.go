@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"sync"
 
 	"github.com/s2-streamstore/s2-sdk-go/s2"
@@ -29,12 +28,14 @@ func connectS2(ctx context.Context, settings options) ([]*s2.BasinClient, error)
 	var client *s2.Client
 	for _, address := range settings.addresses {
 		url := "http://" + address
-		client = s2.New("any", &s2.ClientOptions{
-			BaseURL: url, MakeBasinBaseURL: func(string) string { return url },
-			RetryConfig: &s2.RetryConfig{MaxAttempts: 1},
-			// By default, the SDK keeps only two connections, so most unary appends would open a new one.
-			HTTPClient: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: writersMax}},
+		var err error
+		client, err = s2.New("any", &s2.ClientOptions{
+			Endpoints:   &s2.Endpoints{Account: url, Basin: url},
+			RetryConfig: &s2.RetryConfig{MaxAttempts: new(1)},
 		})
+		if err != nil {
+			return nil, err
+		}
 		nodes = append(nodes, client.Basin(basin))
 	}
 	return nodes, retry(ctx, func(ctx context.Context) error {
@@ -78,11 +79,7 @@ func (s *s2Stream) append(ctx context.Context, records [][]byte) error {
 }
 
 func submit(ctx context.Context, session *s2.AppendSession, input *s2.AppendInput) error {
-	future, err := session.Submit(input)
-	if err != nil {
-		return err
-	}
-	ticket, err := future.Wait(ctx)
+	ticket, err := session.Submit(ctx, input)
 	if err != nil {
 		return err
 	}
@@ -110,7 +107,7 @@ func (s *s2Stream) abandon(session *s2.AppendSession) {
 }
 
 func (s *s2Stream) read(ctx context.Context, receive func([]byte) bool) error {
-	session, err := s.nodes[0].ReadSession(ctx, &s2.ReadOptions{SeqNum: new(uint64)})
+	session, err := s.nodes[0].ReadSession(ctx, &s2.ReadOptions{Start: s2.ReadFromSeqNum(0)})
 	if err != nil {
 		return err
 	}
