@@ -17,9 +17,11 @@ from harness.servers.millrace_process import wait_until
 pytestmark = [pytest.mark.millrace_only, pytest.mark.standalone]
 
 FORKING_PROGRAM = """
-import os, sys
+import os, sys, warnings
 import millrace.blocking
 
+# Python warns of every fork in a process with threads, and the client has one.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 with millrace.blocking.Client(sys.argv[1], silence_time=3600, retry_time=0) as client:
     stream = client.basin(sys.argv[2]).stream(sys.argv[3])
     stream.append("before")

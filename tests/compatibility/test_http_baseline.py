@@ -34,7 +34,7 @@ def breaking_changes(tmp_path):
     def compare(old, new):
         (tmp_path / "old.json").write_bytes(gzip.decompress(old))
         (tmp_path / "new.json").write_bytes(gzip.decompress(new))
-        options = ["--fail-on=WARN", "--flatten-allof", "--flatten-params", "--format=singleline"]
+        options = ["--fail-on=WARN", "--flatten-allof", "--format=singleline"]
         levels = f"--severity-levels={baseline.FOLDER / 'oasdiff-levels.txt'}"
         command = ["oasdiff", "breaking", "old.json", "new.json", *options, levels]
         result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
