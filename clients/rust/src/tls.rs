@@ -27,6 +27,7 @@ impl Tls {
     pub fn new(ca: Option<&Path>) -> Result<Self, ConfigError> {
         let roots = ca.map_or_else(system_roots, file_roots)?;
         // The provider is explicit, because rustls panics if an application enables two and selects neither.
+        #[expect(deprecated, reason = "ring has no post-quantum key exchange; convert a `ClientConfig` to get one")]
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("ring supports TLS 1.2 and 1.3");
         Ok(builder.with_root_certificates(roots).with_no_client_auth().into())

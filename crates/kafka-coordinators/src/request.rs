@@ -143,11 +143,11 @@ impl CoordinatorRequest {
         match self {
             Self::Registry(request) => [vec![CLUSTER_TAG], request.encode()].concat(),
             Self::Groups(GroupRequest::ReadReplica(read)) => {
-                postcard::to_extend(read, vec![GROUP_READ_TAG]).unwrap_or_default()
+                postcard::to_vec(&(GROUP_READ_TAG, read)).unwrap_or_default()
             }
             Self::Groups(GroupRequest::Group(key, op)) => op.encode(key, vec![GROUP_OP_TAG]),
             Self::Groups(request) => [vec![GROUPS_TAG], request.encode()].concat(),
-            Self::Transactions(request) => postcard::to_extend(request, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
+            Self::Transactions(request) => postcard::to_vec(&(TRANSACTIONS_TAG, request)).unwrap_or_default(),
         }
     }
 
@@ -172,7 +172,7 @@ impl CoordinatorResponse {
         match self {
             Self::Registry(response) => [vec![CLUSTER_TAG], response.encode()].concat(),
             Self::Groups(response) => [vec![GROUPS_TAG], response.encode()].concat(),
-            Self::Transactions(response) => postcard::to_extend(response, vec![TRANSACTIONS_TAG]).unwrap_or_default(),
+            Self::Transactions(response) => postcard::to_vec(&(TRANSACTIONS_TAG, response)).unwrap_or_default(),
         }
     }
 

@@ -228,7 +228,7 @@ impl RegistryRequest {
     /// Encodes the request for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("postcard supports all field types")
+        postcard::to_vec(self).expect("postcard supports all field types")
     }
 
     /// Decodes the output of [`RegistryRequest::encode`].
@@ -289,7 +289,7 @@ impl RegistryResponse {
     /// Encodes the response for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("postcard supports all field types")
+        postcard::to_vec(self).expect("postcard supports all field types")
     }
 
     /// Decodes the output of [`RegistryResponse::encode`].

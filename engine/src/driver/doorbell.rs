@@ -175,7 +175,7 @@ fn wait_for(doorbells: &[&Doorbell], timeout_us: Option<u64>) {
     let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let timeout =
         timeout_us.map(|us| Timespec { tv_sec: to_i64(us / 1_000_000), tv_nsec: to_i64(us % 1_000_000 * 1000) });
-    let mut fds: SmallVec<[PollFd<'_>; 2]> = doorbells.iter().map(|bell| PollFd::new(*bell, PollFlags::IN)).collect();
+    let mut fds: SmallVec<PollFd<'_>, 2> = doorbells.iter().map(|bell| PollFd::new(*bell, PollFlags::IN)).collect();
     match poll(&mut fds, timeout.as_ref()) {
         Ok(0) | Err(Errno::INTR) => {}
         Ok(_) => doorbells.iter().for_each(|bell| bell.clear()),

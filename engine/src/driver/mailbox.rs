@@ -141,7 +141,7 @@ impl Inbox {
     /// [`BURST_REQUESTS_MAX`] equally. `turn` selects the lane that goes first, and should increase with each call.
     pub(super) fn take_requests(&self, turn: usize, mut on_request: impl FnMut(Request)) -> usize {
         let marked = self.doorbell.take_marked_lanes().indexes(self.lanes.len());
-        let marked: SmallVec<[usize; 16]> = marked.filter(|index| self.lanes[*index].has_requests()).collect();
+        let marked: SmallVec<usize, 16> = marked.filter(|index| self.lanes[*index].has_requests()).collect();
         let (last, first) = marked.split_at(turn % marked.len().max(1));
         let mut count = 0;
         for index in first.iter().chain(last).copied() {

@@ -88,7 +88,7 @@ impl DeltaCodec {
 }
 
 /// Splits `bytes` into frames. The receiver verifies the checksums.
-fn frames(mut bytes: &[u8]) -> Option<SmallVec<[&[u8]; 8]>> {
+fn frames(mut bytes: &[u8]) -> Option<SmallVec<&[u8], 8>> {
     let mut frames = SmallVec::new();
     while !bytes.is_empty() {
         let frame = bytes.split_off(..FRAME_HEADER_BYTES + payload_bytes(bytes)?)?;

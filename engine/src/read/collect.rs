@@ -83,7 +83,7 @@ struct SourceBuffer {
     memory_bytes: usize,
     taken_bytes: usize,
     /// The location of each slice: the index of its batch, and of the run in that batch.
-    slices: SmallVec<[(usize, usize); 2]>,
+    slices: SmallVec<(usize, usize), 2>,
     /// The whole frames from this index on are slices too.
     first_frame: usize,
 }

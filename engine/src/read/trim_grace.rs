@@ -96,7 +96,7 @@ impl TrimGrace {
         &mut self,
         group: GroupId,
         trim: Trim,
-        mut entries: SmallVec<[IndexEntry; 1]>,
+        mut entries: SmallVec<IndexEntry, 1>,
         now_us: u64,
     ) -> ReleasedEntries {
         let key = (group, trim.stream);
@@ -120,7 +120,7 @@ impl TrimGrace {
         if trim.reaches_cold {
             self.cold_trims += retained.trims.len() - std::mem::replace(&mut retained.cold_trims, retained.trims.len());
         }
-        let ends: SmallVec<[u64; 1]> =
+        let ends: SmallVec<u64, 1> =
             entries.iter().skip(1).map(|entry| entry.first_seq_num).chain([trim.dropped_to]).collect();
         retained.entries.extend(entries.into_iter().zip(ends));
         self.order.push_back((now_us + GRACE_US, key, self.last_number));
@@ -219,7 +219,7 @@ mod tests {
 
     const KEY: StreamKey = (GroupId(1), StreamId(7));
 
-    fn entries(firsts: impl IntoIterator<Item = u64>) -> SmallVec<[IndexEntry; 1]> {
+    fn entries(firsts: impl IntoIterator<Item = u64>) -> SmallVec<IndexEntry, 1> {
         let entry = |first_seq_num: u64| IndexEntry {
             first_seq_num,
             first_timestamp: 0,

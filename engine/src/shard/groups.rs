@@ -108,7 +108,7 @@ pub(crate) struct ApplyEffects {
     /// A new index entry, which references its segment.
     pub(crate) retained: Option<NewIndexEntry>,
     /// The index entries that were removed.
-    pub(crate) released: SmallVec<[IndexEntry; 1]>,
+    pub(crate) released: SmallVec<IndexEntry, 1>,
     /// The records that a trim command removed.
     pub(crate) trim: Option<Trim>,
     /// The approximate metered bytes of removed records that are indexed in tables.

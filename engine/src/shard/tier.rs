@@ -345,7 +345,7 @@ impl Tier {
     }
 
     /// Returns the groups with uploaded chunks that are not completely recorded yet.
-    pub(crate) fn uploaded_groups(&self) -> SmallVec<[GroupSlot; UPLOADS_MAX]> {
+    pub(crate) fn uploaded_groups(&self) -> SmallVec<GroupSlot, UPLOADS_MAX> {
         let is_stored =
             |upload: &&UploadState| matches!(upload, UploadState::Uploaded(..) | UploadState::Committing(..));
         self.uploads.values().filter(is_stored).map(|upload| upload.info().slot).collect()

@@ -123,7 +123,7 @@ pub struct StreamIndex {
 
 #[derive(Debug, Clone, Default)]
 struct HotEntries {
-    entries: SmallVec<[IndexEntry; 1]>,
+    entries: SmallVec<IndexEntry, 1>,
     newest: NewestFrame,
 }
 
@@ -139,7 +139,7 @@ impl StreamIndex {
     /// Returns an index with these entries, or `None` if they are out of order.
     #[must_use]
     pub fn try_from_parts(entries: impl IntoIterator<Item = IndexEntry>, cold: Option<ColdSummary>) -> Option<Self> {
-        let entries: SmallVec<[IndexEntry; 1]> = entries.into_iter().collect();
+        let entries: SmallVec<IndexEntry, 1> = entries.into_iter().collect();
         let is_sorted = entries.is_sorted_by_key(|e| (e.first_seq_num, e.lsn));
         let has_segments = cold.is_none_or(|cold| cold.first <= cold.last);
         let hot = (!entries.is_empty()).then(|| Box::new(HotEntries { entries, newest: NewestFrame::default() }));
@@ -359,13 +359,13 @@ impl StreamIndex {
 }
 
 /// Index entries that were evicted from memory.
-pub type EvictedEntries = SmallVec<[IndexEntry; 4]>;
+pub type EvictedEntries = SmallVec<IndexEntry, 4>;
 
 /// The part of an index that a trim removed.
 #[derive(Debug, Default)]
 pub struct TrimmedEntries {
     /// The removed in-memory entries.
-    pub entries: SmallVec<[IndexEntry; 1]>,
+    pub entries: SmallVec<IndexEntry, 1>,
     /// Metered bytes of the removed records.
     pub metered_bytes: u64,
     /// True if cold records may also have been trimmed.

@@ -24,7 +24,7 @@ pub struct Positions {
     /// The stream's skipped numbers at that tail.
     skipped: SkippedRanges,
     /// Ordered by consumer.
-    list: SmallVec<[ConsumerPosition; 1]>,
+    list: SmallVec<ConsumerPosition, 1>,
 }
 
 /// The position of one consumer in a stream.

@@ -18,7 +18,7 @@ use crate::format::codec::{Malformed, Reader, Writer};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SkippedRanges(Option<Arc<RangeList>>);
 
-type RangeList = SmallVec<[SkippedRange; 1]>;
+type RangeList = SmallVec<SkippedRange, 1>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SkippedRange {

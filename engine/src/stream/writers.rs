@@ -65,7 +65,7 @@ struct WriterState {
     first_unacknowledged: u32,
     /// The batches up to `last_num`. It is never empty. It starts after `first_unacknowledged` if this replica has
     /// evicted the writer in between, and the leader has not.
-    batches: SmallVec<[StoredBatch; 1]>,
+    batches: SmallVec<StoredBatch, 1>,
 }
 
 impl Writers {

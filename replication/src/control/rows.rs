@@ -125,7 +125,7 @@ impl Key {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![FORMAT]).expect("all sequences have a known length")
+    postcard::to_vec(&(FORMAT, value)).expect("all sequences have a known length")
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {

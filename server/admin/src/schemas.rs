@@ -22,7 +22,6 @@ use s2::response::encode_large;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 /// Maximum number of lookups that a node runs at a time. Further ones wait, and no other request does.
 const LOOKUPS_MAX: usize = 4;
@@ -43,7 +42,7 @@ pub(crate) struct SchemaRegistry {
 impl SchemaRegistry {
     /// Creates the client. It makes no request.
     pub(super) fn new(url: Url) -> std::io::Result<Self> {
-        let _ = default_provider().install_default();
+        peers::install_tls_provider();
         // Each worker has its own runtime, so connections are not shared.
         let mut builder = Client::builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(0);
         if url.scheme() == "http" {

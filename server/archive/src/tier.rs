@@ -28,7 +28,6 @@ use tier::{open_express, takeover};
 use tiering::bucket::Bucket;
 use tiering::{Chunk, ChunkId};
 use tokio::runtime::{Builder, Runtime};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use self::cost::Prices;
 use self::report::Report;
@@ -194,7 +193,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
 ///
 /// Prints the reason, and returns the status with which the process should exit.
 pub(crate) fn open_tier(url: &str) -> Result<(Arc<Bucket>, Runtime), ExitCode> {
-    let _ = default_provider().install_default();
+    peers::install_tls_provider();
     if let Some(dir) = Bucket::directory(url).filter(|dir| !dir.is_dir()) {
         return Err(exit_with_error(EXIT_SETTINGS, &format!("tier directory {} does not exist", dir.display())));
     }

@@ -15,7 +15,7 @@ use telemetry::certificates::{
 };
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
@@ -195,7 +195,7 @@ impl ClientAuthorities {
 /// Returns ring's cipher suites with AES-128-GCM first. No known attack on it would be stopped by AES-256, and it needs
 /// 10 rounds per block instead of 14.
 fn provider() -> CryptoProvider {
-    let mut provider = ring::default_provider();
+    let mut provider = peers::tls_provider();
     let is_fast = |suite: CipherSuite| {
         matches!(
             suite,

@@ -16,7 +16,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::version::TLS13;
@@ -294,7 +294,7 @@ fn configure_socket(stream: &TcpStream) -> io::Result<()> {
 
 /// Returns a provider with a single cipher suite, which is enough because both ends run Millrace.
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = ring::default_provider();
+    let mut provider = crate::tls_provider();
     provider.cipher_suites.retain(|offered| offered.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }
@@ -439,7 +439,7 @@ mod tests {
 
     /// The fixtures of the peer protocol cannot record a TLS connection, so this test records its parameters.
     #[test]
-    fn a_connection_starts_as_in_protocol_12() {
+    fn a_connection_starts_as_in_protocol_13() {
         assert_eq!(PLAINTEXT_MARKER, b'm');
         assert_eq!(ATTESTATION_ALPN, b"millrace-vouching");
         assert_eq!(CLIENT_LABEL, b"EXPORTER-millrace-caller");

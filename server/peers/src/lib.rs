@@ -33,6 +33,7 @@ mod pool;
 mod protocol_version;
 pub mod restored_part;
 pub mod steering;
+mod tls_provider;
 pub mod traffic;
 
 use std::io;
@@ -61,6 +62,7 @@ use self::node_status::NodeStatus;
 use self::outbox::{Outbox, SendBudget};
 pub use self::pool::PeerConnectionPool;
 use self::steering::WorkerId;
+pub use self::tls_provider::{install_tls_provider, tls_provider};
 use self::traffic::Traffic;
 
 /// A worker's view of its cluster.

@@ -105,7 +105,7 @@ impl PeerCertificates {
         let authority = roots.map(|roots| CaVerifiers::new_checked(&chain, roots)).transpose().map_err(rejected)?;
         let leaf = chain[0].clone();
         let certified_key =
-            CertifiedKey::from_der(chain, key, &ring::default_provider()).with_context(|| files.mismatch_context())?;
+            CertifiedKey::from_der(chain, key, &crate::tls_provider()).with_context(|| files.mismatch_context())?;
         let peer_certificates = Self { leaf, resolver: Arc::new(certified_key.into()), authority };
         OWN_ADDRESS.get().map_or(Ok(()), |address| peer_certificates.verify_address(address)).map_err(rejected)?;
         Ok(peer_certificates)
@@ -117,7 +117,7 @@ impl CaVerifiers {
     ///
     /// Connections stay open for months, so a bad certificate would otherwise be noticed only after one has failed.
     fn new_checked(chain: &[CertificateDer<'_>], roots: Arc<RootCertStore>) -> Result<Self, Box<dyn Error>> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::tls_provider());
         let now = UnixTime::now();
         let (leaf, intermediates) = chain.split_first().expect("a chain is not empty");
         let algorithms = provider.signature_verification_algorithms.all;

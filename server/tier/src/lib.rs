@@ -41,7 +41,6 @@ use tiering::{Chunk, ChunkId, ChunkListUpdate, ChunkOptions, Sink as _, TierErro
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use crate::catalog::CatalogWriters;
 use crate::check::BucketCheck;
@@ -106,8 +105,7 @@ impl Tier {
             health.set_bucket_identity(String::new());
             return Ok(None);
         }
-        // This fails if the provider is already installed, which is harmless because the program has only one.
-        let _ = default_provider().install_default();
+        peers::install_tls_provider();
         let setting = || format!("tier is `{}`", settings.tier);
         let bucket = Bucket::open(&settings.tier).with_context(setting)?;
         let express = open_express(&settings.tier_express)?;

@@ -57,7 +57,7 @@ impl GroupOp {
     }
 
     /// Appends the operation and its group to `out`. Appends nothing if the operation must not be forwarded.
-    pub(crate) fn encode(&self, key: &GroupKey, out: Vec<u8>) -> Vec<u8> {
+    pub(crate) fn encode(&self, key: &GroupKey, mut out: Vec<u8>) -> Vec<u8> {
         let op = match self {
             Self::Commit(request) => ForwardedOp::Commit(request.clone()),
             Self::FetchAllOffsets { after } => ForwardedOp::FetchAllOffsets(after.clone()),
@@ -73,7 +73,7 @@ impl GroupOp {
             | Self::CommitInTransaction(_)
             | Self::FetchOffsets(_) => return out,
         };
-        postcard::to_extend(&(key, op), out).unwrap_or_default()
+        postcard::to_extend(&(key, op), &mut out).map(|()| out).unwrap_or_default()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<GroupRequest> {
@@ -130,7 +130,7 @@ impl GroupResponse {
             | Self::Unverified(_)
             | Self::MemberTokens(_) => ForwardedResponse::Failed,
         };
-        postcard::to_allocvec(&response).expect("postcard supports all field types")
+        postcard::to_vec(&response).expect("postcard supports all field types")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {

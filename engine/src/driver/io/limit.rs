@@ -74,7 +74,7 @@ impl IoShare {
             return true;
         }
         let add = |total: usize| Some(total + bytes).filter(|total| *total <= IN_FLIGHT_BYTES_MAX);
-        let has_room = self.limit.in_flight_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        let has_room = self.limit.in_flight_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
         if has_room {
             self.in_flight_bytes += bytes;
         }

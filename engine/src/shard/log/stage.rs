@@ -10,7 +10,7 @@ use model::record::Command;
 use model::writer::{WRITER_TAG_BYTES, WriterTag};
 use model::{Batch, stored};
 use replication::Descriptor;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::event::{AppendTimes, Effect, Effects, Now, Reply, ReplyTo};
 use crate::format::frame::FrameHeader;
@@ -22,11 +22,11 @@ use crate::stream::op::{BatchOp, ControlOp};
 
 /// The byte ranges within an extent that hold an entry's frames, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Spans(SmallVec<[Range<u32>; 2]>);
+pub(crate) struct Spans(SmallVec<Range<u32>, 2>);
 
 impl Spans {
     pub(crate) fn single(span: Range<u32>) -> Self {
-        Self(smallvec![span])
+        Self(SmallVec::from([span]))
     }
 
     pub(crate) fn add(&mut self, offset: u32, bytes: u32) {

@@ -16,7 +16,6 @@ use peers::identity::random;
 use tiering::bucket::Bucket;
 use tiering::{Sink as _, TierError, create};
 use tokio::task::JoinSet;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use super::manifest::{Manifest, is_backup_name};
 
@@ -68,7 +67,7 @@ impl BackupLocation {
     /// Like [`Self::open`], but creates a directory whose parent exists.
     pub(super) fn open_or_create(text: &str) -> anyhow::Result<Self> {
         ensure!(!text.is_empty(), "the location of the backups is empty: name a directory or a bucket");
-        let _ = default_provider().install_default();
+        peers::install_tls_provider();
         let url = to_url(text);
         let directory = Bucket::directory(&url).map(PathBuf::from);
         ensure!(!directory.as_ref().is_some_and(|dir| dir.is_file()), "{text} is a file, not a directory");

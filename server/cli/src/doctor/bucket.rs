@@ -8,7 +8,6 @@ use peers::identity::random;
 use tempfile::TempDir;
 use tiering::bucket::{Bucket, BucketCheckError};
 use tokio::time::timeout;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use super::outcome::{Check, Outcome};
 use super::subject::Subject;
@@ -45,7 +44,7 @@ fn buckets(subject: &Subject, setting: &str, mut urls: Vec<&str>) -> Outcome {
 
 /// Runs the check of the bucket at `url`. An error means that the bucket cannot be opened.
 fn run(url: &str, check: impl Future<Output = anyhow::Result<Outcome>>) -> Outcome {
-    let _ = default_provider().install_default();
+    peers::install_tls_provider();
     let outcome = commands::block_on(check).unwrap_or_else(|error| {
         Outcome::fail(format!("{error:#}"), "correct the URL and the provider's variables, or the directory")
     });

@@ -68,7 +68,11 @@ async fn commit(
         let producer = producer.ok_or(ErrorCode::InvalidProducerIdMapping)?;
         for offsets in split_commit(offsets).into_iter().filter(|part| !part.is_empty()) {
             wait_for_rate_limit(cx, &request.group_id, &offsets).await?;
-            let member = membership(&request.member_id, request.group_instance_id.as_deref(), request.generation_id);
+            let member = membership(
+                &request.member_id,
+                request.group_instance_id.as_deref(),
+                request.generation_id_or_member_epoch,
+            );
             let commit = CommitRequest::new(member, offsets);
             let part = TransactionalCommit { producer, verification: None, commit };
             results.extend(commit_part(cx, &group, &request.transactional_id, part).await?);

@@ -54,9 +54,9 @@ pub(super) struct Members {
 #[derive(Debug, Default)]
 pub(super) struct Notices {
     /// The members whose waiting polls may get turns.
-    pub(super) woken: SmallVec<[MemberId; 2]>,
+    pub(super) woken: SmallVec<MemberId, 2>,
     /// The replies to waiting polls.
-    pub(super) replies: SmallVec<[(ReplyTo, ConsumerReply); 1]>,
+    pub(super) replies: SmallVec<(ReplyTo, ConsumerReply), 1>,
     /// The holders of the members that are gone.
     pub(super) gone: Vec<Holder>,
     /// The time at which the next sweep is due, if that should not wait for the regular one.

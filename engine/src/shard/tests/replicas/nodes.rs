@@ -167,28 +167,28 @@ impl Nodes {
             lost: Vec::new(),
             skipped_count: 0,
         };
-        self.put_row(3, postcard::to_extend(&(self.group.0, assignment), Vec::new()));
+        self.put_row(3, postcard::to_vec(&(self.group.0, assignment)).unwrap());
         self.run(1000);
         let leader = NodeId(self.leader());
         let configuration = self.configuration();
         let member = *configuration.member(NodeId(node)).expect("the leader has added a learner");
         let report = Report { leader, term: 1, configuration, in_sync: vec![leader] };
-        self.put_row(4, postcard::to_extend(&(self.group.0, report), Vec::new()));
+        self.put_row(4, postcard::to_vec(&(self.group.0, report)).unwrap());
         self.command(node, ReplicaCommand::Create { group: self.group, member });
         member
     }
 
     pub(super) fn set_settings(&mut self, settings: Settings) {
-        self.put_row(1, postcard::to_extend(&settings, Vec::new()));
+        self.put_row(1, postcard::to_vec(&settings).unwrap());
     }
 
     /// Adds a row in its stored form to the map, and gives the map to all nodes.
-    fn put_row(&mut self, kind: u8, fields: postcard::Result<Vec<u8>>) {
+    fn put_row(&mut self, kind: u8, fields: Vec<u8>) {
         self.version += 1;
         let of_group = [&[kind][..], &self.group.0.to_be_bytes()].concat();
         let (key, variant) = if kind == 1 { (&of_group[..1], kind) } else { (&of_group[..], kind + 1) };
         let head = [1, 1, u8::try_from(self.version).expect("a few rows"), variant];
-        self.map.apply(key, &[&head[..], &fields.expect("encodable")].concat()).expect("a valid row");
+        self.map.apply(key, &[&head[..], &fields].concat()).expect("a valid row");
         for rig in &mut self.rigs {
             rig.request(Op::Replica(Box::new(ReplicaCommand::SetMap(self.map.clone()))));
         }

@@ -56,7 +56,7 @@ impl JwtCache {
         Some(Self {
             verifier: Arc::clone(authenticator.jwt_verifier()?),
             authenticator: authenticator.clone(),
-            verified: RefCell::new(Cache::with_weighter(bytes_max / (2 * ENTRY_BYTES), bytes_max as u64, EntryBytes)),
+            verified: RefCell::new(Cache::with_weighter(bytes_max as u64, EntryBytes)),
             seed: RandomState::new().hash_one(0_u8),
             turns: Turns::default(),
         })

@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 
 use super::error::JwtError;
 use super::keys::{KeySet, Permissions, PublicKey, Subject, TrustedKey, principal, verify_with_any};
@@ -95,7 +94,7 @@ struct Jwks {
 impl Provider {
     /// Creates a provider without keys. It makes no request.
     pub(super) fn new(config: ProviderConfig) -> anyhow::Result<Self> {
-        let _ = default_provider().install_default();
+        peers::install_tls_provider();
         let mut builder = Client::builder()
             .user_agent("millrace")
             .https_only(!config.issuer.starts_with("http://"))
