@@ -3,6 +3,7 @@
 //! This crate uses no I/O, clock or randomness. Its types are validated on construction, so a `StreamName` is always a
 //! valid stream name and a `Batch` is always within the limits.
 
+mod backoff;
 pub mod claim;
 pub mod config;
 pub mod consumer;
@@ -34,6 +35,7 @@ pub mod token;
 pub mod varint;
 pub mod writer;
 
+pub use backoff::Backoff;
 pub use config::{BasinConfig, ResolvedStreamConfig, RetentionPolicy, StreamConfig, TimestampingMode};
 pub use error::{Failure, Halt, Outcome, Rejected, Unavailable};
 pub use feature_level::{Feature, FeatureLevel, NodeLevel, UnsupportedLevel};

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use model::Backoff;
 use model::kafka::{Marker, TransactionOutcome};
 
 use super::key::TransactionKey;
@@ -40,7 +41,7 @@ struct Markers {
 #[derive(Debug, Clone, Copy)]
 struct Attempt {
     due_ms: u64,
-    backoff_ms: u64,
+    backoff_ms: Backoff<BACKOFF_MS_MIN, BACKOFF_MS_MAX>,
 }
 
 impl Outbox {
@@ -53,7 +54,7 @@ impl Outbox {
         participants: BTreeSet<Participant>,
         now_ms: u64,
     ) {
-        let first = Attempt { due_ms: now_ms, backoff_ms: BACKOFF_MS_MIN };
+        let first = Attempt { due_ms: now_ms, backoff_ms: Backoff::default() };
         let queued = participants.into_iter().map(|participant| (participant, first)).collect();
         let mut markers = Markers { marker, abort_reason, window: BTreeMap::new(), queued };
         markers.fill_window(key, now_ms, &mut self.schedule);
@@ -96,8 +97,9 @@ impl Outbox {
     /// Schedules the retry of a delivery that failed.
     pub(super) fn retry(&mut self, delivery: &MarkerDelivery, now_ms: u64) {
         let Some((markers, failed)) = unschedule(&mut self.transactions, &mut self.schedule, delivery) else { return };
-        let backoff_ms = (2 * failed.backoff_ms).min(BACKOFF_MS_MAX);
-        let next = Attempt { due_ms: now_ms + failed.backoff_ms, backoff_ms };
+        let mut backoff_ms = failed.backoff_ms;
+        let due_ms = now_ms + backoff_ms.increase();
+        let next = Attempt { due_ms, backoff_ms };
         markers.queued.push_back((delivery.participant.clone(), next));
         markers.fill_window(&delivery.key, now_ms, &mut self.schedule);
     }

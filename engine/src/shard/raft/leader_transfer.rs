@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use model::planted_bugs::planted;
-use model::{GroupId, NodeId};
+use model::{Backoff, GroupId, NodeId};
 use replication::control::ClusterMap;
 use replication::membership::Role;
 
@@ -39,14 +39,14 @@ pub(crate) struct LeaderTransfer {
     is_review_due: bool,
 
     /// The nodes to which the latest transfer failed. A node is forgotten together with its link.
-    backoffs: BTreeMap<NodeId, Backoff>,
+    backoffs: BTreeMap<NodeId, TransferPause>,
 }
 
 /// The time for which only an evacuation moves a group to a node. It doubles with each transfer that fails.
 #[derive(Debug, Default)]
-struct Backoff {
+struct TransferPause {
     until_us: u64,
-    length_us: u64,
+    length_us: Backoff<BACKOFF_US_MIN, BACKOFF_US_MAX>,
 }
 
 /// A leadership transfer in progress.
@@ -81,8 +81,7 @@ impl LeaderTransfer {
 
     fn back_off(&mut self, now: Now, node: NodeId) {
         let backoff = self.backoffs.entry(node).or_default();
-        backoff.length_us = (2 * backoff.length_us).clamp(BACKOFF_US_MIN, BACKOFF_US_MAX);
-        backoff.until_us = now.mono_us + backoff.length_us;
+        backoff.until_us = now.mono_us + backoff.length_us.increase();
     }
 
     fn is_backing_off(&self, now: Now, node: NodeId) -> bool {
@@ -420,7 +419,7 @@ const CATCH_UP_US_MAX: u64 = 250_000;
 const ELECTION_US_MAX: u64 = 350_000;
 /// The age of a missing entry at which a follower counts as slow.
 const SLOW_FOLLOWER_US: u64 = 20_000;
-/// The range of [`Backoff::length_us`].
+/// The range of [`TransferPause::length_us`].
 const BACKOFF_US_MIN: u64 = 3_000_000;
 const BACKOFF_US_MAX: u64 = 30_000_000;
 /// The hints that keep a node without our health report from returning a group: after a slow disk, and after other

@@ -10,6 +10,7 @@
 
 use std::ops::Range;
 
+use model::Backoff;
 use tiering::{Chunk, ChunkId};
 
 use crate::event::{ChunkMergeJob, Effect, Effects, TierJob};
@@ -38,10 +39,10 @@ pub(super) struct ChunkMerger {
 }
 
 /// The pause after a group's merge has failed, which lets other groups proceed.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct MergeBackoff {
     until_us: u64,
-    length_us: u64,
+    length_us: Backoff<RETRY_US, RETRY_US_MAX>,
 }
 
 /// A chunk of a group, and the records to keep.
@@ -184,8 +185,8 @@ impl Tier {
         // A merged object that is not recorded becomes an orphan.
         let Some(state) = self.per_group.get_mut(slot) else { return };
         let Some(chunk) = chunk else {
-            let length_us = state.merge_backoff.map_or(RETRY_US, |last| (2 * last.length_us).min(RETRY_US_MAX));
-            state.merge_backoff = Some(MergeBackoff { until_us: step.now.mono_us + length_us, length_us });
+            let backoff = state.merge_backoff.get_or_insert_default();
+            backoff.until_us = step.now.mono_us + backoff.length_us.increase();
             return;
         };
         state.merge_backoff = None;

@@ -7,6 +7,7 @@
 //! The age comes from the listing that precedes each catalog, and every leader starts with a catalog. Restarts and
 //! elections therefore do not postpone the renewal.
 
+use model::Backoff;
 use tiering::catalogs::CatalogObject;
 
 use crate::event::TokenChange;
@@ -20,7 +21,7 @@ pub(in crate::shard::tier) struct CatalogRenewal {
     pub(super) removed_at: (u64, u64),
     oldest: Option<OldestObject>,
     /// The pause between two catalogs of a renewal.
-    pause_us: u64,
+    pause_us: Backoff<PAUSE_US_MIN, PAUSE_US_MAX>,
     overdue: Option<Overdue>,
 }
 
@@ -67,8 +68,13 @@ impl CatalogRenewal {
         let left_us = OUTDATED_US_MAX.saturating_sub(u64::try_from(oldest.age.as_micros()).unwrap_or(u64::MAX));
         let is_overdue = left_us == 0 && self.is_outdated(oldest.position(), term);
         self.overdue = is_overdue.then_some(Overdue { term, since_us: self.overdue_since_us(term).unwrap_or(now_us) });
-        self.pause_us = if is_overdue { (2 * self.pause_us).clamp(PAUSE_US_MIN, PAUSE_US_MAX) } else { 0 };
-        self.oldest = Some(OldestObject { position: oldest.position(), due_us: now_us + left_us.max(self.pause_us) });
+        if is_overdue {
+            self.pause_us.increase();
+        } else {
+            self.pause_us.reset();
+        }
+        let due_us = now_us + left_us.max(self.pause_us.current());
+        self.oldest = Some(OldestObject { position: oldest.position(), due_us });
     }
 }
 
