@@ -28,8 +28,8 @@ use model::lease::{LeaseDuration, LeaseHolder};
 use model::limits::BATCH_RECORDS_MAX;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FencingToken, GroupId, Halt, Holder, LeaseInfo,
-    NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
+    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder,
+    LeaseInfo, NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
     TimestampingMode, TokenId, Unavailable,
 };
 use registry::{PartitionAction, SettingRevisions, StreamChange};
@@ -62,6 +62,8 @@ pub enum PeerFrame {
     Response(u64, Reply),
     /// The sender no longer waits for the response to this request.
     Cancel(u64),
+    /// The sender's feature level has risen since the handshake. The receiver must require it before it reads on.
+    Level(FeatureLevel),
 }
 
 /// An encoded [`PeerFrame`], to be written as `head` followed by `payload`.
@@ -213,7 +215,7 @@ macro_rules! names {
 // It is declared here, because it uses the macros above.
 mod consumer;
 
-choices!(PeerFrame { 1 Envelope(envelope); 2 Request(id, op); 3 Response(id, reply); 4 Cancel(id); });
+choices!(PeerFrame { 1 Envelope(envelope); 2 Request(id, op); 3 Response(id, reply); 4 Cancel(id); 5 Level(level); });
 fields!(LeaderId { group, term });
 fields!(Abandonment { term, skipped_count });
 choices!(GroupMessage {
@@ -455,7 +457,7 @@ choices!(Halt {
     1 Superseded;
     2 Diverged;
 });
-numbers!(Holder(u32));
+numbers!(Holder(u32), FeatureLevel(u32));
 
 fields!(Position { seq_num, timestamp });
 fields!(BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });

@@ -397,7 +397,10 @@ fn every_frame_type_round_trips() {
     ];
     let frames = (1..).zip(ops()).map(|(id, op)| PeerFrame::Request(id, op));
     let frames = frames.chain((1..).zip(replies()).map(|(id, reply)| PeerFrame::Response(id, reply)));
-    for frame in frames.chain(envelopes.map(PeerFrame::Envelope)).chain([PeerFrame::Cancel(3)]) {
+    for frame in frames
+        .chain(envelopes.map(PeerFrame::Envelope))
+        .chain([PeerFrame::Cancel(3), PeerFrame::Level(FeatureLevel(5))])
+    {
         let decoded = PeerFrame::decode(&bytes_of(&frame)).expect("the frame was just encoded");
         assert_eq!(format!("{decoded:?}"), format!("{frame:?}"));
     }

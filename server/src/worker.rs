@@ -253,7 +253,7 @@ async fn serve(
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
         kafka::tasks::start_for_node(&worker);
         let own = Rc::clone(&worker);
-        spawn_essential("feature level", async move { own.level_writer.follow_commits(&own.services.router).await });
+        spawn_essential("feature level", async move { own.level_writer.follow_deployment(&own.services.router).await });
         let own = Rc::clone(&worker);
         spawn_essential("consumer reconciler", async move {
             own.services.run_consumer_reconciler(&own.metrics.consumers).await;

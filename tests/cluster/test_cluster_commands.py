@@ -81,7 +81,7 @@ def test_only_an_administrator_of_all_basins_changes_the_cluster_and_is_audited(
         {"group": 1, "to": second.peer},
         {"node": third.peer, "is_drained": True},
         {"nodes": [third.peer]},
-        {"feature_level": 4},
+        {"feature_level": 5},
     ]:
         wait_until(lambda: expected in details(), f"a record has {expected}")
     denied = lambda: audited_operations(second, "denials", "team-lead")

@@ -16,8 +16,8 @@ from harness.servers.millrace_process import Millrace, faults_binary, wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 STREAMS = {"a": {}, "b": {}}
-EARLIER, THIS, LATER = "level:is=3,", "", "level:is=5,"
-TOO_NEW = "it has feature level 5, but this version of Millrace supports only levels up to 4"
+EARLIER, THIS, LATER = "level:is=4,", "", "level:is=6,"
+TOO_NEW = "it has feature level 6, but this version of Millrace supports only levels up to 5"
 EXIT_CORRUPT = 65
 
 
@@ -55,7 +55,7 @@ def level_of(node):
 
 
 def is_marked(data):
-    return "format = 4" in (data / "millrace.toml").read_text()
+    return "required_feature_level = 5" in (data / "millrace.toml").read_text()
 
 
 def use_feature(node):
@@ -75,7 +75,7 @@ def test_a_single_server_keeps_its_level_until_it_is_finalized(tmp_path, driver)
         assert server.terminate() == 0
         install(server, THIS).start()
         status = run("cluster", "status", "--endpoint", server.target).stdout
-        assert "feature level 3; a rollback is possible\nwaiting for `millrace cluster finalize`" in status
+        assert "feature level 4; a rollback is possible\nwaiting for `millrace cluster finalize`" in status
         assert "run `millrace cluster finalize`" in use_feature(server).json()["message"]
         earlier = back_up(server, tmp_path / "backups")
         unconfirmed = finalize(server)
@@ -86,10 +86,10 @@ def test_a_single_server_keeps_its_level_until_it_is_finalized(tmp_path, driver)
         assert is_marked(server.data) and server.metric("millrace_rollback_possible") == 0
         assert "a rollback is not possible" in run("cluster", "status", "--endpoint", server.target).stdout
         assert use_feature(server).status == 201
-        assert succeeded(finalize(server))["previous_feature_level"] == 4
+        assert succeeded(finalize(server))["previous_feature_level"] == 5
         later = back_up(server, tmp_path / "backups")
         server.kill()
-        assert level_of(server.start()) == 4
+        assert level_of(server.start()) == 5
         acknowledged.check(server)
 
     for backup, expects_mark in [(earlier, False), (later, True)]:
@@ -105,8 +105,8 @@ def test_a_cluster_is_finalized_only_once_every_node_supports_the_level(tmp_path
         acknowledged = Acknowledged(first, STREAMS)
         acknowledged.append_to_all(last)
         cluster.wait_until_healthy()
-        assert [node["feature_level_max"] for node in cluster.status()["nodes"]] == [4, 4, 3]
-        assert f"node {last.peer} runs a version of Millrace without feature level 4" in finalize(first, "-y").stderr
+        assert [node["feature_level_max"] for node in cluster.status()["nodes"]] == [5, 5, 4]
+        assert f"node {last.peer} runs a version of Millrace without feature level 5" in finalize(first, "-y").stderr
         assert last.terminate() == 0
         assert f"node {last.peer} is unreachable" in finalize(first, "--yes").stderr
         assert cluster.status()["upgrade"]["can_roll_back"]
@@ -116,9 +116,9 @@ def test_a_cluster_is_finalized_only_once_every_node_supports_the_level(tmp_path
         is_full.touch()
         last.spawn()
         cluster.wait()
-        assert f"node {last.peer} has not stored feature level 4" in finalize(first, "--yes").stderr
+        assert f"node {last.peer} has not stored feature level 5" in finalize(first, "--yes").stderr
         upgrade = cluster.status()["upgrade"]
-        assert upgrade["feature_level"] == 3 and upgrade["is_finalizing"] and not upgrade["can_roll_back"]
+        assert upgrade["feature_level"] == 4 and upgrade["is_finalizing"] and not upgrade["can_roll_back"]
         first.kill()
         first.spawn()
         cluster.wait()
@@ -126,11 +126,11 @@ def test_a_cluster_is_finalized_only_once_every_node_supports_the_level(tmp_path
 
         is_full.unlink()
         succeeded(finalize(last, "--yes"))
-        wait_until(lambda: all(level_of(node) == 4 for node in cluster.nodes), "every node has the level")
+        wait_until(lambda: all(level_of(node) == 5 for node in cluster.nodes), "every node has the level")
         assert last.terminate() == 0
         before = fingerprint(last.data)
         install(last, EARLIER).spawn()
-        assert last.process.wait(60) == EXIT_CORRUPT and "it has feature level 4" in last.log()
+        assert last.process.wait(60) == EXIT_CORRUPT and "it has feature level 5" in last.log()
         assert fingerprint(last.data) == before
         install(last, THIS).spawn()
         cluster.wait()
@@ -152,7 +152,7 @@ def test_a_joining_node_and_an_old_copy_take_the_level_of_their_cluster(tmp_path
         shutil.rmtree(joined.data)
         (tmp_path / "copy").rename(joined.data)
         install(joined, EARLIER).spawn()
-        refusal = f"node {joined.peer} supports only feature level 3"
+        refusal = f"node {joined.peer} supports only feature level 4"
         wait_until(lambda: refusal in first.log() and refusal in joined.log(), "both sides log the refusal", 60)
         joined.kill()
         install(joined, THIS).spawn()
@@ -168,7 +168,7 @@ def test_a_new_cluster_starts_at_the_highest_level_and_names_settings_that_diffe
         (warning,) = wait_until(lambda: cluster.status()["warnings"], "the status has a warning")
         assert "`kafka-basin`" in warning and f"other-topics on node {odd.peer}" in warning
         cluster.add_node_without_replicas()
-        assert [level_of(node) for node in cluster.nodes] == [4] * 4
+        assert [level_of(node) for node in cluster.nodes] == [5] * 4
 
 
 def test_a_directory_a_drive_and_a_tier_of_a_later_level_are_refused_and_not_changed(tmp_path, driver):
@@ -206,7 +206,7 @@ def test_a_backup_of_a_later_level_is_neither_restored_nor_deleted(tmp_path, dri
         back_up(server, backups)
         name = back_up(server, backups)["name"]
     manifest = backups / name / "manifest.json"
-    manifest.write_text(json.dumps({**json.loads(manifest.read_text()), "feature_level": 5}))
+    manifest.write_text(json.dumps({**json.loads(manifest.read_text()), "feature_level": 6}))
     before = fingerprint(backups)
     for result in [restore(backups, tmp_path / "restored"), run("backup", "delete", "--from", backups, name, "--yes")]:
         assert result.returncode != 0 and TOO_NEW in result.stderr, result

@@ -15,7 +15,7 @@ from harness.servers.millrace_process import ROOT, faults_binary, wait_until
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 STREAMS = {f"stream-{number}": {} for number in range(4)}
-OLD_PROTOCOL, THIS_VERSION = "protocol:is=10", ""
+OLD_PROTOCOL, THIS_VERSION = "protocol:is=12", ""
 REFUSAL = "incompatible versions: the caller runs Millrace"
 
 
@@ -80,7 +80,7 @@ def test_a_full_stop_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused
             node.log_path.unlink()
             node.spawn()
         wait_until(lambda: all(REFUSAL in node.log() for node in cluster.nodes), "each node logs the refusal")
-        assert "with peer protocol 10" in forgotten.log() and "Stop all nodes" in forgotten.log()
+        assert "with peer protocol 12" in forgotten.log() and "Stop all nodes" in forgotten.log()
         wait_until(lambda: cluster.ready(upgraded[0]), "the upgraded nodes serve")
         acknowledged.append_to_all(upgraded[0])
         assert not cluster.ready(forgotten)
@@ -103,10 +103,9 @@ def test_a_node_of_another_version_cannot_join_and_its_directory_does_not_change
         before = fingerprint(other.data)
         wait_until(lambda: REFUSAL in other.log() and REFUSAL in member.log(), "both sides log the refusal")
 
-        # These are the first messages of version 0.5.0, and the form of a refusal that it can read.
-        link = {"hello": "link", "protocol": {"min": 9, "max": 10}, "version": "0.5.0"}
-        for message in [link, {"hello": "who"}]:
-            response = raw_peer.exchange(member.peer, message)
-            assert response["welcome"] == "refused" and f"{REFUSAL} 0.5.0" in response["why"], response
+        # This is the first message of version 0.7.0, and the form of a refusal that it can read.
+        hello = {"hello": "millrace", "protocol": {"min": 12, "max": 12}, "version": "0.7.0"}
+        response = raw_peer.exchange(member.peer, hello)
+        assert response["welcome"] == "refused" and f"{REFUSAL} 0.7.0" in response["why"], response
         assert fingerprint(other.data) == before
         assert len(cluster.status()["nodes"]) == 3

@@ -11,7 +11,7 @@ from harness.commands import backups, guides
 from harness.commands.backups import SKIPPED
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import Cluster
-from harness.servers.millrace_process import Millrace, wait_until
+from harness.servers.millrace_process import Millrace, faults_binary, wait_until
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
 
@@ -148,3 +148,45 @@ def test_a_whole_cluster_on_snapshots_halts_and_continues_its_own_history(tmp_pa
     with restored_from_tier(tmp_path, driver) as restored:
         acknowledged.append_to_all(restored)
         acknowledged.check_exactly(restored)
+
+
+def test_no_node_continues_an_abandoned_history_of_a_higher_level_before_it_has_stored_that_level(tmp_path, driver):
+    def is_marked(node):
+        return "required_feature_level = 5" in (node.data / "millrace.toml").read_text()
+
+    cluster = Cluster(tmp_path, driver, tier_arguments(tmp_path))
+    cluster.groups_count = 2
+    for node in cluster.nodes:
+        node.binary = faults_binary()
+        node.environment["MILLRACE_FAULTS"] = "level:is=4,"
+    with cluster:
+        *quorum, late = cluster.nodes
+        acknowledged = Acknowledged(late, {f"s{number}": {} for number in range(4)})
+        acknowledged.append_to_all(late)
+        copy_directories(cluster.nodes)
+        for node in cluster.nodes:
+            node.environment["MILLRACE_FAULTS"] = ""
+            node.spawn()
+        cluster.wait_until_healthy()
+        finalize = ["cluster", "finalize", "--yes", "--endpoint", late.target]
+        wait_until(lambda: not run(*finalize)["warnings"], "the tier has the level", 120)
+        put_copies_back(cluster.nodes)
+
+        is_stalled = cluster.fault(late, "mark:stall")
+        is_stalled.touch()
+        # The late node starts last, so that the others lead. All handshakes still have the earlier level.
+        for nodes in (quorum, [late]):
+            for node in nodes:
+                node.spawn()
+            for node in nodes:
+                wait_until(node.is_halted, "the node halts", 60)
+        run("tier", "abandon", f"file:{tmp_path}/tier", "--accept-data-loss")
+        cluster.wait(quorum)
+        acknowledged.append_to_all(quorum[0])
+        assert all(map(is_marked, quorum))
+        assert late.is_halted() and not is_marked(late)
+
+        is_stalled.unlink()
+        cluster.wait_until_healthy()
+        assert is_marked(late)
+        acknowledged.check(late)

@@ -100,6 +100,7 @@ impl BenchShard {
                     Effect::PublishBasin(_)
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
+                    | Effect::RaiseLevel(_)
                     | Effect::PublishLeader { .. }
                     | Effect::PublishReplicas
                     | Effect::SetTimer { .. } => {}

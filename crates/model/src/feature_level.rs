@@ -20,8 +20,6 @@ pub struct FeatureLevel(pub u32);
 pub enum Feature {
     /// A stream's row stores the time of each skip, so that a read can rebuild the gap without its chunk.
     SkipTimes,
-    /// A leader returns the ID and the tail of a stream in one reply, which saves a quorum round.
-    LocateInOneRound,
     /// A checkpoint stores how far the open segment is in the tier, so that a restart does not upload it again.
     UploadPositions,
     /// The erasure deadline covers the local disks, for which a checkpoint stores the segments with deleted data. Its
@@ -29,12 +27,10 @@ pub enum Feature {
     LocalErasure,
     /// A large group uploads only the rows that have changed since its base catalog.
     CatalogDeltas,
-    /// A follower reports how many bytes of each group it has space for, which bounds what its leader has in flight.
-    ReceiveWindows,
     /// A stream's row lists the records that were marked as lost, and a replica reports the extent of its corruption.
     LostRecords,
-    /// A turn has the cause of its retry and can be an exclusive probe, and a busy member gives up its other streams.
-    LongJobs,
+    /// The checksum of each piece of a checkpoint covers the kind of that piece.
+    PieceKindChecksums,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -56,8 +52,10 @@ pub struct UnsupportedLevel {
 impl FeatureLevel {
     /// The level of versions 0.5.0 to 0.7.0. It applies to all data that stores no level or a lower one.
     pub const BASE: Self = Self(3);
+    /// The level of the previous release, from which a cluster can be upgraded one node at a time.
+    pub const PREVIOUS: Self = Self(4);
     /// The highest level that this version supports.
-    pub const LATEST: Self = Self(4);
+    pub const LATEST: Self = Self(5);
 
     /// Returns true if a deployment at this level may use `feature`.
     #[must_use]
@@ -82,29 +80,23 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 6] = [
         Self::SkipTimes,
-        Self::LocateInOneRound,
         Self::UploadPositions,
         Self::CatalogDeltas,
-        Self::ReceiveWindows,
         Self::LostRecords,
-        Self::LongJobs,
         Self::LocalErasure,
+        Self::PieceKindChecksums,
     ];
 
     /// Returns the first level that has the feature.
     #[must_use]
     pub const fn level(self) -> FeatureLevel {
         match self {
-            Self::SkipTimes
-            | Self::LocateInOneRound
-            | Self::UploadPositions
-            | Self::LocalErasure
-            | Self::CatalogDeltas
-            | Self::ReceiveWindows
-            | Self::LostRecords
-            | Self::LongJobs => FeatureLevel(4),
+            Self::SkipTimes | Self::UploadPositions | Self::LocalErasure | Self::CatalogDeltas | Self::LostRecords => {
+                FeatureLevel(4)
+            }
+            Self::PieceKindChecksums => FeatureLevel(5),
         }
     }
 
@@ -113,16 +105,14 @@ impl Feature {
     pub const fn description(self) -> &'static str {
         match self {
             Self::SkipTimes => "a more robust format for the sequence numbers that a restore or a recovery skips",
-            Self::LocateInOneRound => "a faster first append of a client to a stream",
             Self::UploadPositions => "fewer repeated uploads to the tier after a restart",
             Self::LocalErasure => {
                 "the erasure of deleted data from the local disks. The deadline for the tier RISES FROM 3 TO 28 DAYS, \
                  unless erasure-deadline is set"
             }
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
-            Self::ReceiveWindows => "protection of nearly full logs against bursts of appends",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
-            Self::LongJobs => "for consumers, the cause of each retry, and the handover of streams from busy members",
+            Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
         }
     }
 }

@@ -555,6 +555,7 @@ mutations! {
     DriveLossKeepsEpoch, "drive-loss-keeps-epoch", "replication/src/control/agent/epoch.rs", "A node that has lost a drive stays in its epoch";
     SkipTimesIgnoreLevel, "skip-times-ignore-level", "engine/src/stream/checkpoint_row.rs", "A stream's row has the times of its skips before the upgrade is finalized";
     LevelCommittedEarly, "level-committed-early", "engine/src/tasks/finalization.rs", "A finalization commits the feature level before the members require it";
+    AdoptionSkipsFence, "adoption-skips-fence", "engine/src/shard/dispatch/history/rewind.rs", "A rewind commits the feature level of the tier before any node requires it";
 }
 
 #[cfg(feature = "mutations")]

@@ -72,8 +72,8 @@ pub struct SimArgs {
     /// Add named consumers and unnamed subscriptions. With one node, this runs the cluster scenario on that node
     #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "list"])]
     pub consumers: bool,
-    /// Start at the feature level of version 0.7.0, and finalize the upgrade at a random time. With one node, this runs
-    /// the cluster scenario on that node
+    /// Start at an earlier feature level, and finalize the upgrade at a random time. With one node, this runs the
+    /// cluster scenario on that node
     #[arg(long, conflicts_with_all = ["classes", "lasting", "stalled_group", "races", "restore", "list"])]
     pub upgrade: bool,
     /// Faults to inject: a comma-separated list, `all`, `none`, or `list` to print their names

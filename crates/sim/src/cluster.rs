@@ -298,7 +298,8 @@ struct Cluster {
 impl Cluster {
     fn new(seed: u64, scenario: Scenario, check_interval: CheckInterval, trace: Option<TraceFile>) -> Self {
         let mut rng = Rng::new(seed ^ 0x0c1a_5713);
-        let (nodes, initial_members, map) = node::provision(&scenario, &mut rng);
+        let level = scenario.initial_level(seed);
+        let (nodes, initial_members, map) = node::provision(&scenario, level, &mut rng);
         Self {
             scenario,
             now_us: 1_000_000,
@@ -323,7 +324,7 @@ impl Cluster {
             backup: BackupStep::Idle,
             loss: LossStep::Serving,
             copies: CopyStep::Idle,
-            upgrade: Upgrade::new(seed, scenario.initial_level()),
+            upgrade: Upgrade::new(seed, level),
             basin: None,
             pending: BTreeMap::new(),
             replies: BTreeMap::new(),
@@ -342,7 +343,7 @@ impl Cluster {
             standard: None,
             followed_streams: Vec::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
-            oracle: ClusterOracle::new(&initial_members, map),
+            oracle: ClusterOracle::new(&initial_members, map, level),
             check_interval,
             violation: None,
             counts: ClusterCounts::default(),

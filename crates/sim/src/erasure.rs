@@ -43,10 +43,6 @@ struct ErasureScenario {
     last_tag: Tag,
 }
 
-/// The simulated time of a run.
-#[cfg(feature = "mutations")]
-pub(crate) const RUN_US: u64 = (DAYS + DEADLINE_DAYS) as u64 * DAY_US;
-
 /// Runs one seed.
 pub(crate) fn run(seed: u64) -> Result<(), ScenarioViolation> {
     let mut scenario = ErasureScenario::new(seed)?;

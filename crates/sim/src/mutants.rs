@@ -4,8 +4,6 @@
 //! A seed counts only if it passes without the bug. This control run ensures that the planted bug caused the violation.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -20,7 +18,7 @@ use crate::cluster::classes;
 use crate::cluster::scenario::{Procedure, Scenario, ScenarioKind};
 use crate::coverage::Fault;
 use crate::plan::Plan;
-use crate::run::{RunResult, catch, catch_panics, run};
+use crate::run::{catch, catch_panics, run};
 use crate::violation::{Rule, Violation};
 use crate::{erasure, restore};
 
@@ -48,12 +46,6 @@ pub struct MutantArgs {
     /// Number of planted bugs to test in parallel. Set from the simulator's `--jobs`.
     #[arg(skip = 1usize)]
     pub jobs: usize,
-    /// Write the result table between the two markers in this file
-    #[arg(long, value_name = "FILE")]
-    pub write: Option<PathBuf>,
-    /// The commit from which this program was built, which the result table records
-    #[arg(long, value_name = "COMMIT", default_value = "unknown")]
-    pub commit: String,
 }
 
 /// Handles the planted-bug options. Returns `None` if the normal simulation should run, possibly with a bug enabled.
@@ -97,7 +89,6 @@ fn simulated_bugs() -> impl Iterator<Item = Mutation> {
 struct Detection {
     /// Number of seeds tried, starting at 1 and including the one that caught the bug.
     seeds: u64,
-    simulated_us: u64,
     rule: Rule,
     message: String,
 }
@@ -157,6 +148,8 @@ impl MutantScenario {
             Self::Cluster(Scenario { nodes_count: 1, has_upgrade: true, ..operated(Procedure::Copies) })
         } else if mutation == Mutation::LevelCommittedEarly {
             Self::Cluster(Scenario { has_upgrade: true, ..cluster })
+        } else if mutation == Mutation::AdoptionSkipsFence {
+            Self::Cluster(Scenario { minutes: 2, has_tier: true, has_upgrade: true, ..operated(Procedure::Copies) })
         } else if mutation == Mutation::TermUsedBeforeDurable {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
@@ -197,34 +190,31 @@ impl MutantRunner {
         Self { minutes, control: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Runs one seed. Returns the simulated time and the violation, if any.
-    fn run(&self, (seed, scenario): ScenarioSeed, mutation: Option<Mutation>) -> (u64, Option<Violation>) {
+    /// Runs one seed, and returns its violation, if any.
+    fn run(&self, (seed, scenario): ScenarioSeed, mutation: Option<Mutation>) -> Option<Violation> {
         choose(mutation);
         let result = match scenario {
             MutantScenario::SingleNode { has_tier } => {
                 let plan =
                     Plan { seed, minutes: self.minutes, faults: Fault::ALL.to_vec(), load_percent: 100, has_tier };
-                let RunResult { simulated_us, violation, .. } = run(&plan, None);
-                (simulated_us, violation.map(|(violation, _)| violation))
+                run(&plan, None).violation.map(|(violation, _)| violation)
             }
             MutantScenario::Cluster(scenario) => {
                 let result = scenario.run(seed, CheckInterval::SAMPLED, None);
                 let rule = if scenario.has_kafka { Rule::Kafka } else { Rule::Replicated };
                 let rule = if scenario.has_consumers { Rule::Subscriptions } else { rule };
                 let rule = if scenario.has_upgrade { Rule::FeatureLevels } else { rule };
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(rule)))
+                result.violation.map(|violation| violation.with_rule(rule))
             }
             MutantScenario::Restore { has_kafka, has_consumers } => {
                 let outcome = restore::run(seed, 1, has_kafka, has_consumers);
-                (outcome.simulated_us, outcome.violation.map(|violation| violation.with_rule(Rule::Restore)))
+                outcome.violation.map(|violation| violation.with_rule(Rule::Restore))
             }
             MutantScenario::Erasure => {
-                let violation = catch(|| erasure::run(seed)).err();
-                (erasure::RUN_US, violation.map(|violation| violation.with_rule(Rule::Erasure)))
+                catch(|| erasure::run(seed)).err().map(|violation| violation.with_rule(Rule::Erasure))
             }
             MutantScenario::Classes => {
-                let result = classes::run(seed, 1, None);
-                (result.simulated_us, result.violation.map(|violation| violation.with_rule(Rule::Classes)))
+                classes::run(seed, 1, None).violation.map(|violation| violation.with_rule(Rule::Classes))
             }
         };
         choose(None);
@@ -235,7 +225,7 @@ impl MutantRunner {
     fn control(&self, seed: ScenarioSeed) -> Option<String> {
         let known = self.control.lock().expect("lock is not poisoned").get(&seed).cloned();
         known.unwrap_or_else(|| {
-            let failure = self.run(seed, None).1.map(|violation| violation.to_string());
+            let failure = self.run(seed, None).map(|violation| violation.to_string());
             self.control.lock().expect("lock is not poisoned").insert(seed, failure.clone());
             failure
         })
@@ -243,20 +233,17 @@ impl MutantRunner {
 
     fn search(&self, mutation: Mutation, args: &MutantArgs) -> Verdict {
         let started = Instant::now();
-        let mut simulated_us = 0;
         for seed in 1..=args.seeds_max {
             if started.elapsed() > Duration::from_secs(args.seconds_max) {
                 return Verdict::Missed { seeds: seed - 1 };
             }
             let scenario_seed = (seed, MutantScenario::for_mutation(mutation));
-            let (run_us, violation) = self.run(scenario_seed, Some(mutation));
-            simulated_us += run_us;
-            if let Some(violation) = violation
+            if let Some(violation) = self.run(scenario_seed, Some(mutation))
                 && self.control(scenario_seed).is_none()
             {
                 let rule = violation.rule;
                 let message = violation.message;
-                return Verdict::Caught(Detection { seeds: seed, simulated_us, rule, message });
+                return Verdict::Caught(Detection { seeds: seed, rule, message });
             }
         }
         Verdict::Missed { seeds: args.seeds_max }
@@ -279,7 +266,7 @@ fn search_all(args: &MutantArgs) -> anyhow::Result<BTreeMap<Mutation, Verdict>> 
                 while let Some(mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)).copied() {
                     let verdict = runner.search(mutation, args);
                     match &verdict {
-                        Verdict::Caught(Detection { seeds, rule, message, .. }) => {
+                        Verdict::Caught(Detection { seeds, rule, message }) => {
                             let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
                             println!("{:28} {seeds:>6}  {}: {message}", mutation.name(), rule.name());
                         }
@@ -298,40 +285,9 @@ fn run_all(args: &MutantArgs) -> anyhow::Result<ExitCode> {
     let caught_count = results.values().filter(|verdict| matches!(verdict, Verdict::Caught(_))).count();
     let missed_count = results.len() - caught_count;
     println!("{caught_count} passed, {missed_count} failed");
-    if let Some(path) = &args.write {
-        let summary = format!("{caught_count} of {} caught, in one run on commit {}.", results.len(), args.commit);
-        write_between_markers(path, &format!("{}\n{summary}\n", markdown(&results)))?;
-    }
     Ok(if missed_count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn markdown(results: &BTreeMap<Mutation, Verdict>) -> String {
-    let mut text =
-        String::from("| name | bug | file | seeds | simulated minutes | invariant |\n|---|---|---|---:|---:|---|\n");
-    for (mutation, verdict) in results {
-        let _ = write!(text, "| `{}` | {} | `{}` | ", mutation.name(), mutation.bug(), mutation.file());
-        let _ = match verdict {
-            Verdict::Caught(caught) => {
-                let Detection { seeds, simulated_us, rule, .. } = caught;
-                writeln!(text, "{seeds} | {} | {} |", simulated_us.div_ceil(60_000_000), rule.name())
-            }
-            Verdict::Missed { seeds } => writeln!(text, "more than {seeds} | | **missed** |"),
-        };
-    }
-    text
-}
-
-fn write_between_markers(path: &Path, table: &str) -> anyhow::Result<()> {
-    let name = path.display();
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
-    let parts = text.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
-    let (before, after) = parts.with_context(|| format!("{name} does not contain the markers {BEGIN} and {END}"))?;
-    std::fs::write(path, format!("{before}{BEGIN}\n{table}{END}{after}"))
-        .with_context(|| format!("cannot write {name}"))
-}
-
-const BEGIN: &str = "<!-- mutants: begin -->";
-const END: &str = "<!-- mutants: end -->";
 /// The bugs that need aimed faults.
 const RACE_BUGS: [Mutation; 11] = [
     Mutation::SoleVoterCommitsPastChange,

@@ -85,6 +85,7 @@ impl RecoveredShard {
                     | Effect::PublishBasin(_)
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
+                    | Effect::RaiseLevel(_)
                     | Effect::PublishLeader { .. }
                     | Effect::PublishReplicas
                     | Effect::WriteExtent { .. }

@@ -39,6 +39,7 @@ impl DiskJob {
             | Effect::PublishReplicas
             | Effect::PublishToken(_)
             | Effect::PublishRows(_)
+            | Effect::RaiseLevel(_)
             | Effect::Pause
             | Effect::SetTimer { .. }
             | Effect::SendGroup { .. }

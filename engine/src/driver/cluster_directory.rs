@@ -30,6 +30,8 @@ pub struct ClusterDirectory {
     /// The two fields of [`Self::stored_level`]. Every shard reads the first before each burst.
     active_level: AtomicU32,
     required_level: AtomicU32,
+    /// See [`Self::feature_level`]. Peer connections read it before each message.
+    known_level: AtomicU32,
     leaders: Arc<Leaders>,
     listeners: Listeners,
 }
@@ -50,6 +52,7 @@ impl ClusterDirectory {
             map_generation,
             active_level: AtomicU32::new(FeatureLevel::BASE.0),
             required_level: AtomicU32::new(FeatureLevel::BASE.0),
+            known_level: AtomicU32::new(FeatureLevel::BASE.0),
             leaders,
             listeners,
         }
@@ -76,7 +79,14 @@ impl ClusterDirectory {
     /// Returns the level that the deployment is known to use. This node may not have stored it yet.
     #[must_use]
     pub fn feature_level(&self) -> FeatureLevel {
-        self.stored_level().active.max(FeatureLevel(self.view().feature_level()))
+        FeatureLevel(self.known_level.load(Ordering::Acquire))
+    }
+
+    /// Raises [`Self::feature_level`] to a level that a peer or the tier has. A worker then stores it.
+    pub fn learn_level(&self, level: FeatureLevel) {
+        if self.known_level.fetch_max(level.0, Ordering::Release) < level.0 {
+            self.listeners.notify();
+        }
     }
 
     /// Returns the level that every peer of this node must support.
@@ -87,8 +97,10 @@ impl ClusterDirectory {
 
     /// Raises the result of [`Self::stored_level`].
     pub(super) fn publish_level(&self, level: NodeLevel) {
+        self.known_level.fetch_max(level.active.0, Ordering::Release);
         self.required_level.fetch_max(level.required.0, Ordering::Release);
         self.active_level.fetch_max(level.active.0, Ordering::Release);
+        self.listeners.notify();
     }
 
     /// Returns a counter that increases with each change of the view, before the change can be read.
@@ -141,6 +153,7 @@ impl ClusterDirectory {
         let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
         self.view_generation.fetch_add(1, Ordering::Release);
         changes.iter().for_each(|(key, value)| view.apply(key, value.as_deref()));
+        self.known_level.fetch_max(view.feature_level(), Ordering::Release);
         drop(view);
         let mut grants = self.grants.write().unwrap_or_else(PoisonError::into_inner);
         changes.iter().for_each(|(key, value)| grants.apply(key, value.as_deref()));

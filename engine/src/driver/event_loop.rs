@@ -553,6 +553,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::PublishBasin(change) => self.context.shared.basins.apply(change),
             Effect::PublishToken(change) => self.context.shared.tokens.apply(change),
             Effect::PublishRows(changes) => self.context.shared.cluster.apply(&changes),
+            Effect::RaiseLevel(level) => self.context.shared.cluster.learn_level(level),
             Effect::PublishReplicas => self.have_replicas_changed = true,
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.open.for_write(segment);

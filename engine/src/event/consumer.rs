@@ -93,7 +93,7 @@ pub enum ConsumerAction {
         term: u32,
     },
     /// Like [`Self::Fail`], for events that a busy member has not started. There is no delay, and no attempt is
-    /// counted. It needs [`Feature::LongJobs`](model::Feature::LongJobs).
+    /// counted.
     Return {
         /// The member that has received the events.
         member: MemberKey,
@@ -405,12 +405,6 @@ impl Retry {
     #[must_use]
     pub const fn is_probe(&self) -> bool {
         self.probe.is_some()
-    }
-
-    /// Returns the rules without what needs [`Feature::LongJobs`](model::Feature::LongJobs).
-    #[must_use]
-    pub fn at_base_level(self) -> Self {
-        Self { probe: self.probe.map(|_| ProbeKind::Staggered), cause: None, ..self }
     }
 }
 

@@ -148,6 +148,9 @@ pub enum Effect {
     /// Publish changes to the keyed rows of the metadata group to all workers, before any later reply. They include the
     /// rows of the cluster map; see [`apply_map_rows`](super::apply_map_rows).
     PublishRows(Vec<RowChange>),
+    /// Store this feature level, which the deployment has reached before a rewind. [`Event::FeatureLevel`] follows once
+    /// it is durable. The shard repeats the effect until then.
+    RaiseLevel(FeatureLevel),
     /// Publish the leader of a group to all workers.
     PublishLeader {
         /// The group.

@@ -71,8 +71,7 @@ pub enum Op {
         /// Present when the basin creates missing streams on append.
         create: Option<StreamSpec>,
     },
-    /// Resolves, or auto-creates, a stream. Replies with `Reply::Located`. Only a node at the level of
-    /// `Feature::LocateInOneRound` may send it to another.
+    /// Resolves, or auto-creates, a stream. Replies with `Reply::Located`.
     Locate {
         /// The stream.
         target: Target,

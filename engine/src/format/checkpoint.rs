@@ -4,7 +4,8 @@
 //! tokens are next to their types.
 //!
 //! ```text
-//! file   magic "MRCKPT01", piece*          piece  kind u8 | payload_bytes u32 | payload_crc u32 | payload
+//! file   magic "MRCKPT01", piece*          piece  kind u8 | payload_bytes u32 | crc u32 | payload
+//!                                          crc    of the payload; from level 5 on, of the payload and then the kind
 //! 1 head    directory_id u128, shard u16, segment_bytes u64,
 //!           replay: end u64, prev_lsn u64, prev_header_crc u32, epoch u32
 //! 2 group   group u32, applied_index u64, applied_term u64, term u64, vote u64, commit u64, generation u32,
@@ -35,130 +36,18 @@
 //! 5 end     durable_lsn u64, (group u32, applied_index u64)*
 //! ```
 
+mod piece;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use model::{BasinId, GroupId, ShardId};
 use replication::HardState;
 use replication::membership::{MemberId, MemberState};
 
+pub use self::piece::{Piece, PieceKind, PieceWriter, next_piece, open};
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lineage::Lineage;
 use crate::format::lsn::{LogEnd, Lsn, SegmentNo};
-
-/// The kinds of piece that this version writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum PieceKind {
-    /// The identity of the log, and the position at which replay starts.
-    Header = 1,
-    /// The Raft and applied state of a group.
-    Group = 2,
-    /// Stream rows.
-    Rows = 9,
-    /// The segments that are indexed in tables.
-    Cold = 8,
-    /// Basins.
-    Basins = 4,
-    /// Marks the checkpoint as complete.
-    End = 5,
-    /// Access tokens.
-    Tokens = 6,
-    /// A group's chunks in the tier.
-    Tiered = 10,
-    /// The segments that are in the tier.
-    TieredSegments = 11,
-    /// Keyed rows of a group.
-    KeyedRows = 20,
-    /// The replicas that have been removed.
-    Tombstones = 21,
-    /// The positions of the records that the tier may lack.
-    PendingUploads = 22,
-    /// The segments that may hold deleted data.
-    DeletionTimes = 23,
-    /// The feature level of a catalog. No checkpoint has this piece.
-    FeatureLevel = 30,
-    /// Marks a catalog as a delta. Only a delta has this and the following kinds.
-    Delta = 31,
-    /// Changes to a group's chunk list.
-    ChunkChanges = 32,
-    /// Slots of the stream table whose streams have been removed.
-    VacantSlots = 33,
-}
-
-impl PieceKind {
-    /// Returns the kind that is stored as `code`, or `None` if this version does not know it.
-    #[must_use]
-    pub const fn from_code(code: u8) -> Option<Self> {
-        Some(match code {
-            1 => Self::Header,
-            2 => Self::Group,
-            4 => Self::Basins,
-            5 => Self::End,
-            6 => Self::Tokens,
-            8 => Self::Cold,
-            9 => Self::Rows,
-            10 => Self::Tiered,
-            11 => Self::TieredSegments,
-            20 => Self::KeyedRows,
-            21 => Self::Tombstones,
-            22 => Self::PendingUploads,
-            23 => Self::DeletionTimes,
-            30 => Self::FeatureLevel,
-            31 => Self::Delta,
-            32 => Self::ChunkChanges,
-            33 => Self::VacantSlots,
-            _ => return None,
-        })
-    }
-}
-
-/// An encoder for a sequence of pieces.
-#[derive(Debug, Default)]
-pub struct PieceWriter(Vec<u8>);
-
-impl PieceWriter {
-    /// Returns an encoder for the start of a file, which begins with the magic number.
-    #[must_use]
-    pub fn begin() -> Self {
-        Self(MAGIC.to_vec())
-    }
-
-    /// Appends a piece.
-    pub fn push(&mut self, kind: PieceKind, payload: Writer) {
-        let payload = payload.finish();
-        let mut w = Writer::new();
-        w.u8(kind as u8).u32(u32::try_from(payload.len()).expect("a piece is far below 4 GiB"));
-        w.u32(crc32c::crc32c(&payload)).raw(&payload);
-        self.0.extend_from_slice(&w.finish());
-    }
-
-    /// Returns the encoded bytes.
-    #[must_use]
-    pub fn finish(self) -> Bytes {
-        Bytes::from(self.0)
-    }
-}
-
-/// Returns a reader for the pieces after the magic number, or `None` if the file is not a checkpoint that this version
-/// supports.
-#[must_use]
-pub fn open(file: &[u8]) -> Option<Reader<'_>> {
-    file.strip_prefix(MAGIC).map(Reader::new)
-}
-
-/// Reads the next piece, and returns its kind and its verified payload.
-///
-/// # Errors
-///
-/// If the piece is truncated or corrupt.
-pub fn next_piece<'a>(r: &mut Reader<'a>) -> Result<(u8, &'a [u8]), Malformed> {
-    let kind = r.u8()?;
-    let payload_bytes = r.u32()?;
-    let crc = r.u32()?;
-    let payload = r.take(payload_bytes as usize)?;
-    if crc32c::crc32c(payload) == crc { Ok((kind, payload)) } else { Err(Malformed) }
-}
 
 /// The first piece of a checkpoint: the identity of the log, and the position at which replay starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -626,4 +515,3 @@ const DROPPED_RANGES: u8 = 1;
 const UPLOADS: u8 = 2;
 const MEMBER: u8 = 3;
 const LINEAGE: u8 = 4;
-const MAGIC: &[u8; 8] = b"MRCKPT01";

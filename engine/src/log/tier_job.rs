@@ -319,7 +319,7 @@ pub enum AdoptedChange {
     Claim(AdoptedClaim),
     /// Creates a basin.
     Basin(BasinInfo),
-    /// Commits the feature level that the lost history had reached.
+    /// The feature level that the lost history had reached. The leader stores it first, and group 0 then commits it.
     FeatureLevel(FeatureLevel),
 }
 

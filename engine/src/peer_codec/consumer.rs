@@ -49,7 +49,6 @@ choices!(ConsumerReply {
     7 Detached;
     8 UnusedClass;
 });
-// Version 0.7.0 has a flag here.
 choices!(Availability { 0 Ready; 1 Stopping; 2 Busy; });
 choices!(ConsumerStart { 1 Now; 2 Earliest; });
 choices!(Expiry { 1 Replaced; 2 Silent; 3 Stuck; });
@@ -99,8 +98,7 @@ impl Wire for FailureReason {
     }
 }
 
-/// The last byte has the index in [`PROBES`] in its lower four bits, and that in [`CAUSES`] in the upper ones. Version
-/// 0.7.0 has a flag there.
+/// The last byte has the index in [`PROBES`] in its lower four bits, and that in [`CAUSES`] in the upper ones.
 impl Wire for Retry {
     fn put(&self, out: &mut Encoder) {
         self.failures_count.put(out);

@@ -355,7 +355,7 @@ impl Checkpointer {
         indexer: &Indexer,
         uploaded_through: SegmentNo,
     ) -> Bytes {
-        let mut file = PieceWriter::begin();
+        let mut file = PieceWriter::begin_checkpoint(cx.feature_level);
         let identity = (cx.config.directory_id, cx.config.shard, cx.config.segment_bytes);
         file.push(PieceKind::Header, CheckpointHeader { identity, replay: self.replay }.encode());
         let cold =
@@ -433,7 +433,7 @@ impl Checkpointer {
     /// Encodes the next page of basins. Pages reflect different log positions, so recovery reapplies every entry newer
     /// than the first page to all basins.
     fn encode_basin_page(&mut self, cx: &mut Context, groups: &Groups, after: Option<&BasinName>) -> Bytes {
-        let mut file = PieceWriter::default();
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
         let next = put_basins(cx, groups, &mut file, self.basins_index, after);
         self.phase = next.map_or(CheckpointPhase::Tokens(None), |next| CheckpointPhase::Basins(Some(next)));
         finish_pieces(cx, file)
@@ -441,7 +441,7 @@ impl Checkpointer {
 
     /// Encodes the next page of access tokens, which recovery treats like basins.
     fn encode_token_page(&mut self, cx: &mut Context, groups: &Groups, after: Option<&TokenId>) -> Bytes {
-        let mut file = PieceWriter::default();
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
         let next = put_tokens(cx, groups, &mut file, after);
         self.phase = next
             .map_or(CheckpointPhase::rows_from(groups, GroupId::METADATA), |next| CheckpointPhase::Tokens(Some(next)));
@@ -450,7 +450,7 @@ impl Checkpointer {
 
     /// Encodes the end piece.
     fn encode_end(&mut self, cx: &mut Context, log: &Log, groups: &Groups) -> Bytes {
-        let mut file = PieceWriter::default();
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
         let durable_lsn = planted!(log.writer().durable_lsn(), CheckpointDurableAhead => log.writer().end());
         let saved = groups.iter().filter(|group| !groups.is_removed(group));
         let applied = saved.map(|group| (group.id, group.rows_as_of.max(group.applied_index))).collect();
@@ -461,7 +461,7 @@ impl Checkpointer {
 
     /// Encodes the next rows of a group.
     fn encode_row_page(&mut self, cx: &mut Context, groups: &Groups, slot: GroupSlot, from: usize) -> Bytes {
-        let mut file = PieceWriter::default();
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
         let next = put_rows(cx, &groups[slot], &mut file, from..from + PIECE_SLOTS, put_row);
         self.phase = match next {
             Some(next) => CheckpointPhase::Rows(slot, next),
@@ -475,7 +475,7 @@ impl Checkpointer {
 
     /// Encodes the next page of a group's keyed rows.
     fn encode_keyed_page(&mut self, cx: &mut Context, groups: &Groups, slot: GroupSlot, after: Option<&[u8]>) -> Bytes {
-        let mut file = PieceWriter::default();
+        let mut file = PieceWriter::continue_checkpoint(cx.feature_level);
         self.phase = match put_keyed_rows(cx, &groups[slot], &mut file, after) {
             Some(last) => CheckpointPhase::KeyedRows(slot, Some(last)),
             None => CheckpointPhase::rows_from(groups, groups[slot].next_id()),

@@ -12,7 +12,9 @@ use model::config::BasinConfig;
 use model::placement::Placement;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
-use model::{BasinId, BasinName, Batch, FencingToken, GroupId, Holder, NodeId, Position, Routes, Slot, StreamName};
+use model::{
+    BasinId, BasinName, Batch, FeatureLevel, FencingToken, GroupId, Holder, NodeId, Position, Routes, Slot, StreamName,
+};
 use replication::membership::{Role, Store};
 use table::{BlockId, BuiltTable, Row, Table, TableId, TableInfo};
 use tiering::TierError;
@@ -153,6 +155,8 @@ pub(crate) struct Rig {
     pub(crate) held_catalogs: Option<Vec<TierDone>>,
     /// If true, uploads to the tier fail.
     pub(crate) is_tier_down: bool,
+    /// The level of the last `Effect::RaiseLevel`. A test delivers `Event::FeatureLevel` when it considers that stored.
+    pub(crate) level_to_store: Option<FeatureLevel>,
     pub(crate) packing: tiering::ChunkOptions,
     /// Log bytes read to build chunks.
     pub(crate) upload_read_bytes: u64,
@@ -245,7 +249,7 @@ impl Rig {
         for member in state.configuration.members.iter_mut().filter(|it| learners.contains(&it.store.node.0)) {
             member.role = Role::Learner;
         }
-        let mut file = PieceWriter::begin();
+        let mut file = PieceWriter::begin_checkpoint(config.feature_level);
         let replay = first_extent(Geometry { segment_bytes: config.segment_bytes });
         let identity = (config.directory_id, config.shard, config.segment_bytes);
         file.push(PieceKind::Header, CheckpointHeader { identity, replay }.encode());
@@ -304,6 +308,7 @@ impl Rig {
             held_uploads: None,
             held_catalogs: None,
             is_tier_down: false,
+            level_to_store: None,
             packing: tiering::ChunkOptions::default(),
             upload_read_bytes: 0,
             read_bytes: 0,
@@ -385,6 +390,7 @@ impl Rig {
                 | Effect::PublishToken(_)
                 | Effect::PublishLeader { .. }
                 | Effect::PublishReplicas => {}
+                Effect::RaiseLevel(level) => self.level_to_store = Some(level),
                 Effect::PublishRows(changes) => {
                     changes.iter().for_each(|(key, value)| self.view.apply(key, value.as_deref()));
                     apply_map_rows(&mut self.published_map, &changes).expect("valid rows");

@@ -26,7 +26,7 @@ use std::num::NonZeroU32;
 use model::claim::CreateToken;
 use model::consumer::{Delivery, EventOrigin, FailureReason};
 use model::planted_bugs::planted;
-use model::{BasinId, BasinName, Failure, FeatureLevel, GroupId, Holder, NamePrefix, Rejected, StreamId, Unavailable};
+use model::{BasinId, BasinName, Failure, GroupId, Holder, NamePrefix, Rejected, StreamId, Unavailable};
 
 use self::attachment::{Change, SessionAttachment};
 pub use self::attachment::{Request, RequestId};
@@ -208,11 +208,6 @@ impl Subscription {
         self.group_turns_max = turns_max.clamp(1, TurnPoll::OPEN_TURNS_MAX);
         self.sweeps = SweepScheduler::new(GROUP_TURNS_MIN.min(self.group_turns_max));
         self
-    }
-
-    /// Sets the deployment's feature level, which is the base level at first.
-    pub fn set_feature_level(&mut self, level: FeatureLevel) {
-        self.flow.iter_mut().for_each(|flow| flow.set_feature_level(level));
     }
 
     /// Follows `group` too, unless the session does already. An unnamed subscription is lost instead, because it cannot

@@ -47,7 +47,7 @@ pub(crate) async fn scrub(worker: &Worker, access: &Access, request: &ScrubNode)
     let progress = match member.filter(|(peers, node)| *node != peers.me) {
         Some((peers, node)) => call_member(peers, node, Scrub { starts })
             .await
-            .map_err(|error| CallError::Rejected(format!("it is down, or runs version 0.7.0 ({error:#})"))),
+            .map_err(|error| CallError::Rejected(format!("it is down ({error:#})"))),
         None => scrub_locally(worker, starts).await,
     };
     record.into_iter().for_each(|record| record.finish(progress.is_ok()));

@@ -39,8 +39,8 @@ impl LevelWriter {
         tokio::task::spawn_blocking(write).await?
     }
 
-    /// Stores each level that group 0 commits, in case that the finalization has not reached this node. Never returns.
-    pub async fn follow_commits(&self, router: &Router) {
+    /// Stores each level that this node learns from group 0, from a peer or from the tier. Never returns.
+    pub async fn follow_deployment(&self, router: &Router) {
         let directory = router.cluster_directory();
         self.tier.expect_level(directory.stored_level().active);
         let next = || level_to_store(directory.stored_level(), directory.feature_level(), supported_level());

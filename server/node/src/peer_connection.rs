@@ -11,12 +11,13 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
+use engine::driver::supported_level;
 use engine::event::{Append, GroupEnvelope, Op, Reply, SessionId};
 use engine::forwarding::relative_times;
 use engine::peer_codec::PeerFrame;
 use futures_util::future::LocalBoxFuture;
 use model::claim::Redirect;
-use model::{NodeId, ShardId, Unavailable};
+use model::{FeatureLevel, NodeId, ShardId, Unavailable};
 use peers::Peers;
 use peers::channel::Channel;
 use peers::handshake::ConnectionKind;
@@ -74,7 +75,7 @@ impl<'a> PeerConnection<'a> {
         let is_member = || self.peers.map().removal(self.from).is_none();
         let ended = tokio::select! {
             received = self.receive(kind, Inbox::new(keepalive.watch(read))) => received,
-            written = self.outbox.write_to(write, None) => written,
+            written = self.outbox.write_to(write, None, None) => written,
             error = keepalive.run(&self.outbox, is_member) => Err(error),
         };
         self.outbox.set_failed();
@@ -102,10 +103,18 @@ impl<'a> PeerConnection<'a> {
                 (ConnectionKind::Forwarding, Ok(PeerFrame::Cancel(token))) => {
                     self.follows.borrow_mut().remove(&token).iter().for_each(AbortHandle::abort);
                 }
+                (_, Ok(PeerFrame::Level(level))) if level <= supported_level() => self.require_level(level).await,
                 _ => return Err(undecodable_message()),
             }
         }
         Ok(())
+    }
+
+    /// Waits until the data directory refuses the versions that lack `level`. After a finalization, it does already.
+    async fn require_level(&self, level: FeatureLevel) {
+        let directory = &self.peers.directory;
+        directory.learn_level(level);
+        self.services.router.await_registry_view(|| directory.stored_level().required >= level).await;
     }
 
     /// Delivers Raft messages to the shards. A full shard queue applies backpressure to the connection.

@@ -91,8 +91,7 @@ pub struct Join {
     pub proof: Option<String>,
     /// The number of data groups, unless the cluster has an origin.
     pub groups_count: u32,
-    /// The cluster's feature levels. Version 0.7.0 omits them.
-    #[serde(default)]
+    /// The cluster's feature levels.
     pub level: NodeLevel,
 }
 
@@ -119,7 +118,7 @@ pub struct Drain {
     pub is_drained: bool,
 }
 
-/// Requests the progress of the node's scrubber. Members only. Version 0.7.0 does not know the request.
+/// Requests the progress of the node's scrubber. Members only.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Scrub {
     /// If true, the node first starts a pass.
@@ -202,8 +201,7 @@ pub struct Admitted {
     /// The cache of a map that has the new node.
     #[serde(with = "super::map_text")]
     pub map: Option<ClusterMap>,
-    /// The member's feature levels after the admission. Version 0.7.0 omits them.
-    #[serde(default)]
+    /// The member's feature levels after the admission.
     pub level: NodeLevel,
 }
 

@@ -37,7 +37,7 @@ async fn transmit(setting: PeerCompression, messages: &[Vec<u8>], pause: Duratio
         }
     };
     tokio::select! {
-        ended = outbox.write_to(sender, None) => panic!("{ended:?}"),
+        ended = outbox.write_to(sender, None, None) => panic!("{ended:?}"),
         () = receiving => {}
     }
     assert_eq!(sent.uncompressed_bytes.get(), uncompressed_bytes);

@@ -1,7 +1,7 @@
 //! The exchange of a [`Call`] and its response on a new connection to the peer port. Each is one frame of JSON.
 //!
 //! ```text
-//! request   {"hello": "millrace", "protocol": {"min": 12, "max": 12}, "version": "0.7.0", "request": {"type": ...}}
+//! request   {"hello": "millrace", "protocol": {"min": 13, "max": 14}, "version": "0.9.0", "request": {"type": ...}}
 //! response  {"Ok": reply} | {"Err": {"rejected": reason}} | {"Err": {"unavailable": reason}}
 //!           | {"welcome": "refused", "why": reason}, if the two sides have no protocol version in common
 //! ```
@@ -154,38 +154,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn versions_0_5_and_0_6_get_a_refusal_that_they_can_read() {
-        let hello = |name: &str, number: u16, version: &str| {
-            let protocol = json!({ "min": number, "max": number });
-            json!({ "hello": name, "protocol": protocol, "version": version })
-        };
-        for (request, named) in [
-            (json!({ "hello": "who" }), "0.5.0 or older"),
-            (hello("link", 10, "0.5.0"), "0.5.0 with peer protocol 10"),
-            (hello("millrace", 11, "0.6.0"), "0.6.0 with peer protocol 11"),
-        ] {
+    async fn an_earlier_version_gets_a_refusal_that_names_it() {
+        let hello = json!({ "hello": "millrace", "protocol": { "min": 12, "max": 12 }, "version": "0.7.0" });
+        for (request, named) in
+            [(json!({ "hello": "who" }), "an unknown version"), (hello, "Millrace 0.7.0 with peer protocol 12")]
+        {
             let (mut own, mut old) = connection_with(request).await;
             assert!(is_version_mismatch(&receive_request(&mut own).await.unwrap_err()));
             let response: Value = receive_json(&mut old).await.unwrap();
             assert_eq!(response["welcome"], "refused");
-            // Without this beginning, version 0.6.0 takes the sender for 0.5.0.
-            let beginning = format!("incompatible versions: the caller runs Millrace {named}");
+            let beginning = format!("incompatible versions: the caller runs {named}");
             assert!(response["why"].as_str().unwrap().starts_with(&beginning), "{response}");
         }
     }
 
     #[tokio::test]
-    async fn the_refusals_of_versions_0_5_and_0_6_are_explained() {
-        for (why, expected) in [
-            ("the node's version does not know this request", "runs 0.5.0 or older. Stop all nodes"),
-            ("incompatible versions: the node that it called runs Millrace 0.6.0", "runs Millrace 0.6.0"),
-        ] {
-            let (mut own, mut old) = connection_with(json!({ "welcome": "refused", "why": why })).await;
-            let error = call(&mut own, Drain { is_drained: true }).await.unwrap().unwrap_err();
-            assert!(matches!(&error, CallError::Rejected(reason) if reason.contains(expected)), "{error}");
-            // Version 0.5.0 responds only to a message with this field, and executes nothing for an unknown value.
-            assert_eq!(receive_json::<Value>(&mut old).await.unwrap()["hello"], "millrace");
-        }
+    async fn the_refusal_of_another_version_is_passed_on() {
+        let why = "incompatible versions: the node that it called runs Millrace 0.7.0";
+        let (mut own, _old) = connection_with(json!({ "welcome": "refused", "why": why })).await;
+        let error = call(&mut own, Drain { is_drained: true }).await.unwrap().unwrap_err();
+        assert!(matches!(&error, CallError::Rejected(reason) if reason == why), "{error}");
     }
 
     #[tokio::test]

@@ -26,8 +26,7 @@ pub struct Handshake {
     pub to: NodeId,
     /// The highest feature level that the caller supports.
     pub feature_level_max: FeatureLevel,
-    /// The level whose formats the caller may send. Version 0.7.0 omits it.
-    #[serde(default)]
+    /// The level whose formats the caller may send.
     pub feature_level: FeatureLevel,
     /// The caller's own incarnations.
     pub incarnations: Vec<Incarnation>,

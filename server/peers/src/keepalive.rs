@@ -85,7 +85,7 @@ mod tests {
 
     /// Each end relies on the other's timing, also during a rolling upgrade.
     #[test]
-    fn the_timing_is_that_of_protocol_12() {
+    fn the_timing_is_that_of_protocol_13() {
         assert_eq!((TICK, SILENT_TICKS_MAX), (Duration::from_secs(1), 6));
     }
 
@@ -96,7 +96,7 @@ mod tests {
         let mut inbox = Inbox::new(keepalive.watch(read));
         tokio::select! {
             error = keepalive.run(&outbox, || true) => error,
-            written = outbox.write_to(write, None) => panic!("the writer ended: {written:?}"),
+            written = outbox.write_to(write, None, None) => panic!("the writer ended: {written:?}"),
             message = inbox.next() => panic!("a keepalive was delivered: {message:?}"),
         }
     }

@@ -73,10 +73,7 @@ pub struct NodeStatus {
     pub address_hints: Vec<(Fingerprint, AddressHint)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     pub tier: Option<String>,
-    /// The node's value of `default-retention`, once it serves. Version 0.7.0 compares only this setting.
-    pub default_retention: Option<String>,
     /// The settings that must be equal on all nodes, by name. Anyone can request them, so they contain no secret.
-    #[serde(default)]
     pub shared_settings: BTreeMap<String, String>,
     /// The groups that the node leads and serves.
     pub led_groups: Vec<LedGroup>,
@@ -85,8 +82,7 @@ pub struct NodeStatus {
     /// The feature level that the node's data may need, and that its peers must support.
     #[serde(rename = "feature_level")]
     pub required_level: FeatureLevel,
-    /// The feature level whose formats the node writes. Version 0.7.0 omits it.
-    #[serde(default)]
+    /// The feature level whose formats the node writes.
     pub active_level: FeatureLevel,
     /// The highest feature level that the node supports.
     pub feature_level_max: FeatureLevel,
@@ -173,7 +169,6 @@ impl NodeStatus {
             address_hints: Vec::new(),
             unreachable_secs: Vec::new(),
             tier: None,
-            default_retention: None,
             shared_settings: BTreeMap::new(),
             led_groups: Vec::new(),
             installing_snapshots: Vec::new(),

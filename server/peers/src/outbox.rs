@@ -19,6 +19,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::sync::Notify;
 
 use super::compression::{FrameWriter, PeerCompression};
+use super::feature_level::LevelAnnouncer;
 use super::traffic::SentCounters;
 
 /// One of a worker's connections to a peer. No kind of traffic waits behind another (head-of-line blocking).
@@ -221,15 +222,20 @@ impl Outbox {
     }
 
     /// Writes queued messages until the connection fails. Pass a `delta` encoder if the peer supports delta encoding.
+    /// The node that has opened the connection also passes `levels`.
     pub async fn write_to(
         &self,
         connection: impl AsyncWrite + Unpin,
         delta: Option<DeltaCodec>,
+        mut levels: Option<LevelAnnouncer<'_>>,
     ) -> std::io::Result<()> {
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, connection);
         let mut writer = FrameWriter::new(self.compression, delta);
         loop {
             if let Some(message) = self.pop() {
+                if let Some(announcement) = levels.as_mut().and_then(LevelAnnouncer::next_announcement) {
+                    writer.write(&mut out, announcement).await?;
+                }
                 let uncompressed_bytes = message.bytes();
                 let sent_bytes = writer.write(&mut out, message).await?;
                 self.sent.count.add(1);

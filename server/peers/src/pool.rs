@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Peers;
 use super::channel::Channel;
+use super::feature_level::LevelAnnouncer;
 use super::forward::Forwarder;
 use super::handshake::ConnectionKind;
 use super::identity::random;
@@ -150,6 +151,7 @@ impl Connection {
     async fn open_and_serve(&self) -> io::Error {
         let is_replication = matches!(self.lane, Lane::Replication | Lane::Snapshots);
         let kind = if is_replication { ConnectionKind::Replication } else { ConnectionKind::Forwarding };
+        let levels = LevelAnnouncer::before_handshake(&self.pool.peers.directory);
         let (stream, class_shards) = match self.pool.peers.open(self.to, kind).await {
             Ok(opened) => opened,
             Err(error) => return error,
@@ -158,16 +160,16 @@ impl Connection {
         self.pool.peers.connectivity.opened(self.to, &name, self.outbox.is_failed());
         self.outbox.class_shards.set(Some(class_shards));
         self.outbox.set_open();
-        let ended = self.serve(stream, is_replication.then(DeltaCodec::default)).await;
+        let ended = self.serve(stream, is_replication.then(DeltaCodec::default), levels).await;
         ended.err().unwrap_or_else(|| io::Error::other("the peer closed the connection"))
     }
 
     /// Writes queued messages and receives responses, until the connection ends or is no longer needed.
-    async fn serve(&self, stream: Channel, delta: Option<DeltaCodec>) -> io::Result<()> {
+    async fn serve(&self, stream: Channel, delta: Option<DeltaCodec>, levels: LevelAnnouncer<'_>) -> io::Result<()> {
         let (read, write) = tokio::io::split(stream);
         let keepalive = Keepalive::default();
         tokio::select! {
-            written = self.outbox.write_to(write, delta) => written,
+            written = self.outbox.write_to(write, delta, Some(levels)) => written,
             received = self.receive(Inbox::new(keepalive.watch(read))) => received,
             error = keepalive.run(&self.outbox, || self.is_needed()) => Err(error),
         }

@@ -11,17 +11,15 @@ use telemetry::version;
 /// The range of peer protocol versions that a node supports. A version covers the calls, the handshake,
 /// `engine::peer_codec` and the framing.
 ///
-/// - 10: Millrace 0.5.0.
-/// - 11: Millrace 0.6.0.
-/// - 12: Millrace 0.7.0. Later versions must still support it, which `fixture_tests` checks.
-/// - 13: Millrace 0.8.0.
+/// - 13: Millrace 0.8.0. This version must still support it, which `fixture_tests` checks.
+/// - 14: Millrace 0.9.0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct ProtocolVersions {
     min: u16,
     max: u16,
 }
 
-/// The fields that identify the sender's version. Version 0.5.0 sends them only when it opens a peer connection.
+/// The fields that identify the sender's version. They are absent if the sender is not a recent Millrace.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "hello", rename = "millrace")]
 pub(crate) struct Hello {
@@ -38,7 +36,7 @@ pub(crate) struct VersionMismatch {
     own: String,
 }
 
-/// The response that reports a [`VersionMismatch`]. Every version, from 0.5.0 on, reads this form.
+/// The response that reports a [`VersionMismatch`]. Every version reads this form.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "welcome", rename = "refused")]
 pub(crate) struct VersionRefusal {
@@ -52,7 +50,7 @@ impl ProtocolVersions {
         if let Some(version) = engine::driver::faults::peer_protocol() {
             return Self { min: version, max: version };
         }
-        Self { min: 12, max: 13 }
+        Self { min: 13, max: 14 }
     }
 
     fn overlaps(self, other: Self) -> bool {
@@ -83,7 +81,7 @@ impl fmt::Display for Hello {
                 let version: String = version.escape_debug().take(VERSION_CHARS_MAX).collect();
                 write!(f, "Millrace {version} with peer protocol {}", protocol.max)
             }
-            (None, _) | (_, None) => f.write_str("Millrace 0.5.0 or older"),
+            (None, _) | (_, None) => f.write_str("an unknown version"),
         }
     }
 }
@@ -95,14 +93,7 @@ impl VersionRefusal {
 
     /// Returns the message for the operator of the caller.
     pub(crate) fn explain(self) -> String {
-        // Version 0.5.0 reports only that it does not know the request.
-        if self.reason.starts_with("incompatible versions") {
-            return self.reason;
-        }
-        let own = Hello::own();
-        format!(
-            "incompatible versions: the caller runs {own}, and the node that it called runs 0.5.0 or older. {REMEDY}"
-        )
+        self.reason
     }
 }
 

@@ -85,8 +85,7 @@ pub(crate) async fn open(
         event_records_max,
         first_id: random()?,
     };
-    let mut subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
-    subscription.set_feature_level(services.router.cluster_directory().feature_level());
+    let subscription = Subscription::new(services.shard_client.now_us(), config, &groups);
     let outbox = Rc::new(RefCell::new(Outbox::new(wire, &budget_client)));
     worker.spawn_isolated("subscription", Driver::new(worker, source, subscription, &outbox, charge).run());
     let session =

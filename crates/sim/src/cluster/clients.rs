@@ -106,7 +106,7 @@ impl Cluster {
         let attempt = self.next_token(node);
         let context = self.request_context(client, stream);
         let (pending_request, op) = if self.rng.one_in(8) {
-            (PendingClusterRequest::Tail(context), self.tail_request(node, stream))
+            (PendingClusterRequest::Tail(context), self.tail_request(stream))
         } else {
             (PendingClusterRequest::Append(context), Op::Append(self.batch(attempt, stream)))
         };
@@ -220,11 +220,10 @@ impl Cluster {
         }
     }
 
-    /// Half of the streams get their tails from Locate, once the node may send that.
-    fn tail_request(&self, node: usize, stream: usize) -> Op {
+    /// Half of the streams get their tails from Locate.
+    fn tail_request(&self, stream: usize) -> Op {
         let target = self.target(stream);
-        if stream.is_multiple_of(2) && self.nodes[node].directory.level.active.enables(model::Feature::LocateInOneRound)
-        {
+        if stream.is_multiple_of(2) {
             Op::Locate { target, create: None }
         } else {
             Op::CheckTail { target, create: None }

@@ -191,7 +191,7 @@ impl Cluster {
                     self.cancel_follow(node, local_token);
                 }
             }
-            frame @ (PeerFrame::Envelope(_) | PeerFrame::Response(..)) => {
+            frame @ (PeerFrame::Envelope(_) | PeerFrame::Response(..) | PeerFrame::Level(_)) => {
                 return Err(violation!("{frame:?} is no request"));
             }
         }

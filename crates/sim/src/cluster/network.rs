@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 use engine::event::{Event, GroupMessage, PeerMessage, ShardHeartbeat};
-use model::{GroupId, NodeId, ShardId};
+use model::{FeatureLevel, GroupId, NodeId, ShardId};
 
 use super::node::shard_id;
-use super::node_level::Handshake;
 use super::shards::ShardEvent;
 use super::{Cluster, ClusterEvent, NodeEvent};
 use crate::violation::{ScenarioViolation, violation};
@@ -15,7 +14,8 @@ use crate::violation::{ScenarioViolation, violation};
 pub(super) struct Delivery {
     from: NodeId,
     to: NodeId,
-    handshake: Handshake,
+    /// The sender's feature level, which its connection announces first.
+    level: FeatureLevel,
     content: Content,
 }
 
@@ -59,7 +59,7 @@ impl Cluster {
             return;
         }
         let content = Content::Message { group, message: message.encode().into(), frames };
-        self.transmit(Delivery { from: self.nodes[from].id(), to, handshake: self.handshake_of(from), content }, 0);
+        self.transmit(Delivery { from: self.nodes[from].id(), to, level: self.known_level(from), content }, 0);
     }
 
     pub(super) fn send_heartbeat(&mut self, from: usize, to: NodeId, heartbeat: ShardHeartbeat) {
@@ -69,9 +69,9 @@ impl Cluster {
         let mut parts = heartbeat.split_by_shard(|group| (!is_isolated(group)).then_some(ShardId(0)));
         if let Some((_, heartbeat)) = parts.pop_first() {
             let linger_us = self.rng.below(LINGER_US_MAX);
-            let handshake = self.handshake_of(from);
+            let level = self.known_level(from);
             let content = Content::Heartbeat(heartbeat);
-            self.transmit(Delivery { from: self.nodes[from].id(), to, handshake, content }, linger_us);
+            self.transmit(Delivery { from: self.nodes[from].id(), to, level, content }, linger_us);
         }
     }
 
@@ -86,9 +86,9 @@ impl Cluster {
 
     /// Passes a message to the shard of its group. A node without a replica drops it.
     pub(super) fn receive(&mut self, delivery: Delivery) -> Result<(), ScenarioViolation> {
-        let Delivery { from, to, handshake, content } = delivery;
+        let Delivery { from, to, level, content } = delivery;
         let Some(node) = self.find_node(to).filter(|node| self.knows(*node, from)) else { return Ok(()) };
-        self.accept_handshake(node, from, handshake);
+        self.accept_announced_level(node, level);
         let (group, message, frames) = match content {
             Content::Message { group, message, frames } => (group, message, frames),
             Content::Heartbeat(heartbeat) => {

@@ -8,7 +8,7 @@ use engine::forwarding::TICK_US;
 use engine::log::{Geometry, Lsn, SegmentNo};
 use engine::shard::{ErasureDeadline, NodeMembership, RecoveryError, RecoverySummary, Shard, ShardConfig};
 use model::placement::Placement;
-use model::{GroupId, NodeId, NodeLevel, ShardId};
+use model::{FeatureLevel, GroupId, NodeId, NodeLevel, ShardId};
 use replication::control::{ClusterMap, DriveState, InitialMember, METADATA_ELECTION_WAIT_MS, NodeFacts, next_epoch};
 use replication::membership::Store;
 
@@ -78,7 +78,11 @@ pub(super) struct ShardFiles {
 type RecoveredLog = (Shard, RecoverySummary);
 
 /// Returns the machines of a scenario, the IDs of its initial members, and their map.
-pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
+pub(super) fn provision(
+    scenario: &Scenario,
+    level: FeatureLevel,
+    rng: &mut Rng,
+) -> (Vec<ClusterNode>, Vec<NodeId>, ClusterMap) {
     let checkpoint_log_bytes = rng.pick(&[1 << 20, NEVER, NEVER]);
     let groups_count = scenario.groups_count();
     let cache_bytes_max = rng.pick(&[64 << 10, 1 << 20, 64 << 20]);
@@ -103,7 +107,7 @@ pub(super) fn provision(scenario: &Scenario, rng: &mut Rng) -> (Vec<ClusterNode>
         }
         let mut directory = Directory::empty(id, drives);
         directory.cached_map = initial_members.contains(&id).then(|| map.clone());
-        directory.level = NodeLevel::at(scenario.initial_level());
+        directory.level = NodeLevel::at(level);
         let membership = NodeMembership::new(directory.store, initial_members.clone());
         let membership = NodeMembership { retained_entries_max, ..membership };
         ClusterNode::new(ShardConfig { membership, cache_bytes_max, checkpoint_log_bytes, ..base }, directory)

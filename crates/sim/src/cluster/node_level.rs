@@ -1,17 +1,11 @@
-//! The feature level of a simulated node. This models the server's `LevelWriter`, `LevelStore` and peer handshake.
+//! The feature level of a simulated node. This models the server's `LevelWriter`, `LevelStore` and `LevelAnnouncer`.
 
 use engine::event::Event;
 use engine::tasks::finalization::level_to_store;
-use model::{FeatureLevel, NodeId, NodeLevel};
+use model::{FeatureLevel, NodeLevel};
 
 use super::{Cluster, NodeEvent};
-
-/// The sender's part of a peer handshake. Every simulated message has one, but only the first from a process counts.
-#[derive(Clone, Copy)]
-pub(super) struct Handshake {
-    incarnation: u32,
-    level: FeatureLevel,
-}
+use crate::violation::ScenarioViolation;
 
 impl Cluster {
     /// Starts to store the level that a node has applied in group 0, unless the node has it.
@@ -43,20 +37,18 @@ impl Cluster {
         }
     }
 
-    pub(super) fn handshake_of(&self, node: usize) -> Handshake {
-        Handshake { incarnation: self.nodes[node].incarnation, level: self.known_level(node) }
+    /// Starts to store the level that a leader has found in the tier.
+    pub(super) fn adopt_level(&mut self, node: usize, level: FeatureLevel) -> Result<(), ScenarioViolation> {
+        self.observe_adopted_level(node, level)?;
+        self.start_storing_level(node, NodeLevel::at(level));
+        Ok(())
     }
 
-    /// Raises a node that does not require its caller's level, if the caller's process has not connected before.
-    pub(super) fn accept_handshake(&mut self, node: usize, from: NodeId, handshake: Handshake) {
-        let required = self.nodes[node].directory.level.required;
-        if required == FeatureLevel::LATEST {
-            return;
-        }
-        let is_new = self.process(node).callers.insert((from, handshake.incarnation));
-        if is_new && handshake.level > required {
-            self.counts.handshake_raises += 1;
-            self.store_level(node, NodeLevel::at(handshake.level));
+    /// Raises a node that does not require the level which a peer has announced ahead of its message.
+    pub(super) fn accept_announced_level(&mut self, node: usize, level: FeatureLevel) {
+        if level > self.nodes[node].directory.level.required {
+            self.counts.raises_by_peers += 1;
+            self.store_level(node, NodeLevel::at(level));
         }
     }
 
@@ -66,7 +58,7 @@ impl Cluster {
     }
 
     /// Returns the level that a node knows its deployment to use.
-    fn known_level(&self, node: usize) -> FeatureLevel {
+    pub(super) fn known_level(&self, node: usize) -> FeatureLevel {
         let applied = self.nodes[node].process.as_ref().map_or(0, |process| process.registry.feature_level());
         self.nodes[node].directory.level.active.max(FeatureLevel(applied))
     }

@@ -86,21 +86,11 @@ struct MemberHistory {
 }
 
 impl ClusterOracle {
-    pub(super) fn new(initial_members: &[NodeId], map: ClusterMap) -> Self {
+    pub(super) fn new(initial_members: &[NodeId], map: ClusterMap, feature_level: FeatureLevel) -> Self {
         let mut groups: Vec<_> = map.groups().map(|_| GroupHistory::default()).collect();
         groups.iter_mut().for_each(|history| history.record(Configuration::of_initial_members(initial_members)));
         let (leaders, digests, lost_logs, acknowledged, written) = Default::default();
-        Self {
-            groups,
-            leaders,
-            digests,
-            lost_logs,
-            map,
-            acknowledged,
-            written,
-            changed_us: 0,
-            feature_level: FeatureLevel::BASE,
-        }
+        Self { groups, leaders, digests, lost_logs, map, acknowledged, written, changed_us: 0, feature_level }
     }
 
     /// Returns the latest configuration that any replica of a group has applied.

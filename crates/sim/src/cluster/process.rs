@@ -6,7 +6,7 @@ use bytes::Bytes;
 use engine::allowances::Ledger;
 use engine::event::{Event, Op, Request};
 use engine::shard::Shard;
-use model::{GroupId, NodeId, TokenId};
+use model::{GroupId, TokenId};
 use registry::RegistryView;
 use replication::control::{Agent, NodeFacts, ShardDrive, ShardReplicas};
 
@@ -33,8 +33,6 @@ pub(super) struct Process {
     pub(super) paused_until_us: u64,
     /// True while the node is halted, because its bucket has another history.
     pub(super) is_diverged: bool,
-    /// The ID and the incarnation of each peer that has connected while the node did not require the latest level.
-    pub(super) callers: BTreeSet<(NodeId, u32)>,
 }
 
 /// One shard, and the state of its driver.
@@ -145,7 +143,6 @@ impl Process {
             registry: RegistryView::default(),
             paused_until_us: 0,
             is_diverged: false,
-            callers: BTreeSet::new(),
         }
     }
 }

@@ -48,7 +48,7 @@ impl Cluster {
         self.initial_members = vec![id];
         self.nodes.iter_mut().for_each(|node| node.config.membership.initial_members = vec![id]);
         self.nodes[0].directory.cached_map = Some(map.clone());
-        self.oracle = ClusterOracle::new(&[id], map);
+        self.oracle = ClusterOracle::new(&[id], map, self.upgrade.initial_level);
         self.restore_logs()?;
         self.note(0, format_args!("is restored from the tier"));
         self.counts.restores += 1;

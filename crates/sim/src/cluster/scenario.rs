@@ -144,8 +144,15 @@ impl Scenario {
         self.nodes_count > INITIAL_MEMBERS_MAX
     }
 
-    pub(super) const fn initial_level(&self) -> FeatureLevel {
-        if self.has_upgrade { FeatureLevel::BASE } else { FeatureLevel::LATEST }
+    /// Half of the upgrades start at the level of the previous release, and half at that of the oldest backups.
+    pub(super) const fn initial_level(&self, seed: u64) -> FeatureLevel {
+        if !self.has_upgrade {
+            FeatureLevel::LATEST
+        } else if seed.is_multiple_of(2) {
+            FeatureLevel::PREVIOUS
+        } else {
+            FeatureLevel::BASE
+        }
     }
 
     pub(super) fn initial_members_count(&self) -> usize {

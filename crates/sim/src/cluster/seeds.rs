@@ -138,8 +138,8 @@ counts! {
     failed_finalizations,
     /// Restores and old copies that have reached the finalized level of their tier.
     levels_regained,
-    /// Handshakes that have raised the feature level of a node.
-    handshake_raises,
+    /// Messages of peers that have raised the feature level of a node.
+    raises_by_peers,
     kills,
     partitions,
     pauses,
@@ -358,8 +358,8 @@ impl ClusterCounts {
     fn print_upgrade(&self) {
         let Self { finalizations, disturbed_finalizations: disturbed, failed_finalizations: failed, .. } = self;
         println!("{finalizations} finalizations, {disturbed} of them during faults; {failed} failed attempts");
-        let Self { levels_regained, handshake_raises, .. } = self;
-        println!("{levels_regained} levels regained after a rewind, {handshake_raises} raised by a handshake");
+        let Self { levels_regained, raises_by_peers, .. } = self;
+        println!("{levels_regained} levels regained after a rewind, {raises_by_peers} raised by a peer");
         println!("rows with skips, before and after finalization:");
         for (at, artifact) in Artifact::ALL.iter().enumerate() {
             println!("  {:>8}  {:>8}  {artifact:?}", self.old_skip_rows[at], self.new_skip_rows[at]);

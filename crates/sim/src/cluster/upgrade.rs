@@ -1,7 +1,7 @@
 //! The finalization of an upgrade (`millrace-sim --upgrade`). See `oracle/levels.rs` for the rules.
 //!
-//! The cluster starts at the base feature level. At a random time, the operator runs the production [`Finalization`] on
-//! any node. An attempt can end at every step, and the operator repeats it until one succeeds. After a rewind of
+//! The cluster starts at an earlier feature level. At a random time, the operator runs the production [`Finalization`]
+//! on any node. An attempt can end at every step, and the operator repeats it until one succeeds. After a rewind of
 //! group 0, the operator finalizes again only if the tier does not have the level.
 
 use coordinators::CoordinatorResponse;
@@ -19,11 +19,9 @@ use crate::violation::{ScenarioViolation, violation};
 /// The state of the upgrade, which no rewind affects.
 pub(super) struct Upgrade {
     pub(super) rng: Rng,
+    pub(super) initial_level: FeatureLevel,
     /// The highest level that the tier is known to have.
     pub(super) tier_level: FeatureLevel,
-    /// The nodes and their incarnations that ran when group 0 took the level from the tier, without a finalization.
-    /// Their connections are older, so no handshake raises their level.
-    pub(super) running_at_abandon: Vec<(usize, u32)>,
     attempt: Option<FinalizationAttempt>,
     is_finalized: bool,
 }
@@ -50,7 +48,7 @@ impl Upgrade {
         Self {
             rng: Rng::new(seed ^ 0x6c65_7665_6c73),
             tier_level: level,
-            running_at_abandon: Vec::new(),
+            initial_level: level,
             attempt: None,
             is_finalized: false,
         }

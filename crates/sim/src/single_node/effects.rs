@@ -193,6 +193,7 @@ impl SingleNodeSim {
             Effect::PublishBasin(change) => self.publish(node, shard, change),
             // No client of this scenario uses a coordinator.
             Effect::PublishRows(_) => violated(Rule::SentOnce, "keyed rows changed without a request"),
+            Effect::RaiseLevel(_) => panic!("a server at the latest feature level has found a higher one"),
             Effect::PublishToken(change) => {
                 self.publish_token(node, shard, change, self.now_us.saturating_sub(NOTIFY_US_MAX))
             }

@@ -298,6 +298,7 @@ impl ClassRunner {
             Effect::PublishBasin(_)
             | Effect::PublishToken(_)
             | Effect::PublishRows(_)
+            | Effect::RaiseLevel(_)
             | Effect::SendPeer { .. }
             | Effect::SendHeartbeat { .. } => {
                 unreachable!("a storage-class shard has no metadata group and no peers")

@@ -45,7 +45,7 @@ pub fn restore_backup(
     io: &mut dyn RestoreIo,
 ) -> Result<RestoredLog, RestoreError> {
     let mut writer = RecordWriter::new(config);
-    let mut pieces = PieceWriter::default();
+    let mut pieces = PieceWriter::continue_checkpoint(config.feature_level);
     let mut restored = Vec::new();
     let member = (!config.membership.is_initial_member())
         .then(|| MemberRow { created_at: Lsn(0), state: MemberState::of_restored(config.membership.node()) });
@@ -57,7 +57,7 @@ pub fn restore_backup(
         restored.push((GroupRow { member: member.clone(), ..row }, final_frames));
     }
     let WrittenLog { mut log, cold, tables } = writer.finish(io)?;
-    let mut head = PieceWriter::begin();
+    let mut head = PieceWriter::begin_checkpoint(config.feature_level);
     let replay = log.end();
     let identity = (config.directory_id, config.shard, config.segment_bytes);
     head.push(PieceKind::Header, CheckpointHeader { identity, replay }.encode());

@@ -156,8 +156,8 @@ pub(crate) fn replay_end(head: &[u8]) -> Option<Lsn> {
     CheckpointHeader::decode(payload).ok().map(|head| head.replay.end)
 }
 
-/// Fails unless `get` reads the whole payload. No checksum covers the kind of a piece, and the start of a payload can
-/// be valid for another kind.
+/// Fails unless `get` reads the whole payload. Below feature level 5, no checksum covers the kind of a piece, and the
+/// start of a payload can be valid for another kind.
 fn decode_whole<T>(payload: &[u8], get: impl FnOnce(&mut Reader<'_>) -> Result<T, Malformed>) -> Result<T, Malformed> {
     let mut p = Reader::new(payload);
     let value = get(&mut p)?;

@@ -1,7 +1,8 @@
 //! Checks the order of the pieces in a checkpoint.
 //!
-//! No checksum covers the kind of a piece, and a payload can be valid for another kind. One flipped bit could thus turn
-//! stream rows into a list of segments, and recovery would drop those streams. The order reveals such a piece.
+//! Below feature level 5, no checksum covers the kind of a piece, and a payload can be valid for another kind. One
+//! flipped bit could thus turn stream rows into a list of segments, and recovery would drop those streams. The order
+//! reveals such a piece.
 
 use std::collections::BTreeSet;
 

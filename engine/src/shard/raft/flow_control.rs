@@ -11,7 +11,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use model::{Feature, NodeId};
+use model::NodeId;
 
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::group::Group;
@@ -34,7 +34,7 @@ pub(super) struct GroupWindows {
 impl Window {
     const UNLIMITED: Self = Self(63);
 
-    /// Returns the window in the low six bits of `bits`. A node below the feature level sends 0.
+    /// Returns the window in the low six bits of `bits`. The value 0 means that the sender reports none.
     pub(super) fn decode(bits: u8) -> Option<Self> {
         (bits != 0).then_some(Self(bits & Self::UNLIMITED.0))
     }
@@ -47,9 +47,6 @@ impl Window {
 impl Replicator {
     /// Returns the window that this node reports, for [`Window::decode`].
     pub(super) fn local_window_bits(&self, step: &Step<'_>) -> u8 {
-        if !step.cx.feature_level.enables(Feature::ReceiveWindows) {
-            return 0;
-        }
         // The appends in flight may take half of the cleaner's reserve. Eviction needs no entry.
         let segments_count = 1 + step.cx.evictable_segments_count;
         let free_bytes = step.log.appendable_bytes() + segments_count * step.log.geometry().segment_bytes;

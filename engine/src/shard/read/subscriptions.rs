@@ -368,8 +368,7 @@ impl Subscriptions {
         let Some(members) = self.consumers.get_mut(&(slot, member.consumer)) else { return };
         let mut notices = Notices::default();
         let group = &step.groups[slot];
-        let visited_count =
-            members.serve(group, group.feature_level(step.cx), step.now.mono_us, member.id, &mut notices);
+        let visited_count = members.serve(group, step.now.mono_us, member.id, &mut notices);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
         self.pass_on(slot, member.consumer, notices, step.effects);
     }

@@ -12,8 +12,8 @@
 //!   replace all earlier records.
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
-//! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. Group 0
-//! takes the feature level, because the adopted objects may have its formats. See ADR 0088.
+//! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. The adopted
+//! objects may have the formats of a higher feature level, so the first change is always that level. See ADR 0088.
 
 mod chunks;
 mod copy;
@@ -46,15 +46,14 @@ impl AdoptionJob {
         upload: impl FnMut(ChunkId, Vec<u8>) -> F,
     ) -> Result<Vec<AdoptedChange>, TierError> {
         let NewestCatalog { position, level, page: catalog } = self.newest_catalog(store).await?;
+        let mut changes = Vec::from_iter((level > FeatureLevel::BASE).then_some(AdoptedChange::FeatureLevel(level)));
         if self.leader.group == GroupId::METADATA {
-            let mut changes = names::find_basins(store, catalog).await?;
-            changes.extend((level > FeatureLevel::BASE).then_some(AdoptedChange::FeatureLevel(level)));
+            changes.extend(names::find_basins(store, catalog).await?);
             return Ok(changes);
         }
-        let mut changes = Vec::new();
         let is_newer = Some(position) > self.rewind.kept && catalog.group.is_some();
         if planted!(is_newer, RecoveryKeepsStaleChunks => false) {
-            changes = ChunkAdoption::new(self, store, compression, upload).run(&catalog).await?;
+            changes.extend(ChunkAdoption::new(self, store, compression, upload).run(&catalog).await?);
         }
         let claims = names::find_claims(self, store, position.0, catalog).await?;
         changes.extend(planted!(claims, RecoveryForgetsClaims => Vec::new()));

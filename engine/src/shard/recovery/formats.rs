@@ -2,7 +2,7 @@
 
 use model::{Feature, FeatureLevel};
 
-use crate::format::checkpoint::{PieceKind, next_piece};
+use crate::format::checkpoint::{Piece, PieceKind};
 use crate::format::codec::{Malformed, Reader};
 use crate::shard::checkpoint::load::get_rows;
 use crate::stream::state::Stream;
@@ -26,7 +26,10 @@ impl FormatReport {
         let mut report = Self::default();
         let mut r = Reader::new(pieces);
         while !r.is_empty() {
-            let (kind, payload) = next_piece(&mut r)?;
+            let Piece { kind, payload, is_kind_covered } = Piece::read(&mut r)?;
+            if is_kind_covered {
+                report.level = report.level.max(Feature::PieceKindChecksums.level());
+            }
             let mut p = Reader::new(payload);
             if kind == PieceKind::FeatureLevel as u8 {
                 report.level = report.level.max(FeatureLevel(p.u32()?)).max(LEVEL_PIECE_SINCE);
@@ -49,12 +52,9 @@ impl FormatReport {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
             Feature::LostRecords => !stream.lost.ranges().is_empty(),
-            Feature::LocateInOneRound
-            | Feature::UploadPositions
-            | Feature::LocalErasure
-            | Feature::CatalogDeltas
-            | Feature::LongJobs
-            | Feature::ReceiveWindows => false,
+            Feature::UploadPositions | Feature::LocalErasure | Feature::CatalogDeltas | Feature::PieceKindChecksums => {
+                false
+            }
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
         self.rows_with_skips += u64::from(!stream.skipped.is_empty());

@@ -179,7 +179,7 @@ pub fn restore(
     let last = SegmentNo(numbers.len() as u64);
     let next = SegmentNo(last.0 + 1);
     let replay = LogEnd { end: geometry.start(next), prev_lsn: Lsn(0), prev_header_crc: 0, epoch: 0 };
-    let mut file = PieceWriter::begin();
+    let mut file = PieceWriter::begin_checkpoint(config.feature_level);
     file.push(
         PieceKind::Header,
         CheckpointHeader { identity: (config.directory_id, config.shard, config.segment_bytes), replay }.encode(),
@@ -187,7 +187,7 @@ pub fn restore(
     file.push(PieceKind::Cold, ColdSegments { last, rows: BTreeMap::new() }.encode());
     let mut table = TableBuilder::new(TableId(1), 0);
     let mut evicted = BTreeMap::<SegmentNo, u64>::new();
-    let mut rest = PieceWriter::default();
+    let mut rest = PieceWriter::continue_checkpoint(config.feature_level);
     let mut applied = Vec::new();
     let mut restored = Vec::new();
     let mut log = LogBuilder::new(config, replay);
@@ -306,7 +306,7 @@ pub fn restore(
         put_tiered(&mut file, id, index, &all);
     }
     file.push(PieceKind::TieredSegments, TieredSegments { through: last.0, evicted }.encode());
-    let mut end = PieceWriter::default();
+    let mut end = PieceWriter::continue_checkpoint(config.feature_level);
     end.push(PieceKind::End, CheckpointEnd { durable_lsn: replay.end, applied }.encode());
     let checkpoint = [file.finish(), rest.finish(), end.finish()].concat().into();
     let blocks = table.take();

@@ -4,11 +4,12 @@
 use std::ops::Range;
 
 use model::config::BasinConfig;
-use model::{Failure, Holder};
+use model::{Failure, FeatureLevel, Holder};
 
 use super::tier;
 use crate::event::{Op, ReadStart, Reply};
 use crate::format::checkpoint::{CheckpointHeader, PieceKind, next_piece, open};
+use crate::format::codec::Reader;
 use crate::format::extent::{EXTENT_HEADER_BYTES, ExtentHeader};
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Lsn, SegmentNo};
@@ -257,7 +258,7 @@ fn a_checkpoint_with_a_flipped_bit_in_the_kind_of_any_piece_is_rejected() {
         include_bytes!("../../../tests/fixtures/0.7.0/samples/tier-checkpoint.bin").to_vec(),
         include_bytes!("../../../tests/fixtures/0.7.0/samples/diverged-checkpoint.bin").to_vec(),
     ];
-    for mut rig in [Rig::new(), tier::rig()] {
+    for mut rig in [Rig::new(), tier::rig(), tier::rig_at(FeatureLevel::PREVIOUS)] {
         rig.append("s", &[b"x"]);
         rig.advance_time(60_000);
         let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
@@ -269,6 +270,28 @@ fn a_checkpoint_with_a_flipped_bit_in_the_kind_of_any_piece_is_rejected() {
         assert_flipped_kinds_are_rejected(&checkpoint);
         // Only the shard of group 0 has basins and tokens. On the others, stream rows follow the groups directly.
         assert_flipped_kinds_are_rejected(&without_pieces(&checkpoint, &[PieceKind::Basins, PieceKind::Tokens]));
+    }
+}
+
+#[test]
+fn the_checksum_of_a_checkpoints_piece_covers_its_kind_only_from_level_5_on() {
+    for (level, is_covered) in [(FeatureLevel(4), false), (FeatureLevel(5), true)] {
+        let mut rig = tier::rig_at(level);
+        rig.append("s", &[b"x"]);
+        rig.advance_time(60_000);
+        let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
+        rig.execute(&mut effects);
+        rig.advance_time(1000);
+        let checkpoint = rig.disk.checkpoint.expect("the checkpoint is complete");
+        for range in piece_ranges(&checkpoint) {
+            let mut piece = checkpoint[range].to_vec();
+            let kind = piece[0];
+            for wrong in (0..=u8::MAX).filter(|wrong| *wrong != kind) {
+                piece[0] = wrong;
+                let is_rejected = next_piece(&mut Reader::new(&piece)).is_err();
+                assert_eq!(is_rejected, is_covered, "kind {wrong} for {kind} at level {level}");
+            }
+        }
     }
 }
 

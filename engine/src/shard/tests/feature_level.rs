@@ -10,6 +10,8 @@ use super::stream_restore::row_of;
 use super::tier::{restored, rig_at, tiered};
 use crate::event::{Abandonment, Event, Op};
 use crate::format::catalog;
+use crate::format::checkpoint::Piece;
+use crate::format::codec::Reader;
 use crate::shard::backup::BackupError;
 use crate::shard::test_harness::{MemoryDisk, Rig};
 use crate::shard::{Dispatcher, ShardConfig};
@@ -84,7 +86,26 @@ fn a_copy_from_before_the_finalization_takes_the_level_of_the_history_that_it_ab
     assert_eq!(rig.view.feature_level(), 0);
     rig.disk.abandonment = Some(Abandonment { term: RESTORE_TERM_STEP + 1, skipped_count: 100 });
     rig.advance_time(FLUSH_MS);
+    assert_eq!(rig.level_to_store, Some(NEW));
+    assert_eq!(rig.view.feature_level(), 0, "the commit waits until the node has stored the level");
+    rig.step(Event::FeatureLevel(NEW));
+    rig.advance_time(FLUSH_MS);
     assert_eq!((rig.view.feature_level(), tier_level(&rig)), (NEW.0, NEW));
+}
+
+/// Version 0.8.0 verifies every piece before it looks at the level, and replaces a corrupt catalog with an older one.
+#[test]
+fn the_previous_release_finds_a_catalog_of_the_latest_level_intact() {
+    let mut rig = rig_at(NEW);
+    rig.append("s", &[b"x"]);
+    rig.advance_time(FLUSH_MS);
+    for catalog in rig.disk.catalogs.values() {
+        let mut pieces = Reader::new(&catalog[b"MRCATLG1".len() + size_of::<u32>()..]);
+        while !pieces.is_empty() {
+            assert!(!Piece::read(&mut pieces).unwrap().is_kind_covered);
+        }
+    }
+    assert_eq!(tier_level(&rig), NEW);
 }
 
 #[test]

@@ -183,7 +183,7 @@ fn upload_progress_is_read_from_a_checkpoint_and_no_segment_is_skipped_without_i
     let mut effects = rig.with_step(Dispatcher::begin_checkpoint);
     rig.execute(&mut effects);
     let mut pieces = rig.disk.checkpoint.as_deref().and_then(open).expect("a checkpoint");
-    let mut old = PieceWriter::begin();
+    let mut old = PieceWriter::begin_checkpoint(FeatureLevel::BASE);
     let mut file = Vec::new();
     while !pieces.is_empty() {
         let before = pieces.rest();

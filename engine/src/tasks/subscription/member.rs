@@ -18,8 +18,8 @@
 
 use std::collections::BTreeSet;
 
+use model::GroupId;
 use model::consumer::{Delivery, EventOrigin, MemberId};
-use model::{Feature, FeatureLevel, GroupId};
 
 use super::events::Event;
 use super::probes::Probes;
@@ -34,7 +34,6 @@ pub(super) struct MemberFlow {
     commit_timeout_us: u64,
     /// The member's limit on the records of one event.
     event_records_max: u64,
-    level: FeatureLevel,
     window: Window,
     probes: Probes,
     /// The merged reports from all groups.
@@ -55,7 +54,6 @@ impl MemberFlow {
             id: session.key.id,
             commit_timeout_us: u64::from(session.commit_timeout_s) * 1_000_000,
             event_records_max,
-            level: FeatureLevel::BASE,
             window: Window::new(session.concurrency),
             probes: Probes::new(now_us),
             report: MemberReport::new(session.session),
@@ -64,10 +62,6 @@ impl MemberFlow {
             extend_at_us: 0,
             busy_us: 0,
         }
-    }
-
-    pub(super) const fn set_feature_level(&mut self, level: FeatureLevel) {
-        self.level = level;
     }
 
     pub(super) fn is_busy(&self) -> bool {
@@ -230,7 +224,7 @@ impl MemberFlow {
         let delivery = Delivery {
             attempt,
             retry_cause: read.retry.cause.filter(|_| is_first),
-            may_return: self.level.enables(Feature::LongJobs),
+            may_return: true,
             weight: event.weight(),
             report_after: self.window.report_after(),
             is_at_position: is_first && read.is_at_position,

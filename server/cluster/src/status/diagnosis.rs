@@ -94,8 +94,7 @@ impl Findings<'_> {
     fn describe_different_settings(&self) -> impl Iterator<Item = String> {
         let mut settings = BTreeMap::<&str, BTreeMap<&str, BTreeSet<NodeId>>>::new();
         for node in self.survey.statuses() {
-            let shared = node.shared_settings.iter().map(|(name, value)| (name.as_str(), value));
-            for (name, value) in shared.chain(node.default_retention.iter().map(|value| ("default-retention", value))) {
+            for (name, value) in &node.shared_settings {
                 settings.entry(name).or_default().entry(value).or_default().insert(node.id);
             }
         }

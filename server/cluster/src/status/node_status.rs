@@ -105,7 +105,6 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),
-        default_retention: shared_settings.get("default-retention").cloned(),
         shared_settings,
         active_level: router.cluster_directory().stored_level().active,
         required_level: router.cluster_directory().required_level(),

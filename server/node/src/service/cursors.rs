@@ -21,7 +21,7 @@ use engine::event::{
 };
 use futures_util::future::join_all;
 use model::consumer::{EventOrigin, MemberId};
-use model::{Failure, Feature, GroupId, Principal, Unavailable};
+use model::{Failure, GroupId, Principal, Unavailable};
 use registry::Consumer;
 use ring::hmac;
 use tokio::time::timeout;
@@ -121,11 +121,6 @@ impl Services {
         };
         groups.into_iter().partition::<Vec<_>, _>(has_new_leader).into()
     }
-
-    /// Returns true if the leaders accept the reports and the returned events of busy members.
-    fn supports_busy_members(&self) -> bool {
-        self.router.cluster_directory().feature_level().enables(Feature::LongJobs)
-    }
 }
 
 impl Caller<'_> {
@@ -145,7 +140,7 @@ impl Caller<'_> {
         commit: &Commit,
     ) -> Result<(), ApiError> {
         let Some(id) = member.or_else(|| commit.cursors.last().map(|it| it.origin.member)) else { return Ok(()) };
-        let report = report_of(commit, id, self.services.supports_busy_members());
+        let report = report_of(commit, id);
         let has_report = report.is_some();
         let key = MemberKey { consumer: consumer.key(), id };
         let heartbeat = ConsumerAction::Heartbeat { member: key, is_own: member.is_some(), report };
@@ -199,16 +194,13 @@ impl Caller<'_> {
     async fn fail_in_group(&self, consumer: &Consumer, chunk: &[&EventFailure]) -> Result<(), (GroupId, ApiError)> {
         let Cursor { group, origin, .. } = chunk[0].cursor;
         let member = MemberKey { consumer: consumer.key(), id: origin.member };
-        let action = if !chunk[0].is_unstarted {
-            let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
-            ConsumerAction::Fail { member, events: chunk.iter().copied().map(failed_event).collect(), term }
-        } else if self.services.supports_busy_members() {
+        let action = if chunk[0].is_unstarted {
             let event_of =
                 |it: &&EventFailure| ReturnedEvent::new(it.cursor.position, it.cursor.term, &it.cursor.origin);
             ConsumerAction::Return { member, events: chunk.iter().map(event_of).collect() }
         } else {
-            // The node of the session may have learned of a finalization first.
-            return Err((group, ApiError::new(Code::Unavailable, NO_RETURNS)));
+            let term = chunk.iter().map(|failure| failure.cursor.term).min().unwrap_or(0);
+            ConsumerAction::Fail { member, events: chunk.iter().copied().map(failed_event).collect(), term }
         };
         let sent = self.shard_client().request_in_share(consumer.basin, group, call::ConsumerCall { group, action });
         let reply =
@@ -283,7 +275,7 @@ impl Caller<'_> {
 }
 
 /// Returns the progress that a commit shows for one session of a member, if it shows any.
-fn report_of(commit: &Commit, member: MemberId, may_be_busy: bool) -> Option<MemberReport> {
+fn report_of(commit: &Commit, member: MemberId) -> Option<MemberReport> {
     let cursors = commit.cursors.iter().chain(commit.failures.iter().map(|failure| &failure.cursor));
     let origins = cursors.map(|cursor| &cursor.origin).filter(|origin| origin.member == member);
     let mut report = match &commit.report {
@@ -296,7 +288,7 @@ fn report_of(commit: &Commit, member: MemberId, may_be_busy: bool) -> Option<Mem
             let long_jobs = report.long_jobs.iter().map(long_job).collect();
             let availability = match report {
                 Report { is_stopping: true, .. } => Availability::Stopping,
-                Report { is_busy: true, .. } if may_be_busy => Availability::Busy,
+                Report { is_busy: true, .. } => Availability::Busy,
                 Report { .. } => Availability::Ready,
             };
             MemberReport {
@@ -332,8 +324,6 @@ fn commit_error(failure: Failure) -> ApiError {
     }
 }
 
-const NO_RETURNS: &str =
-    "`unstarted` needs feature level 4; send it only for an event with `may_return`, and then repeat the commit";
 const NO_SESSION: &str = "the member's session has ended; the cursors are committed, so drop the buffered events, and \
                           subscribe again";
 /// The time for which a commit waits for a group to accept failures, before it sends the cursors.
@@ -352,7 +342,7 @@ mod tests {
 
     /// During a rolling upgrade, a node checks what a node of another version has issued.
     #[test]
-    fn cursors_and_member_ids_are_those_of_protocol_12() {
+    fn cursors_and_member_ids_are_those_of_protocol_13() {
         let signer = CursorSigner { key: hmac::Key::new(hmac::HMAC_SHA256, &[7; 32]) };
         let position = StreamPosition { stream: StreamId(2), seq_num: 3, generation: 4, since_s: 5 };
         let origin =

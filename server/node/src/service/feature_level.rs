@@ -32,6 +32,6 @@ impl Services {
         if basin.as_str() != "next-feature-level" {
             return Ok(());
         }
-        Box::pin(self.require_feature(Feature::SkipTimes)).await
+        Box::pin(self.require_feature(Feature::PieceKindChecksums)).await
     }
 }

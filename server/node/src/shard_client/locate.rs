@@ -7,7 +7,7 @@ use engine::call;
 use engine::event::{StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::StreamCipher;
-use model::{Failure, Feature, GroupId, NodeId, Position, Rejected, StreamId};
+use model::{Failure, GroupId, NodeId, Position, Rejected, StreamId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{AuthorizedClient, ShardClient};
@@ -90,15 +90,10 @@ impl AuthorizedClient<'_> {
     /// # Errors
     /// See [`AuthorizedClient::request`].
     pub async fn locate(self, target: Target, create: Option<StreamSpec>) -> Result<LocatedStream, Failure> {
-        if self.client.0.router.cluster_directory().feature_level().enables(Feature::LocateInOneRound) {
-            let (located, location) = self.request_and_locate(call::Locate { target: target.clone(), create }).await?;
-            let (id, tail) = located;
-            let group = location.redirect(target).group;
-            return Ok(LocatedStream { group, public_id: public_stream_id(group, id), tail });
-        }
-        let stream = self.resolve_name(target, create).await?;
-        let tail = self.request(call::CheckTail { target: stream.target.clone(), create: None }).await?;
-        Ok(LocatedStream { group: stream.target.group, public_id: stream.public_id(), tail })
+        let (located, location) = self.request_and_locate(call::Locate { target: target.clone(), create }).await?;
+        let (id, tail) = located;
+        let group = location.redirect(target).group;
+        Ok(LocatedStream { group, public_id: public_stream_id(group, id), tail })
     }
 
     /// Finds the stream with the name in `target` and this public ID. It may have been deleted since it was cached.

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn queries_and_results_are_those_of_protocol_12() {
+    async fn queries_and_results_are_those_of_protocol_13() {
         let of_basins = r#"{"scope":null,"selection":"Basins","start_s":0,"end_s":9000,"step_s":60}"#;
         let of_reads =
             r#"{"scope":"-","selection":{"Meters":["read-ops.unary"]},"start_s":0,"end_s":9000,"step_s":60}"#;

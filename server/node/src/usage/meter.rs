@@ -210,7 +210,7 @@ mod tests {
 
     /// A node rejects a query with a meter that it does not know, so a new one needs care in a rolling upgrade.
     #[test]
-    fn the_number_of_meters_is_that_of_protocol_12() {
+    fn the_number_of_meters_is_that_of_protocol_13() {
         assert_eq!(NAMES.len(), 38);
     }
 

@@ -15,8 +15,8 @@ async fn calls_and_their_responses_are_as_recorded() {
         let (own, released) = tokio::io::duplex(1 << 20);
         let mut own: Channel = Box::new(own);
         let mut released: Channel = Box::new(released);
-        let protocol = json!({ "min": 12, "max": 12 });
-        let first = json!({ "hello": "millrace", "protocol": protocol, "version": "0.7.0", "request": request });
+        let protocol = json!({ "min": 12, "max": 13 });
+        let first = json!({ "hello": "millrace", "protocol": protocol, "version": "0.8.0", "request": request });
         send_json(&mut released, &first).await.unwrap();
         send_json(&mut released, &response).await.unwrap();
 
@@ -24,7 +24,7 @@ async fn calls_and_their_responses_are_as_recorded() {
 
         let sent: Value = receive_json(&mut released).await.unwrap();
         let bound = |name: &str| sent["protocol"][name].as_u64().unwrap();
-        assert!((bound("min")..=bound("max")).contains(&12), "version 0.7.0 would refuse {sent}; {ADVICE}");
+        assert!((bound("min")..=bound("max")).contains(&13), "version 0.8.0 would refuse {sent}; {ADVICE}");
         let expected = json!({ "hello": "millrace", "request": request });
         assert!(includes(&sent, &expected), "{location}: the request is sent as {sent}; {ADVICE}");
         let sent: Value = receive_json(&mut released).await.unwrap();

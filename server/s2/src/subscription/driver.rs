@@ -205,7 +205,6 @@ impl Driver {
         for group in self.source.groups(services)? {
             self.subscription.add_group(now_us, group);
         }
-        self.subscription.set_feature_level(services.router.cluster_directory().feature_level());
         let minute = services.meters.minute();
         if std::mem::replace(&mut self.counted_minute, minute) != minute {
             self.source.meter(services, Meter::READ_STREAMING, 1);

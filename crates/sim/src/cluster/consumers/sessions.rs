@@ -245,7 +245,6 @@ impl ConsumerWorkload {
         let Some(session) = self.sessions.get_mut(&number).filter(|it| it.is_alive(cluster)) else { return Ok(()) };
         let node = session.node;
         let now_us = cluster.now_us;
-        session.machine.set_feature_level(cluster.nodes[node].directory.level.active);
         while let Some(request) = session.machine.next_request(now_us) {
             match attached_by(&request.op) {
                 Some(group) if session.member.is_some() => self.history.on_attach(&mut session.delivery, group),

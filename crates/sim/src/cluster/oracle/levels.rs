@@ -1,9 +1,9 @@
 //! The rules for feature levels, in a run with an [upgrade](crate::cluster::upgrade):
 //!
-//! - no shard writes or sends a format before group 0 has committed its level;
+//! - no shard writes or sends a format before group 0 has committed its level, in the history that the nodes have or in
+//!   one that they take over from the tier;
 //! - a finalization commits a level only after every member requires it;
-//! - no node stores a format whose level it does not require;
-//! - no node receives one either, except a process that ran when `tier abandon` committed the level (ADR 0087);
+//! - no node stores or receives a format whose level it does not require;
 //! - the level of the tier never decreases, and a restore has at least that level;
 //! - in the end, all nodes and the tier have the latest level.
 
@@ -41,8 +41,7 @@ impl Cluster {
         } else if let Event::Peer { message, .. } = event
             && let Some(report) = scan_message(message)?
         {
-            let is_exempt = self.upgrade.running_at_abandon.contains(&(node, self.nodes[node].incarnation));
-            if is_exempt { Ok(()) } else { self.check_required(node, "receives a snapshot page", report.level) }
+            self.check_required(node, "receives a snapshot page", report.level)
         } else if matches!(event, Event::Tier(TierDone::CatalogWritten(_))) {
             self.observe_tier_level(node)
         } else {
@@ -58,13 +57,6 @@ impl Cluster {
         }
         self.oracle.feature_level = level;
         self.note(node, format_args!("applies feature level {level}"));
-        if level <= self.upgrade.tier_level {
-            // Old copies take the level from the tier, without a finalization.
-            self.counts.levels_regained += 1;
-            self.upgrade.running_at_abandon =
-                self.running_nodes().into_iter().map(|node| (node, self.nodes[node].incarnation)).collect();
-            return Ok(());
-        }
         self.counts.finalizations += 1;
         self.counts.disturbed_finalizations += u64::from(self.has_faults);
         let members = self.oracle.map.nodes().filter_map(|member| self.find_node(member.facts.id));
@@ -76,16 +68,32 @@ impl Cluster {
         fenced.try_for_each(|member| self.check_required(member, "is a member at the commit", level))
     }
 
+    /// Verifies the level that a leader takes from the tier after a rewind.
+    pub(in crate::cluster) fn observe_adopted_level(
+        &mut self,
+        node: usize,
+        level: FeatureLevel,
+    ) -> Result<(), ScenarioViolation> {
+        if level > self.upgrade.initial_level && self.counts.finalizations == 0 {
+            return Err(violation!("node {node} adopts feature level {level}, which was never committed"));
+        } else if level > self.oracle.feature_level {
+            self.note(node, format_args!("adopts feature level {level}"));
+            self.oracle.feature_level = level;
+            self.counts.levels_regained += 1;
+        }
+        Ok(())
+    }
+
     /// Verifies the level with which a restore starts a new history.
     pub(in crate::cluster) fn observe_restored_level(&mut self, level: FeatureLevel) -> Result<(), ScenarioViolation> {
         let tier_level = self.upgrade.tier_level;
         if level < tier_level {
             return Err(violation!("a restore has feature level {level}, but the tier has reached level {tier_level}"));
-        } else if level > self.scenario.initial_level() && self.counts.finalizations == 0 {
+        } else if level > self.upgrade.initial_level && self.counts.finalizations == 0 {
             return Err(violation!("a restore has feature level {level}, which was never committed"));
         }
         self.oracle.feature_level = level;
-        self.counts.levels_regained += u64::from(level > self.scenario.initial_level());
+        self.counts.levels_regained += u64::from(level > self.upgrade.initial_level);
         Ok(())
     }
 

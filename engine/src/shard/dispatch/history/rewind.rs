@@ -131,7 +131,10 @@ impl Dispatcher {
         match std::mem::take(&mut step.groups[slot].leader_state().lineage.adoption) {
             AdoptionStep::Describing(next, streams) => describe_streams(step, slot, rewind, next, streams),
             AdoptionStep::Staging(mut changes) => {
-                let next_us = if changes.is_empty() {
+                let next_us = if let Some(level) = level_to_raise(step, slot, &mut changes) {
+                    step.effects.push(Effect::RaiseLevel(level));
+                    Some(step.now.mono_us + WAIT_US)
+                } else if changes.is_empty() {
                     self.finish_adoption(step, slot)
                 } else {
                     self.stage_adopted(step, slot, rewind, &mut changes)
@@ -206,6 +209,22 @@ fn describe_streams(
         AdoptionJob { leader, rewind, chunks: group.applied.tiered.chunks.snapshot(), streams: Arc::new(streams) };
     group.leader_state().lineage.awaits_job = true;
     step.effects.push(Effect::Tier(TierJob::Adopt(job)));
+    None
+}
+
+/// Returns the level that this node must store before it stages any of `changes`, if it does not have that yet.
+///
+/// This is the fence of a rewind. Unlike a finalization, it cannot wait for every member, because some may be lost.
+/// Instead, a node announces its level on each connection, and a peer stores that level before it reads on.
+fn level_to_raise(step: &Step<'_>, slot: GroupSlot, changes: &mut VecDeque<AdoptedChange>) -> Option<FeatureLevel> {
+    let Some(&AdoptedChange::FeatureLevel(level)) = changes.front() else { return None };
+    if planted!(level > step.cx.feature_level, AdoptionSkipsFence => false) {
+        return Some(level);
+    }
+    // Only group 0 has a row for the level.
+    if step.groups[slot].id != GroupId::METADATA {
+        changes.pop_front();
+    }
     None
 }
 

@@ -18,7 +18,7 @@ use std::ops::Bound;
 
 use model::consumer::{ConsumerKey, MEMBER_SILENCE_SECS_MAX, MemberId, MemberStatus, StreamPosition};
 use model::planted_bugs::planted;
-use model::{Feature, FeatureLevel, Holder, StreamId};
+use model::{Holder, StreamId};
 use smallvec::SmallVec;
 
 use super::assignment::{Assignment, HoldStatus, TenureEnd};
@@ -382,24 +382,14 @@ impl Members {
     }
 
     /// Replies to the waiting poll of a member, if there is news for it. Returns the number of streams visited.
-    pub(super) fn serve(
-        &mut self,
-        group: &Group,
-        level: FeatureLevel,
-        now_us: u64,
-        id: MemberId,
-        notices: &mut Notices,
-    ) -> usize {
+    pub(super) fn serve(&mut self, group: &Group, now_us: u64, id: MemberId, notices: &mut Notices) -> usize {
         let Some(member) = self.by_id.get_mut(&id) else { return 0 };
         let mut visited_count = 0;
         if let Some(notice) = member.attachment.unseen_notice().cloned() {
             member.reply_to_poll(now_us, ConsumerReply::Notice(notice), notices);
         } else if self.has_started {
-            let (mut turns, count) = member.attachment.take_turns(group, &mut self.shared);
+            let (turns, count) = member.attachment.take_turns(group, &mut self.shared);
             visited_count = count;
-            if !level.enables(Feature::LongJobs) {
-                turns.iter_mut().for_each(|turn| turn.retry = turn.retry.at_base_level());
-            }
             if !turns.is_empty() {
                 member.reply_to_poll(now_us, ConsumerReply::Turns(turns), notices);
             }

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-use model::FeatureLevel;
 use model::consumer::{FailureCause, FailureReason, RetryCause, StreamFailure};
 
 use super::members::{JOINER, Waiting, during_handover};
@@ -250,14 +249,11 @@ fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
 }
 
 #[test]
-fn a_retry_has_no_cause_before_finalization() {
-    for (level, cause) in [(FeatureLevel::BASE, None), (FeatureLevel::LATEST, Some(RetryCause::Reported))] {
-        let (mut rig, mut session) = delivered();
-        rig.shard.cx.feature_level = level;
-        fail(&mut rig, 1, "s", 0..5, 1);
-        session.wait_for_turn(&mut rig);
-        assert_eq!(session.receive(&mut rig).map(|(_, retry)| retry.cause), Some(cause));
-    }
+fn a_retry_has_its_cause() {
+    let (mut rig, mut session) = delivered();
+    fail(&mut rig, 1, "s", 0..5, 1);
+    session.wait_for_turn(&mut rig);
+    assert_eq!(session.receive(&mut rig).map(|(_, retry)| retry.cause), Some(Some(RetryCause::Reported)));
 }
 
 #[test]

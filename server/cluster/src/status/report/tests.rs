@@ -234,8 +234,10 @@ fn different_default_retentions_cause_a_warning() {
     let mut cluster = Cluster::new(3);
     let mut survey = cluster.survey();
     for (retention, warnings_count) in [("7d", 0), ("infinite", 1)] {
-        survey.record(NodeId(2), Ok(NodeStatus { default_retention: Some("7d".into()), ..cluster.status(2) }));
-        survey.record(NodeId(3), Ok(NodeStatus { default_retention: Some(retention.into()), ..cluster.status(3) }));
+        for (node, value) in [(2, "7d"), (3, retention)] {
+            let shared_settings = [("default-retention".to_owned(), value.to_owned())].into();
+            survey.record(NodeId(node), Ok(NodeStatus { shared_settings, ..cluster.status(node) }));
+        }
         assert_eq!(build(&survey).warnings.len(), warnings_count);
     }
     assert!(
