@@ -13,6 +13,7 @@ import pathlib
 import shutil
 import subprocess
 import sys
+import tarfile
 import time
 
 import fixture_content as content
@@ -24,6 +25,7 @@ from fixture_servers import (
     Client,
     FixtureCluster,
     FixtureNode,
+    drives_arguments,
     express_urls,
     succeed,
     tier_arguments,
@@ -35,6 +37,7 @@ from harness.servers.millrace_process import wait_until
 HERE = pathlib.Path(__file__).resolve().parent
 
 VERSION = "0.8.0"
+PREVIOUS_VERSION = "0.7.0"
 # The archives can contain this path, so it must not reveal anything about this machine.
 WORK_FOLDER = pathlib.Path("/tmp/millrace-fixtures")
 SMALL = ["--raft-groups", GROUPS_COUNT, "--log-bytes-max", "256MiB"]
@@ -90,8 +93,8 @@ def write_late_era(server):
     return {"late": content.write_era(server, "late")}
 
 
-def make_single(folder):
-    with FixtureNode(folder, arguments=SMALL) as server:
+def make_single(folder, arguments=()):
+    with FixtureNode(folder, arguments=[*SMALL, *arguments]) as server:
         memory = write_early_era(server)
         backups.back_up(server, folder / "backups", environment={"S2_ACCESS_TOKEN": ROOT_TOKEN})
         shutil.rmtree(folder / "backups")
@@ -101,6 +104,35 @@ def make_single(folder):
         state = read_state(server)
     assert list(folder.rglob("checkpoint")) and list(folder.rglob("*.tbl")), list(folder.rglob("*"))
     return {"memory": memory, "state": state, "metrics": metrics}
+
+
+def make_drives(folder):
+    for number in range(2):
+        (folder / f"drive-{number}").mkdir()
+    added = backups.finish(backups.spawn("drive", "add", "--data", folder / "data", *drives_arguments(folder)))
+    assert added.returncode == 0, added
+    return make_single(folder, drives_arguments(folder))
+
+
+def make_unfinalized(folder):
+    """Continues a server of the previous release at its feature level, with two further eras and a backup."""
+    with tarfile.open(HERE / PREVIOUS_VERSION / "tier.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    memory = json.loads((folder / "expected.json").read_text())["memory"]
+    checkpoints = {path.read_bytes() for path in folder.rglob("checkpoint")}
+    with FixtureNode(folder, arguments=["--shards", "1", *tier_arguments(folder)]) as server:
+        memory["third"] = content.write_era(server, "third")
+        content.write_bulk(Client(server, "third-basin"), "bulk", BULK_COUNT)
+        stop(server)
+        assert checkpoints.isdisjoint(path.read_bytes() for path in folder.rglob("checkpoint"))
+        memory["fourth"] = content.write_era(server.start(), "fourth")
+        write_classes(server, "fourth")
+        backups.back_up(server, folder / "backups", environment={"S2_ACCESS_TOKEN": ROOT_TOKEN})
+        content.renew_catalogs(server, folder, "unfinalized")
+        # A new catalog may have been started before the last change.
+        time.sleep(5)
+        assert server.metric("millrace_rollback_possible") == 1
+        return {"memory": memory, "state": read_state(server)}
 
 
 def new_cluster(folder, name):
@@ -315,6 +347,8 @@ def corrupt(server, text):
 
 MAKERS = {
     "single": make_single,
+    "drives": make_drives,
+    "unfinalized": make_unfinalized,
     "cluster": make_cluster,
     "backups": make_backups,
     "tier": make_tier,

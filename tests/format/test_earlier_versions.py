@@ -8,7 +8,7 @@ import tarfile
 import pytest
 
 import fixture_many_streams as many_streams
-from fixture_content import append_and_read, continue_era, create_basin, renew_catalogs, wait_for_compaction
+from fixture_content import append_and_read, continue_era, create_basin, renew_catalogs, wait_for_compaction, write_bulk
 from fixture_rewind import continue_after_rewind
 from fixture_servers import (
     ROOT_TOKEN,
@@ -92,6 +92,19 @@ def check_single_server(server, expected):
     assert_state(read_state(server.start()), state)
 
 
+def check_finalization(server):
+    """Raises the feature level, and recovers from a checkpoint of the latest level."""
+    state = read_state(server)
+    checkpoints = lambda: {path.read_bytes() for path in server.data.parent.rglob("checkpoint")}
+    run("cluster", "finalize", "--yes", "--endpoint", server.target)
+    before = checkpoints()
+    # A server writes a checkpoint when it stops only after enough appends.
+    write_bulk(create_basin(server, f"finalized{VARYING}"), "bulk", 17)
+    assert server.terminate() == 0 and checkpoints() - before
+    assert_state(read_state(server.start()), state)
+    assert server.metric("millrace_feature_level ") == server.metric("millrace_feature_level_max")
+
+
 def check_tier_continues(server, folder):
     """An upgrade must never halt a deployment, so appends still succeed after each leader has written to the bucket."""
     for stream in renew_catalogs(server, folder, "upgraded"):
@@ -115,10 +128,27 @@ def test_a_killed_server_keeps_everything(tmp_path, driver, version):
         check_single_server(server, expected)
 
 
-def test_a_server_with_drives_keeps_everything(tmp_path, driver):
-    expected = unpack("0.5.0", "drives", tmp_path)
+@pytest.mark.parametrize("version", ["0.5.0", "0.8.0"])
+def test_a_server_with_drives_keeps_everything(tmp_path, driver, version):
+    expected = unpack(version, "drives", tmp_path)
     with FixtureNode(tmp_path, driver, ["--shards", "auto", *drives_arguments(tmp_path)]) as server:
         check_single_server(server, expected)
+        check_finalization(server)
+
+
+@pytest.mark.parametrize("name", ["data", *(pytest.param(each, marks=pytest.mark.full) for each in ("tier", "backup"))])
+def test_what_version_0_8_wrote_before_its_finalization_is_kept_at_level_3(tmp_path, driver, name):
+    expected = unpack("0.8.0", "unfinalized", tmp_path)
+    arguments = ["--shards", "1", *tier_arguments(tmp_path)]
+    if name == "tier":
+        restore_tier(tmp_path)
+    elif name == "backup":
+        restore_after_confirmation(tmp_path / "backups", tmp_path / "restored")
+        arguments = ["--shards", "auto"]
+    with FixtureNode(tmp_path, driver, arguments, "data" if name == "data" else "restored") as server:
+        check_single_server(server, expected)
+        assert server.metric("millrace_feature_level ") == 3
+        check_finalization(server)
 
 
 @pytest.mark.parametrize(("version", "name"), CLUSTERS)
