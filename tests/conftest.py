@@ -39,7 +39,7 @@ def pytest_addoption(parser):
     parser.addoption("--many-cores", action="store_true", help="test the APIs with 64 workers and 64 shards")
     parser.addoption("--apache-kafka", action="store_true", help="run the Kafka applications on Apache Kafka")
     parser.addoption("--kubernetes-image", help="test this REPOSITORY:TAG on the cluster that KUBECONFIG names")
-    parser.addoption("--kubernetes-old-tag", help="tag of version 0.7.0 in the repository of --kubernetes-image")
+    parser.addoption("--kubernetes-old-tag", help="tag of the previous release in the repository of --kubernetes-image")
     parser.addoption("--docker", action="store_true", help="run the Docker guide on this machine's Docker engine")
     parser.addoption("--seed", type=int, default=1, help="seed of the randomised tests")
     parser.addoption("--rounds", type=int, help="number of rounds of each randomised test; lifts the time limit")

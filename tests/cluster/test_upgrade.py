@@ -1,4 +1,4 @@
-"""Nodes with different peer protocols: the refusal in the handshake, and the upgrade to 0.7.0 in the changelog.
+"""Nodes with different peer protocols: the refusal in the handshake, and the upgrade from an older release.
 
 Fault injection makes a node pretend to have an earlier protocol. tests/upgrade runs two real versions together.
 """
@@ -6,6 +6,7 @@ Fault injection makes a node pretend to have an earlier protocol. tests/upgrade 
 import re
 import shlex
 
+import pytest
 from harness.checks.acknowledged_records import Acknowledged
 from harness.commands.backups import finish, spawn
 from harness.protocols import raw_peer
@@ -37,14 +38,14 @@ def new_cluster(folder, driver):
     return cluster
 
 
-def changelog_commands(heading):
-    """Returns the commands in a section of the changelog, without the name of the program."""
-    section = (ROOT / "CHANGELOG.md").read_text().split(f"\n### {heading}\n")[1].split("\n#")[0]
+def guide_commands(heading):
+    """Returns the commands in a section of the upgrade guide, without the name of the program."""
+    section = (ROOT / "docs/guides/upgrade.md").read_text().split(f"\n## {heading}\n")[1].split("\n#")[0]
     return re.findall(r"^ *\$ millrace (.*)$", section, re.M)
 
 
 def run_on(node, command):
-    """Runs a command of the changelog, with the paths and addresses of `node`."""
+    """Runs a command of the guide, with the paths and addresses of `node`."""
     config = node.data.with_suffix(".toml")
     config.write_text(f'data = "{node.data}"\npeer-listen = "{node.peer}"\n')
     for example, actual in {
@@ -59,8 +60,9 @@ def run_on(node, command):
     return result.stdout
 
 
+@pytest.mark.guide("guides/upgrade.md", "Upgrade from an older release")
 def test_a_full_stop_upgrades_a_cluster_and_a_node_that_was_forgotten_is_refused(tmp_path, driver):
-    check_config, stop, caught_up, status = changelog_commands("Upgrade from 0.5.0 or 0.6.0")
+    check_config, stop, caught_up, status = guide_commands("Upgrade from an older release")
     with new_cluster(tmp_path, driver) as cluster:
         *upgraded, forgotten = cluster.nodes
         for node in cluster.nodes:

@@ -1,6 +1,6 @@
 """Compares an interface with its record from the last release. With `UPDATE_BASELINES=1`, it then replaces the record.
 
-Each release is compatible with the one before it, so the last one stands for all releases since 0.7.0.
+Each release is compared with the one before it.
 """
 
 import os
