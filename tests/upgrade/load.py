@@ -1,4 +1,4 @@
-"""The clients that run throughout an upgrade: writers and a consumer of the old release, and Kafka transactions."""
+"""The clients that run throughout an upgrade: the old release's Python and Go clients, and Kafka transactions."""
 
 import contextlib
 import subprocess
@@ -11,11 +11,12 @@ import records
 from deployment import WAIT_SECONDS_MAX, eventually
 from harness.clients.official_clients import Scenario, deliveries
 from harness.protocols.raw_subscription import create_consumer
-from versions import OLD_CLIENT, OLD_PYTHON
+from versions import OLD_PYTHON, OLD_PYTHON_CLIENT, old_go_client
 
 TOPIC = "transactions"
 PARTITIONS = range(2)
 CONSUMER = "all"
+GO_CONSUMER = "all-in-go"
 # To save CPU time, the clients use the short interval only while a step waits for them or measures their pauses.
 SHORT_INTERVAL_SECONDS = 0.02
 LONG_INTERVAL_SECONDS = 1
@@ -114,12 +115,18 @@ class Load(contextlib.ExitStack):
         node.run("topic", "create", TOPIC, "--partitions", len(PARTITIONS))
         records.basin(node).create_stream({"storage_class": "standard"}, records.STANDARD)
         create_consumer(records.basin(node), CONSUMER)
+        create_consumer(records.basin(node), GO_CONSUMER)
 
-        self.consumer = self.old_client("subscribe", "--consumer", CONSUMER)
-        producer = self.old_client("produce", "--stream", "native", "--streams", len(records.NATIVE))
-        appender = self.old_client("append", "--stream", records.STANDARD)
+        self.consumers = [
+            self.old_client(OLD_PYTHON_CLIENT, "subscribe", "--consumer", CONSUMER),
+            self.old_client(old_go_client(), "subscribe", "--consumer", GO_CONSUMER),
+        ]
+        producer = self.old_client(OLD_PYTHON_CLIENT, "produce", "--stream", "native", "--streams", len(records.NATIVE))
+        in_go = self.old_client(old_go_client(), "produce", "--stream", "go", "--streams", len(records.NATIVE_OF_GO))
+        appender = self.old_client(OLD_PYTHON_CLIENT, "append", "--stream", records.STANDARD)
         self.writers = [
             Writer("Native", producer, records.NATIVE, self.hurry),
+            Writer("Native in Go", in_go, records.NATIVE_OF_GO, self.hurry),
             Writer("Standard", appender, [records.STANDARD], self.hurry),
         ]
         self.transactions = Transactions(self.deployment.kafka(self.deployment.nodes), self.hurry)
@@ -128,11 +135,11 @@ class Load(contextlib.ExitStack):
             loop.start()
             self.callback(loop.stopping.set)
 
-    def old_client(self, mode, *arguments):
+    def old_client(self, program, mode, *arguments):
         endpoints = ",".join(node.target for node in self.deployment.nodes)
         access = [f"--token={self.token}", "--ca", self.deployment.authority.cert, "--basin", records.BASIN]
         flags = map(str, [*access, "--retry-secs", WAIT_SECONDS_MAX, *arguments])
-        return self.enter_context(Scenario(OLD_CLIENT, mode, endpoints, *flags))
+        return self.enter_context(Scenario(program, mode, endpoints, *flags))
 
     def acknowledged(self):
         return {name: pairs for writer in self.writers for name, pairs in writer.acknowledged().items()}
@@ -146,29 +153,32 @@ class Load(contextlib.ExitStack):
             self.wait_for_progress()
 
     def wait_for_progress(self):
-        """Waits until records that are sent from now on are acknowledged, and have reached the consumer."""
+        """Waits until records that are sent from now on are acknowledged, and have reached the consumers."""
         self.hurry.set()
         for loop, count in [(loop, loop.count + 2) for loop in self.loops]:
             loop.wait_for_count(count)
         self.hurry.clear()
-        self.wait_for_consumer()
+        self.wait_for_consumers()
 
-    def wait_for_consumer(self):
+    def wait_for_consumers(self):
         for name, pairs in self.acknowledged().items():
             last = ["record", name, *map(str, pairs[-1])]
-            self.consumer.wait_for(lambda lines: last in reversed(lines), f"the consumer receives {last}")
+            for consumer in self.consumers:
+                consumer.wait_for(lambda lines: last in reversed(lines), f"each consumer receives {last}")
 
     def finish(self):
         """Stops the clients. Checks that no append has failed, and that each is stored once and was consumed."""
         for loop in self.loops:
             loop.finish()
-        self.wait_for_consumer()
-        assert self.consumer.finish() == 0, self.consumer.lines[-1]
-        # A consumer may repeat records, but first receives each in order.
-        delivered = dict.fromkeys(deliveries([self.consumer]))
+        self.wait_for_consumers()
+        for consumer in self.consumers:
+            assert consumer.finish() == 0, consumer.lines[-1]
+            # A consumer may repeat records, but first receives each in order.
+            delivered = dict.fromkeys(deliveries([consumer]))
+            for name, pairs in self.acknowledged().items():
+                consumed = [seq_num for stream, seq_num in delivered if stream == name]
+                assert consumed == [seq_num for seq_num, _ in pairs], f"a consumer missed records of {name}"
         for name, pairs in self.acknowledged().items():
-            consumed = [seq_num for stream, seq_num in delivered if stream == name]
-            assert consumed == [seq_num for seq_num, _ in pairs], f"the consumer missed records of {name}"
             assert records.read(self.deployment.nodes[0], name) == pairs, f"{name} lost or duplicated records"
         kafka = self.deployment.kafka(self.deployment.nodes)
         for partition in PARTITIONS:

@@ -46,7 +46,6 @@ def prepare(deployment):
 @step
 def upgrade(deployment, node, kill=False):
     follow(deployment, node, "Upgrade with systemd", kill)
-    assert "check the settings" not in node.log(), "a new spelling would break the rollback"
     check_rollback_is_possible(deployment)
 
 

@@ -6,14 +6,14 @@ import procedure
 from deployment import WAIT_SECONDS_MAX, eventually
 from harness.servers.millrace_drives import fingerprint
 from timeline import step
-from versions import NEW, OLD
+from versions import NEW, OLD, TOO_NEW
 
 PEER_REFUSAL = f"supports only feature level {OLD.feature_level}"
 
 
 def is_marked(node):
     """Returns whether the data directory has the mark that the old version refuses."""
-    return tomllib.loads((node.data / "millrace.toml").read_text())["format"] == NEW.feature_level
+    return tomllib.loads((node.data / "millrace.toml").read_text())["required_feature_level"] == NEW.feature_level
 
 
 @step
@@ -22,8 +22,8 @@ def finalization_fails(deployment, *obstacles):
     for node in deployment.running:
         result = NEW.attempt("cluster", "finalize", "--yes", "--endpoint", node.target)
         assert result.returncode == 2, result
-        named = [each.peer for each in obstacles] if node.version is NEW else [node.host]
-        assert all(address in result.stderr for address in named), result
+        named = [each.peer for each in obstacles] if node.version is NEW else [OLD.number]
+        assert all(text in result.stderr for text in named), result
     assert not any(map(is_marked, deployment.nodes))
 
 
@@ -45,11 +45,11 @@ def old_version_refuses_disks(deployment, node):
     node.spawn()
     assert node.process.wait(WAIT_SECONDS_MAX) > 0
     message = node.log().removeprefix(earlier_log)
-    assert f"format {NEW.feature_level}" in message, message
+    assert TOO_NEW in message, message
     OLD.refusal("drive", "rebalance", "--config", node.config)
     other = deployment.machine(OLD, "refused")
     message = OLD.refusal("drive", "add", "--config", other.config, "--drives", node.settings["drives"])
-    assert "it cannot be read" in message, message
+    assert TOO_NEW in message, message
     assert fingerprint(node.disks) == before, "the old version changed a file"
     node.install(NEW)
     node.start()

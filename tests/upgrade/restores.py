@@ -15,7 +15,7 @@ from harness.protocols import raw_http
 from harness.servers.millrace_drives import fingerprint
 from load import CONSUMER, PARTITIONS, TOPIC
 from timeline import step
-from versions import NEW, OLD
+from versions import NEW, OLD, TOO_NEW
 
 
 @dataclasses.dataclass(repr=False)
@@ -85,7 +85,7 @@ def old_version_refuses_backup(deployment, latest):
         refuse_restore(deployment, *flags)
     assert fingerprint(deployment.backups) == before
     message = OLD.refusal("backup", "--endpoint", deployment.nodes[0].target, "--to", deployment.backups)
-    assert "use the same version of Millrace as the server" in message, message
+    assert TOO_NEW in message, message
 
 
 @step
@@ -97,7 +97,7 @@ def old_version_refuses_tier(deployment):
         return {path: state for path, state in fingerprint(copy).items() if path.is_file()}
 
     before = objects()
-    assert "a newer version" in OLD.refusal("restore", "--dry-run", "--from", f"file:{copy}")
+    assert TOO_NEW in OLD.refusal("restore", "--dry-run", "--from", f"file:{copy}")
     for flag in ("--force", "--take-over"):
         refuse_restore(deployment, "--from", f"file:{copy}", flag)
         assert objects() == before, f"restore {flag} changed the tier"
@@ -108,7 +108,7 @@ def old_version_refuses_tier(deployment):
 def refuse_restore(deployment, *flags):
     server = deployment.machine(OLD, "refused")
     message = OLD.refusal("restore", *flags, *server.restore_flags())
-    assert "a newer version" in message or "a newer format" in message, message
+    assert TOO_NEW in message, message
     assert not list(server.disks.rglob("*.seg")), f"the old version restored a part: {message}"
 
 

@@ -22,7 +22,7 @@ def lead(deployment, node):
     records.check_skips(node)
     for name, pairs in deployment.load.acknowledged().items():
         assert records.read(node, name)[: len(pairs)] == pairs, f"{node} lost records of {name}"
-        # Every other node forwards this. A leader of the old version cannot decode the new form of the request.
+        # Every other node forwards this.
         for other in deployment.nodes:
             assert not other.process or records.basin(other).stream(name).send("POST", "/locate").status == 200
     check_compacted_streams(node)

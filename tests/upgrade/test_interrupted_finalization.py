@@ -16,7 +16,7 @@ import restores
 import situations
 from deployment import eventually
 from harness.services.fake_s3 import Bucket
-from versions import NEW, OLD
+from versions import NEW, OLD, TOO_NEW
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive, pytest.mark.timeout(1200)]
 
@@ -134,7 +134,7 @@ def test_all_nodes_are_killed_before_the_tier_has_its_mark(deployment, monkeypat
         start_all_nodes(deployment)
         deployment.settle()
         procedure.finalize(deployment)
-        assert "a newer version" in OLD.refusal(*rehearsal)
+        assert TOO_NEW in OLD.refusal(*rehearsal)
         procedure.check_clients(deployment)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 import procedure
 import situations
-from deployment import ROOT_TOKEN, eventually
+from deployment import ROOT_TOKEN
 from harness.protocols.raw_subscription import Subscription, create_consumer
 from harness.servers.millrace_cluster import RetryingBasin
 from versions import OLD
@@ -25,14 +25,11 @@ def retry_through(node, name):
         return delivery
 
 
-def test_retries_cross_versions_and_have_a_cause_only_after_finalization(deployment):
+def test_retries_cross_versions_with_their_cause(deployment):
     procedure.deploy(deployment, OLD, OLD, OLD)
-    new, old, other = deployment.nodes
+    new, old, _ = deployment.nodes
     procedure.upgrade(deployment, new)
     for leader, gateway in [(new, old), (old, new)]:
         situations.take_leadership(deployment, leader)
-        assert not {"retry_cause", "may_return"} & set(retry_through(gateway, "mixed"))
-    for node in (old, other):
-        procedure.upgrade(deployment, node)
-    procedure.finalize(deployment)
-    eventually(lambda: retry_through(old, "final").get("retry_cause") == "reported", "a retry has its cause")
+        delivery = retry_through(gateway, "mixed")
+        assert delivery["retry_cause"] == "reported" and delivery["may_return"], delivery

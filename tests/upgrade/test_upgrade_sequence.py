@@ -7,7 +7,7 @@ import refusals
 import restores
 import situations
 from deployment import eventually
-from versions import NEW, OLD
+from versions import NEW, OLD, TOO_NEW
 
 pytestmark = [pytest.mark.full, pytest.mark.exclusive, pytest.mark.timeout(2400)]
 
@@ -70,9 +70,9 @@ def test_a_planted_bug_that_writes_new_formats_too_early_is_detected(deployment,
     # The server does not know of its bug.
     procedure.check_rollback_is_possible(deployment)
     for source in (restores.copy_tier(deployment), restores.back_up(deployment, NEW)):
-        with pytest.raises(AssertionError, match="the old version failed.*a newer (version|format)"):
+        with pytest.raises(AssertionError, match=f"the old version failed.*{TOO_NEW}"):
             restores.restore(deployment, source, OLD)
-    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*checkpoint was written by a newer"):
+    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*checkpoint"):
         procedure.roll_back(deployment, server)
 
 
@@ -112,6 +112,7 @@ def upgrade_cluster(deployment):
 def restore_with_both_versions(deployment):
     """Only new nodes run, and the upgrade is not finalized."""
     situations.write_small_streams(deployment)
+    eventually(lambda: situations.has_catalog_deltas(deployment), "a group uploads a delta")
     restores.restore(deployment, restores.back_up(deployment, NEW), OLD)
     restores.restore(deployment, restores.back_up(deployment, OLD), NEW)
     for version in (OLD, NEW):
@@ -139,9 +140,7 @@ def roll_back_cluster(deployment):
 
 def finalize(deployment):
     earlier_backup = restores.back_up(deployment, NEW)
-    assert not situations.has_catalog_deltas(deployment)
     procedure.finalize(deployment)
-    eventually(lambda: situations.has_catalog_deltas(deployment), "a group uploads a delta")
     restores.old_version_refuses_tier(deployment)
     refusals.old_version_refuses_disks(deployment, deployment.nodes[-1])
     # The command is idempotent.

@@ -8,6 +8,7 @@ import sys
 
 from testing import old_release
 
+from harness.clients.official_clients import GO_ENVIRONMENT
 from harness.servers.millrace_process import faults_binary
 
 COMMAND_SECONDS_MAX = 300
@@ -54,8 +55,18 @@ class Version:
         return result.stderr
 
 
-OLD = Version("old", str(old_release.BINARY), feature_level=3)
-NEW = Version("new", faults_binary(), feature_level=4)
+OLD = Version("old", str(old_release.BINARY), feature_level=4)
+NEW = Version("new", faults_binary(), feature_level=5)
+# The old version's reason to refuse data of the new level.
+TOO_NEW = f"it has feature level {NEW.feature_level}, but this version of Millrace supports only levels up to"
 
 OLD_PYTHON = ["env", f"PYTHONPATH={old_release.PYTHON_CLIENT}/src", sys.executable]
-OLD_CLIENT = [*OLD_PYTHON, old_release.PYTHON_CLIENT / "examples/scenario.py"]
+OLD_PYTHON_CLIENT = [*OLD_PYTHON, old_release.PYTHON_CLIENT / "examples/scenario.py"]
+
+
+@functools.cache
+def old_go_client():
+    """Builds the scenario of the previous release's Go client, and returns its command."""
+    build = ["go", "build", "-buildvcs=false", "-o", "scenario", "./examples/scenario"]
+    subprocess.run(build, cwd=old_release.GO_CLIENT, env=os.environ | GO_ENVIRONMENT, check=True)
+    return [old_release.GO_CLIENT / "scenario"]
