@@ -58,18 +58,13 @@ def test_script_is_compressed_on_request(target):
     assert gzip.decompress(response.body) == (SOURCES / "dist/console.js").read_bytes()
 
 
-def test_committed_bundle_matches_its_sources():
-    run("node", "build.mjs", "--check", cwd=SOURCES)
-
-
-@pytest.mark.full
-def test_sources_are_well_typed_and_formatted():
+def test_sources_are_well_typed_and_formatted_and_match_the_committed_bundle():
     run("npm", "run", "check", cwd=SOURCES)
 
 
 def run_suite(name, environment=None):
     output = run("node", "--test", f"console/{name}.mjs", cwd=ROOT / "tests/node", environment=environment)
-    assert re.search(r"^(#|ℹ) pass [1-9]", output, re.MULTILINE), "no test ran"
+    assert re.search(r"^ℹ pass [1-9]", output, re.MULTILINE), "no test ran"
 
 
 @pytest.mark.parametrize("suite", ["logic", "prefix_feed"])
