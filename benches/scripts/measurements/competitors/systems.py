@@ -28,6 +28,8 @@ from harness.servers.millrace_process import ROOT, binary, evict_from_page_cache
 from measurements.common import output, prepare_server
 
 TOOLS = ROOT / "target/competitors-tools"
+NATS_MODULE = "github.com/nats-io/nats-server/v2"
+ETCD_MODULE = "go.etcd.io/etcd/server/v3"
 LOAD = TOOLS / "load"
 LOAD_SOURCE = pathlib.Path(__file__).with_name("load")
 READY_SECONDS_MAX = 180
@@ -213,7 +215,7 @@ class Nats(System):
     clients = {"NATS JetStream": "nats"}
 
     def __init__(self, folder, count, network):
-        self.nodes = [Node(folder, f"nats-{number}", [LOAD, "nats-server"]) for number in range(count)]
+        self.nodes = [Node(folder, f"nats-{number}", [TOOLS / "nats-server", "--config"]) for number in range(count)]
         for node in self.nodes:
             config = {"server_name": node.name, "listen": node.address, "http": node.monitor}
             config["jetstream"] = {"store_dir": str(node.data), "sync_interval": "always"}
@@ -261,7 +263,7 @@ class Etcd(System):
     clients = {"etcd": "etcd"}
 
     def __init__(self, folder, count, network):
-        self.nodes = [Node(folder, f"etcd-{number}", [LOAD, "etcd-server"]) for number in range(count)]
+        self.nodes = [Node(folder, f"etcd-{number}", [TOOLS / "etcd", "--config-file"]) for number in range(count)]
         members = ",".join(f"{node.name}=http://{network.advertise(node.peer)}" for node in self.nodes)
         for node in self.nodes:
             config = {"name": node.name, "data-dir": str(node.data), "initial-cluster": members, "log-level": "error"}
@@ -290,11 +292,17 @@ def prepare():
             sys.exit("error: Redis is missing\nhint: install redis-server or micromamba, or set REDIS_SERVER")
         output("micromamba", "create", "-q", "-y", "-p", TOOLS / "redis", "-c", "conda-forge", "redis-server")
     build_load(LOAD)
+    build_go(TOOLS / "nats-server", NATS_MODULE)
+    build_go(TOOLS / "etcd", ETCD_MODULE)
     prepare_server()
 
 
 def build_load(path, *flags):
-    output("go", "build", *flags, "-o", path, ".", cwd=LOAD_SOURCE, env=os.environ | {"CGO_ENABLED": "0"}, stderr=None)
+    build_go(path, *flags, ".")
+
+
+def build_go(path, *arguments):
+    output("go", "build", "-o", path, *arguments, cwd=LOAD_SOURCE, env=os.environ | {"CGO_ENABLED": "0"}, stderr=None)
 
 
 def find_redis():
@@ -304,13 +312,14 @@ def find_redis():
 
 def versions():
     """Returns the versions of the servers, and of the client libraries."""
-    modules = dict(line.split() for line in output(LOAD, "versions").splitlines())
+    required = json.loads(output("go", "mod", "edit", "-json", cwd=LOAD_SOURCE))["Require"]
+    modules = {module["Path"]: module["Version"] for module in required}
     servers = {
         "Millrace": output(binary(), "--version").split(maxsplit=1)[1].strip(),
         "Apache Kafka": VERSION,
-        "NATS": modules["github.com/nats-io/nats-server/v2"].removeprefix("v"),
+        "NATS": modules[NATS_MODULE].removeprefix("v"),
         "Redis": re.search(r" v=(\S+)", output(find_redis(), "--version"))[1],
-        "etcd": modules["go.etcd.io/etcd/server/v3"].removeprefix("v"),
+        "etcd": modules[ETCD_MODULE].removeprefix("v"),
     }
     is_client = re.compile(r"/(s2-sdk-go|franz-go|nats\.go|go-redis/v9|etcd/client/v3)$").search
     return servers, {path: version for path, version in modules.items() if is_client(path)}

@@ -9,23 +9,10 @@ import (
 	"sync/atomic"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/server/v3/embed"
 	"go.uber.org/zap"
 )
 
 const etcdReadRecords = 1000
-
-func serveEtcd(configPath string) error {
-	config, err := embed.ConfigFromFile(configPath)
-	if err != nil {
-		return err
-	}
-	instance, err := embed.StartEtcd(config)
-	if err != nil {
-		return err
-	}
-	return <-instance.Err()
-}
 
 type etcdStream struct {
 	client *clientv3.Client

@@ -1,11 +1,9 @@
-// Command load runs one workload against one system, and prints each result on a line. It also contains the NATS and
-// etcd servers, because the distributions package old versions of them, and a delaying proxy. ../run.py runs it.
+// Command load runs one workload against one system, and prints each result on a line. It also contains a delaying
+// proxy. ../run.py runs it.
 //
 //	load -client NAME -addresses HOST:PORT,... -stream NAME -workload NAME [-duration 1s] [-kill PID] [-watch PID,...]
-//	load nats-server|etcd-server CONFIG
 //	load proxy DELAY LISTEN=TARGET...
 //	load round-trip PROXY TARGET
-//	load versions
 package main
 
 import (
@@ -95,19 +93,10 @@ var workloads = map[string]workload{
 func main() {
 	log.SetFlags(0)
 	switch {
-	case len(os.Args) == 3 && os.Args[1] == "nats-server":
-		log.Fatal(serveNats(os.Args[2]))
-	case len(os.Args) == 3 && os.Args[1] == "etcd-server":
-		log.Fatal(serveEtcd(os.Args[2]))
 	case len(os.Args) > 3 && os.Args[1] == "proxy":
 		log.Fatal(serveProxy(os.Args[2], os.Args[3:]))
 	case len(os.Args) == 4 && os.Args[1] == "round-trip":
 		report(roundTrip(os.Args[2], os.Args[3]))
-	case len(os.Args) == 2 && os.Args[1] == "versions":
-		info, _ := debug.ReadBuildInfo()
-		for _, module := range info.Deps {
-			fmt.Println(module.Path, module.Version)
-		}
 	default:
 		report(measure())
 	}

@@ -30,7 +30,7 @@ func nextRecord() []byte {
 	return pool[start : start+recordBytes]
 }
 
-// fillPool must not run in the servers that this program contains, because the pool would count as their memory.
+// fillPool is called only for a workload, because the proxy needs no records.
 func fillPool() { rand.Read(pool) }
 
 func batch(count int) [][]byte {

@@ -14,7 +14,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/nats-io/nats-server/v2/server"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
@@ -23,21 +22,6 @@ const (
 	natsReadRecords     = 4000
 	natsPartitionsCount = 3
 )
-
-func serveNats(configPath string) error {
-	options, err := server.ProcessConfigFile(configPath)
-	if err != nil {
-		return err
-	}
-	instance, err := server.NewServer(options)
-	if err != nil {
-		return err
-	}
-	instance.ConfigureLogger()
-	instance.Start()
-	instance.WaitForShutdown()
-	return errors.New("the server has stopped")
-}
 
 // connectNats creates a stream that stores the subject, and returns a client of that stream's leader.
 func connectNats(ctx context.Context, settings options, subject string) (client jetstream.JetStream, err error) {
