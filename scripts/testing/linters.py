@@ -30,7 +30,7 @@ def mypy() -> None:
 
 
 def shellcheck() -> None:
-    run("shellcheck", *_without_exemptions("shellcheck", _find_files(".sh", "(ba)?sh")))
+    run("shellcheck", *_without_exemptions("shellcheck", _find_files(".sh", "(bash|sh)")))
 
 
 def _find_files(suffix: str, interpreter_pattern: str) -> list[str]:

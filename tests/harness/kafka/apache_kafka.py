@@ -127,7 +127,7 @@ class ApacheKafka:
         try:
             with Connection(self.bootstrap, timeout=5) as connection:
                 return bool(connection.call("Metadata", 9, topics=[]).brokers)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
 
     def kill(self):
