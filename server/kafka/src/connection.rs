@@ -305,11 +305,11 @@ impl<'a, S: AsyncRead + Unpin> RequestLoop<'a, S> {
 
     /// Handles an unsupported API or version. Only ApiVersions has a response that the client is sure to understand.
     async fn reject_version(&self, header: RequestHeader, frame: &Frame) -> Result<(), CloseReason> {
-        if header.api != ApiKey::ApiVersions {
+        let Some(api) = APIS.iter().find(|api| api.key == header.api && api.key == ApiKey::ApiVersions) else {
             return Err(DecodeError::Unsupported(header.api, header.version).into());
-        }
+        };
         let (ticket, _charge) = self.admit_alone(header.api, frame, 0).await;
-        let (header, response) = api_versions_fallback(header);
+        let (header, response) = api_versions_fallback(header, &api.versions);
         self.queue
             .borrow_mut()
             .push_complete(ticket, small_outcome(&response, header, &self.kafka.worker.metrics.kafka));

@@ -248,7 +248,7 @@ fn generate(settings: &Settings) -> anyhow::Result<rcgen::CertifiedKey<rcgen::Ke
     names.extend(addresses.filter(|ip| !ip.is_unspecified() && !ip.is_loopback()).map(|ip| ip.to_string()));
     names.extend(settings.all_kafka_listeners().into_iter().filter_map(|listener| Some(listener.advertise.0?.host)));
     names.extend(settings.advertise.host().map(str::to_owned));
-    rcgen::generate_simple_self_signed(names).context("cannot generate a self-signed certificate")
+    peers::identity::self_signed(names).context("cannot generate a self-signed certificate")
 }
 
 /// Writes and syncs a file that only its owner can read.

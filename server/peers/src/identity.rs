@@ -95,7 +95,7 @@ impl Identity {
         let path = data.join(FILE);
         let failed = || format!("cannot load or create the node key {}", path.display());
         if !path.exists() {
-            let generated = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).with_context(failed)?;
+            let generated = self_signed(vec![SERVER_NAME.to_owned()]).with_context(failed)?;
             let text = generated.cert.pem() + &generated.signing_key.serialize_pem();
             atomic_file::write_atomically(data, FILE, &text).with_context(failed)?;
         }
@@ -118,6 +118,17 @@ impl Identity {
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint::of(&self.certificate)
     }
+}
+
+/// Generates a P-256 key, and a self-signed certificate for these host names. Peers verify no other curve.
+///
+/// # Errors
+///
+/// If a name is invalid, or the system's random number generator fails.
+pub fn self_signed(names: Vec<String>) -> Result<rcgen::CertifiedKey<rcgen::KeyPair>, rcgen::Error> {
+    let signing_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+    let cert = rcgen::CertificateParams::new(names)?.self_signed(&signing_key)?;
+    Ok(rcgen::CertifiedKey { cert, signing_key })
 }
 
 impl Fingerprint {

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 
 use kafka_protocol::messages::api_versions_response::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey};
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, ApiVersionsResponse};
-use kafka_protocol::protocol::Message as _;
 use model::kafka::ErrorCode;
 
 use super::request::RequestHeader;
@@ -49,13 +48,15 @@ pub fn api_versions(
 
 /// Returns the response to an ApiVersions request of an unknown version, with the header for its encoding.
 ///
-/// The response uses version 0, which every client can parse, and names the versions with which the client can retry.
+/// The response uses version 0, which every client can parse, and names the `versions` with which the client can retry.
 #[must_use]
-pub fn api_versions_fallback(header: RequestHeader) -> (RequestHeader, ApiVersionsResponse) {
-    let versions = ApiVersionsRequest::VERSIONS;
+pub fn api_versions_fallback(
+    header: RequestHeader,
+    versions: &RangeInclusive<i16>,
+) -> (RequestHeader, ApiVersionsResponse) {
     let response = ApiVersionsResponse::default()
         .with_error_code(ErrorCode::UnsupportedVersion.code())
-        .with_api_keys(vec![advertise(ApiKey::ApiVersions, &(versions.min..=versions.max))]);
+        .with_api_keys(vec![advertise(ApiKey::ApiVersions, versions)]);
     (RequestHeader { version: 0, ..header }, response)
 }
 

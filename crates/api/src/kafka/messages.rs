@@ -49,7 +49,8 @@ macro_rules! messages {
             $(if api == ApiKey::$api {
                 const FIELDS: &[Field] = &$fields;
                 let versions = <messages::$request as Message>::VERSIONS;
-                return (versions.min..=versions.max).contains(&version).then_some(FIELDS);
+                let is_described = !UNDESCRIBED_VERSIONS.contains(&(api, version));
+                return ((versions.min..=versions.max).contains(&version) && is_described).then_some(FIELDS);
             })+
             None
         }
@@ -64,6 +65,15 @@ macro_rules! messages {
         }
     };
 }
+
+/// The versions that the library knows, but whose fields differ from those below. The server supports none of them.
+const UNDESCRIBED_VERSIONS: [(ApiKey, i16); 5] = [
+    (ApiKey::ApiVersions, 5),
+    (ApiKey::OffsetCommit, 10),
+    (ApiKey::OffsetFetch, 10),
+    (ApiKey::TxnOffsetCommit, 6),
+    (ApiKey::WriteTxnMarkers, 2),
+];
 
 const I8: Field = Field::new(Kind::Fixed(1));
 const BOOL: Field = I8;

@@ -171,7 +171,7 @@ fn bytes_after_the_last_field_are_ignored() {
 
 #[test]
 fn unknown_api_versions_version_gets_a_version_0_response() {
-    let (header, response) = api_versions_fallback(RequestHeader::parse(b"\0\x12\0\x09\0\0\0\x07").unwrap());
+    let (header, response) = api_versions_fallback(RequestHeader::parse(b"\0\x12\0\x09\0\0\0\x07").unwrap(), &(0..=4));
     assert_eq!(
         encode_response(header, &response).unwrap(),
         b"\0\0\0\x10\0\0\0\x07\0\x23\0\0\0\x01\0\x12\0\0\0\x04"[..]
