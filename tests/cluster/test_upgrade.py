@@ -7,6 +7,7 @@ import re
 import shlex
 
 import pytest
+
 from harness.checks.acknowledged_records import Acknowledged
 from harness.commands.backups import finish, spawn
 from harness.protocols import raw_peer

@@ -94,8 +94,11 @@ def check_single_server(server, expected):
 
 def check_finalization(server):
     """Raises the feature level, and recovers from a checkpoint of the latest level."""
+
+    def checkpoints():
+        return {path.read_bytes() for path in server.data.parent.rglob("checkpoint")}
+
     state = read_state(server)
-    checkpoints = lambda: {path.read_bytes() for path in server.data.parent.rglob("checkpoint")}
     run("cluster", "finalize", "--yes", "--endpoint", server.target)
     before = checkpoints()
     # A server writes a checkpoint when it stops only after enough appends.

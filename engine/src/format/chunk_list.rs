@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use model::GroupId;
 use tiering::ChunkList;
 
-use crate::format::checkpoint::PieceKind;
+use crate::format::checkpoint::{PieceChecksum, PieceKind};
 use crate::format::chunk::put_chunk;
 use crate::format::codec::Writer;
 
@@ -26,9 +26,15 @@ pub(crate) struct ChunkListEncoder {
     /// Length in bytes and checksum of the payload that the first pass has seen.
     payload: (usize, u32),
     is_second_pass: bool,
+    checksum: PieceChecksum,
 }
 
 impl ChunkListEncoder {
+    /// Returns an encoder without lists, whose pieces have this form of checksum.
+    pub(crate) fn new(checksum: PieceChecksum) -> Self {
+        Self { checksum, ..Self::default() }
+    }
+
     /// Adds a list. A group that has never used the tier gets no piece.
     pub(crate) fn push(&mut self, group: GroupId, up_to: u64, chunks: ChunkList) {
         if up_to > 0 || !chunks.is_empty() {
@@ -79,7 +85,8 @@ impl ChunkListEncoder {
         } else {
             let (bytes, crc) = std::mem::take(&mut self.payload);
             let bytes = u32::try_from(bytes).expect("a group has fewer than 134 million chunks");
-            out.u8(PieceKind::Tiered as u8).u32(bytes).u32(crc);
+            let kind = PieceKind::Tiered as u8;
+            out.u8(kind).u32(bytes).u32(self.checksum.crc(kind, crc));
         }
         self.position = 0;
         self.is_second_pass = !self.is_second_pass;

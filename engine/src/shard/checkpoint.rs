@@ -22,8 +22,8 @@ use replication::HardState;
 
 use crate::event::{CheckpointPart, Effect, Effects, Now};
 use crate::format::checkpoint::{
-    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PendingUploads, PieceKind, PieceWriter, TieredSegments,
-    encode_tombstones,
+    CheckpointEnd, CheckpointHeader, ColdSegments, GroupRow, PendingUploads, PieceChecksum, PieceKind, PieceWriter,
+    TieredSegments, encode_tombstones,
 };
 use crate::format::chunk_list::ChunkListEncoder;
 use crate::log::writer::LogEnd;
@@ -356,6 +356,7 @@ impl Checkpointer {
         uploaded_through: SegmentNo,
     ) -> Bytes {
         let mut file = PieceWriter::begin_checkpoint(cx.feature_level);
+        self.chunks = ChunkListEncoder::new(PieceChecksum::of_checkpoint(cx.feature_level));
         let identity = (cx.config.directory_id, cx.config.shard, cx.config.segment_bytes);
         file.push(PieceKind::Header, CheckpointHeader { identity, replay: self.replay }.encode());
         let cold =

@@ -327,7 +327,7 @@ mod tests {
         TierClaim::record_predecessor(dir.path(), "finalized").expect("written");
         let restored = claim("restored", None, dir.path());
         restored.health.set_marked_level(model::FeatureLevel::LATEST);
-        assert!(restored.check(&bucket).await.expect_err("it has the base level").to_string().contains("level 4"));
+        assert!(restored.check(&bucket).await.expect_err("it has the base level").to_string().contains("level 5"));
         assert_eq!(bucket.owner().await.expect("reachable"), Some((1, "finalized".to_owned())));
     }
 

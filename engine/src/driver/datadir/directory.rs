@@ -418,9 +418,9 @@ mod tests {
         let required = NodeLevel::requiring(supported_level());
         [required, NodeLevel::default()].into_iter().for_each(|level| set_directory_level(&config, level).unwrap());
         assert!(text().contains("format = 4") && directory_level(&config.dir).unwrap() == required);
-        let later = replaced(&text(), "required_feature_level = 4", "unknown = 1\nrequired_feature_level = 5");
+        let later = replaced(&text(), "required_feature_level = 5", "unknown = 1\nrequired_feature_level = 6");
         assert!(matches!(parse(later.as_bytes()), Err(SuperblockError::LaterLevel(_))));
-        assert_eq!(parse(text().replace("level = 4", "level = 5").as_bytes()), Err(SuperblockError::Corrupt));
+        assert_eq!(parse(text().replace("level = 5", "level = 6").as_bytes()), Err(SuperblockError::Corrupt));
     }
 
     /// Returns the file as another version might write it: with `new` instead of `old`, and a valid checksum.

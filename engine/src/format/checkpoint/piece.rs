@@ -74,14 +74,39 @@ impl PieceKind {
     }
 }
 
-/// An encoder for a sequence of pieces.
-///
-/// The default is for catalogs, snapshots and backups, whose checksums never cover the kinds. Version 0.8.0 verifies all
-/// pieces of a catalog before it checks the level. It would consider such a catalog corrupt, and restore an older one.
+/// What the CRC of a piece covers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PieceChecksum {
+    /// The form of all catalogs, snapshots and backups. Version 0.8.0 verifies the pieces of a catalog before it checks
+    /// the level. It would consider one with the other form corrupt, and restore an older catalog.
+    #[default]
+    Payload,
+    /// The payload, followed by the kind.
+    PayloadAndKind,
+}
+
+impl PieceChecksum {
+    /// Returns the form that checkpoints have at `level`.
+    #[must_use]
+    pub const fn of_checkpoint(level: FeatureLevel) -> Self {
+        if level.enables(Feature::PieceKindChecksums) { Self::PayloadAndKind } else { Self::Payload }
+    }
+
+    /// Returns the CRC of a piece whose payload alone has `payload_crc`.
+    #[must_use]
+    pub fn crc(self, kind: u8, payload_crc: u32) -> u32 {
+        match self {
+            Self::Payload => payload_crc,
+            Self::PayloadAndKind => crc32c::crc32c_append(payload_crc, &[kind]),
+        }
+    }
+}
+
+/// An encoder for a sequence of pieces. The default is for catalogs, snapshots and backups.
 #[derive(Debug, Default)]
 pub struct PieceWriter {
     bytes: Vec<u8>,
-    is_kind_covered: bool,
+    checksum: PieceChecksum,
 }
 
 impl PieceWriter {
@@ -94,14 +119,13 @@ impl PieceWriter {
     /// Returns an encoder for further pieces of a checkpoint. The level may have risen since the earlier ones.
     #[must_use]
     pub fn continue_checkpoint(level: FeatureLevel) -> Self {
-        Self { bytes: Vec::new(), is_kind_covered: level.enables(Feature::PieceKindChecksums) }
+        Self { bytes: Vec::new(), checksum: PieceChecksum::of_checkpoint(level) }
     }
 
     /// Appends a piece.
     pub fn push(&mut self, kind: PieceKind, payload: Writer) {
         let payload = payload.finish();
-        let payload_crc = crc32c::crc32c(&payload);
-        let crc = if self.is_kind_covered { crc_with_kind(payload_crc, kind as u8) } else { payload_crc };
+        let crc = self.checksum.crc(kind as u8, crc32c::crc32c(&payload));
         let mut w = Writer::new();
         w.u8(kind as u8).u32(u32::try_from(payload.len()).expect("a piece is far below 4 GiB"));
         w.u32(crc).raw(&payload);
@@ -122,8 +146,8 @@ pub struct Piece<'a> {
     pub kind: u8,
     /// The contents.
     pub payload: &'a [u8],
-    /// True if the checksum covers the kind too.
-    pub is_kind_covered: bool,
+    /// The form of the checksum that has matched.
+    pub checksum: PieceChecksum,
 }
 
 impl<'a> Piece<'a> {
@@ -138,16 +162,10 @@ impl<'a> Piece<'a> {
         let crc = r.u32()?;
         let payload = r.take(payload_bytes as usize)?;
         let payload_crc = crc32c::crc32c(payload);
-        let is_kind_covered = crc != payload_crc;
-        if is_kind_covered && crc != crc_with_kind(payload_crc, kind) {
-            return Err(Malformed);
-        }
-        Ok(Self { kind, payload, is_kind_covered })
+        let mut forms = [PieceChecksum::Payload, PieceChecksum::PayloadAndKind].into_iter();
+        let checksum = forms.find(|form| form.crc(kind, payload_crc) == crc).ok_or(Malformed)?;
+        Ok(Self { kind, payload, checksum })
     }
-}
-
-fn crc_with_kind(payload_crc: u32, kind: u8) -> u32 {
-    crc32c::crc32c_append(payload_crc, &[kind])
 }
 
 /// Returns a reader for the pieces after the magic number, or `None` if the file is not a checkpoint that this version

@@ -2,7 +2,7 @@
 
 use model::{Feature, FeatureLevel};
 
-use crate::format::checkpoint::{Piece, PieceKind};
+use crate::format::checkpoint::{Piece, PieceChecksum, PieceKind};
 use crate::format::codec::{Malformed, Reader};
 use crate::shard::checkpoint::load::get_rows;
 use crate::stream::state::Stream;
@@ -26,8 +26,8 @@ impl FormatReport {
         let mut report = Self::default();
         let mut r = Reader::new(pieces);
         while !r.is_empty() {
-            let Piece { kind, payload, is_kind_covered } = Piece::read(&mut r)?;
-            if is_kind_covered {
+            let Piece { kind, payload, checksum } = Piece::read(&mut r)?;
+            if checksum == PieceChecksum::PayloadAndKind {
                 report.level = report.level.max(Feature::PieceKindChecksums.level());
             }
             let mut p = Reader::new(payload);

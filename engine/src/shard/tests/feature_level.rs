@@ -10,7 +10,7 @@ use super::stream_restore::row_of;
 use super::tier::{restored, rig_at, tiered};
 use crate::event::{Abandonment, Event, Op};
 use crate::format::catalog;
-use crate::format::checkpoint::Piece;
+use crate::format::checkpoint::{Piece, PieceChecksum};
 use crate::format::codec::Reader;
 use crate::shard::backup::BackupError;
 use crate::shard::test_harness::{MemoryDisk, Rig};
@@ -102,7 +102,7 @@ fn the_previous_release_finds_a_catalog_of_the_latest_level_intact() {
     for catalog in rig.disk.catalogs.values() {
         let mut pieces = Reader::new(&catalog[b"MRCATLG1".len() + size_of::<u32>()..]);
         while !pieces.is_empty() {
-            assert!(!Piece::read(&mut pieces).unwrap().is_kind_covered);
+            assert_eq!(Piece::read(&mut pieces).unwrap().checksum, PieceChecksum::Payload);
         }
     }
     assert_eq!(tier_level(&rig), NEW);
