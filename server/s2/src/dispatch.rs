@@ -42,7 +42,7 @@ use crate::limits::{
 use crate::read::check_may_create;
 use crate::request_body::RequestBody;
 use crate::response::{self, HttpResponse, header};
-use crate::route::{AdminRoute, Route};
+use crate::route::{AdminRoute, Route, SystemRoute};
 use crate::{grpc, operation};
 
 /// The state that a worker needs to route HTTP and gRPC requests.
@@ -193,9 +193,7 @@ async fn route_request(
 ) -> (usize, RouteResult) {
     let worker = &dispatcher.worker;
     let plain = |response| Ok((None, response));
-    let is_monitoring = |route: &Route<'_>| {
-        matches!(route, Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::Metrics)
-    };
+    let is_monitoring = |route: &Route<'_>| matches!(route, Route::System(route) if route.is_monitoring());
     let route = Route::of_request(&parts.method, parts.uri.path())
         .filter(|route| !dispatcher.is_monitoring_port || is_monitoring(route));
     let Some(route) = route else {
@@ -221,15 +219,9 @@ async fn route_request(
     }
     let is_draining = worker.services.shutdown.phase() > ShutdownPhase::Serving;
     let result = match route {
-        Route::Root
-        | Route::Health
-        | Route::Live
-        | Route::Ready
-        | Route::CaughtUp
-        | Route::Metrics
-        | Route::OpenApi => {
+        Route::System(route) => {
             discard_body(body);
-            Box::pin(serve_system_route(dispatcher, connection, parts, &route)).await.map(|response| (None, response))
+            Box::pin(serve_system_route(dispatcher, connection, parts, route)).await.map(|response| (None, response))
         }
         _ if is_draining => {
             discard_body(body);
@@ -397,14 +389,7 @@ async fn serve_v1(
             .await
             .map(|response| (None, response)),
         Route::Backup | Route::AppendMany => unreachable!("the caller handles backups and multiplexed appends"),
-        Route::Root
-        | Route::Health
-        | Route::Live
-        | Route::Ready
-        | Route::CaughtUp
-        | Route::Metrics
-        | Route::OpenApi
-        | Route::Admin(_) => {
+        Route::System(_) | Route::Admin(_) => {
             unreachable!("the caller handles routes outside the S2 API")
         }
     }
@@ -465,13 +450,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Locations
         | Route::DefaultLocation
         | Route::Admin(_)
-        | Route::Root
-        | Route::Health
-        | Route::Live
-        | Route::Ready
-        | Route::CaughtUp
-        | Route::Metrics
-        | Route::OpenApi => ResourceNames::default(),
+        | Route::System(_) => ResourceNames::default(),
     };
     let on = AccessTarget::of(names.basin.as_ref(), names.stream.as_ref());
     let operations = operation::required_operations(route, &parts.method);
@@ -502,24 +481,26 @@ async fn serve_system_route(
     dispatcher: &Dispatcher,
     connection: &ClientConnection,
     parts: &Parts,
-    route: &Route<'_>,
+    route: SystemRoute,
 ) -> Result<HttpResponse, ApiError> {
     let worker = &dispatcher.worker;
     let text = |body: String| response::full(StatusCode::OK, "text/plain", body);
     let unavailable = |body: String| response::full(StatusCode::SERVICE_UNAVAILABLE, "text/plain", body);
     Ok(match route {
-        Route::Root => root::respond(&worker.services.authenticator, connection, parts).await,
-        Route::Health | Route::Ready | Route::CaughtUp if worker.services.shutdown.phase() > ShutdownPhase::Serving => {
+        SystemRoute::Root => root::respond(&worker.services.authenticator, connection, parts).await,
+        SystemRoute::Health | SystemRoute::Ready | SystemRoute::CaughtUp
+            if worker.services.shutdown.phase() > ShutdownPhase::Serving =>
+        {
             unavailable("the server is draining\n".to_owned())
         }
-        Route::Health | Route::Ready => {
+        SystemRoute::Health | SystemRoute::Ready => {
             let conditions: String = worker.health.conditions().into_iter().map(|line| format!("\n{line}")).collect();
             match worker.health.readiness.check() {
                 Ok(()) => text(format!("OK{conditions}")),
                 Err(reason) => unavailable(format!("{reason}{conditions}\n")),
             }
         }
-        Route::CaughtUp => {
+        SystemRoute::CaughtUp => {
             let scope = CaughtUpScope::from_query(parts.uri.query())?;
             let services = &worker.services;
             match dispatcher.caught_up.check(scope, &services.shard_client, &services.router, &worker.health).await {
@@ -527,41 +508,11 @@ async fn serve_system_route(
                 Err(reason) => unavailable(format!("{reason}\nrun `millrace cluster status` for details\n")),
             }
         }
-        Route::Live => text("OK".to_owned()),
-        Route::Metrics => {
+        SystemRoute::Live => text("OK".to_owned()),
+        SystemRoute::Metrics => {
             response::full(StatusCode::OK, page::CONTENT_TYPE, metrics_page(dispatcher, connection, parts).await?)
         }
-        Route::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)).await,
-        Route::Basins
-        | Route::Backup
-        | Route::AppendMany
-        | Route::Restore
-        | Route::Basin(_)
-        | Route::Streams
-        | Route::Stream(_)
-        | Route::Records(_)
-        | Route::Tail(_)
-        | Route::Lease(_)
-        | Route::LegacyAppend(..)
-        | Route::AccessTokens
-        | Route::AccessToken(_)
-        | Route::Grants
-        | Route::Grant(_)
-        | Route::NetworkPolicies
-        | Route::NetworkPolicy(_)
-        | Route::Description(_)
-        | Route::Locate(_)
-        | Route::Usage(..)
-        | Route::Admin(_)
-        | Route::RateLimits
-        | Route::Locations
-        | Route::Consumers
-        | Route::Consumer(_)
-        | Route::ConsumerCommit(_)
-        | Route::ConsumerStreams(_)
-        | Route::ConsumerSeek(_)
-        | Route::Subscription
-        | Route::DefaultLocation => unreachable!("the caller handles /v1 routes"),
+        SystemRoute::OpenApi => openapi::respond(connection, header(&parts.headers, ACCEPT_ENCODING)).await,
     })
 }
 
@@ -580,7 +531,10 @@ async fn metrics_page(
     let cache = &connection.token_cache;
     let record_failure = |error: &ApiError| services.authenticator.record_failure(error, &parts.headers, cache);
     let access = services.authenticate_locally(&parts.headers, cache).await.inspect_err(record_failure)?;
-    access.permit_any(operation::required_operations(&Route::Metrics, &parts.method), AccessTarget::default())?;
+    access.permit_any(
+        operation::required_operations(&Route::System(SystemRoute::Metrics), &parts.method),
+        AccessTarget::default(),
+    )?;
     let queue = JobQueue::Responses(access.holder());
     let shows_basin = move |name: &str| {
         BasinName::try_from(name)
@@ -701,16 +655,10 @@ async fn serve_control_plane(
         Route::RateLimits => request.rate_limits().await,
         Route::Locations => Ok(request.locations()),
         Route::DefaultLocation => request.default_location(),
-        Route::Root
+        Route::System(_)
         | Route::Backup
         | Route::AppendMany
         | Route::Restore
-        | Route::Health
-        | Route::Live
-        | Route::Ready
-        | Route::CaughtUp
-        | Route::Metrics
-        | Route::OpenApi
         | Route::Records(_)
         | Route::Tail(_)
         | Route::LegacyAppend(..)

@@ -12,16 +12,7 @@ pub fn required_operations(route: &Route<'_>, method: &Method) -> &'static [Oper
     use Operation::*;
     match (route, method) {
         // These routes require a token only if the settings demand it.
-        (
-            Route::Root
-            | Route::Health
-            | Route::Live
-            | Route::Ready
-            | Route::CaughtUp
-            | Route::Metrics
-            | Route::OpenApi,
-            _,
-        ) => &[AccountMetrics],
+        (Route::System(_), _) => &[AccountMetrics],
         (Route::Backup, _) => &[Backup],
         (Route::Restore, _) => &[Restore],
         (Route::Basins, &Method::GET) => &[ListBasins],

@@ -14,20 +14,8 @@ use telemetry::metrics::routes::{
 /// A route of the HTTP API. Its segments are still percent-encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route<'a> {
-    /// `/`, and the web console: `/console` and every path below it
-    Root,
-    /// `/health`, `/ping`
-    Health,
-    /// `/livez`
-    Live,
-    /// `/readyz`
-    Ready,
-    /// `/caughtupz`
-    CaughtUp,
-    /// `/metrics`
-    Metrics,
-    /// `/openapi.json`
-    OpenApi,
+    /// The routes outside `/v1`
+    System(SystemRoute),
     /// `/v1/backup`
     Backup,
     /// `/v1/restore`
@@ -88,6 +76,25 @@ pub enum Route<'a> {
     LegacyAppend(&'a str, &'a str),
     /// `/v1/admin/…`. No basin has this name, because it is too short.
     Admin(AdminRoute<'a>),
+}
+
+/// A route that describes the server itself, for browsers, probes and Prometheus.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SystemRoute {
+    /// `/`, and the web console: `/console` and every path below it
+    Root,
+    /// `/health`, `/ping`
+    Health,
+    /// `/livez`
+    Live,
+    /// `/readyz`
+    Ready,
+    /// `/caughtupz`
+    CaughtUp,
+    /// `/metrics`
+    Metrics,
+    /// `/openapi.json`
+    OpenApi,
 }
 
 /// A route of the admin API.
@@ -154,20 +161,10 @@ impl<'a> Route<'a> {
     /// Returns the route of a path, without regard to the method.
     #[must_use]
     pub fn parse(path: &'a str) -> Option<Self> {
-        match path {
-            "/" | "/console" => return Some(Self::Root),
-            "/health" | "/ping" => return Some(Self::Health),
-            "/livez" => return Some(Self::Live),
-            "/readyz" => return Some(Self::Ready),
-            "/caughtupz" => return Some(Self::CaughtUp),
-            "/metrics" => return Some(Self::Metrics),
-            "/openapi.json" => return Some(Self::OpenApi),
-            _ => {}
-        }
         // For segments this short, a closure is faster than a `char` pattern.
         let is_slash = |c| c == '/';
         let Some(api_path) = path.strip_prefix("/v1/") else {
-            return path.starts_with("/console/").then_some(Self::Root);
+            return SystemRoute::parse(path).map(Self::System);
         };
         let mut segments = api_path.split(is_slash);
         let first = segments.next()?;
@@ -212,12 +209,9 @@ impl<'a> Route<'a> {
     #[must_use]
     pub(crate) const fn allowed_methods(&self) -> &'static str {
         match self {
-            Self::Root | Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Metrics | Self::OpenApi => {
-                "GET"
-            }
             Self::Admin(AdminRoute::Kafka(route)) => route.allowed_methods(),
             Self::Admin(AdminRoute::ClusterCommands) => "POST",
-            Self::Tail(_) | Self::Usage(..) | Self::Locations | Self::Admin(_) => "GET",
+            Self::System(_) | Self::Tail(_) | Self::Usage(..) | Self::Locations | Self::Admin(_) => "GET",
             Self::Basins | Self::Streams | Self::Records(_) | Self::AccessTokens => "GET, POST",
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
             Self::Lease(_) => "GET, POST, PUT, DELETE",
@@ -248,18 +242,12 @@ impl<'a> Route<'a> {
 
     /// Returns every route once, with segment names in braces. A new route must be added to the chain in `successor`.
     pub(crate) fn all() -> impl Iterator<Item = Route<'static>> {
-        std::iter::successors(Some(Route::Root), Route::successor)
+        std::iter::successors(Some(Route::System(SystemRoute::Root)), Route::successor)
     }
 
     fn successor(&self) -> Option<Route<'static>> {
         Some(match self {
-            Self::Root => Route::Health,
-            Self::Health => Route::Live,
-            Self::Live => Route::Ready,
-            Self::Ready => Route::CaughtUp,
-            Self::CaughtUp => Route::Metrics,
-            Self::Metrics => Route::OpenApi,
-            Self::OpenApi => Route::Backup,
+            Self::System(route) => route.successor().map_or(Route::Backup, Route::System),
             Self::Backup => Route::Restore,
             Self::Restore => Route::Basins,
             Self::Basins => Route::Basin("{basin}"),
@@ -299,8 +287,8 @@ impl<'a> Route<'a> {
     #[must_use]
     pub(crate) fn metrics_row(&self, method: &Method) -> usize {
         match self {
-            Self::Health => 0,
-            Self::Metrics => 1,
+            Self::System(SystemRoute::Health) => 0,
+            Self::System(SystemRoute::Metrics) => 1,
             Self::Basins => 2,
             Self::Basin(_) => 3,
             Self::Streams => 4,
@@ -316,11 +304,11 @@ impl<'a> Route<'a> {
             Self::Locations => 12,
             Self::DefaultLocation => 13,
             Self::Lease(_) => 17,
-            Self::OpenApi => 18,
-            Self::Root => 20,
-            Self::Live => 21,
-            Self::Ready => 22,
-            Self::CaughtUp => 23,
+            Self::System(SystemRoute::OpenApi) => 18,
+            Self::System(SystemRoute::Root) => 20,
+            Self::System(SystemRoute::Live) => 21,
+            Self::System(SystemRoute::Ready) => 22,
+            Self::System(SystemRoute::CaughtUp) => 23,
             Self::Admin(_) | Self::RateLimits | Self::Grants | Self::Grant(_) => 24,
             Self::NetworkPolicies | Self::NetworkPolicy(_) => 25,
             Self::Backup => 26,
@@ -328,6 +316,41 @@ impl<'a> Route<'a> {
             Self::Consumers | Self::Consumer(_) | Self::ConsumerStreams(_) | Self::ConsumerSeek(_) => CONSUMERS_ROW,
             Self::ConsumerCommit(_) => COMMIT_ROW,
             Self::Subscription => SUBSCRIPTION_ROW,
+        }
+    }
+}
+
+impl SystemRoute {
+    fn parse(path: &str) -> Option<Self> {
+        match path {
+            "/" | "/console" => Some(Self::Root),
+            "/health" | "/ping" => Some(Self::Health),
+            "/livez" => Some(Self::Live),
+            "/readyz" => Some(Self::Ready),
+            "/caughtupz" => Some(Self::CaughtUp),
+            "/metrics" => Some(Self::Metrics),
+            "/openapi.json" => Some(Self::OpenApi),
+            _ => path.starts_with("/console/").then_some(Self::Root),
+        }
+    }
+
+    /// Returns true if the monitoring port serves the route.
+    pub(crate) const fn is_monitoring(self) -> bool {
+        match self {
+            Self::Health | Self::Live | Self::Ready | Self::CaughtUp | Self::Metrics => true,
+            Self::Root | Self::OpenApi => false,
+        }
+    }
+
+    const fn successor(self) -> Option<Self> {
+        match self {
+            Self::Root => Some(Self::Health),
+            Self::Health => Some(Self::Live),
+            Self::Live => Some(Self::Ready),
+            Self::Ready => Some(Self::CaughtUp),
+            Self::CaughtUp => Some(Self::Metrics),
+            Self::Metrics => Some(Self::OpenApi),
+            Self::OpenApi => None,
         }
     }
 }
@@ -427,8 +450,8 @@ mod tests {
     #[test]
     fn paths_find_their_route() {
         let rows = [
-            ("/ping", Some(Route::Health)),
-            ("/metrics", Some(Route::Metrics)),
+            ("/ping", Some(Route::System(SystemRoute::Health))),
+            ("/metrics", Some(Route::System(SystemRoute::Metrics))),
             ("/v1/basins", Some(Route::Basins)),
             ("/v1/basins/my-basin", Some(Route::Basin("my-basin"))),
             ("/v1/streams/a%2Fb/records", Some(Route::Records("a%2Fb"))),
@@ -447,11 +470,11 @@ mod tests {
             ("/v1/streams/a/records/tail/x", None),
             ("/v1/basins/a/b", None),
             ("/v1", None),
-            ("/", Some(Route::Root)),
-            ("/console", Some(Route::Root)),
-            ("/console/basins/my-basin", Some(Route::Root)),
+            ("/", Some(Route::System(SystemRoute::Root))),
+            ("/console", Some(Route::System(SystemRoute::Root))),
+            ("/console/basins/my-basin", Some(Route::System(SystemRoute::Root))),
             ("/consoles", None),
-            ("/livez", Some(Route::Live)),
+            ("/livez", Some(Route::System(SystemRoute::Live))),
             ("/readyz/", None),
             ("", None),
         ];
@@ -473,8 +496,8 @@ mod tests {
         assert_eq!(ROUTE_NAMES[APPEND_SESSION_ROW], "append_session");
         assert_eq!(ROUTE_NAMES[GRPC_OTHER_ROW], "grpc_other");
         assert_eq!(ROUTE_NAMES[CONSUMERS_ROW..=SUBSCRIPTION_ROW], ["consumers", "commit", "subscription"]);
-        assert_eq!(ROUTE_NAMES[Route::OpenApi.metrics_row(&Method::GET)], "openapi");
-        assert_eq!(ROUTE_NAMES[Route::Ready.metrics_row(&Method::GET)], "readyz");
+        assert_eq!(ROUTE_NAMES[Route::System(SystemRoute::OpenApi).metrics_row(&Method::GET)], "openapi");
+        assert_eq!(ROUTE_NAMES[Route::System(SystemRoute::Ready).metrics_row(&Method::GET)], "readyz");
         assert_eq!(ROUTE_NAMES[Route::DefaultLocation.metrics_row(&Method::GET)], "default_location");
         assert_eq!(ROUTE_NAMES[Route::Records("a").metrics_row(&Method::GET)], "read");
     }

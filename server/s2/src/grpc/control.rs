@@ -144,16 +144,7 @@ mod tests {
     /// Returns true for the routes that no method of the control plane covers.
     fn is_left_out(route: Route<'_>) -> bool {
         // Pages for browsers, probes and Prometheus. gRPC has its own health and reflection services.
-        let is_system = matches!(
-            route,
-            Route::Root
-                | Route::Health
-                | Route::Live
-                | Route::Ready
-                | Route::CaughtUp
-                | Route::Metrics
-                | Route::OpenApi
-        );
+        let is_system = matches!(route, Route::System(_));
         let has_internal_format =
             matches!(route, Route::Backup | Route::Restore | Route::Admin(crate::route::AdminRoute::ClusterCommands));
         // RecordService, LeaseService and SubscriptionService cover these.

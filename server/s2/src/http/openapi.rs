@@ -24,7 +24,7 @@ use serde_json::{Map, Value, json};
 use super::static_body::{StaticBody, build_once};
 use crate::operation;
 use crate::response::HttpResponse;
-use crate::route::{AdminRoute, KafkaRoute, Route};
+use crate::route::{AdminRoute, KafkaRoute, Route, SystemRoute};
 use parts::OperationSpec;
 
 /// Responds with the document, which is built on first use.
@@ -71,13 +71,13 @@ fn build() -> Value {
 /// Returns the path templates of a route. Each template parses back to that route.
 const fn templates(route: &Route<'_>) -> &'static [&'static str] {
     match route {
-        Route::Root => &["/"],
-        Route::Health => &["/health", "/ping"],
-        Route::Live => &["/livez"],
-        Route::Ready => &["/readyz"],
-        Route::CaughtUp => &["/caughtupz"],
-        Route::Metrics => &["/metrics"],
-        Route::OpenApi => &["/openapi.json"],
+        Route::System(SystemRoute::Root) => &["/"],
+        Route::System(SystemRoute::Health) => &["/health", "/ping"],
+        Route::System(SystemRoute::Live) => &["/livez"],
+        Route::System(SystemRoute::Ready) => &["/readyz"],
+        Route::System(SystemRoute::CaughtUp) => &["/caughtupz"],
+        Route::System(SystemRoute::Metrics) => &["/metrics"],
+        Route::System(SystemRoute::OpenApi) => &["/openapi.json"],
         Route::Backup => &["/v1/backup"],
         Route::Restore => &[api::restore::RESTORE_PATH],
         Route::Basins => &["/v1/basins"],
@@ -148,13 +148,13 @@ fn path_item(route: &Route<'_>, path: &str) -> Value {
 /// Returns the description of a route and method.
 fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
     match route {
-        Route::Root => server::root(),
-        Route::Health => server::health(),
-        Route::Live => server::live(),
-        Route::Ready => server::ready(),
-        Route::CaughtUp => server::caught_up(),
-        Route::Metrics => server::scrape(),
-        Route::OpenApi => server::openapi(),
+        Route::System(SystemRoute::Root) => server::root(),
+        Route::System(SystemRoute::Health) => server::health(),
+        Route::System(SystemRoute::Live) => server::live(),
+        Route::System(SystemRoute::Ready) => server::ready(),
+        Route::System(SystemRoute::CaughtUp) => server::caught_up(),
+        Route::System(SystemRoute::Metrics) => server::scrape(),
+        Route::System(SystemRoute::OpenApi) => server::openapi(),
         Route::Backup => server::backup(),
         Route::Restore => server::restore(),
         Route::Basins => control::basins(method),
@@ -191,7 +191,7 @@ fn describe(route: &Route<'_>, method: &Method) -> OperationSpec {
 
 /// Returns the security requirements: no token, or a token with one of the listed sets of operations.
 fn security(route: &Route<'_>, method: &Method) -> Value {
-    if matches!(route, Route::Root | Route::Health | Route::Live | Route::Ready | Route::CaughtUp | Route::OpenApi) {
+    if matches!(route, Route::System(route) if *route != SystemRoute::Metrics) {
         return json!([]);
     }
     if *route == Route::Admin(AdminRoute::Identity) {

@@ -29,7 +29,7 @@ use node::connection::proxy_protocol;
 use node::origin::OriginPolicy;
 use node::settings::Settings;
 use node::tls::TlsSet;
-use s2::route::Route;
+use s2::route::{Route, SystemRoute};
 use telemetry::metrics::page::{self, Exporter};
 use telemetry::metrics::{catalog, collect};
 use telemetry::{clock, process, systemd};
@@ -205,14 +205,14 @@ impl Server {
             return Some(error_response(parts, &error));
         }
         let route = Route::parse(parts.uri.path()).filter(|_| matches!(parts.method, Method::GET | Method::HEAD))?;
-        if route == Route::Live {
-            Some(response(StatusCode::OK, "text/plain", "OK".to_owned()))
-        } else if route == Route::Metrics {
-            Some(response(StatusCode::OK, page::CONTENT_TYPE, self.metrics()))
-        } else if matches!(route, Route::Health | Route::Ready | Route::CaughtUp) {
-            Some(response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", self.status() + "\n"))
-        } else {
-            None
+        let Route::System(route) = route else { return None };
+        match route {
+            SystemRoute::Live => Some(response(StatusCode::OK, "text/plain", "OK".to_owned())),
+            SystemRoute::Metrics => Some(response(StatusCode::OK, page::CONTENT_TYPE, self.metrics())),
+            SystemRoute::Health | SystemRoute::Ready | SystemRoute::CaughtUp => {
+                Some(response(StatusCode::SERVICE_UNAVAILABLE, "text/plain", self.status() + "\n"))
+            }
+            SystemRoute::Root | SystemRoute::OpenApi => None,
         }
     }
 
