@@ -40,7 +40,6 @@ enum Command {
     /// The command sends a signal to the server's process, and ignores `S2_ACCOUNT_ENDPOINT`.
     ///
     /// To move leadership off a node that keeps running, use `millrace cluster drain`.
-    #[command(alias = "drain")]
     Stop(stop::StopArgs),
     /// Add, list and remove the drives of a node
     ///
@@ -104,7 +103,7 @@ fn main() -> ExitCode {
         opt_level: env!("OPT_LEVEL"),
         has_debug_assertions: cfg!(debug_assertions),
     });
-    let matches = cli::help::with_groups(Cli::command()).get_matches();
+    let matches = cli::arguments::parse(cli::help::with_groups(Cli::command()));
     let command = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()).command;
     // The server keeps running even if the reader of its output exits.
     if !matches!(command, Command::Serve(_)) {

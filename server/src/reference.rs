@@ -25,7 +25,7 @@ fn visible_items(parent: &Command, parent_path: &str) -> Vec<String> {
     let mut items = Vec::new();
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let path = format!("{parent_path} {}", command.get_name());
-        let flags = own_arguments(parent, command).flat_map(|arg| spellings(arg, arg.get_long()));
+        let flags = own_arguments(parent, command).flat_map(spellings);
         items.extend(flags.map(|flag| format!("{path} --{flag}")));
         items.extend(visible_items(command, &path));
         items.push(path);
@@ -33,23 +33,19 @@ fn visible_items(parent: &Command, parent_path: &str) -> Vec<String> {
     items
 }
 
-/// Checks that the command and the flag in a line of [`visible_items`] exist, under any of their names.
+/// Checks that the command and the flag in a line of [`visible_items`] exist.
 fn check_item(root: &Command, item: &str) -> Result<(), String> {
     let (path, flag) = item.split_once(" --").map_or((item, None), |(path, flag)| (path, Some(flag)));
     let command = path.split(' ').skip(1).try_fold(root, Command::find_subcommand).ok_or("no such command")?;
     let Some(flag) = flag else { return Ok(()) };
-    let all_spellings = |arg: &Arg| {
-        let names = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
-        names.flat_map(|name| spellings(arg, Some(name))).collect::<Vec<_>>()
-    };
-    let mut known = command.get_arguments().flat_map(all_spellings);
+    let mut known = command.get_arguments().flat_map(spellings);
     known.any(|known| known == flag).then_some(()).ok_or_else(|| "no such flag, value or variable".to_owned())
 }
 
-/// Returns the ways to set a flag with this long name, without its dashes: the name alone, with each of its
-/// choices, with its short name, and with its environment variable.
-fn spellings(arg: &Arg, long: Option<&str>) -> Vec<String> {
-    let Some(long) = long else { return Vec::new() };
+/// Returns the ways to set a flag, without its dashes: the long name alone, with each of its choices, with its short
+/// name, and with its environment variable.
+fn spellings(arg: &Arg) -> Vec<String> {
+    let Some(long) = arg.get_long() else { return Vec::new() };
     let mut spellings = vec![long.to_owned()];
     if arg.get_action().takes_values() {
         let choices = arg.get_possible_values();

@@ -72,7 +72,7 @@ pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
 /// Returns the exit code of a failed start as the error, after it has been reported.
 fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     if loaded.print_config {
-        loaded.all_warnings().iter().for_each(|warning| log::warn_on_stderr(warning));
+        loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
         log::print(loaded.printed());
         return Ok(ExitCode::SUCCESS);
     }
@@ -84,7 +84,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     let ValidatedInputs { filter, init, mut tls, peer_tls, root_token_output, identities } =
         ValidatedInputs::load(settings).map_err(bad_settings)?;
     if loaded.check_config {
-        loaded.all_warnings().iter().for_each(|warning| log::warn_on_stderr(warning));
+        loaded.warnings.iter().for_each(|warning| log::warn_on_stderr(warning));
         log::print("the settings are valid\n".to_owned());
         return Ok(ExitCode::SUCCESS);
     }
@@ -143,9 +143,6 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
         .map(Arc::new)
         .map_err(|error| exit_with_error(start_error_status(&error), &start_error_message(&error)))?;
     log_recovery(&node, started_at.elapsed(), mode.cluster.is_some());
-    for warning in loaded.spelling_warnings(node.cluster_directory().stored_level().required) {
-        tracing::warn!(%warning, "check the settings");
-    }
     tls.load_self_signed(settings).map_err(exit(EXIT_SYSTEM))?;
     tls.certificates().into_iter().try_for_each(|loaded| certificates.add(loaded)).map_err(exit(EXIT_SYSTEM))?;
     let fitted = fit_to_descriptor_limit(settings, descriptors, &node, mode.cluster.as_ref());

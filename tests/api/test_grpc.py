@@ -447,9 +447,9 @@ def test_grpc_is_not_served_over_http_1(target):
     assert raw_http.request(target, "POST", f"{RECORDS}/Ping", headers, raw_grpc.framed(b"")).status == 404
 
 
-def test_the_retired_package_names_its_successor(target):
+def test_a_method_of_an_unknown_package_is_unimplemented(target):
     response = raw_grpc.call(target, "/s2.v1alpha.StreamService/Append", raw_grpc.framed(b""))
-    assert response.status == 12 and "millrace.v1" in response.message
+    assert response.status == 12 and "no such method" in response.message
 
 
 def test_deadline_ends_sessions_and_waiting_calls(api, client, stream):

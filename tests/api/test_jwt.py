@@ -375,8 +375,8 @@ def test_the_lifetime_of_the_application_limits_its_tokens(tmp_path, driver):
         ('lifetime-max = "0s"', "from one second to one day"),
         ('lifetime-max = "1500ms"', "a whole number of seconds"),
         ('lifetime-max = "25h"', "from one second to one day"),
-        ("lifetime-secs-max = 86401", "lifetime-secs-max must be"),
-        ('lifetime-max = "10m"\nlifetime-secs-max = 600', "remove one of them"),
+        ("lifetime-secs-max = 600", "`lifetime-max`"),
+        ('lifetime-max = "10m"\nlifetime-secs-max = 600', "unknown field `lifetime-secs-max`"),
     ],
 )
 def test_invalid_lifetime_is_refused(tmp_path, lifetime, reason):

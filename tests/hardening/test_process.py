@@ -199,11 +199,11 @@ def test_invalid_value_in_the_file_is_rejected_with_its_line(tmp_path):
     assert rejected.returncode == 2 and str(file) in rejected.stderr and "line 2" in rejected.stderr
 
 
-def test_unknown_variable_causes_a_warning_with_a_suggestion(tmp_path):
-    environment = {"MILLRACE_LISEN": "1", "MILLRACE_SERVICE_HOST": "10.0.0.1", "MILLRACE_PORT": "tcp://10.0.0.1:80"}
+def test_unknown_variable_that_resembles_no_setting_causes_a_warning(tmp_path):
+    environment = {"MILLRACE_COLOUR": "1", "MILLRACE_SERVICE_HOST": "10.0.0.1", "MILLRACE_PORT": "tcp://10.0.0.1:80"}
     checked = run("serve", "--check-config", environment=environment)
     assert checked.returncode == 0
-    assert "MILLRACE_LISEN" in checked.stderr and "MILLRACE_LISTEN" in checked.stderr
+    assert "MILLRACE_COLOUR is ignored" in checked.stderr
     # Kubernetes sets these variables for a service named millrace.
     assert "MILLRACE_SERVICE_HOST" not in checked.stderr and "MILLRACE_PORT" not in checked.stderr
 

@@ -380,8 +380,7 @@ impl Error {
         if let Some(detail) = decode_detail(status.details()) {
             return Self::server(detail, status.message().to_owned(), Some(code));
         }
-        let hint = if code == Code::Unimplemented { "; check that the server is Millrace 0.5 or later" } else { "" };
-        let message = format!("the call failed with gRPC status {code:?}: {}{hint}", status.message());
+        let message = format!("the call failed with gRPC status {code:?}: {}", status.message());
         let is_retryable = TEMPORARY_CODES.contains(&code);
         let cause = Cause { grpc_code: Some(code), ..Cause::new(ErrorKind::Transport, message) };
         Self::new(cause, Outcome::Unknown, is_retryable)

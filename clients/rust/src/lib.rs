@@ -90,7 +90,7 @@ pub use self::resource_config::{BasinConfig, Cipher, Compaction, Retention, Stre
 pub use self::seek::{Seek, SeekTarget};
 pub use self::stream::StreamClient;
 pub use self::subscription::{
-    Batch, Committer, Event, EventKind, HandlerError, RetryAfter, RetryCause, RetryLater, RunOptions, SubscribeOptions,
+    Batch, Committer, Event, EventKind, HandlerError, RetryCause, RetryLater, RunOptions, SubscribeOptions,
     Subscription,
 };
 pub use self::tls::Tls;

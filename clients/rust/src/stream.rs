@@ -32,7 +32,7 @@ pub struct StreamClient {
 impl StreamClient {
     pub(crate) fn new(caller: &Caller, basin: String, stream: String) -> Self {
         let caller = Caller { route: Arc::default(), ..caller.clone() };
-        Self { target: Target { caller, basin, stream, is_coalescing: true }, appender: Arc::default() }
+        Self { target: Target { caller, basin, stream }, appender: Arc::default() }
     }
 
     /// Returns the name of the stream.
@@ -57,14 +57,6 @@ impl StreamClient {
         let value = HeaderValue::from_str(json).map_err(|_| ConfigError::InvalidStreamConfig)?;
         self.target.caller.headers.insert(STREAM_CONFIG_HEADER, value);
         Ok(self)
-    }
-
-    /// Makes each append a unary call, which servers before Millrace 0.8 also accept.
-    #[must_use]
-    #[cfg(feature = "raw")]
-    pub const fn without_coalescing(mut self) -> Self {
-        self.target.is_coalescing = false;
-        self
     }
 
     /// Appends `records` atomically as one batch. Retries are idempotent, so the batch is stored at most once.

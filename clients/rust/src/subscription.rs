@@ -25,7 +25,7 @@ use tonic::Streaming;
 
 pub use self::committer::Committer;
 pub use self::event::{Event, EventKind, RetryCause};
-pub use self::handler::{Batch, HandlerError, RetryAfter, RetryLater};
+pub use self::handler::{Batch, HandlerError, RetryLater};
 use self::jobs::Jobs;
 use self::member::Member;
 pub use self::run::RunOptions;
@@ -82,7 +82,7 @@ impl SubscribeOptions {
     /// Sets the maximum number of records in an event of a consumer, which is at least 1. By default, there is no such
     /// limit.
     ///
-    /// With 1, each record is committed on its own, which suits long jobs. A server of version 0.7.0 ignores the limit.
+    /// With 1, each record is committed on its own, which suits long jobs.
     pub fn batch_records_max(self, records_count: usize) -> Self {
         Self { batch_records_max: Some(records_count.max(1)), ..self }
     }

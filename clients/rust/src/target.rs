@@ -17,8 +17,6 @@ pub(crate) struct Target {
     pub(crate) caller: Caller,
     pub(crate) basin: String,
     pub(crate) stream: String,
-    /// False if appends use only unary calls.
-    pub(crate) is_coalescing: bool,
 }
 
 /// The identity of a stream, and a recent tail.

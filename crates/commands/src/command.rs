@@ -46,7 +46,6 @@ pub enum ClientCommand {
     /// Manage Kafka topics, and produce and consume their records
     Topic(topic::TopicArgs),
     /// List, describe and delete Kafka consumer groups, and reset their offsets
-    #[command(alias = "group")]
     ConsumerGroup(group::GroupArgs),
     /// Issue, list and revoke access tokens
     Token(token::TokenArgs),

@@ -22,6 +22,7 @@ pub mod retention;
 mod runtime;
 pub mod serve_flags;
 pub mod signals;
+pub mod similar_name;
 pub mod size;
 mod time;
 

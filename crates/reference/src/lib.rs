@@ -36,7 +36,7 @@ pub fn check_stable_list(
     let stored = std::fs::read_to_string(path).expect("the list exists");
     let (header, items): (Vec<&str>, Vec<&str>) = stored.lines().partition(|line| line.starts_with('#'));
     let broken: Vec<_> = items.iter().filter_map(|item| Some(format!("{item}: {}", check(item).err()?))).collect();
-    assert!(broken.is_empty(), "this is a breaking change; keep an alias for:\n{}", broken.join("\n"));
+    assert!(broken.is_empty(), "this is a breaking change of:\n{}", broken.join("\n"));
     let all: BTreeSet<String> = items.into_iter().map(str::to_owned).chain(current).collect();
     let lines: Vec<&str> = header.into_iter().chain(all.iter().map(String::as_str)).collect();
     check_contents(path, &(lines.join("\n") + "\n"));

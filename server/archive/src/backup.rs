@@ -34,15 +34,6 @@ pub struct BackupArgs {
     /// Copy all records, so that the backup needs no earlier one
     #[arg(long)]
     full: bool,
-    /// The old spelling of `backup list`
-    #[arg(long, hide = true, conflicts_with = "full")]
-    list: bool,
-    /// The old spelling of `backup delete`
-    #[arg(long, hide = true, value_name = "NAME", num_args = 1.., conflicts_with_all = ["full", "list"])]
-    delete: Vec<String>,
-    /// With --delete, do not prompt for a confirmation
-    #[arg(long, hide = true, requires = "delete")]
-    yes: bool,
     #[command(flatten)]
     connection: ConnectionArgs,
     #[command(flatten)]
@@ -79,14 +70,12 @@ pub fn backup(args: &BackupArgs) -> ExitCode {
     let to = args.to.as_deref().unwrap_or_default();
     commands::run(async {
         match &args.command {
-            Some(_) if args.to.is_some() || args.full || args.list || !args.delete.is_empty() => {
+            Some(_) if args.to.is_some() || args.full => {
                 let error = CommandError::new("`list` and `delete` cannot be combined with the options of a backup");
                 Err(error.hint("name the location of the backups with --from").status(EXIT_USAGE).into())
             }
             Some(BackupCommand::List { from }) => list(from, output).await,
             Some(BackupCommand::Delete { from, names, yes }) => delete_backups(from, names, *yes, output).await,
-            None if args.list => list(to, output).await,
-            None if !args.delete.is_empty() => delete_backups(to, &args.delete, args.yes, output).await,
             None => take(args, to).await,
         }
     })

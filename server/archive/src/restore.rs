@@ -73,7 +73,7 @@ pub struct RestoreArgs {
     without_express: bool,
     /// Number of shards in the new data directory. `auto` means the number that `millrace serve` would choose on this
     /// machine
-    #[arg(long, default_value = "auto", value_parser = |text: &str| if text.eq_ignore_ascii_case("auto") { Ok(0) } else { text.parse::<u16>() })]
+    #[arg(long, default_value = "auto", value_parser = parse_shards)]
     shards: u16,
     /// Size of a log segment, in bytes or with a unit [default: the size that the original server used]
     #[arg(long, value_name = "SIZE")]
@@ -87,14 +87,19 @@ pub struct RestoreArgs {
     /// List every stream that has lost records
     #[arg(long)]
     streams: bool,
-    /// Has no effect. A restore from a tier leaves the verification to `millrace tier confirm-restore`
-    #[arg(long = "no-verify", hide = true)]
-    _no_verify: bool,
     /// Do not prompt for confirmation if Standard or Express streams would be restored as Native
     #[arg(short, long)]
     yes: bool,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+/// Parses a number of shards, or `auto`, for which it returns 0.
+fn parse_shards(text: &str) -> Result<u16, &'static str> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(0);
+    }
+    text.parse().ok().filter(|count| *count > 0).ok_or("expected a number of at least 1, or `auto`")
 }
 
 /// Creates the data directory, and reports the recovery point.

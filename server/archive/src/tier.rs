@@ -44,13 +44,11 @@ pub struct TierArgs {
 #[derive(Debug, clap::Subcommand)]
 enum TierCommand {
     /// List the objects, size and age of each Raft group's data
-    #[command(alias = "ls")]
     List(TierUrl),
     /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
     Verify(TierUrl),
     /// List orphaned objects, which running servers delete automatically
-    #[command(alias = "gc")]
-    Orphans(OrphansArgs),
+    Orphans(TierUrl),
     /// Estimate the daily cost from the stored objects and the metrics of all nodes on stdin
     ///
     /// Example: `curl -s SERVER/metrics | millrace tier cost URL`. The default prices are those of S3 Standard in
@@ -75,15 +73,6 @@ struct TierUrl {
     /// URL of the tier, as given to `millrace serve --tier`
     #[arg(value_name = "URL")]
     url: String,
-}
-
-#[derive(Debug, clap::Args)]
-struct OrphansArgs {
-    #[command(flatten)]
-    tier_url: TierUrl,
-    /// Has no effect. Version 0.7.0 required it
-    #[arg(long, hide = true)]
-    dry_run: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -151,7 +140,7 @@ pub fn tier(args: &TierArgs) -> ExitCode {
     | TierCommand::ConfirmRestore(ConfirmArgs { tier_url, .. })
     | TierCommand::HandBack(HandBackArgs { tier_url, .. })
     | TierCommand::Abandon(AbandonArgs { tier_url, .. })
-    | TierCommand::Orphans(OrphansArgs { tier_url, .. })
+    | TierCommand::Orphans(tier_url)
     | TierCommand::Cost(CostArgs { tier_url, .. })
     | TierCommand::Rebuild(RebuildArgs { tier_url, .. })) = &args.command;
     let (bucket, runtime) = match open_tier(&tier_url.url) {

@@ -129,8 +129,9 @@ fn run_check(subject: &Arc<Subject>, check: impl FnOnce(&Subject) -> Outcome + S
     })
 }
 
-/// Parses the time limit of a check. A number without a unit is in seconds.
+/// Parses the time limit of a check.
 pub(crate) fn parse_timeout(text: &str) -> anyhow::Result<Duration> {
+    ensure!(text.trim().ends_with(char::is_alphabetic), "expected a duration with a unit, such as 15s");
     let timeout = parse_duration(text)?;
     ensure!((Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&timeout), "it must be from 1s to 1h");
     Ok(timeout)

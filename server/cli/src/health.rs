@@ -9,18 +9,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
-use bytes::Bytes;
 use commands::ConnectionArgs;
 use commands::duration::parse_duration;
+use commands::http::Response;
 use commands::output::{self, OutputArgs};
-use http::header::{HOST, USER_AGENT};
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http::Uri;
 use node::settings::listen_address::ListenAddress;
-use peers::channel::{self, Channel};
 use serde::Serialize;
-use tokio::net::TcpStream;
+
+use crate::http_get;
 
 /// Arguments of `millrace health`.
 #[derive(Debug, clap::Args)]
@@ -136,37 +133,29 @@ fn connect_address(listen: &ListenAddress) -> String {
 async fn run_check(address: &str, check: Check) -> Outcome {
     let response = tokio::time::timeout(CHECK_TIMEOUT, request(address, check.path())).await;
     match response.with_context(|| format!("no response within {} s", CHECK_TIMEOUT.as_secs())).flatten() {
-        Ok((status, body)) if [StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE].contains(&status) => {
+        Ok(Response { status: status @ (200 | 503), body }) => {
             let lines: Vec<String> = String::from_utf8_lossy(&body).lines().map(output::escape).collect();
-            Outcome { passed: status == StatusCode::OK, detail: lines.join("\n") }
+            Outcome { passed: status == 200, detail: lines.join("\n") }
         }
-        Ok((status, _)) => Outcome { passed: false, detail: format!("unexpected status {status}. {ADDRESS_HINT}") },
+        Ok(Response { status, .. }) => {
+            Outcome { passed: false, detail: format!("unexpected status {status}. {ADDRESS_HINT}") }
+        }
         Err(error) => Outcome { passed: false, detail: format!("{error:#}. {ADDRESS_HINT}") },
     }
 }
 
 /// Sends the request in plain text, and then over TLS if the port responds with status 400 or closes the connection.
-async fn request(address: &str, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
-    let stream = TcpStream::connect(address).await.context("cannot connect")?;
-    match get(Box::new(stream), address.strip_suffix(":80").unwrap_or(address), path).await {
-        Ok((StatusCode::BAD_REQUEST, _)) | Err(_) => {
-            let stream = channel::open_unverified(address).await.context("neither HTTP nor HTTPS works")?;
-            get(stream, address.strip_suffix(":443").unwrap_or(address), path).await
+async fn request(address: &str, path: &str) -> anyhow::Result<Response> {
+    let client =
+        http_get::client_builder().user_agent(NAME_AND_VERSION).tls_danger_accept_invalid_certs(true).build()?;
+    let get = |scheme: &str| http_get::send(client.get(format!("{scheme}://{address}{path}")));
+    match get("http").await {
+        Err(error) if error.downcast_ref().is_some_and(reqwest::Error::is_connect) => {
+            bail!("cannot connect: {}", error.root_cause())
         }
+        Ok(Response { status: 400, .. }) | Err(_) => get("https").await.context("neither HTTP nor HTTPS works"),
         response @ Ok(_) => response,
     }
-}
-
-async fn get(stream: Channel, host: &str, path: &str) -> anyhow::Result<(StatusCode, Bytes)> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // The task ends when `sender` is dropped.
-    tokio::spawn(connection);
-    // A proxy may route by this name. The protection against DNS rebinding exempts the health checks.
-    let request =
-        Request::get(path).header(HOST, host).header(USER_AGENT, NAME_AND_VERSION).body(Empty::<Bytes>::new())?;
-    let (head, body) = sender.send_request(request).await?.into_parts();
-    let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
-    Ok((head.status, body.to_bytes()))
 }
 
 const NAME_AND_VERSION: &str = concat!("millrace-health/", env!("CARGO_PKG_VERSION"));
@@ -175,8 +164,6 @@ const ADDRESS_HINT: &str = "Check that the server runs, and that this is its --l
 /// Maximum time for one check. The slowest, `/caughtupz`, responds within about 2 s.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// A larger response fails the check.
-const BODY_BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {

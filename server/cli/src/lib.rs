@@ -3,6 +3,7 @@
 //!
 //! A release build does not optimise this crate, so code that copies records belongs elsewhere (ADR 0059).
 
+pub mod arguments;
 pub mod broken_pipe;
 pub mod cluster;
 pub mod cpu_quota;
@@ -13,6 +14,7 @@ pub mod exit;
 mod external;
 pub mod health;
 pub mod help;
+mod http_get;
 pub mod inspect;
 pub mod manual;
 mod memory_limit;

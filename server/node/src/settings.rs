@@ -22,10 +22,10 @@ mod print;
 #[cfg(test)]
 mod reference;
 pub mod schema_registry;
+mod secret_files;
 mod shared;
-mod spelling;
-mod spelling_warnings;
-mod warnings;
+mod syntax;
+mod unknown_variables;
 
 use std::path::{Path, PathBuf};
 
@@ -33,12 +33,11 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use commands::duration::Period;
 use commands::retention::Retention;
 use commands::size::ByteSize;
-use engine::driver::{directory_level, recorded_groups};
+use engine::driver::recorded_groups;
 use engine::shard::ErasureDeadline;
+use model::RetentionPolicy;
 use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
-use model::{FeatureLevel, RetentionPolicy};
 use peers::compression::PeerCompression;
-use telemetry::certificates::optional_path;
 use telemetry::log::LogFormat;
 
 use self::advertise::Advertise;
@@ -54,9 +53,9 @@ use self::info::SettingInfo;
 use self::kafka::{KafkaAdvertise, KafkaBasin};
 use self::kafka_listeners::KafkaListeners;
 pub use self::print::ResolvedSetting;
-use self::print::Source;
 use self::schema_registry::SchemaRegistryUrl;
-use self::spelling::Syntax;
+use self::syntax::Syntax;
+use self::unknown_variables::CONFIG_VARIABLE;
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
 use crate::auth::root_setting::{RootToken, RootTokenFile};
@@ -292,8 +291,8 @@ settings! {
     /// Must be the same on all nodes; `cluster status` warns otherwise
     default_retention: Retention = Retention::DEFAULT, "default-retention", "MILLRACE_DEFAULT_RETENTION";
     /// Time within which the bytes of trimmed, expired and deleted data are erased from the tier and the local disks,
-    /// from 3d to 3650d. A shorter time rewrites more data. `auto` means 28d. Until an upgrade from 0.7.0 is finalized,
-    /// it means 3d, and the local disks are not erased. Use the same value on all nodes
+    /// from 3d to 3650d. A shorter time rewrites more data. `auto` means 28d. At feature level 3, it means 3d, and the
+    /// local disks are not erased. Use the same value on all nodes
     #[syntax(ZeroAs("auto"))]
     erasure_deadline: Period = Period::ZERO, "erasure-deadline", "MILLRACE_ERASURE_DEADLINE";
     /// Time between the starts of two passes of the scrubber, which verifies the checksums on the local disks and
@@ -469,7 +468,7 @@ pub struct ServeArgs {
 #[derive(Debug, Args)]
 struct ActionFlags {
     /// TOML settings file. Its keys are the flag names without the leading dashes
-    #[arg(long, env = "MILLRACE_CONFIG")]
+    #[arg(long, env = CONFIG_VARIABLE)]
     config: Option<PathBuf>,
     /// Print every setting with its source and effective value, and exit
     #[arg(long)]
@@ -505,8 +504,8 @@ impl FromArgMatches for ServeArgs {
 
 impl Args for ServeArgs {
     fn augment_args(command: clap::Command) -> clap::Command {
-        let command = ActionFlags::augment_args(command.args(SETTINGS.iter().flat_map(SettingInfo::args)));
-        command.mut_arg("config", |arg| without_empty_variable(arg, "MILLRACE_CONFIG"))
+        let command = ActionFlags::augment_args(command.args(SETTINGS.iter().map(SettingInfo::arg)));
+        command.mut_arg("config", |arg| without_empty_variable(arg, CONFIG_VARIABLE))
     }
 
     fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -519,12 +518,6 @@ fn without_empty_variable(arg: clap::Arg, variable: &str) -> clap::Arg {
     let is_empty = std::env::var_os(variable).is_some_and(|value| value.is_empty());
     if is_empty { arg.env(None::<&'static str>) } else { arg }
 }
-
-/// Known variables that are not settings. Only a build with fault injection knows `MILLRACE_FAULTS`.
-#[cfg(not(feature = "faults"))]
-const OTHER_VARIABLES: [&str; 1] = ["MILLRACE_CONFIG"];
-#[cfg(feature = "faults")]
-const OTHER_VARIABLES: [&str; 2] = ["MILLRACE_CONFIG", "MILLRACE_FAULTS"];
 
 /// The result of combining the command line, the environment and the settings file.
 #[derive(Debug)]
@@ -569,30 +562,11 @@ impl LoadedSettings {
         self.resolved.iter().map(|line| format!("{line}\n")).collect()
     }
 
-    /// Returns a warning for each setting whose spelling does not suit a node that requires the feature level `level`.
-    #[must_use]
-    pub fn spelling_warnings(&self, level: FeatureLevel) -> Vec<String> {
-        spelling_warnings::warnings(&self.resolved, optional_path(&self.settings.application_keys).as_deref(), level)
-    }
-
-    /// Returns all warnings, for a command that only examines the settings. Those about spellings need an existing data
-    /// directory, because a new node takes the feature level of the cluster that it joins.
-    #[must_use]
-    pub fn all_warnings(&self) -> Vec<String> {
-        let data = &self.settings.data;
-        let level = recorded_shards_count(data).and_then(|_| directory_level(data).ok());
-        let spellings = level.map(|level| self.spelling_warnings(level.required)).unwrap_or_default();
-        [self.warnings.clone(), spellings].concat()
-    }
-
     /// Appends the source of a setting to an error message that begins with `<setting> is `.
     #[must_use]
     pub fn with_source(&self, message: String) -> String {
         let matching = self.resolved.iter().find(|setting| message.starts_with(&format!("{} is ", setting.name)));
         match matching {
-            Some(setting) if setting.source == Source::File && setting.spelling.former_name.is_some() => {
-                format!("{message} (source: file, as {})", setting.written_name())
-            }
             Some(setting) => format!("{message} (source: {})", setting.source),
             None => message,
         }
@@ -604,21 +578,21 @@ impl ServeArgs {
     ///
     /// # Errors
     ///
-    /// A message for the operator, if the file cannot be read, or a key or value is invalid.
+    /// A message for the operator, if the file cannot be read, or a key, a variable or a value is invalid.
     pub fn load(self) -> anyhow::Result<LoadedSettings> {
         self.load_with(&std::env::vars_os().collect())
     }
 
     fn load_with(self, environment: &Environment) -> anyhow::Result<LoadedSettings> {
+        let mut warnings = unknown_variables::check(environment)?;
         let file = match &self.extra.config {
             Some(path) => read_file(path)?,
             None => File::default(),
         };
-        let File { mut settings, texts, spellings } = file;
+        let File { mut settings, texts } = file;
         let mut resolved = Vec::new();
         for info in SETTINGS {
-            let in_file = spellings.get(info.flag).copied();
-            resolved.push(info.resolve(&mut settings, &self.matches, environment, in_file)?);
+            resolved.push(info.resolve(&mut settings, &self.matches, environment, texts.contains_key(info.flag))?);
         }
         settings.root_token.read(&settings.root_token_file)?;
         let ActionFlags { config, print_config, json, check_config, accept_data_loss, skip_seq_nums } = self.extra;
@@ -634,7 +608,7 @@ impl ServeArgs {
         let controls_log_filter =
             resolved.iter().any(|setting| setting.name == "log-filter" && setting.source.is_file_or_default());
         let file = config.map(|path| SettingsFile { path, texts, controls_log_filter });
-        let warnings = collect_warnings(&settings, environment, file.as_ref());
+        warnings.extend(collect_warnings(&settings, file.as_ref()));
         Ok(LoadedSettings {
             settings,
             shards_count: 0,
@@ -750,9 +724,7 @@ pub fn recorded_shards_count(data: &Path) -> Option<u16> {
     text.lines().find_map(|line| line.strip_prefix("shards_count = "))?.parse().ok().filter(|count| *count > 0)
 }
 
-fn collect_warnings(settings: &Settings, environment: &Environment, file: Option<&SettingsFile>) -> Vec<String> {
-    let known: Vec<&str> = SETTINGS.iter().flat_map(SettingInfo::variables).chain(OTHER_VARIABLES).collect();
-    let mut warnings = warnings::unknown_variables(environment.variables(), &known);
+fn collect_warnings(settings: &Settings, file: Option<&SettingsFile>) -> Vec<String> {
     let secrets = [
         ("tls-key", Some(settings.tls_key.as_path())),
         ("peer-key", Some(settings.peer_key.as_path())),
@@ -762,8 +734,9 @@ fn collect_warnings(settings: &Settings, environment: &Environment, file: Option
     let listeners = settings.all_kafka_listeners();
     let listener_keys = listeners.iter().map(|listener| ("tls-key", listener.tls_key.as_deref()));
     let present = secrets.into_iter().chain(listener_keys).filter_map(|(setting, path)| Some((setting, path?)));
-    warnings.extend(present.filter_map(|(setting, path)| warnings::readable_by_others(setting, path)));
-    // Version 0.7.0 accepted such settings, so only an explicit deadline makes them an error.
+    let mut warnings: Vec<_> =
+        present.filter_map(|(setting, path)| secret_files::readable_by_others(setting, path)).collect();
+    // Only an explicit deadline makes such settings an error.
     if settings.erasure_deadline == Period::ZERO
         && let Err(conflict) = settings.check_erasure_within(Period::from_days(ErasureDeadline::DAYS_DEFAULT))
     {
@@ -773,6 +746,6 @@ fn collect_warnings(settings: &Settings, environment: &Environment, file: Option
 }
 
 #[cfg(test)]
-mod spelling_tests;
+mod syntax_tests;
 #[cfg(test)]
 mod tests;

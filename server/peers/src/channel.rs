@@ -161,18 +161,6 @@ async fn open_via(
     Ok(stream)
 }
 
-/// Opens a TLS connection to a client port, and accepts any certificate. Never send a secret over it.
-///
-/// # Errors
-///
-/// If the connection or the TLS handshake fails.
-pub async fn open_unverified(address: &str) -> io::Result<Channel> {
-    let mut config = client_config(None, None).map_err(io::Error::other)?;
-    Arc::make_mut(&mut config).alpn_protocols.clear();
-    let connecting = TlsConnector::from(config).connect(server_name(address), connect(address, None).await?);
-    Ok(Box::new(with_handshake_timeout(connecting).await?))
-}
-
 /// Accepts a connection. Its first byte determines whether it uses TLS or plain text.
 ///
 /// The future is boxed, so that the channel's code is compiled in this crate and not in the unoptimised caller

@@ -14,7 +14,6 @@ use crate::multiplexer::{Entry, Permit};
 use crate::position::AppendAck;
 use crate::proto::append_many_entry::Operation;
 use crate::proto::append_many_result::Outcome as Response;
-use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::{AppendManyEntry, AppendRequest, AppendResponse, Intent, LocateResponse};
 use crate::stream_cache::Secrets;
 use crate::target::Target;
@@ -41,10 +40,6 @@ impl<'a> Requester<'a> {
 
     pub(super) async fn locate(&mut self, secrets: &Secrets) -> Result<LocateResponse> {
         let request = self.target.locate_request(Intent::Append);
-        if !self.target.is_coalescing {
-            let mut service = RecordServiceClient::new(self.attempts.connect_with(secrets.token.clone()).await?);
-            return Ok(self.attempts.watchdog().guard(Box::pin(service.locate(request))).await?.into_inner());
-        }
         match self.exchange(secrets, Operation::Locate(request)).await? {
             Response::Location(location) => Ok(location),
             Response::Ack(_) | Response::Error(_) => Err(Error::invalid_response("a result lacks the location")),
@@ -56,7 +51,7 @@ impl<'a> Requester<'a> {
         let bytes = window.oldest_bytes();
         let message = window.next_unsent().ok_or_else(|| Error::closed("the writer has no batch"))?;
         let message = self.target.address(message, stream_id);
-        let response = if self.target.is_coalescing && bytes <= COALESCED_BYTES_MAX {
+        let response = if bytes <= COALESCED_BYTES_MAX {
             self.append_coalesced(secrets, message).await?
         } else {
             let channel = self.attempts.connect_with(secrets.token.clone()).await?;

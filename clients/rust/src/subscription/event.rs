@@ -48,7 +48,7 @@ pub enum EventKind {
 
 /// Why the previous attempt of an event has failed.
 ///
-/// There is none in the first attempt, and until an upgrade from version 0.7.0 is finalized.
+/// There is none in the first attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum RetryCause {

@@ -54,9 +54,6 @@ pub struct RetryLater {
     reason: String,
 }
 
-/// The name of [`RetryLater`] in version 0.7.0.
-pub type RetryAfter = RetryLater;
-
 impl RetryLater {
     /// Creates the error. A delay of more than one hour is shortened to that.
     pub fn new(delay: Duration, reason: impl Into<String>) -> Self {

@@ -48,7 +48,7 @@ pub(super) struct ConsumeArgs {
     read_committed: bool,
     /// Start at the offsets of this consumer group where it has any, and commit those of the printed records. The
     /// command does not join the group, which must have no members
-    #[arg(short, long = "consumer-group", alias = "group")]
+    #[arg(short, long = "consumer-group")]
     group: Option<String>,
     /// The form of each record, with `%t` for the topic, `%p` the partition, `%o` the offset, `%d` the timestamp, `%k`
     /// the key, `%v` the value and `%h` the headers. The default is `%v\n`

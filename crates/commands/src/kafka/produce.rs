@@ -173,8 +173,7 @@ impl Producer<'_> {
     }
 
     async fn append(&mut self, partition: u32, stream: &str, batch: Vec<AppendRecord>) -> client::Result<()> {
-        // The commands must also work with servers of the previous release.
-        let open = || self.session.client.basin(self.session.basin.as_str()).stream(stream).without_coalescing();
+        let open = || self.session.client.basin(self.session.basin.as_str()).stream(stream);
         let stream = self.streams.entry(partition).or_insert_with(open);
         // This remains if the command is interrupted.
         self.tally.unknown = batch.len() as u64;

@@ -13,8 +13,7 @@ pub(super) async fn append_command(
     record: AppendRecord,
     conditions: Conditions,
 ) -> anyhow::Result<u64> {
-    // The commands must also work with servers of the previous release.
-    let ack = stream.handle(client).without_coalescing().append_with(vec![record], conditions).await;
+    let ack = stream.handle(client).append_with(vec![record], conditions).await;
     ack.map(|ack| ack.start.seq_num).map_err(|error| {
         let failure = CommandError::new(format!("cannot {name} {stream}"));
         let failure = match error.outcome() {

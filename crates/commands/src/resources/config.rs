@@ -134,13 +134,14 @@ fn parse_retention(text: &str) -> anyhow::Result<Value> {
     })
 }
 
-/// Parses a time in seconds, or `off`, for which the API uses 0. `0s` is the old spelling of `off`.
+/// Parses a time in seconds, or `off`, for which the API uses 0.
 fn parse_deletion_age(text: &str) -> anyhow::Result<u64> {
     if text == "off" {
         return Ok(0);
     }
     let duration = humantime::parse_duration(text).map_err(|_| anyhow!("expected a duration such as 12h, or off"))?;
     anyhow::ensure!(duration.subsec_nanos() == 0, "expected a whole number of seconds");
+    anyhow::ensure!(!duration.is_zero(), "it must be at least 1s. To keep empty streams, write `off`");
     Ok(duration.as_secs())
 }
 

@@ -62,7 +62,7 @@ struct AddArgs {
     #[arg(long, value_name = "PATTERN")]
     consumers: Option<String>,
     /// The consumer groups, in the same form
-    #[arg(long = "consumer-groups", alias = "groups", value_name = "PATTERN")]
+    #[arg(long = "consumer-groups", value_name = "PATTERN")]
     groups: Option<String>,
     /// The transactional IDs, in the same form
     #[arg(long, value_name = "PATTERN")]

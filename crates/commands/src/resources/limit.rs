@@ -1,7 +1,9 @@
 //! `millrace limit`: manages the rate limits of single principals and basins.
 
+use std::error::Error;
 use std::str::FromStr;
 
+use anyhow::ensure;
 use api::rate_limit::PATH;
 use serde_json::{Value, json};
 
@@ -33,9 +35,6 @@ enum LimitCommand {
         /// Burst size of both rates, as the time in which they refill it, such as 500ms. The default is 1s
         #[arg(long, value_name = "DURATION")]
         burst: Option<Period>,
-        /// The old spelling of --burst, in milliseconds
-        #[arg(long, hide = true, conflicts_with = "burst")]
-        burst_ms: Option<u64>,
     },
     /// List the limits that were set with this command
     List,
@@ -87,11 +86,11 @@ impl Subject {
 pub(crate) async fn run(args: LimitArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
-        LimitCommand::Set { subject, limits, burst, burst_ms } => {
+        LimitCommand::Set { subject, limits, burst } => {
             let body = json!({
                 "appends_per_second": limits.appends_per_second,
                 "bytes_per_second": limits.bytes_per_second.map(|size| size.0),
-                "burst_ms": burst.map(Period::as_millis).or(burst_ms),
+                "burst_ms": burst.map(Period::as_millis),
                 "sessions": limits.sessions,
             });
             let label = subject.label();
@@ -108,8 +107,17 @@ pub(crate) async fn run(args: LimitArgs) -> anyhow::Result<()> {
 }
 
 /// Parses a number or `off`, for which the API uses 0.
-fn parse_limit<T: FromStr>(text: &str) -> Result<T, T::Err> {
-    if text == "off" { "0" } else { text }.parse()
+fn parse_limit<T>(text: &str) -> anyhow::Result<T>
+where
+    T: FromStr<Err: Error + Send + Sync + 'static> + PartialEq,
+{
+    let off = "0".parse()?;
+    if text == "off" {
+        return Ok(off);
+    }
+    let limit = text.parse()?;
+    ensure!(limit != off, "it must not be zero. For no limit, write `off`");
+    Ok(limit)
 }
 
 fn row(entry: &Value) -> Vec<String> {

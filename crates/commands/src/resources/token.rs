@@ -70,7 +70,7 @@ struct IssueArgs {
     #[arg(long, value_name = "PATTERN")]
     consumers: Option<String>,
     /// The consumer groups that the token may use, in the same form and with the same default
-    #[arg(long = "consumer-groups", alias = "groups", value_name = "PATTERN")]
+    #[arg(long = "consumer-groups", value_name = "PATTERN")]
     groups: Option<String>,
     /// The transactional IDs that the token may use, in the same form and with the same default
     #[arg(long, value_name = "PATTERN")]

@@ -222,9 +222,9 @@ async fn balance(listen: SocketAddr, nodes: &[SocketAddr]) -> anyhow::Result<()>
     std::future::pending().await
 }
 
-/// Parses a delay into microseconds. A number without a unit is the old spelling, and is in microseconds.
+/// Parses a delay into microseconds.
 fn parse_lag_us(text: &str) -> anyhow::Result<u32> {
-    let lag = text.parse().map(Period::from_micros).or_else(|_| text.parse())?;
+    let lag: Period = text.parse()?;
     let lag_us = u32::try_from(lag.as_micros()).ok().filter(|us| (1..=1_000_000).contains(us));
     lag_us.context("it must be from 1us to 1s")
 }
@@ -234,8 +234,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lag_has_a_unit_or_is_in_microseconds() {
-        for (text, lag_us) in [("20ms", Some(20_000)), ("500", Some(500)), ("0", None), ("2s", None), ("soon", None)] {
+    fn a_lag_has_a_unit_and_is_at_most_a_second() {
+        for (text, lag_us) in
+            [("20ms", Some(20_000)), ("500us", Some(500)), ("500", None), ("0", None), ("2s", None), ("soon", None)]
+        {
             assert_eq!(parse_lag_us(text).ok(), lag_us, "{text}");
         }
     }

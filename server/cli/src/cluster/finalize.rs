@@ -1,21 +1,18 @@
 //! `millrace cluster finalize`: explains what a finalization ends, and requests it once the operator has confirmed.
 
 use anyhow::Context as _;
-use api::Code;
 use cluster::finalization::FinalizationPlan;
 use cluster::operator::{Finalize, PlanFinalization};
 use commands::ConnectionArgs;
-use commands::http::HttpError;
 use commands::output::{self, CommandError, OutputArgs, confirm, escape};
 use serde_json::json;
 
 use super::client::endpoint::EndpointClient;
-use super::status::request_status;
 
 /// Finalizes the upgrade of the server or cluster at `--endpoint`, and prints the result.
 pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: OutputArgs) -> anyhow::Result<()> {
     let client = EndpointClient::new(connection);
-    let plan = fetch_plan(&client, connection).await?;
+    let plan = client.call(PlanFinalization {}).await.context("cannot finalize the upgrade, and changed nothing")?;
     let level = plan.level;
     if plan.current.active < level {
         eprintln!("{}", describe(&plan));
@@ -34,29 +31,6 @@ pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: Out
         "warnings": finalized.delayed,
     });
     output.print(&result, || message.clone())
-}
-
-async fn fetch_plan(client: &EndpointClient, connection: &ConnectionArgs) -> anyhow::Result<FinalizationPlan> {
-    let error = match client.call(PlanFinalization {}).await {
-        Ok(plan) => return Ok(plan),
-        // Version 0.7.0 does not know the request.
-        Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::BadJson) => {
-            name_old_nodes(connection).await.unwrap_or(error)
-        }
-        Err(error) => error,
-    };
-    Err(error.context("cannot finalize the upgrade, and changed nothing"))
-}
-
-/// Returns an error that names the nodes with version 0.7.0, if the status shows any.
-async fn name_old_nodes(connection: &ConnectionArgs) -> Option<anyhow::Error> {
-    let status = request_status(connection).await.ok()?;
-    let old = status.nodes.iter().filter_map(|node| {
-        let version = node.version.as_ref().filter(|version| version.starts_with("0.7."))?;
-        Some(format!("node {} runs Millrace {version}", node.address))
-    });
-    let list = old.collect::<Vec<_>>().join("; ");
-    (!list.is_empty()).then(|| CommandError::new(list).hint("upgrade every node first").into())
 }
 
 fn describe(FinalizationPlan { current, level, version, features }: &FinalizationPlan) -> String {

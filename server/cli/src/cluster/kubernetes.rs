@@ -1,27 +1,20 @@
 //! The scale of the StatefulSet in which this process runs.
 //!
 //! Kubernetes runs the same `preStop` hook for a restart and for a scale-down, and only the API server knows which
-//! it is. This module queries it with the pod's service account, so that the hook needs no other tool. It uses
-//! HTTP/1.1, which every proxy in front of an API server passes.
+//! it is. This module queries it with the pod's service account, so that the hook needs no other tool.
 
 use std::path::Path;
 use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::Context as _;
-use bytes::Bytes;
-use client::{Backoff, Tls};
-use commands::http::Response;
+use client::Backoff;
 use commands::output::CommandError;
-use http::Request;
-use http::header::{AUTHORIZATION, HOST};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use reqwest::{Certificate, Client, RequestBuilder};
 use serde::Deserialize;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::http_get;
 
 /// Returns the number of pods that this pod's StatefulSet should have, if this pod is not among them.
 ///
@@ -55,10 +48,9 @@ struct ScaleSpec {
 
 /// The address and credentials of the Kubernetes API.
 struct ApiServer {
-    name: ServerName<'static>,
+    client: Client,
     /// The host and port.
     authority: String,
-    connector: TlsConnector,
     token: String,
 }
 
@@ -67,34 +59,26 @@ impl ApiServer {
         let variable = |name: &str| env::var(name).with_context(|| format!("{name} is not set, so this is not a pod"));
         let host = variable("KUBERNETES_SERVICE_HOST")?;
         let port = variable("KUBERNETES_SERVICE_PORT")?;
+        let authorities = Certificate::from_pem_bundle(read(&account.join("ca.crt"))?.as_bytes())?;
         Ok(Self {
+            client: http_get::client_builder().tls_certs_only(authorities).build()?,
             authority: if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") },
-            name: ServerName::try_from(host).context("KUBERNETES_SERVICE_HOST is not valid for TLS")?,
-            connector: TlsConnector::from(Tls::new(Some(&account.join("ca.crt")))?.config()),
             token: read(&account.join("token"))?,
         })
     }
 
-    async fn get(&self, path: &str) -> anyhow::Result<Response> {
-        let failure = || format!("cannot connect to https://{}", self.authority);
-        let socket = TcpStream::connect(self.authority.as_str()).await.with_context(failure)?;
-        let socket = self.connector.connect(self.name.clone(), socket).await.with_context(failure)?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-        // The task ends when `sender` is dropped.
-        tokio::spawn(connection);
-        let request = Request::get(path).header(HOST, self.authority.as_str());
-        let request = request.header(AUTHORIZATION, format!("Bearer {}", self.token)).body(Empty::<Bytes>::new())?;
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
-        Ok(Response { status: head.status.as_u16(), body: body.to_bytes() })
+    fn get(&self, path: &str) -> RequestBuilder {
+        self.client.get(format!("https://{}{path}", self.authority)).bearer_auth(&self.token)
     }
 }
 
 async fn fetch_scale(server: &ApiServer, path: &str) -> anyhow::Result<Option<Scale>> {
     let mut backoff = Backoff::new(RETRY_TIME_MAX);
     loop {
-        let result =
-            timeout(REQUEST_TIMEOUT, server.get(path)).await.context("the API server does not respond").flatten();
+        let result = timeout(REQUEST_TIMEOUT, http_get::send(server.get(path)))
+            .await
+            .context("the API server does not respond")
+            .flatten();
         match result.as_ref().ok().map(|response| response.status) {
             Some(404) => return Ok(None),
             None | Some(429 | 500..) if backoff.wait().await => {}
@@ -115,8 +99,6 @@ fn read(path: &Path) -> anyhow::Result<String> {
 }
 
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// A larger response is an error.
-const BODY_BYTES_MAX: usize = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// An ordinary restart of the pod is delayed by this time while the API server is unreachable.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(10);

@@ -34,7 +34,7 @@ pub(super) struct RecoverArgs {
     #[arg(long, conflicts_with_all = ["lost", "allow_empty_groups", "skip_seq_nums"])]
     metadata: bool,
     /// Restart the Raft groups that have no surviving replica without any streams
-    #[arg(long = "allow-empty-raft-groups", alias = "allow-empty-groups")]
+    #[arg(long = "allow-empty-raft-groups")]
     allow_empty_groups: bool,
     #[command(flatten)]
     skip: SkipArgs,

@@ -30,7 +30,7 @@ pub(crate) struct StatusArgs {
     #[arg(long, requires = "node")]
     all_nodes: bool,
     /// Also list every Raft group with its leader, term, the lag of its slowest replica, and its replicas
-    #[arg(long = "raft-groups", alias = "groups")]
+    #[arg(long = "raft-groups")]
     groups: bool,
     /// Also list the Raft group that holds this stream, with the same columns as --raft-groups
     #[arg(long, value_name = "BASIN/STREAM", value_parser = parse_stream_slot)]

@@ -25,7 +25,7 @@ fn settings(subject: &Subject) -> Outcome {
         let (found, fix) = split_advice(&message, "correct the setting; see `millrace serve --help`");
         return Outcome::fail(found, fix);
     }
-    match (loaded.all_warnings().as_slice(), &loaded.file) {
+    match (loaded.warnings.as_slice(), &loaded.file) {
         ([], _) if subject.has_server_flags => Outcome::pass("valid, with the flags of the running server"),
         ([], Some(file)) => Outcome::pass(format!("valid, with the file {}", file.path().display())),
         ([], None) => Outcome::pass("valid, without a settings file"),

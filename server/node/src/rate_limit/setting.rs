@@ -36,6 +36,8 @@ pub enum InvalidLimits {
     Repeated(String),
     #[error("{key} must be a whole number or `off`, but is `{value}`")]
     NotANumber { key: String, value: String },
+    #[error("{0} must not be zero; for no limit, write `{0}=off`")]
+    Zero(String),
     #[error("bytes-per-second: {0}")]
     ByteRate(InvalidSize),
     #[error("burst: {0}")]
@@ -82,25 +84,27 @@ impl ScopeLimits {
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), InvalidLimits> {
-        let value = if value == "off" && key != "burst" { "0" } else { value };
-        let field = match key {
-            "appends-per-second" => &mut self.appends_per_second,
-            "bytes-per-second" => {
-                let size: ByteSize = value.parse().map_err(InvalidLimits::ByteRate)?;
-                self.bytes_per_second = check_max(key, size.0, RATE_MAX)?;
-                return Ok(());
-            }
+        let count =
+            || value.parse().map_err(|_| InvalidLimits::NotANumber { key: key.to_owned(), value: value.to_owned() });
+        let size = || value.parse().map(|size: ByteSize| size.0).map_err(InvalidLimits::ByteRate);
+        let limit = |parsed: Result<u64, InvalidLimits>| match parsed {
+            _ if value == "off" => Ok(0),
+            Ok(0) => Err(InvalidLimits::Zero(key.to_owned())),
+            parsed => check_max(key, parsed?, RATE_MAX),
+        };
+        match key {
+            "appends-per-second" => self.appends_per_second = limit(count())?,
+            "bytes-per-second" => self.bytes_per_second = limit(size())?,
+            "sessions" => self.sessions = limit(count())?,
             "burst" => {
                 let burst: Period = value.parse().map_err(InvalidLimits::Burst)?;
+                if burst.as_millis() > BURST_MS_MAX {
+                    return Err(InvalidLimits::LongBurst(burst));
+                }
                 self.burst_ms = burst.as_millis();
-                return if self.burst_ms > BURST_MS_MAX { Err(InvalidLimits::LongBurst(burst)) } else { Ok(()) };
             }
-            "sessions" => &mut self.sessions,
             _ => return Err(InvalidLimits::UnknownKey(key.to_owned())),
-        };
-        let number =
-            value.parse().map_err(|_| InvalidLimits::NotANumber { key: key.to_owned(), value: value.to_owned() })?;
-        *field = check_max(key, number, RATE_MAX)?;
+        }
         Ok(())
     }
 }
@@ -206,7 +210,6 @@ mod tests {
     fn limits_round_trip_through_text() {
         for (text, formatted) in [
             ("", ""),
-            ("appends-per-second=0", ""),
             ("appends-per-second=off, bytes-per-second=off, sessions=off", ""),
             ("appends-per-second=200", "appends-per-second=200"),
             (" bytes-per-second = 100 MiB ,", "bytes-per-second=100MiB"),
@@ -230,6 +233,9 @@ mod tests {
             ("appends-per-second=2000000000000", "must be at most"),
             ("bytes-per-second=fast", "B, KiB"),
             ("bytes-per-second=2TiB", "must be at most"),
+            ("appends-per-second=0", "write `appends-per-second=off`"),
+            ("bytes-per-second=0B", "write `bytes-per-second=off`"),
+            ("sessions=0", "write `sessions=off`"),
             ("sessions=1,sessions=2", "given twice"),
             ("appends-per-second=1,burst=0ms", "at least 1"),
             ("sessions=1,burst=5ms", "set appends-per-second or bytes-per-second"),

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 
-use super::spelling::FORMER_NAMES;
 use super::{ActionFlags, LoadedSettings, SETTINGS, ServeArgs};
 
 /// Every setting and `--config`. The help shows only `--config`, `--data` and `--drives`.
@@ -24,8 +23,7 @@ impl SettingsArgs {
     ///
     /// Also returns `None` if the flags are not visible, or if a relative path in them would name another file here.
     pub fn of_server(&self, process: u32) -> Option<Self> {
-        let former_ids = FORMER_NAMES.iter().map(|former| former.variable);
-        let mut ids = SETTINGS.iter().map(|info| info.id).chain(former_ids).chain(["config"]);
+        let mut ids = SETTINGS.iter().map(|info| info.id).chain(["config"]);
         let has_flags = ids.any(|id| self.0.value_source(id) == Some(ValueSource::CommandLine));
         if has_flags || std::fs::read_link(format!("/proc/{process}/cwd")).ok()? != std::env::current_dir().ok()? {
             return None;

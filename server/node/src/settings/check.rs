@@ -250,7 +250,7 @@ pub const SEGMENTS_MIN: u64 = 4;
 const TIER_CHUNK_BYTES_MIN: ByteSize = ByteSize(8 << 20);
 /// Larger chunks take too long to upload over a slow network.
 const TIER_CHUNK_BYTES_MAX: ByteSize = ByteSize(64 << 20);
-/// The limit of version 0.7.0. A worker that polls for so long is hardly ever idle.
+/// A worker that polls for so long is hardly ever idle.
 const BUSY_POLL_MAX: Period = Period::from_micros(65_535);
 /// A longer delay would defeat the purpose of a tier.
 const TIER_FLUSH_MAX: Period = Period::from_days(30);

@@ -1,5 +1,6 @@
 //! The environment variables from which settings are read.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 
@@ -21,9 +22,9 @@ impl Environment {
         Some((value.clone(), Source::Environment(name)))
     }
 
-    /// Returns all variables with their values.
-    pub(super) fn variables(&self) -> impl Iterator<Item = (OsString, OsString)> {
-        self.0.clone().into_iter()
+    /// Returns all variables with their values, in alphabetical order.
+    pub(super) fn variables(&self) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
+        self.0.iter().map(|(name, value)| (name.to_string_lossy(), value.to_string_lossy()))
     }
 }
 

@@ -5,11 +5,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use commands::similar_name::find_similar;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::info::SettingInfo;
-use super::spelling::{FormerName, Spelling, Syntax};
+use super::syntax::Syntax;
 use super::{SETTINGS, Settings};
 
 /// The contents of a settings file.
@@ -19,8 +20,6 @@ pub(super) struct File {
     pub(super) settings: Settings,
     /// The file's keys, with their values in TOML syntax.
     pub(super) texts: BTreeMap<&'static str, String>,
-    /// The spelling of each of these settings.
-    pub(super) spellings: BTreeMap<&'static str, Spelling>,
 }
 
 /// Reads and parses a settings file.
@@ -38,56 +37,40 @@ fn parse(text: &str) -> Result<File, String> {
     let table = DeTable::parse(text).map_err(|error| describe_error(text, error.span(), error.message()))?;
     let mut file = File::default();
     for (key, value) in table.into_inner() {
-        let Some(info) = SETTINGS.iter().find(|info| info.has_key(key.get_ref())) else {
+        let Some(info) = SETTINGS.iter().find(|info| info.flag == key.get_ref()) else {
             return Err(describe_error(text, Some(key.span()), &describe_unknown_key(key.get_ref())));
         };
-        if file.texts.contains_key(info.flag) {
-            let reason = format!("`{}` is also set under its former name: delete one of the two lines", info.flag);
-            return Err(describe_error(text, Some(key.span()), &reason));
-        }
-        let former = info.former_name().filter(|former| former.flag == key.get_ref());
-        let spelling = set_value(&mut file.settings, info, former, value).map_err(|error| {
+        set_value(&mut file.settings, info, value).map_err(|error| {
             describe_error(text, Some(key.span()), &format!("`{}` is invalid: {error:#}", key.get_ref()))
         })?;
-        file.spellings.insert(info.flag, spelling);
         file.texts.insert(info.flag, (info.field)(&mut file.settings).to_toml());
     }
     Ok(file)
 }
 
-/// Stores the value of one key in `settings`. `former` is set if the key is a former name.
-fn set_value(
-    settings: &mut Settings,
-    info: &SettingInfo,
-    former: Option<&'static FormerName>,
-    value: Spanned<DeValue<'_>>,
-) -> anyhow::Result<Spelling> {
-    if info.syntax == Syntax::Plain && former.is_none() {
-        (info.field)(settings).set_from_toml(value.into()).map_err(|error| anyhow!("{}", error.message()))?;
-        return Ok(Spelling::of_name(info.flag, None));
+/// Stores the value of one key in `settings`.
+fn set_value(settings: &mut Settings, info: &SettingInfo, value: Spanned<DeValue<'_>>) -> anyhow::Result<()> {
+    if info.syntax == Syntax::Plain {
+        return (info.field)(settings).set_from_toml(value.into()).map_err(|error| anyhow!("{}", error.message()));
     }
     let value = value.into_inner();
     let text = flag_text(&value, info.syntax)?;
-    let mut spelling = info.set_from_text(settings, text.as_ref(), former)?;
-    let is_number_setting = former.is_some() || (info.field)(settings).to_toml().parse::<u64>().is_ok();
+    info.set_from_text(settings, text.as_ref())?;
+    let is_number_setting = (info.field)(settings).to_toml().parse::<u64>().is_ok();
     let is_quoted_number = value.is_str() && text.trim().parse::<u64>().is_ok();
     ensure!(!(is_number_setting && is_quoted_number), "write the number without quotes");
-    if let Syntax::List(_) = info.syntax {
-        spelling.is_new |= value.is_array();
-        spelling.is_old |= value.is_str() && !text.is_empty();
-    }
-    Ok(spelling)
+    Ok(())
 }
 
 /// Converts a value to the syntax of a flag.
 fn flag_text(value: &DeValue<'_>, syntax: Syntax) -> anyhow::Result<String> {
     match (value, syntax) {
-        (DeValue::String(text), _) => Ok(text.to_string()),
         (DeValue::Array(items), Syntax::List(separator)) => {
             let items = items.iter().map(|item| list_item(item.get_ref(), separator));
             Ok(items.collect::<anyhow::Result<Vec<_>>>()?.join(&separator.to_string()))
         }
-        (_, Syntax::List(_)) => bail!("it must be an array of strings"),
+        (_, Syntax::List(_)) => bail!(r#"it must be an array of strings, such as ["a", "b"], or [] for none"#),
+        (DeValue::String(text), _) => Ok(text.to_string()),
         (DeValue::Integer(number), _) => Ok(i128::from_str_radix(number.as_str(), number.radix())?.to_string()),
         _ => bail!("it must be a whole number or a string, but its type is {}", value.type_str()),
     }
@@ -101,12 +84,10 @@ fn list_item<'a>(item: &'a DeValue<'_>, separator: char) -> anyhow::Result<&'a s
 }
 
 fn describe_unknown_key(key: &str) -> String {
-    if key == "catch-up-rate" {
-        return "`catch-up-rate` was removed, because each drive now limits its reads in flight: delete this line"
-            .into();
+    match find_similar(key, SETTINGS.iter().map(|info| info.flag)) {
+        Some(setting) => format!("unknown key `{key}`: did you mean `{setting}`?"),
+        None => format!("unknown key `{key}`; see `millrace serve --help` for the valid names"),
     }
-    let known: Vec<_> = SETTINGS.iter().map(|info| format!("`{}`", info.flag)).collect();
-    format!("unknown field `{key}`, expected one of {}", known.join(", "))
 }
 
 /// Describes an error with its line number. The message of `toml` itself quotes the line, which may hold a secret.
@@ -163,16 +144,5 @@ impl SettingsFile {
         let audit_trim_before_ms = file.settings.audit_trim_before_ms()?;
         let log_filter = self.controls_log_filter.then_some(file.settings.log_filter);
         Ok(ReloadedSettings { log_filter, audit_trim_before_ms, changed })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_error_for_a_removed_setting_names_the_remedy() {
-        let error = parse("workers = 1\ncatch-up-rate = \"64MiB\"").err().expect("the setting is removed");
-        assert!(error.starts_with("line 2") && error.ends_with("delete this line"), "{error}");
     }
 }

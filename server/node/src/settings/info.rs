@@ -14,7 +14,7 @@ use super::Settings;
 use super::environment::Environment;
 use super::parse::ParseSetting;
 use super::print::{ResolvedSetting, Source, ToToml, UNSET};
-use super::spelling::{FormerName, RATE_LIMITS, Spelling, Syntax};
+use super::syntax::Syntax;
 
 /// The declaration of a setting.
 pub(super) struct SettingInfo {
@@ -32,26 +32,9 @@ pub(super) struct SettingInfo {
     pub(super) field: fn(&mut Settings) -> &mut dyn SettingValue,
 }
 
-/// The value of a flag or an environment variable.
-struct GivenValue {
-    raw: OsString,
-    source: Source,
-    /// Set if the operator has used the former name.
-    former: Option<&'static FormerName>,
-}
-
 impl SettingInfo {
-    /// Returns the flag, and the hidden flag of a former name. A value is parsed later, so that an error can name its
-    /// source.
-    pub(super) fn args(&self) -> impl Iterator<Item = Arg> {
-        let hidden = |former: &FormerName| {
-            let arg = Arg::new(former.variable).long(former.flag).value_parser(value_parser!(OsString));
-            arg.value_name("N").help_heading(self.heading).hide(true)
-        };
-        std::iter::once(self.arg()).chain(self.former_name().map(hidden))
-    }
-
-    fn arg(&self) -> Arg {
+    /// Returns the flag. Its value is parsed later, so that an error can name its source.
+    pub(super) fn arg(&self) -> Arg {
         let mut help = self.description().to_owned();
         if self.syntax == Syntax::List(',') {
             help += " [comma-separated]";
@@ -67,20 +50,6 @@ impl SettingInfo {
         let arg = arg.hide_short_help(!COMMON_SETTINGS.contains(&self.flag));
         let value_name = self.variable.trim_start_matches("MILLRACE_");
         (self.customize)(arg.value_name(value_name).help(help).help_heading(self.heading))
-    }
-
-    /// Returns whether `key` names this setting in the settings file.
-    pub(super) fn has_key(&self, key: &str) -> bool {
-        self.flag == key || self.former_name().is_some_and(|former| former.flag == key)
-    }
-
-    /// Returns the environment variables.
-    pub(super) fn variables(&self) -> impl Iterator<Item = &'static str> {
-        std::iter::once(self.variable).chain(self.former_name().map(|former| former.variable))
-    }
-
-    pub(super) fn former_name(&self) -> Option<&'static FormerName> {
-        FormerName::of(self.flag)
     }
 
     /// Returns the help text, without the default and the possible values.
@@ -99,8 +68,7 @@ impl SettingInfo {
         Some(default).filter(|default| !default.is_empty() && default != UNSET)
     }
 
-    /// Replaces the value in `settings` if a flag or an environment variable is set. `in_file` is the setting's
-    /// spelling in the settings file, if that has it.
+    /// Replaces the value in `settings` if a flag or an environment variable is set.
     ///
     /// # Errors
     ///
@@ -110,82 +78,51 @@ impl SettingInfo {
         settings: &mut Settings,
         matches: &ArgMatches,
         environment: &Environment,
-        in_file: Option<Spelling>,
+        is_in_file: bool,
     ) -> anyhow::Result<ResolvedSetting> {
-        let (source, spelling) = match (self.find_value(matches, environment)?, in_file) {
-            (Some(GivenValue { raw, source, former }), _) => {
-                let name = former.map_or(self.flag, |former| former.flag);
+        let source = match self.find_value(matches, environment) {
+            Some((raw, source)) => {
                 let shown = if (self.field)(settings).is_secret() { "***".into() } else { raw.to_string_lossy() };
-                let result = self.set_from_text(settings, &raw, former);
-                (source, result.with_context(|| format!("{name} is `{shown}` ({source})"))?)
+                self.set_from_text(settings, &raw).with_context(|| format!("{} is `{shown}` ({source})", self.flag))?;
+                source
             }
-            (None, Some(spelling)) => (Source::File, spelling),
-            (None, None) => (Source::Default, Spelling::default()),
+            None if is_in_file => Source::File,
+            None => Source::Default,
         };
         let value = self.to_toml(settings);
-        Ok(ResolvedSetting {
-            name: self.flag,
-            value,
-            syntax: self.syntax,
-            source,
-            spelling,
-            spelling_in_file: in_file.unwrap_or_default(),
-            effective: None,
-        })
+        Ok(ResolvedSetting { name: self.flag, value, syntax: self.syntax, source, effective: None })
     }
 
-    /// Returns the value of the flag, or else of the variable, or else of the former variable.
-    fn find_value(&self, matches: &ArgMatches, environment: &Environment) -> anyhow::Result<Option<GivenValue>> {
-        let flag = |id: &str, flag: &'static str, former| {
-            // clap also reads the variable, but it does not treat an empty one as unset.
-            let is_flag = matches.value_source(id) == Some(ValueSource::CommandLine);
-            let raw = matches.get_one::<OsString>(id).filter(|_| is_flag)?.clone();
-            Some(GivenValue { raw, source: Source::Flag(flag), former })
-        };
-        let variable = |name, former| environment.find(name).map(|(raw, source)| GivenValue { raw, source, former });
-        let former = self.former_name();
-        let current_flag = flag(self.id, self.flag, None);
-        let former_flag = former.and_then(|name| flag(name.variable, name.flag, former));
-        if let (Some(_), Some(GivenValue { source, .. })) = (&current_flag, &former_flag) {
-            bail!("--{} is also set under its former name ({source}). Remove one of the two flags", self.flag);
+    /// Returns the value of the flag, or else of the variable.
+    fn find_value(&self, matches: &ArgMatches, environment: &Environment) -> Option<(OsString, Source)> {
+        // clap also reads the variable, but it does not treat an empty one as unset.
+        if matches.value_source(self.id) == Some(ValueSource::CommandLine) {
+            matches.get_one::<OsString>(self.id).map(|raw| (raw.clone(), Source::Flag(self.flag)))
+        } else {
+            environment.find(self.variable)
         }
-        let former_variable = || former.and_then(|name| variable(name.variable, former));
-        Ok(current_flag.or(former_flag).or_else(|| variable(self.variable, None)).or_else(former_variable))
     }
 
-    /// Replaces the value in `settings` with `raw`, which has the syntax of a flag. `former` is set if the operator has
-    /// used the former name.
+    /// Replaces the value in `settings` with `raw`, which has the syntax of a flag.
     ///
     /// # Errors
     ///
     /// A description of the allowed values.
-    pub(super) fn set_from_text(
-        &self,
-        settings: &mut Settings,
-        raw: &OsStr,
-        former: Option<&'static FormerName>,
-    ) -> anyhow::Result<Spelling> {
+    pub(super) fn set_from_text(&self, settings: &mut Settings, raw: &OsStr) -> anyhow::Result<()> {
         let value = (self.field)(settings);
-        let mut spelling = Spelling::of_name(self.flag, former);
-        let Some(text) = raw.to_str() else { return value.set_from_text(raw).map(|()| spelling) };
-        let text = former.map_or_else(|| Ok(text.to_owned()), |former| former.convert(text))?;
-        let text = if RATE_LIMITS.contains(&self.flag) { spelling.convert_rate_limit(&text)? } else { text };
-        let Syntax::ZeroAs(word) = self.syntax else { return value.set_from_text(text.as_ref()).map(|()| spelling) };
+        let Syntax::ZeroAs(word) = self.syntax else { return value.set_from_text(raw) };
+        let text = raw.to_string_lossy();
         // YAML reads `off` as a boolean, which then arrives as `false`.
         let given_word = if text.trim() == "false" { "off" } else { text.trim() };
         if given_word.eq_ignore_ascii_case(word) {
-            spelling.is_new = true;
-            return value.set_from_text("0".as_ref()).map(|()| spelling);
+            return value.set_from_text("0".as_ref());
         }
-        if let Err(error) = value.set_from_text(text.as_ref()) {
+        if let Err(error) = value.set_from_text(raw) {
             bail!("{error:#}, or `{word}`");
         }
-        if value.is_zero() {
-            // `audit-retention = "0s"` reads like the opposite of its meaning, so only old spellings may have a zero.
-            ensure!(former.is_some() || !spelling.is_new, "it must not be zero. Use a longer time, or `{word}`");
-            spelling.is_old = true;
-        }
-        Ok(spelling)
+        // `audit-retention = "0s"` would read like the opposite of its meaning.
+        ensure!(!value.is_zero(), "it must not be zero. Use a larger value, or `{word}`");
+        Ok(())
     }
 
     /// Returns the value in TOML syntax, with the items of a list in one string.

@@ -76,14 +76,10 @@ macro_rules! whole_numbers {
 }
 whole_numbers!(u8 u16 u32 u64 usize);
 
-/// Implements parsing for enums. Braces after a type hold a removed value and the error message for that value.
 macro_rules! choices {
-    ($($type:ty $({ $removed:literal => $advice:literal })?),+) => { $(impl ParseSetting for $type {
+    ($($type:ty),+) => { $(impl ParseSetting for $type {
         fn read(raw: &OsStr) -> anyhow::Result<Self> {
             let text = as_utf8(raw)?.trim();
-            $(if text.eq_ignore_ascii_case($removed) {
-                bail!($advice);
-            })?
             ValueEnum::from_str(text, true).map_err(|_| anyhow!("it must be one of {}", Self::choices().join(", ")))
         }
 
@@ -93,10 +89,7 @@ macro_rules! choices {
         }
     })+ };
 }
-choices!(StorageClass, TierCompression, AuthChoice, LogFormat, PeerCompression, CertificateName);
-choices!(DriverChoice {
-    "threads" => "the `threads` driver was removed; use `inline`, which also works without io_uring"
-});
+choices!(StorageClass, TierCompression, AuthChoice, LogFormat, PeerCompression, CertificateName, DriverChoice);
 
 macro_rules! parse_with_from_str {
     ($($type:ty)+) => { $(impl ParseSetting for $type {

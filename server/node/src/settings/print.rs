@@ -11,7 +11,7 @@ use commands::size::ByteSize;
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
-use super::spelling::{Spelling, Syntax};
+use super::syntax::Syntax;
 use super::{AuthChoice, DriverChoice, StorageClass, TierCompression};
 use crate::auth::certificate::CertificateName;
 use crate::auth::network::ProxyRanges;
@@ -32,9 +32,6 @@ pub struct ResolvedSetting {
     pub(super) value: String,
     pub(super) syntax: Syntax,
     pub(super) source: Source,
-    pub(super) spelling: Spelling,
-    /// The spelling in the settings file, even if another source overrides it.
-    pub(super) spelling_in_file: Spelling,
     /// The effective value, for a setting that the server may choose itself.
     pub(super) effective: Option<String>,
 }
@@ -51,30 +48,13 @@ impl ResolvedSetting {
         }
     }
 
-    /// Returns the name under which the operator has written the setting.
-    pub(super) fn written_name(&self) -> &'static str {
-        self.spelling.former_name.unwrap_or(self.name)
-    }
-
-    /// Returns the setting as the operator should write it in its source.
-    pub(super) fn current_spelling(&self) -> String {
-        let name = self.name;
-        let value = self.flag_value();
-        let value = if value.contains([' ', ';']) { format!("'{value}'") } else { value };
-        match self.source {
-            Source::Flag(_) => format!("--{name} {value}"),
-            Source::Environment(_) => format!("MILLRACE_{}={value}", name.replace('-', "_").to_uppercase()),
-            Source::File | Source::Default => format!("{name} = {}", self.file_value()),
-        }
-    }
-
     /// Returns the value as a flag has it.
     fn flag_value(&self) -> String {
         serde_json::from_str(&self.value).unwrap_or_else(|_| self.value.clone())
     }
 
     /// Returns the value as the settings file has it.
-    fn file_value(&self) -> String {
+    pub(super) fn file_value(&self) -> String {
         let Syntax::List(separator) = self.syntax else { return self.value.clone() };
         let text = self.flag_value();
         let items: Vec<_> = text.split(separator).map(str::trim).filter(|item| !item.is_empty()).map(quote).collect();
@@ -212,16 +192,8 @@ mod tests {
     #[test]
     fn urls_lose_their_passwords_and_queries() {
         let value = "s3://key:secret@bucket/a?sig=secret".to_owned().to_toml();
-        let spelling = Spelling::default();
-        let setting = ResolvedSetting {
-            name: "tier",
-            value,
-            syntax: Syntax::Plain,
-            source: Source::File,
-            spelling,
-            spelling_in_file: spelling,
-            effective: None,
-        };
+        let setting =
+            ResolvedSetting { name: "tier", value, syntax: Syntax::Plain, source: Source::File, effective: None };
         assert_eq!(setting.redacted().value.as_deref(), Some("s3://***@bucket/a?***"));
     }
 }

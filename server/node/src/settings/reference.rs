@@ -6,7 +6,6 @@ use anyhow::{Context as _, ensure};
 use reference::markdown::{code_list, help_text, table};
 
 use super::print::{ResolvedSetting, UNSET};
-use super::spelling::{FORMER_NAMES, FormerName};
 use super::tests::{file, load};
 use super::{SETTINGS, SettingInfo};
 
@@ -20,7 +19,7 @@ fn no_setting_or_choice_is_removed() {
     let defaults = load(&[]).expect("the defaults are valid").resolved;
     let default_item = |setting: &ResolvedSetting| match setting.value.as_str() {
         UNSET => setting.name.to_owned(),
-        _ => setting.current_spelling(),
+        _ => format!("{} = {}", setting.name, setting.file_value()),
     };
     let choice_items =
         |info: &'static SettingInfo| info.choices().into_iter().map(|it| format!("{} = {it:?}", info.flag));
@@ -32,9 +31,9 @@ fn no_setting_or_choice_is_removed() {
 /// Checks that a line of a settings file, or a key without a value, is accepted in all three sources.
 fn check_item(item: &str) -> anyhow::Result<()> {
     let (key, value) = item.split_once(" = ").map_or((item, None), |(key, value)| (key, Some(value)));
-    let info = SETTINGS.iter().find(|info| info.has_key(key)).context("no such setting")?;
+    let info = SETTINGS.iter().find(|info| info.flag == key).context("no such setting")?;
     let variable = format!("MILLRACE_{}", key.replace('-', "_").to_uppercase());
-    ensure!(info.variables().any(|known| known == variable), "no variable {variable}");
+    ensure!(info.variable == variable, "no variable {variable}");
     if let Some(value) = value {
         let (_dir, path) = file(item);
         load(&["--config", &path])?;
@@ -50,13 +49,7 @@ fn render() -> String {
         page += &format!("## {}\n\n", section[0].heading);
         page += &table(["Flag", "Variable", "File key", "Default", "Description"], section.iter().map(setting_row));
     }
-    page += include_str!("reference_old_spellings.md");
-    page += "\n";
-    page + &table(["Old name", "Unit of its value", "Current name"], FORMER_NAMES.iter().map(former_name_row))
-}
-
-fn former_name_row(former: &FormerName) -> [String; 3] {
-    [format!("`{}`", former.flag), code_list(former.unit), format!("`{}`", former.setting)]
+    page
 }
 
 fn setting_row(info: &SettingInfo) -> [String; 5] {

@@ -2,6 +2,7 @@
 
 use clap::{Command, FromArgMatches};
 
+use super::print::Source;
 use super::*;
 
 pub(super) fn load(args: &[&str]) -> anyhow::Result<LoadedSettings> {
@@ -72,10 +73,17 @@ fn variable_ranks_between_flag_and_file_unless_it_is_empty() {
 }
 
 #[test]
-fn unknown_key_error_lists_the_known_keys() {
-    let (_dir, path) = file("lisen = \"127.0.0.1:9000\"\n");
-    let error = error_text(load(&["--config", &path]));
-    assert!(error.contains("lisen") && error.contains("`listen`") && error.contains("`log-bytes-max`"), "{error}");
+fn unknown_key_error_names_a_similar_key() {
+    for (key, expected) in [
+        ("lisen", "did you mean `listen`?"),
+        ("groups", "did you mean `raft-groups`?"),
+        ("audit-retention-days", "did you mean `audit-retention`?"),
+        ("colour", "see `millrace serve --help`"),
+    ] {
+        let (_dir, path) = file(&format!("{key} = 1\n"));
+        let error = error_text(load(&["--config", &path]));
+        assert!(error.contains(&format!("unknown key `{key}`")) && error.contains(expected), "{error}");
+    }
 }
 
 #[test]
@@ -177,7 +185,6 @@ fn parse_error_names_the_setting_its_source_and_the_allowed_values() {
     for (args, expected) in [
         (["--workers", "many"], ["workers is `many` (flag --workers)", "whole number from 0 to 65535"]),
         (["--driver", "fast"], ["driver is `fast` (flag --driver)", "auto, inline, glommio"]),
-        (["--driver", "threads"], ["the `threads` driver was removed", "use `inline`"]),
         (["--cache-bytes-max", "lots"], ["cache-bytes-max is `lots`", "GiB"]),
         (["--listen", "nowhere"], ["listen is `nowhere`", "PORT"]),
     ] {

@@ -55,12 +55,7 @@ impl CallError {
     #[must_use]
     pub(crate) fn no_such_method(path: &str) -> Self {
         let path: String = path.chars().take(200).collect();
-        let message = if path.starts_with("/s2.v1alpha.") {
-            "the package s2.v1alpha was removed in version 0.5.0; use millrace.v1, or an S2 SDK that uses HTTP"
-                .to_owned()
-        } else {
-            format!("no such method: {path}")
-        };
+        let message = format!("no such method: {path}");
         Self { http_status: 404, ..ApiError::new(Code::NotImplemented, message).into() }
     }
 

@@ -65,10 +65,10 @@ impl Target {
     }
 }
 
-/// Returns the N of the address 127.0.0.1N. Also accepts N itself, which scripts for Millrace 0.5.0 pass.
+/// Returns the N of the address 127.0.0.1N.
 fn parse_node_number(text: &str) -> Result<u8, String> {
     let name = text.parse::<SocketAddr>().map_or_else(|_| text.to_owned(), |address| address.ip().to_string());
-    let number = (1..=NODES_MAX).find(|number| name == host(*number).to_string() || name == number.to_string());
+    let number = (1..=NODES_MAX).find(|number| name == host(*number).to_string());
     number.ok_or_else(|| format!("expected an address from {} to {}", host(1), host(NODES_MAX)))
 }
 

@@ -4,12 +4,12 @@
 //! has only the application's public keys.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use api::status::ErrorBody;
 use commands::duration::Period;
 use model::grant::GrantIndex;
@@ -35,14 +35,6 @@ pub(super) struct Applications {
     reload_error: Mutex<Option<String>>,
 }
 
-/// The way in which the file gives the longest lifetime of an application's tokens.
-pub(crate) struct LifetimeSpelling {
-    pub(crate) application: String,
-    pub(crate) lifetime_max: Period,
-    /// True for `lifetime-secs-max`, which is the only spelling that version 0.7.0 accepts.
-    pub(crate) is_old: bool,
-}
-
 /// The limits on the tokens of an application.
 #[derive(Clone, PartialEq)]
 struct Application {
@@ -61,21 +53,7 @@ struct ApplicationToml {
     public_keys: Vec<String>,
     audience: String,
     lifetime_max: Option<Period>,
-    /// The old spelling of `lifetime_max`. Never remove it, because the format of the file is stable.
-    lifetime_secs_max: Option<u64>,
     scope: Value,
-}
-
-/// Returns the spelling of each application in the file. It omits what is invalid, which [`Applications::load`]
-/// reports.
-pub(crate) fn lifetime_spellings(path: &Path) -> Vec<LifetimeSpelling> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    let tables: BTreeMap<String, ApplicationToml> = toml::from_str(&text).unwrap_or_default();
-    let spelling = |(application, table): (String, ApplicationToml)| {
-        let lifetime_max = table.lifetime_max().ok()?;
-        Some(LifetimeSpelling { application, lifetime_max, is_old: table.lifetime_secs_max.is_some() })
-    };
-    tables.into_iter().filter_map(spelling).collect()
 }
 
 impl Applications {
@@ -181,14 +159,10 @@ impl Application {
 impl ApplicationToml {
     /// Returns the longest lifetime of a token, which is a whole number of seconds.
     fn lifetime_max(&self) -> anyhow::Result<Period> {
-        let (key, lifetime) = match (self.lifetime_max, self.lifetime_secs_max) {
-            (Some(lifetime), None) => ("lifetime-max", lifetime),
-            (None, Some(secs)) => ("lifetime-secs-max", Period::from_secs(secs)),
-            (Some(_), Some(_)) => bail!("lifetime-secs-max is the old spelling of lifetime-max; remove one of them"),
-            (None, None) => bail!("lifetime-max is missing; add a line such as `lifetime-max = \"15m\"`"),
-        };
+        let lifetime =
+            self.lifetime_max.context("lifetime-max is missing; add a line such as `lifetime-max = \"15m\"`")?;
         let is_valid = lifetime.0.subsec_nanos() == 0 && (Period::from_secs(1)..=LIFETIME_MAX).contains(&lifetime);
-        ensure!(is_valid, "{key} must be a whole number of seconds, from one second to one day");
+        ensure!(is_valid, "lifetime-max must be a whole number of seconds, from one second to one day");
         Ok(lifetime)
     }
 }

@@ -109,7 +109,7 @@ fn the_checksum_of_application_keys_depends_on_their_values_and_not_on_their_spe
         Applications::load(file.path().to_owned()).unwrap().checksum()
     };
     let text = "[chat]\naudience = 'production'\nlifetime-max = '15m'\nscope.ops = ['list-basins']\n";
-    assert_eq!(checksum(&text.replace("lifetime-max = '15m'", "lifetime-secs-max = 900")), checksum(text));
+    assert_eq!(checksum(&text.replace("15m", "900s")), checksum(text));
     for (old, new) in [("chat", "shop"), ("production", "staging"), ("15m", "16m"), ("list-basins", "read")] {
         assert_ne!(checksum(&text.replace(old, new)), checksum(text), "{new}");
     }
