@@ -118,6 +118,18 @@ def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin,
     assert "permission_denied" in reader.error("read", address(stream))
 
 
+def test_a_limit_has_a_burst_with_a_unit_and_can_be_off(cli, basin):
+    limits = ["--appends-per-second=9", "--burst=2s", "--bytes-per-second=off", "--sessions=off"]
+    stored = cli.json("limit", "set", "--basin", basin.name, *limits)
+    assert [stored[key] for key in ("appends_per_second", "burst_ms", "bytes_per_second", "sessions")] == [
+        9,
+        2000,
+        0,
+        0,
+    ]
+    cli.run("limit", "remove", "--basin", basin.name)
+
+
 def test_whoami_shows_the_scope_and_the_grants_of_a_token(cli, target):
     name, names = raw_http.unique("who"), ["--basins", "some-basin", "--streams"]
     client = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, "--allow", "trim", *names, "a*").strip())
