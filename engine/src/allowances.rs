@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A shard receives only what no other shard holds, so the node stays within its limits while an allowance shrinks.
-//! Nothing is stored: after a restart, each shard holds the files that it has. See ADR 0027.
+//! Nothing is stored: after a restart, each shard holds the files that it has.
+//! See docs/contributors/design/log-space.md#allowances.
 //!
 //! The exception is the limit on streams, which N shards can exceed by N - 1.
 //!

@@ -1,4 +1,5 @@
-//! Key compaction: the job that rewrites a stream so that only the newest record of each key remains (ADR 0043).
+//! Key compaction: the job that rewrites a stream so that only the newest record of each key remains
+//! (docs/contributors/design/compaction.md).
 //!
 //! ```text
 //! Begin: the shard picks a stream that is due

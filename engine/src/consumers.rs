@@ -1,4 +1,5 @@
-//! The consumers that are installed in a group, and an index of the prefixes that they follow (ADR 0085).
+//! The consumers that are installed in a group, and an index of the prefixes that they follow
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! An installation is a keyed row, so checkpoints, snapshots, catalogs and backups include it. The positions of a
 //! consumer are in the rows of the streams; see `stream::positions`.

@@ -5,7 +5,7 @@
 //! resolved from a replica of its group, unless it is idempotent. Other writes fail with an unknown outcome.
 //!
 //! [`Forwarder`] is a pure state machine. The server and the simulator report events to it, and then call
-//! [`Forwarder::poll`] until it returns `None`. See ADR 0071.
+//! [`Forwarder::poll`] until it returns `None`. See docs/contributors/design/peers.md#forwarding.
 
 mod resolution;
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Request routing and reply ordering for the shards of the Standard and Express storage classes (ADR 0031).
+//! Request routing and reply ordering for the shards of the Standard and Express storage classes
+//! (docs/contributors/design/tier.md#storage-classes).
 //!
 //! The logic is sans-I/O. Workers, the driver and the simulator execute its decisions.
 

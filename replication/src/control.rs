@@ -1,4 +1,5 @@
-//! The control plane, which decides where each group has its replicas (ADR 0069).
+//! The control plane, which decides where each group has its replicas
+//! (docs/contributors/design/placement.md#the-control-plane).
 //!
 //! ```text
 //!                  heartbeats, with the leaders' reports

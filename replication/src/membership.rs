@@ -1,7 +1,8 @@
 //! The members of one Raft group, and the members that it should have.
 //!
 //! A configuration entry holds the whole next [`Configuration`], and takes effect when it is applied. Voters change
-//! through joint consensus. The leader moves towards its [`Target`] one entry at a time. See ADR 0068.
+//! through joint consensus. The leader moves towards its [`Target`] one entry at a time.
+//! See docs/contributors/design/placement.md#membership.
 
 mod codec;
 mod state;
@@ -28,7 +29,7 @@ pub struct MemberId(pub u64);
 /// by node and directory for the same reason (KIP-853).
 ///
 /// A node that may have lost a drive also moves to a higher epoch, but the replicas that it still has stay valid. See
-/// [`NodeFacts`](crate::control::NodeFacts) and ADR 0075.
+/// [`NodeFacts`](crate::control::NodeFacts) and docs/contributors/design/drives.md#drive-failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Store {
     /// The node.

@@ -1,4 +1,4 @@
-//! The tasks that run key compaction on this node (ADR 0043).
+//! The tasks that run key compaction on this node (docs/contributors/design/compaction.md).
 //!
 //! Each shard has two tasks on its worker. One runs any pass, and the other only short ones, so that a long pass does
 //! not delay the small streams. The long passes of all shards share the memory for their key maps. The tasks do not

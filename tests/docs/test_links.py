@@ -19,7 +19,7 @@ IGNORED_FOLDERS = {
     "millrace-data",
     "millrace-cluster",
 }
-SOURCE_SUFFIXES = {".rs", ".py", ".go", ".mjs", ".proto", ".toml", ".yml", ".cfg", ".service", ".txt", ".md"}
+SOURCE_SUFFIXES = {".rs", ".py", ".go", ".ts", ".mjs", ".proto", ".toml", ".yml", ".cfg", ".service", ".txt", ".md"}
 
 
 @functools.cache

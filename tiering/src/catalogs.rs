@@ -2,7 +2,7 @@
 //!
 //! A catalog is either full, or a *delta* with the changes since a *base catalog*. A base catalog is a full catalog
 //! that is stored twice, because all retained catalogs may depend on it. The name of a delta identifies its base
-//! catalog, so a listing shows which objects are still needed. See ADR 0107.
+//! catalog, so a listing shows which objects are still needed. See docs/contributors/design/tier.md#catalogs.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

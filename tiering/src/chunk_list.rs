@@ -45,7 +45,7 @@ impl ChunkList {
     }
 
     /// Returns the start of the *sweep* that includes an arrival time, in seconds since the Unix epoch. A sweep is the
-    /// period of a few consecutive chunks, which a consumer reads together (ADR 0105).
+    /// period of a few consecutive chunks, which a consumer reads together (docs/contributors/design/tier.md#sweeps).
     ///
     /// The list is only roughly in order of time. Any disorder makes reading less efficient, and has no other effect.
     #[must_use]

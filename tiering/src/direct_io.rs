@@ -1,7 +1,7 @@
 //! Direct I/O for large reads and writes when the bucket is a local directory.
 //!
 //! Buffered I/O copies every byte into a freshly zeroed page of the kernel's page cache. That accounted for more than
-//! half of the tier's cost, and the cached pages were not read again (ADR 0023).
+//! half of the tier's cost, and the cached pages were not read again (docs/contributors/design/tier.md#uploads).
 //!
 //! If direct I/O fails or does not apply, the caller falls back to `object_store`, which also reports the error. Both
 //! paths produce identical files.

@@ -1,7 +1,7 @@
 //! The journal: a write-ahead log in object storage.
 //!
-//! A journal stores the files of a log in buckets, which makes the log of a storage class durable (ADR 0031). It uses
-//! group commit:
+//! A journal stores the files of a log in buckets, which makes the log of a storage class durable
+//! (docs/contributors/design/tier.md#storage-classes). It uses group commit:
 //!
 //! ```text
 //! batch of writes -> one numbered object, which also lists all files -> stored in a majority of buckets -> durable

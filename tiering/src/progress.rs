@@ -4,7 +4,8 @@
 //! every transferred piece and every completed request, and a timeout expires only after a period without a report.
 //!
 //! `object_store` sits between the caller and the transport, so the observers travel in a task-local variable. A task
-//! spawned on behalf of an observed operation must be wrapped in `inherit`. See ADR 0038.
+//! spawned on behalf of an observed operation must be wrapped in `inherit`.
+//! See docs/contributors/design/tier.md#timeouts-and-bucket-checks.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

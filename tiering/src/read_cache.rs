@@ -2,7 +2,7 @@
 //!
 //! The cache holds the chunk list of each group, and recently used chunk tables and units. Data is cached before it is
 //! verified. If verification fails, the data is evicted and fetched once more, because it may have been corrupted in
-//! transit. See ADR 0105.
+//! transit. See docs/contributors/design/tier.md#reads.
 
 mod metadata;
 mod sweep;

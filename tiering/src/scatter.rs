@@ -1,4 +1,5 @@
-//! Scatter-gather reads of a stream that has a few records in each of many chunks (ADR 0105).
+//! Scatter-gather reads of a stream that has a few records in each of many chunks
+//! (docs/contributors/design/tier.md#reads).
 //!
 //! The shard's index has the arrival time of each row, which selects its chunks. A read searches all of those at once,
 //! puts the runs of frames that it finds in order, and downloads them at once. Only the first run can fail a read. Any
@@ -39,7 +40,8 @@ pub enum ReadPattern {
         /// The sequence number after those records. No later chunk is used from this number on.
         end_seq_num: u64,
     },
-    /// It reads many streams in the order of their IDs, so the read stays in one chunk (ADR 0105).
+    /// It reads many streams in the order of their IDs, so the read stays in one chunk
+    /// (docs/contributors/design/tier.md#reads).
     Sweep,
 }
 

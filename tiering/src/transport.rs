@@ -2,7 +2,7 @@
 //!
 //! The library's own transport limits the total time of a request and does not expose upload progress. This one
 //! accepts the same client options, but treats the `timeout` option (`AWS_TIMEOUT` and its equivalents, 30 s by
-//! default) as the longest time without progress. See ADR 0038.
+//! default) as the longest time without progress. See docs/contributors/design/tier.md#timeouts-and-bucket-checks.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};

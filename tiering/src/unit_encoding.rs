@@ -1,4 +1,4 @@
-//! The encoding of the directory that lists the units of a chunk (ADR 0105).
+//! The encoding of the directory that lists the units of a chunk (docs/contributors/design/tier.md#reads).
 //!
 //! ```text
 //! skippable frame  magic u32 | size of the rest u32 | padding | directory

@@ -1,4 +1,5 @@
-//! The units of a chunk: the parts of its pages that a read downloads and decompresses separately (ADR 0105).
+//! The units of a chunk: the parts of its pages that a read downloads and decompresses separately
+//! (docs/contributors/design/tier.md#reads).
 //!
 //! A unit ends only with a stream or a page. Small streams therefore share a unit, and a large stream has its own. A
 //! compressed page is the concatenation of one zstd frame for each unit, and the directory is in a skippable frame at

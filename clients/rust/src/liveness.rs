@@ -1,4 +1,5 @@
-//! The failure detector, with which calls leave a frozen or partitioned node before their timeouts (ADR 0086).
+//! The failure detector, with which calls leave a frozen or partitioned node before their timeouts
+//! (docs/contributors/design/clients.md#rust-and-go).
 //!
 //! While a connection is in use, a task sends `Ping` on it. That call needs no disk, quorum or bucket, so a node that
 //! is only slow still responds. A node is suspected if it sends nothing, or reports that it has lost its cluster, while

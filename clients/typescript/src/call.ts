@@ -1,4 +1,5 @@
-// Idempotent requests, with retries and hedging (Dean and Barroso, "The Tail at Scale"; ADR 0101).
+// Idempotent requests, with retries and hedging (Dean and Barroso, "The Tail at Scale";
+// docs/contributors/design/clients.md#python-and-typescript).
 //
 // A frozen node closes no connection, and looks like a slow one. A request without a response is therefore repeated at
 // the next endpoint while its first attempt stays open, and the first success wins.

@@ -1,4 +1,5 @@
-//! The multiplexed append: `AppendMany` in gRPC, and `POST /v1/appends` in HTTP (ADR 0102).
+//! The multiplexed append: `AppendMany` in gRPC, and `POST /v1/appends` in HTTP
+//! (docs/contributors/design/clients.md#multiplexed-appends).
 //!
 //! Decoding has two stages. The first splits a message into entries, and finds their IDs and streams. The second
 //! decodes the records of one entry when the server starts it. Thus an invalid batch fails alone, and the decoded form

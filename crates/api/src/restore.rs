@@ -1,4 +1,5 @@
-//! The endpoint through which `millrace restore-stream` and `millrace restore-topic` write to a server (ADR 0081).
+//! The endpoint through which `millrace restore-stream` and `millrace restore-topic` write to a server
+//! (docs/contributors/design/backups.md).
 //!
 //! A request body is one line of JSON. For an append, a newline and the frames follow. Every request is idempotent.
 

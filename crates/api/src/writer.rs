@@ -1,4 +1,5 @@
-//! Idempotent appends over HTTP (ADR 0084). The fields are those of the gRPC API, in JSON or protobuf.
+//! Idempotent appends over HTTP (docs/contributors/design/clients.md#idempotent-appends). The fields are those of the
+//! gRPC API, in JSON or protobuf.
 
 use model::writer::{AppendWriter, WriterTag};
 use model::{Batch, Position};

@@ -3,7 +3,8 @@
 //! Each connection goes to the first node whose `/readyz` succeeds. A paused or partitioned node does not close its
 //! connections, so the balancer closes them once the node has been in worse health than another for a second.
 //!
-//! Records pass through it, so it is not in `cli` with the rest of `millrace cluster dev` (ADR 0059).
+//! Records pass through it, so it is not in `cli` with the rest of `millrace cluster dev`
+//! (docs/contributors/design/runtime.md#build-profiles).
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

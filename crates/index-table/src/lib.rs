@@ -1,4 +1,5 @@
-//! The on-disk record index: immutable sorted tables, similar to the SSTables of an LSM tree (ADR 0010).
+//! The on-disk record index: immutable sorted tables, similar to the SSTables of an LSM tree
+//! (docs/contributors/design/log.md#index-tables).
 //!
 //! A [`Row`] locates frames of one stream that are close together in one file.
 //!

@@ -7,7 +7,7 @@
 //! 2. It hands out a marker for each participant until all are acknowledged, and then stores the completion.
 //!
 //! Timers, waiting requests and the progress of the markers are volatile. A new leader sends all markers of a decided
-//! transaction again, and the participants ignore the duplicates. See ADR 0050.
+//! transaction again, and the participants ignore the duplicates. See docs/contributors/design/kafka.md#transactions.
 
 mod active;
 mod commit_pause;

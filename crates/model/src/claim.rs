@@ -1,4 +1,5 @@
-//! Name claims, which route requests to streams of the Standard and Express storage classes (ADR 0031).
+//! Name claims, which route requests to streams of the Standard and Express storage classes
+//! (docs/contributors/design/tier.md#storage-classes).
 //!
 //! Such a stream lives in a shard of its class, together with its configuration and records. The group that owns the
 //! stream's slot holds a *claim* on the name: a row that reserves the name and points to the class shard.

@@ -1,4 +1,5 @@
-//! Named consumers, which follow all streams under a prefix and store their progress on the server (ADR 0085).
+//! Named consumers, which follow all streams under a prefix and store their progress on the server
+//! (docs/contributors/design/subscriptions.md).
 
 use std::fmt;
 use std::sync::Arc;

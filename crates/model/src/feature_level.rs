@@ -4,7 +4,7 @@
 //! of its deployment's level, so the previous version can replace it at any time. Only writers consult the level:
 //! readers accept every format that they know, and applying an entry never depends on it.
 //!
-//! The model is Kafka's `metadata.version` (KIP-778). See ADR 0087.
+//! The model is Kafka's `metadata.version` (KIP-778). See docs/contributors/design/upgrades.md.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Grants: operations, and the resources on which they are permitted (ADR 0077).
+//! Grants: operations, and the resources on which they are permitted (docs/contributors/design/access.md).
 //!
 //! A request is permitted if one grant has both its operation and all of its resources. Grants only allow.
 

@@ -3,7 +3,7 @@
 //! The name of every chunk and catalog contains the Raft term of its writer, and so do the rows of transactions. A
 //! restore advances the term of each group by [`RESTORE_TERM_STEP`], far more than elections do. The distance between
 //! two terms therefore shows whether a restore lies between them, on every node and without any additional state. See
-//! ADR 0088.
+//! docs/contributors/design/recovery.md#rewinds.
 //!
 //! Over the years, elections can add up to the same distance. Leaders therefore renew each stored term that outlives
 //! many elections, long before the distance becomes ambiguous: see [`needs_renewal`].

@@ -1,4 +1,5 @@
-//! Pools: the bounded resources that all clients draw from, and the one rule by which they are shared (ADR 0091).
+//! Pools: the bounded resources that all clients draw from, and the one rule by which they are shared
+//! (docs/contributors/design/access.md#shares).
 //!
 //! The rule is a dynamic threshold. A *holder* may take a fixed percentage of what the other holders and the reserve
 //! leave. One holder can therefore use nearly all of a pool, but the next one always finds room. Root has no share, and

@@ -1,4 +1,4 @@
-//! Principals: the names under which clients hold grants (ADR 0077).
+//! Principals: the names under which clients hold grants (docs/contributors/design/access.md).
 //!
 //! The principal of an access token is its ID. The principals of other credentials have reserved prefixes, so that
 //! nobody can obtain their grants by choosing a token ID.

@@ -1,4 +1,5 @@
-//! The resources of the permission model: the sets of names in a grant, and the target of a request (ADR 0077).
+//! The resources of the permission model: the sets of names in a grant, and the target of a request
+//! (docs/contributors/design/access.md).
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The identity of a batch in an idempotent append (ADR 0084).
+//! The identity of a batch in an idempotent append (docs/contributors/design/clients.md#idempotent-appends).
 //!
 //! A *writer* is a client that numbers its batches. The stream remembers where it stored the latest ones, so that a
 //! retry returns their positions instead of storing them again.

@@ -5,8 +5,9 @@
 //!
 //! IDs come from the registry's counter, so they keep increasing after a restore.
 //!
-//! The row also orders the seeks of the consumer (ADR 0085). Each attempt gets a *claim*, which is a fencing token.
-//! Only the attempt with the highest claim can succeed, and that claim then becomes the consumer's revision.
+//! The row also orders the seeks of the consumer (docs/contributors/design/subscriptions.md). Each attempt gets a
+//! *claim*, which is a fencing token. Only the attempt with the highest claim can succeed, and that claim then becomes
+//! the consumer's revision.
 
 use bytes::Bytes;
 use model::consumer::{

@@ -1,4 +1,5 @@
-//! The rows of stored grants, one for each grant, and a node's decoded copy of them (ADR 0077).
+//! The rows of stored grants, one for each grant, and a node's decoded copy of them
+//! (docs/contributors/design/access.md).
 //!
 //! The worker has already checked that the client may make the change. Counter rows enforce the limits without a scan.
 

@@ -1,4 +1,5 @@
-//! The record that the transactions which restores and recoveries have left open are ended, with its report (ADR 0088).
+//! The record that the transactions which restores and recoveries have left open are ended, with its report
+//! (docs/contributors/design/recovery.md#rewinds).
 
 use bytes::Bytes;
 use prost::Message;

@@ -3,8 +3,9 @@
 //! A coordinator keeps its durable state in *keyed rows*: an ordered map of byte strings that every replica of the
 //! group holds in memory. A new leader can therefore serve requests without loading anything.
 //!
-//! A row that a client has caused starts with its holder, towards whose share it counts (ADR 0091). The host adds that
-//! header. It has the form of a protobuf field, which the decoders of the rows skip.
+//! A row that a client has caused starts with its holder, towards whose share it counts
+//! (docs/contributors/design/access.md#shares). The host adds that header. It has the form of a protobuf field, which
+//! the decoders of the rows skip.
 
 use std::collections::BTreeMap;
 

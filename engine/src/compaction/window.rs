@@ -2,7 +2,8 @@
 //!
 //! The pass divides the stream into *windows*: ranges whose keys fit in the map. For each window, it loads those keys,
 //! and then reads all later dirty records to find the last occurrence of each. Every survivor is thus written once,
-//! however small the map is. The price is one read of the dirty records for each window (ADR 0043).
+//! however small the map is. The price is one read of the dirty records for each window
+//! (docs/contributors/design/compaction.md#running-passes).
 
 use std::ops::Range;
 

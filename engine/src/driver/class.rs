@@ -1,5 +1,5 @@
-//! The driver of a storage-class shard, whose log is a journal in object storage (ADR 0031). Each such shard has its
-//! own thread.
+//! The driver of a storage-class shard, whose log is a journal in object storage
+//! (docs/contributors/design/tier.md#storage-classes). Each such shard has its own thread.
 //!
 //! ```text
 //! this node leads the host group -> open the journal, which fences the previous owner -> recover -> serve

@@ -5,7 +5,8 @@
 //! prefers the time on which a majority of the cluster agrees.
 //!
 //! A clock is represented by its *origin*, which is its reading at the time this machine booted. An origin stays the
-//! same while its clock runs, also through a suspension of the machine. See ADR 0026.
+//! same while its clock runs, also through a suspension of the machine.
+//! See docs/contributors/design/peers.md#stale-directories-and-clocks.
 
 mod step_guard;
 

@@ -24,8 +24,8 @@ use crate::shard::{
 /// The driver that the operator selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Driver {
-    /// Use the inline driver, which measured best on few cores (ADR 0002). The startup report shows the I/O backend and
-    /// the reason for it.
+    /// Use the inline driver, which measured best on few cores (docs/contributors/design/runtime.md#drivers). The
+    /// startup report shows the I/O backend and the reason for it.
     #[default]
     Auto,
     /// Run each shard on a worker's thread, with io_uring for the log if it is available.

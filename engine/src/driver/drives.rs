@@ -1,6 +1,7 @@
 //! The drives of a running node: which shards each one holds, and whether it is online.
 //!
-//! The data directory counts as the first drive, so a node without `--drives` has exactly one. See ADR 0074.
+//! The data directory counts as the first drive, so a node without `--drives` has exactly one.
+//! See docs/contributors/design/drives.md.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Coalesced heartbeats, as in CockroachDB: one message carries the heartbeats of all shards to a node (ADR 0095).
+//! Coalesced heartbeats, as in CockroachDB: one message carries the heartbeats of all shards to a node
+//! (docs/contributors/design/replication.md#idle-groups).
 //!
 //! All shards of a node tick at the same time. The first to have a heartbeat waits a few milliseconds for the others,
 //! and then sends them all. No thread has that role for longer than one tick, so a shard that hangs withholds only its own

@@ -1,5 +1,5 @@
 //! The inline driver: runs a shard on a worker's thread, so there is no thread switch between the connection and the
-//! log (ADR 0002).
+//! log (docs/contributors/design/runtime.md#drivers).
 //!
 //! The worker's runtime polls a [`RunningShard`] like any other task. It calls [`RunningShard::run_burst`] while there
 //! is much work, and then [`RunningShard::prepare_sleep`] to learn how long to sleep.

@@ -8,7 +8,8 @@
 //! - `log-files` opens and closes its files.
 //! - `log-stop` waits for its other threads after it has stopped.
 //!
-//! Shards are isolated if [`super::drives::Drives::needs_isolation`]. See ADR 0075.
+//! Shards are isolated if [`super::drives::Drives::needs_isolation`].
+//! See docs/contributors/design/drives.md#drive-failures.
 
 use std::mem::ManuallyDrop;
 use std::os::fd::AsFd;

@@ -4,7 +4,7 @@
 //! for the worker, a stalled shard would take all of it. A pool therefore has two halves. One is divided equally among
 //! the shards. From the other, a shard may borrow as much as remains free (Choudhury and Hahne, "Dynamic queue length
 //! thresholds for shared-memory packet switches", 1998). The reserved half is needed because all shards of a drive
-//! stall together, and each of them halves what is left to borrow. See ADR 0076.
+//! stall together, and each of them halves what is left to borrow. See docs/contributors/design/runtime.md#many-cores.
 
 use model::ShardId;
 

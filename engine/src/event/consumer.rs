@@ -1,4 +1,5 @@
-//! The requests of consumers and subscriptions to one data group or class shard, and their replies (ADR 0085).
+//! The requests of consumers and subscriptions to one data group or class shard, and their replies
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! The session of a *member* *attaches* to each group and polls it. A poll grants *turns*: a stream and the position at
 //! which to read it. A later poll reports how far the session got. Every request is idempotent.
@@ -170,7 +171,8 @@ pub struct MemberSession {
     pub concurrency: u32,
 }
 
-/// The progress of a member's session. It travels from a commit through a group's leader to the session (ADR 0100).
+/// The progress of a member's session. It travels from a commit through a group's leader to the session
+/// (docs/contributors/design/subscriptions.md#flow-control-and-retries).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberReport {
     /// See [`MemberSession::session`].

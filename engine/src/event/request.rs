@@ -473,7 +473,8 @@ impl Op {
         Self::Consumer(Box::new(ConsumerRequest { group, action, holder: Holder::ANONYMOUS }))
     }
 
-    /// Makes whatever the operation takes from a pool count towards the share of `client` (ADR 0091).
+    /// Makes whatever the operation takes from a pool count towards the share of `client`
+    /// (docs/contributors/design/access.md#shares).
     pub fn set_holder(&mut self, client: Holder) {
         if let Some(target) = self.target_mut() {
             target.holder = client;

@@ -1,4 +1,5 @@
-//! The requests that restore one stream from a backup into a running shard, and their result (ADR 0081).
+//! The requests that restore one stream from a backup into a running shard, and their result
+//! (docs/contributors/design/backups.md).
 
 use std::sync::Arc;
 

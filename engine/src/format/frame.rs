@@ -8,8 +8,9 @@
 //! ```
 //!
 //! A frame can be read and verified on its own, so a read of one stream skips the payloads of other streams. A frame
-//! contains no log position, so every replica stores identical bytes (ADR 0003). Rarely used fields are in the payload
-//! (see `BatchPayload`).
+//! contains no log position, so every replica stores identical bytes
+//! (docs/contributors/design/replication.md#raft-on-the-shared-log). Rarely used fields are in the payload (see
+//! `BatchPayload`).
 
 use model::planted_bugs::planted;
 use model::stored::PayloadKind;

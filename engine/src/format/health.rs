@@ -1,4 +1,5 @@
-//! Health conditions of a node, and the report that carries them to its peers (ADR 0037).
+//! Health conditions of a node, and the report that carries them to its peers
+//! (docs/contributors/design/placement.md#leader-placement).
 //!
 //! ```text
 //! conditions u16 | recent u16 | is_receiving u8 | probe_age_ms u16 (all ones: none) | count u8 | connected: node u64

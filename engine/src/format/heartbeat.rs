@@ -1,4 +1,5 @@
-//! The periodic message from a shard to another node: its health report and the renewals of its groups (ADR 0095).
+//! The periodic message from a shard to another node: its health report and the renewals of its groups
+//! (docs/contributors/design/replication.md#idle-groups).
 //!
 //! ```text
 //! disk_pressure u8 | count u16 | renewals | count u16 | reported: group u32 | report, unless no group is reported

@@ -1,4 +1,5 @@
-//! A group's *lineage*: the replicated state that relates its log to the objects in the tier (ADRs 0088 and 0098).
+//! A group's *lineage*: the replicated state that relates its log to the objects in the tier
+//! (docs/contributors/design/recovery.md).
 //!
 //! It records which objects are the group's own, whether the tier has another history, and how far a rewind has got.
 //! The encodings are in docs/contributors/formats.md.

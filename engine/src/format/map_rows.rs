@@ -1,4 +1,5 @@
-//! The rows of the cluster map among the keyed rows of the metadata group (ADR 0069).
+//! The rows of the cluster map among the keyed rows of the metadata group
+//! (docs/contributors/design/placement.md#the-control-plane).
 //!
 //! ```text
 //! key  kind u8 (`RowKind::ClusterMap`) | basin u64 (0) | the key of a `replication::control::Row`

@@ -2,7 +2,7 @@
 //!
 //! An index row of a busy, small stream spans much more of the log than its own frames. The upload of each group would
 //! therefore scan the same ranges. Instead, the first upload that needs a range notes the frames of all groups in it,
-//! and each upload then reads only its own. See ADR 0023.
+//! and each upload then reads only its own. See docs/contributors/design/tier.md#uploads.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};

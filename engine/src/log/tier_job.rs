@@ -231,7 +231,8 @@ pub struct Purge {
     pub mark: PurgeMark,
 }
 
-/// A leader's description of its group's own objects. The job looks for any other (ADR 0098).
+/// A leader's description of its group's own objects. The job looks for any other
+/// (docs/contributors/design/recovery.md#a-tier-with-another-history).
 #[derive(Debug, Clone)]
 pub struct HistoryCheck {
     /// The leader that requests the job.
@@ -270,7 +271,8 @@ pub struct LeaderId {
     pub term: u64,
 }
 
-/// The state of a rewound group, which the job compares with the history in the tier (ADR 0088).
+/// The state of a rewound group, which the job compares with the history in the tier
+/// (docs/contributors/design/recovery.md#rewinds).
 #[derive(Debug, Clone)]
 pub struct AdoptionJob {
     /// The leader that requests the job.

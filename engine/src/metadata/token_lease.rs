@@ -4,7 +4,8 @@
 //! is acknowledged once every node that may hold a lease has applied it, or [`LEASE_WAIT_MS`] have passed.
 //!
 //! A large cluster often has a node that is down. Revocations skip such a node once its last lease has expired. That is
-//! safe because a barrier after its mark shows it the mark, and it then takes no lease. See ADR 0071.
+//! safe because a barrier after its mark shows it the mark, and it then takes no lease.
+//! See docs/contributors/design/peers.md#state-of-other-groups-and-nodes.
 
 use std::collections::BTreeMap;
 

@@ -167,7 +167,8 @@ impl AbortedLookup {
         let Some(page) = self.pages.pop() else { return Ok(()) };
         let marker = frames.list.first().filter(|(frame, _)| frame.is_kafka() && frame.first_seq_num == page.offset);
         let Some(ranges) = marker.and_then(|(_, batch)| aborted_page(batch)) else {
-            // After a rewind, the row can point to a marker whose records were adopted from a base (ADR 0088).
+            // After a rewind, the row can point to a marker whose records were adopted from a base
+            // (docs/contributors/design/recovery.md#rewinds).
             let is_compacted = |frame: &FrameHeader| {
                 frame.flags & FLAG_SPARSE != 0 && (frame.first_seq_num..frame.end_seq_num()).contains(&page.offset)
             };

@@ -1,4 +1,4 @@
-//! Online backup, and restore from a backup (ADR 0081).
+//! Online backup, and restore from a backup (docs/contributors/design/backups.md).
 //!
 //! A backup is a client of the snapshot protocol. It reads the rows of all groups as a *cut* that no transaction spans,
 //! and then the records that those rows describe, unless an earlier backup has them. It stores both in the formats of

@@ -2,7 +2,7 @@
 //!
 //! Erasing a few bytes means rewriting or evicting everything around them. A chunk or a segment therefore waits for
 //! most of the deadline, so that one rewrite serves all deletions of that period. The rest is the margin in which the
-//! work is done. See ADR 0104.
+//! work is done. See docs/contributors/design/log-space.md#erasure.
 
 use model::{Feature, FeatureLevel};
 

@@ -287,7 +287,7 @@ impl PendingRead {
     }
 
     /// Returns true if one read from the tier may cover several chunks. A search by timestamp often wants one record,
-    /// and a consumer reads a chunk for all its streams before the next one (ADR 0105).
+    /// and a consumer reads a chunk for all its streams before the next one (docs/contributors/design/tier.md#sweeps).
     const fn may_span_chunks(&self) -> bool {
         self.seek.is_none() && !self.limits.is_turn() && !self.is_narrow
     }

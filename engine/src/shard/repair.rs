@@ -1,4 +1,4 @@
-//! The repair of corrupt records (ADR 0022).
+//! The repair of corrupt records (docs/contributors/design/recovery.md#corruption).
 //!
 //! A read that finds a corrupt copy lists its range here. The shard then makes *attempts*, with growing pauses, until
 //! the range is readable everywhere that it should be, marked as lost, or deleted. An attempt reads the copies in turn:

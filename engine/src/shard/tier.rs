@@ -11,7 +11,8 @@
 //! records, and the last entry of each group in each of its own segments.
 //!
 //! The index rows of evicted segments stay in the tables, where merges coalesce them. They record which records exist
-//! and their age, and reads fetch the frames from the tier. See ADR 0023 and ADR 0010.
+//! and their age, and reads fetch the frames from the tier. See docs/contributors/design/tier.md and
+//! docs/contributors/design/log.md#index-tables.
 
 mod backpressure;
 pub(crate) mod catalog;

@@ -1,4 +1,4 @@
-//! The state of a compacted stream (ADR 0043).
+//! The state of a compacted stream (docs/contributors/design/compaction.md).
 //!
 //! The records that survived compaction are its *base*. The base consists of *parts*: hidden streams of the same group,
 //! which store consecutive ranges of records under their original sequence numbers. The compacted stream, their

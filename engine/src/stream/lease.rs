@@ -4,7 +4,8 @@
 //! token ends the lease.
 //!
 //! A rewind is the one exception. It removes the token, because the lost history may have fenced its holder. The lease
-//! stays until it expires, because the holder does not know of the rewind (ADR 0088).
+//! stays until it expires, because the holder does not know of the rewind
+//! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! Log entries record only the duration. The deadline is known only to the leader that granted or renewed the lease
 //! (`LeaseDeadlines`). After a leader change or a restart, the full duration starts again.

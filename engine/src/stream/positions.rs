@@ -1,4 +1,5 @@
-//! The positions of the consumers that are behind on a stream, and the operations that change consumers (ADR 0085).
+//! The positions of the consumers that are behind on a stream, and the operations that change consumers
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! A consumer without a position has processed the whole stream. Applying an append gives it one, and the commit that
 //! reaches the tail removes it. A position moves past skipped sequence numbers by itself, so a skip alone leaves no

@@ -1,4 +1,4 @@
-//! The pace of retention in a Kafka partition (ADR 0044).
+//! The pace of retention in a Kafka partition (docs/contributors/design/kafka.md#topic-settings).
 //!
 //! Batch jobs look up the earliest offset and read it later, so the start of a partition must rarely move. Like Kafka's
 //! `log.retention.check.interval.ms`, retention therefore acts in *rounds* that are five minutes apart. A round lasts a

@@ -1,4 +1,5 @@
-//! The idempotent writers of a stream: where their latest batches are stored (ADR 0084).
+//! The idempotent writers of a stream: where their latest batches are stored
+//! (docs/contributors/design/clients.md#idempotent-appends).
 //!
 //! Invariant: for every applied batch of a writer, either that writer is listed and has reached the batch's number, or
 //! the batch ends at or below `forgotten_below`. A client names a tail that it saw before it first sent a batch. If

@@ -1,4 +1,5 @@
-//! The reconciler of named consumers, which makes every data group and class shard agree with the registry (ADR 0085).
+//! The reconciler of named consumers, which makes every data group and class shard agree with the registry
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! The leader of the metadata group runs one for each of its terms. In a *pass* over a group, it lists the installed
 //! consumers, and corrects each difference with an idempotent request. It keeps nothing that a successor needs, so

@@ -1,4 +1,5 @@
-//! Finalization of an upgrade: raises the feature level of a deployment, which ends the way back (ADR 0087).
+//! Finalization of an upgrade: raises the feature level of a deployment, which ends the way back
+//! (docs/contributors/design/upgrades.md).
 //!
 //! A node can be rolled back at any moment, and a follower can receive a new format before it learns the level. Every
 //! member therefore locks out the earlier versions before any member writes a new format.

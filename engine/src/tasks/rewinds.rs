@@ -1,4 +1,5 @@
-//! The end of the transactions that a restore or a recovery has left open (ADR 0088).
+//! The end of the transactions that a restore or a recovery has left open
+//! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! Both rewind the history of Raft groups. A partition can then have lost the marker or some records of a transaction,
 //! and a coordinator its record of one. After each rewind, the leader of group 0 therefore makes a pass over each

@@ -1,4 +1,4 @@
-//! Restore of one stream from a backup into a running server (ADR 0081).
+//! Restore of one stream from a backup into a running server (docs/contributors/design/backups.md).
 //!
 //! ```text
 //! backup -> StreamCopy (command) -> ReceivedFrames (worker) -> Op::Restore (shard)

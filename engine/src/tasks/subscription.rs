@@ -8,7 +8,8 @@
 //! client has not finished. An unnamed subscription installs a temporary consumer in each group, and commits by itself.
 //!
 //! [`Subscription`] is a pure state machine. The server and the simulator take requests and reads from it, and report
-//! the result of each. They decide how many reads run at once, and how large those are. See ADRs 0085, 0100 and 0105.
+//! the result of each. They decide how many reads run at once, and how large those are.
+//! See docs/contributors/design/subscriptions.md and docs/contributors/design/tier.md#sweeps.
 
 mod attachment;
 mod events;

@@ -1,4 +1,4 @@
-//! The division of the groups among the directories of a restore in parts (ADR 0081).
+//! The division of the groups among the directories of a restore in parts (docs/contributors/design/backups.md).
 
 use std::fmt;
 use std::str::FromStr;

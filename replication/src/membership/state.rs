@@ -103,7 +103,7 @@ impl MemberState {
     /// `None` if the replica is partial or has unapplied entries.
     ///
     /// The index, term and revision jump beyond any that the lost replicas can have reached. The term advances as in a
-    /// restore (ADR 0088). See [`MemberState::of_sole_voter`] for the procedure.
+    /// restore (docs/contributors/design/recovery.md#rewinds). See [`MemberState::of_sole_voter`] for the procedure.
     #[must_use]
     pub fn force_sole_voter(&self, store: Store, recovered: &RecoveredRaftState) -> Option<(Self, RecoveredRaftState)> {
         let is_applied = recovered.entries.last().is_none_or(|last| last.index <= recovered.applied_index);

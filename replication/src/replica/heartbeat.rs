@@ -7,7 +7,7 @@
 //! The leader therefore adds the term of the entry at the commit index. A follower without that entry has lost state,
 //! and becomes silent. The leader omits the term for a follower to which it has sent SnapshotNeeded, because that
 //! follower discards its log on purpose. Without the term, the follower commits only if its log is known to match the
-//! leader's. See ADR 0026.
+//! leader's. See docs/contributors/design/peers.md#stale-directories-and-clocks.
 
 use model::planted_bugs::planted;
 

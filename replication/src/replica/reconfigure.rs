@@ -1,4 +1,5 @@
-//! Membership changes: choosing, proposing and applying configuration entries (ADR 0068).
+//! Membership changes: choosing, proposing and applying configuration entries
+//! (docs/contributors/design/placement.md#membership).
 //!
 //! A configuration takes effect when its entry is applied, as in etcd and TiKV. That is safe because the quorums of
 //! consecutive configurations intersect, and no candidate is more than one configuration behind its own log:

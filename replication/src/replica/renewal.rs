@@ -7,7 +7,7 @@
 //!
 //! A renewal names the term, the commit index and both replicas, and extends a timer only if all are current. It
 //! never confirms a ReadIndex round. A leader returns to heartbeats when anything changes or a response is missing. See
-//! ADR 0095.
+//! docs/contributors/design/replication.md#idle-groups.
 
 use model::NodeId;
 use raft::{ProgressState, StateRole};

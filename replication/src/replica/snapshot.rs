@@ -1,4 +1,4 @@
-//! Raft's part in snapshots. The engine transfers the state (ADR 0016).
+//! Raft's part in snapshots. The engine transfers the state (docs/contributors/design/replication.md#snapshots).
 //!
 //! A replica that installs a snapshot discards its log, including entries that it has acknowledged. If it then voted
 //! with the shorter log, it could elect a candidate that lacks a committed configuration entry, and that counts the

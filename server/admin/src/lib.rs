@@ -1,4 +1,5 @@
-//! The admin API: the endpoints under `/v1/admin` (docs/reference/admin-api.md, ADR 0045).
+//! The admin API: the endpoints under `/v1/admin` (docs/reference/admin-api.md,
+//! docs/contributors/design/operations.md#the-admin-api).
 //!
 //! The reports on the cluster and the node must work when they are needed most, so they use neither a Raft group nor a
 //! shard queue. Like `/metrics`, they accept the tokens that this node knows, even if it cannot confirm them.

@@ -1,4 +1,5 @@
-//! The admin endpoint for schemas, with which the console decodes Avro records (ADR 0046).
+//! The admin endpoint for schemas, with which the console decodes Avro records
+//! (docs/contributors/design/operations.md#the-console).
 //!
 //! It fetches one schema by its ID from an external schema registry, together with the schemas that it references.
 //! Browsers therefore need neither a route to the registry nor its password. The registry is not trusted: the time, the

@@ -1,4 +1,5 @@
-//! `millrace backup`: copies a running server or cluster to a directory or a bucket (ADR 0081).
+//! `millrace backup`: copies a running server or cluster to a directory or a bucket
+//! (docs/contributors/design/backups.md).
 //!
 //! The engine decides what to copy (`engine::shard::backup`). This command performs its requests and its writes.
 

@@ -1,5 +1,5 @@
 //! `millrace restore-stream` and `millrace restore-topic`: copy one stream or topic from a backup into a running server
-//! or cluster (ADR 0081).
+//! or cluster (docs/contributors/design/backups.md).
 //!
 //! The commands keep no state. The server reports how far an earlier run has come, and they continue from there.
 

@@ -1,4 +1,5 @@
-//! `millrace drive`: adds, lists and removes the drives of a node, and moves shards between them. See ADR 0074.
+//! `millrace drive`: adds, lists and removes the drives of a node, and moves shards between them.
+//! See docs/contributors/design/drives.md.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,8 @@
 //! The subcommands for operators. `serve` is in the binary, the commands for streams are in the `commands` crate, and
 //! those for backups and the tier are in `archive`.
 //!
-//! A release build does not optimise this crate, so code that copies records belongs elsewhere (ADR 0059).
+//! A release build does not optimise this crate, so code that copies records belongs elsewhere
+//! (docs/contributors/design/runtime.md#build-profiles).
 
 pub mod arguments;
 pub mod broken_pipe;

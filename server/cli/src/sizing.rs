@@ -2,7 +2,7 @@
 //!
 //! The server uses every available core, unless its worst-case memory would then exceed three quarters of the limit.
 //! The last quarter is for stream metadata. Workers come first, then shards, and the workers' buffers get the rest.
-//! Settings that the operator has made are never changed. See ADR 0076.
+//! Settings that the operator has made are never changed. See docs/contributors/design/runtime.md#default-sizing.
 
 use std::path::Path;
 

@@ -12,7 +12,8 @@
 //! | `checks` | The checks that the nodes are configured consistently |
 //! | [`peer_port`] | The parts of the peer port that waiting nodes, members and commands share |
 //!
-//! Outgoing peer connections are in the `peers` crate. See ADR 0070 and docs/guides/deploy-cluster.md.
+//! Outgoing peer connections are in the `peers` crate. See docs/contributors/design/peers.md and
+//! docs/guides/deploy-cluster.md.
 
 mod checks;
 pub mod finalization;

@@ -1,4 +1,5 @@
-//! Cluster startup: a node finds or creates its cluster, before its shards and workers start (ADR 0070).
+//! Cluster startup: a node finds or creates its cluster, before its shards and workers start
+//! (docs/contributors/design/peers.md#joining).
 //!
 //! | Module | Subject |
 //! |---|---|

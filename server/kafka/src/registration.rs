@@ -1,4 +1,5 @@
-//! The registration of this node's Kafka listeners, from which every node learns their addresses (ADR 0080).
+//! The registration of this node's Kafka listeners, from which every node learns their addresses
+//! (docs/contributors/design/kafka.md#listeners).
 
 use std::sync::Arc;
 use std::time::Duration;

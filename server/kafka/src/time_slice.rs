@@ -1,5 +1,5 @@
 //! Loops over the elements of Kafka requests and responses, within the [time slices](node::time_slice) of their
-//! connection (ADR 0093).
+//! connection (docs/contributors/design/runtime.md#time-slices).
 
 use std::future::poll_fn;
 use std::pin::pin;

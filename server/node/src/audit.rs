@@ -1,5 +1,5 @@
 //! The audit log: administrative changes, denied requests and failed authentications (docs/guides/audit-log.md,
-//! ADR 0079).
+//! docs/contributors/design/access.md#the-audit-log).
 //!
 //! Any thread can record an event without waiting. Like the server log, the records go to bounded queues that belong to
 //! the process. The first worker appends them to one stream per [`AuditStream`], so a flood of one kind never displaces

@@ -1,4 +1,5 @@
-//! Authentication with access tokens, JWTs and client certificates (docs/guides/access.md, ADR 0078).
+//! Authentication with access tokens, JWTs and client certificates (docs/guides/access.md,
+//! docs/contributors/design/access.md#jwts-and-certificates).
 //!
 //! Once a token is revoked or has expired, no new work starts for it: no request, no session message, and no shard
 //! operation of a request that is already running (see `ShardClient::authorized`).

@@ -1,4 +1,5 @@
-//! Stores this node's feature level for the workers, and keeps it up with the level in group 0 (ADR 0087).
+//! Stores this node's feature level for the workers, and keeps it up with the level in group 0
+//! (docs/contributors/design/upgrades.md).
 
 use std::io;
 use std::sync::Arc;

@@ -2,7 +2,8 @@
 //! would delay appends.
 //!
 //! A worker runs few jobs at a time, which bounds their memory. Each job waits in a [`JobQueue`], and the queues take
-//! turns, so a tenant with many jobs delays another tenant by one job of each kind. See ADR 0093.
+//! turns, so a tenant with many jobs delays another tenant by one job of each kind.
+//! See docs/contributors/design/runtime.md#helper-threads.
 
 use std::any::Any;
 use std::cell::Cell;

@@ -34,7 +34,8 @@ use crate::shard_client::PendingReply;
 
 /// Serves a connection from the member `from` until it ends, or that member is removed from the cluster.
 ///
-/// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller (ADR 0059).
+/// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller
+/// (docs/contributors/design/runtime.md#build-profiles).
 pub fn serve<'a>(
     services: &'a Services,
     peers: &'a Peers,

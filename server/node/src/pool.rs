@@ -1,4 +1,5 @@
-//! Permits for the pools that belong to one worker, such as its sessions. `model::pool` has the rule (ADR 0091).
+//! Permits for the pools that belong to one worker, such as its sessions. `model::pool` has the rule
+//! (docs/contributors/design/access.md#shares).
 
 #[cfg(test)]
 mod reference;

@@ -3,8 +3,8 @@
 //! Limits are off unless configured. The settings give the limits of every name, and the registry has *overrides* for
 //! single principals and basins. All workers share one set of token buckets, so a limit applies to the whole server.
 //!
-//! The override of a principal also limits the sum of all tokens that count for it (ADR 0091), so that a team gains
-//! nothing by issuing tokens.
+//! The override of a principal also limits the sum of all tokens that count for it
+//! (docs/contributors/design/access.md#shares), so that a team gains nothing by issuing tokens.
 //!
 //! This module is independent of the protocol: a worker calls it before it submits a batch to a shard. A batch is
 //! charged to all applicable buckets or to none. A rejection has no side effects and includes the time to wait before a

@@ -1,4 +1,5 @@
-//! Counts the running entries of all multiplexed appends of a worker, for their admission control (ADR 0102).
+//! Counts the running entries of all multiplexed appends of a worker, for their admission control
+//! (docs/contributors/design/clients.md#multiplexed-appends).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

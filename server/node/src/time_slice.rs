@@ -2,7 +2,8 @@
 //!
 //! A worker shares its thread among its connections, and usually with a shard. Each poll of a task therefore has a time
 //! slice. A loop whose length a client controls calls [`pace`], which yields once the slice is used up. The tasks that
-//! have yielded resume one at a time, so their number does not affect the latency of other tasks. See ADR 0093.
+//! have yielded resume one at a time, so their number does not affect the latency of other tasks.
+//! See docs/contributors/design/runtime.md#time-slices.
 
 use std::pin::pin;
 use std::rc::Rc;

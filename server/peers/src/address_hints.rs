@@ -6,7 +6,7 @@
 //! finds them through `--join`.
 //!
 //! An address is only a hint: every connection to it verifies the member's key. Like a resolver's cache, the table
-//! belongs to the process. See ADR 0070.
+//! belongs to the process. See docs/contributors/design/peers.md#addresses-that-change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -164,7 +164,7 @@ async fn open_via(
 /// Accepts a connection. Its first byte determines whether it uses TLS or plain text.
 ///
 /// The future is boxed, so that the channel's code is compiled in this crate and not in the unoptimised caller
-/// (ADR 0059).
+/// (docs/contributors/design/runtime.md#build-profiles).
 ///
 /// # Errors
 ///

@@ -1,7 +1,7 @@
 //! Clock synchronization: tracks each peer's clock offset and round-trip time.
 //!
-//! The node uses the time on which a majority of group 0's voters agree ([`engine::driver::cluster_clock`]). See ADR
-//! 0026.
+//! The node uses the time on which a majority of group 0's voters agree ([`engine::driver::cluster_clock`]).
+//! See docs/contributors/design/peers.md#stale-directories-and-clocks.
 
 use std::collections::BTreeMap;
 use std::fmt;

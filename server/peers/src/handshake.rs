@@ -1,8 +1,8 @@
 //! The handshake that opens a peer connection between two members.
 //!
-//! The caller identifies itself, and the two nodes compare their feature levels, incarnations and clocks (ADR 0026).
-//! The handshake is sent like a [call](super::call). After it, the connection stays open, and carries the binary
-//! messages of `engine::peer_codec`.
+//! The caller identifies itself, and the two nodes compare their feature levels, incarnations and clocks
+//! (docs/contributors/design/peers.md#stale-directories-and-clocks). The handshake is sent like a [call](super::call).
+//! After it, the connection stays open, and carries the binary messages of `engine::peer_codec`.
 
 use model::{FeatureLevel, NodeId};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,5 @@
-//! Node identity: a self-signed key pair, created with the data directory and pinned in the cluster map (ADR 0070).
+//! Node identity: a self-signed key pair, created with the data directory and pinned in the cluster map
+//! (docs/contributors/design/peers.md#identity).
 //!
 //! There is no certificate authority, and nothing expires.
 

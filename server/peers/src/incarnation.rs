@@ -1,4 +1,5 @@
-//! Incarnations: detection of a node that runs on a stale copy of its data directory (ADR 0026).
+//! Incarnations: detection of a node that runs on a stale copy of its data directory
+//! (docs/contributors/design/peers.md#stale-directories-and-clocks).
 //!
 //! Such a node has forgotten votes and entries. If it voted, a node that is missing acknowledged entries could become
 //! leader. A copy cannot detect that it is stale, so nodes remember each other's incarnations.

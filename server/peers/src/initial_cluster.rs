@@ -1,6 +1,7 @@
 //! The initial cluster: a cluster's ID, and the nodes with which it started.
 //!
-//! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map. See ADR 0070.
+//! The initial cluster never changes, and is the same on all nodes. Every later change is in the cluster map.
+//! See docs/contributors/design/peers.md.
 
 use std::{fmt, io};
 

@@ -5,7 +5,8 @@
 //! seconds without receiving a byte. The node that opened the connection then opens a new one.
 //!
 //! The timeout counts timer ticks during which a read is pending. A slow large message, backpressure from the shards
-//! and a pause of this process therefore do not close a healthy connection. See ADR 0070.
+//! and a pause of this process therefore do not close a healthy connection.
+//! See docs/contributors/design/peers.md#connections.
 
 use std::cell::Cell;
 use std::io;

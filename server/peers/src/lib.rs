@@ -2,7 +2,7 @@
 //!
 //! Each worker has up to four connections to a peer, which it opens on demand: for Raft messages, for snapshots, for
 //! forwarded reads, and for other forwarded requests. The node that opens a connection sends on it, and the other end
-//! (`PeerServer`) only responds. See docs/concepts/replication.md and ADR 0070.
+//! (`PeerServer`) only responds. See docs/concepts/replication.md and docs/contributors/design/peers.md.
 
 pub mod address_hints;
 pub mod atomic_file;

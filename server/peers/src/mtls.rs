@@ -1,4 +1,4 @@
-//! Mutual TLS between nodes with certificates from the operator's own CA (ADR 0070).
+//! Mutual TLS between nodes with certificates from the operator's own CA (docs/contributors/design/peers.md#identity).
 //!
 //! A certificate only decides who may connect. A node's identity is still its own key, with which it signs a channel
 //! binding of the connection. Certificates can therefore be renewed without a membership change.

@@ -1,8 +1,8 @@
 //! A node's neighbors, and its periodic handshakes with them.
 //!
-//! Handshakes carry incarnations and clock readings (ADR 0026). Handshakes between all pairs of nodes would grow with
-//! the square of the cluster. A node needs them only with its neighbors: the nodes that count its votes, and the voters
-//! of group 0, whose clocks define the cluster's time.
+//! Handshakes carry incarnations and clock readings (docs/contributors/design/peers.md#stale-directories-and-clocks).
+//! Handshakes between all pairs of nodes would grow with the square of the cluster. A node needs them only with its
+//! neighbors: the nodes that count its votes, and the voters of group 0, whose clocks define the cluster's time.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -87,7 +87,8 @@ impl PeerConnectionPool {
 
     /// Runs all connections, and the forwarder's timer. Never returns.
     ///
-    /// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller (ADR 0059).
+    /// The future is boxed, so that it is compiled in this crate and not in the unoptimised caller
+    /// (docs/contributors/design/runtime.md#build-profiles).
     pub fn maintain(self: Rc<Self>) -> Pin<Box<dyn Future<Output = ()>>> {
         Box::pin(async move {
             tokio::join!(self.open_on_demand(), self.forwarder.run_timer());

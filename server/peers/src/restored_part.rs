@@ -1,4 +1,5 @@
-//! `part.json`, which marks a data directory as one part of a restore until its node has a cluster (ADR 0081).
+//! `part.json`, which marks a data directory as one part of a restore until its node has a cluster
+//! (docs/contributors/design/backups.md).
 
 use std::path::Path;
 use std::{fmt, fs, io};

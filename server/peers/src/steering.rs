@@ -1,4 +1,5 @@
-//! Connection steering: a client or a peer chooses the worker of its connection with its source port (ADR 0094).
+//! Connection steering: a client or a peer chooses the worker of its connection with its source port
+//! (docs/contributors/design/runtime.md#connection-steering).
 //!
 //! `SO_REUSEPORT` puts a connection on a random worker, so most requests change threads twice to reach their shard. As
 //! with ScyllaDB's shard-aware port, an odd source port therefore selects worker `port / 2 % workers`. Even ports

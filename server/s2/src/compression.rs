@@ -1,7 +1,8 @@
 //! Compression and decompression of bodies and messages, and the choice of the thread for it.
 //!
-//! A megabyte of gzip takes more than 10 ms, so a worker handles only small payloads itself (ADR 0093). The zstd
-//! contexts belong to threads and not to sessions, so that an idle session holds none.
+//! A megabyte of gzip takes more than 10 ms, so a worker handles only small payloads itself
+//! (docs/contributors/design/runtime.md#helper-threads). The zstd contexts belong to threads and not to sessions, so
+//! that an idle session holds none.
 
 use std::cell::RefCell;
 

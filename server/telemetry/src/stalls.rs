@@ -5,7 +5,7 @@
 //! blocking log write, so it is capped by the CPU time that the thread has used. The CPU clock does need a system call,
 //! and is read only once in [`CPU_CLOCK_INTERVAL`] of work.
 //!
-//! The idea is that of Seastar's stall detector. See ADR 0093.
+//! The idea is that of Seastar's stall detector. See docs/contributors/design/runtime.md#the-stall-detector.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;

@@ -1,7 +1,8 @@
 //! State notifications for systemd (`Type=notify`). Without `NOTIFY_SOCKET`, these functions do nothing.
 //!
 //! The server reports that it has started once it needs nothing more from its own machine. A cluster node does not wait
-//! for its peers, because a tool that starts the nodes one after the other would wait forever. See ADR 0039.
+//! for its peers, because a tool that starts the nodes one after the other would wait forever.
+//! See docs/contributors/design/operations.md#supervisors-and-orchestrators.
 
 use sd_notify::NotifyState;
 

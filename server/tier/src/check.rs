@@ -7,7 +7,8 @@
 //! 3. An Express bucket must carry the identity of this tier, so that two deployments never share a journal.
 //!
 //! The [`BucketGate`] opens after the last check. An unreachable bucket is retried. A bucket that fails a check is
-//! rejected until the next restart, because a repeated probe could pass a racy bucket by chance. See ADR 0038.
+//! rejected until the next restart, because a repeated probe could pass a racy bucket by chance.
+//! See docs/contributors/design/tier.md#timeouts-and-bucket-checks.
 
 use std::sync::Arc;
 use std::time::Duration;

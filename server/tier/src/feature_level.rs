@@ -1,4 +1,4 @@
-//! The feature level of a tier, which is that of the newest catalog of group 0 (ADR 0087).
+//! The feature level of a tier, which is that of the newest catalog of group 0 (docs/contributors/design/upgrades.md).
 //!
 //! Every restore reads that catalog, so a version that lacks the level refuses the whole tier.
 

@@ -1,4 +1,4 @@
-//! The periodic bucket probe of the health model (ADR 0037).
+//! The periodic bucket probe of the health model (docs/contributors/design/placement.md#leader-placement).
 //!
 //! A probe creates a fixed object if it is absent, and reads it back. That exercises the network path and the write and
 //! read permissions, and leaves no new object or version behind.

@@ -1,4 +1,4 @@
-//! The jobs that relate a group's log to the history in the tier (ADRs 0088 and 0098).
+//! The jobs that relate a group's log to the history in the tier (docs/contributors/design/recovery.md).
 
 use std::sync::Arc;
 

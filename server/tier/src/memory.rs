@@ -2,7 +2,8 @@
 //!
 //! The budget for building is divided among the drives, because a thread that reads from a frozen drive cannot be
 //! cancelled, and keeps its memory. Within a drive, shards are served in the order of their requests. A job that holds
-//! memory never waits for more, nor for a job that has none yet, so there is no deadlock. See ADR 0076.
+//! memory never waits for more, nor for a job that has none yet, so there is no deadlock.
+//! See docs/contributors/design/runtime.md#many-cores.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

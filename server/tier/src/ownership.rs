@@ -4,7 +4,8 @@
 //! deployment that was restored from a tier takes it over. The previous owner is then *superseded*: it halts, and never
 //! takes the tier again by itself.
 //!
-//! A successful check works like a lease. It permits changes for [`CHECK_INTERVAL`] from its start. See ADR 0098.
+//! A successful check works like a lease. It permits changes for [`CHECK_INTERVAL`] from its start.
+//! See docs/contributors/design/recovery.md#ownership-and-takeover.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Changes of a tier's owner that an operator requests: `millrace restore --take-over` and `millrace tier hand-back`.
 //!
-//! See ADR 0098.
+//! See docs/contributors/design/recovery.md#ownership-and-takeover.
 
 use std::time::Duration;
 

@@ -7,7 +7,8 @@
 //! Any two majorities intersect, so nothing was or ever will be committed from that slot on. An object found in even
 //! one bucket may have been committed, so it is treated as committed.
 //!
-//! Fences and slot 0 are never deleted, because a paused owner may resume at any time. See ADR 0031.
+//! Fences and slot 0 are never deleted, because a paused owner may resume at any time.
+//! See docs/contributors/design/tier.md#storage-classes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

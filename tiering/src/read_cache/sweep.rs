@@ -1,4 +1,4 @@
-//! Read-ahead for a consumer that sweeps a chunk, stream after stream (ADR 0105).
+//! Read-ahead for a consumer that sweeps a chunk, stream after stream (docs/contributors/design/tier.md#sweeps).
 //!
 //! The frames are divided into *stripes* of equal size. Once a sweep has used two adjacent units, one request fetches
 //! the units up to the end of the next stripe. A consumer of a few streams among many thus gets no read-ahead.

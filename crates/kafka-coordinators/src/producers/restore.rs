@@ -4,7 +4,8 @@
 //! points in time: one may not know the transaction, or may commit it with the marker of a later transaction.
 //!
 //! After a recovery, a coordinator may still know the outcome. The transaction is therefore *in doubt*: the partition
-//! accepts no batch or marker of its producer until that coordinator has been consulted. See ADR 0088.
+//! accepts no batch or marker of its producer until that coordinator has been consulted.
+//! See docs/contributors/design/recovery.md#rewinds.
 
 use model::kafka::{Marker, ProducerEpoch, TransactionOutcome};
 

@@ -1,4 +1,4 @@
-//! The pause of commits during which a backup reads its cut (ADR 0081).
+//! The pause of commits during which a backup reads its cut (docs/contributors/design/backups.md).
 //!
 //! The backup does not rely on the pause. It compares the coordinator's count of commits before and after reading, and
 //! starts again if that has changed. A pause may therefore end at any time, and needs no durable state.

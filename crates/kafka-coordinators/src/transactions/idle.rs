@@ -1,4 +1,5 @@
-//! The transactional IDs without an unfinished transaction, in the order in which they are evicted (ADR 0091).
+//! The transactional IDs without an unfinished transaction, in the order in which they are evicted
+//! (docs/contributors/design/access.md#kafkas-pools).
 //!
 //! Flink uses a new ID for each checkpoint, and no request deletes one. A new ID that finds no memory therefore evicts
 //! its holder's oldest IDs in its basin, as if they had expired. An ID is protected for its own transaction timeout

@@ -1,4 +1,5 @@
-//! The outcome of a transaction that is still open in a participant after a restore or a recovery (ADR 0088).
+//! The outcome of a transaction that is still open in a participant after a restore or a recovery
+//! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! A participant knows the number of the producer's last marker, but not that of its open transaction. With transaction
 //! version 1, the epoch does not identify it either. The coordinator therefore keeps the numbers of its latest commit

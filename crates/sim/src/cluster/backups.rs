@@ -1,8 +1,9 @@
 //! Nodes that are started from old backups of their data directories.
 //!
 //! Most backups are taken from a leader that was cut off, so they end with entries that are never committed. After the
-//! restore, peers reject the node's connections because they remember a later incarnation (ADR 0026). The node still
-//! receives their messages until it has moved to a new epoch, and must not commit the stale entries meanwhile.
+//! restore, peers reject the node's connections because they remember a later incarnation
+//! (docs/contributors/design/peers.md#stale-directories-and-clocks). The node still receives their messages until it
+//! has moved to a new epoch, and must not commit the stale entries meanwhile.
 
 use super::Cluster;
 use super::node::Directory;

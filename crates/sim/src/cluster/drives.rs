@@ -1,5 +1,5 @@
 //! The parts of a simulated node's driver that deal with drives: finding them at a start, stopping the shards of one
-//! that fails, recording epochs, and releasing drives that no group needs. See ADR 0074 and ADR 0075.
+//! that fails, recording epochs, and releasing drives that no group needs. See docs/contributors/design/drives.md.
 
 use engine::allowances::{DriveSpace, Ledger, Resources};
 use engine::driver::DriveId;

@@ -342,7 +342,8 @@ impl Cluster {
         (0..self.nodes[node].directory.shards.len()).try_for_each(|shard| self.start_shard(node, shard))?;
         self.schedule_on(node, TICK_US, NodeEvent::Tick);
         if self.nodes[node].directory.is_stale() {
-            // A peer's handshake shows that the cluster has seen a later incarnation (ADR 0026).
+            // A peer's handshake shows that the cluster has seen a later incarnation
+            // (docs/contributors/design/peers.md#stale-directories-and-clocks).
             let after_us = self.rng.between(100_000, 2_000_000);
             self.schedule_on(node, after_us, NodeEvent::LostState);
         }

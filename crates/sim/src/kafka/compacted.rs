@@ -9,7 +9,7 @@
 //! - no record is removed within the minimum lag, and no tombstone before its retention has ended.
 //!
 //! After a rewind, the writer probes for the tail, and reads the records of which it does not know whether they are
-//! kept. A key whose newest record is lost may then be missing (ADR 0088).
+//! kept. A key whose newest record is lost may then be missing (docs/contributors/design/recovery.md#rewinds).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Bringing the drives of an open data directory online: identifying and locking them, adding shards, creating their
-//! directories, and choosing each drive's log limit. See ADR 0074.
+//! directories, and choosing each drive's log limit. See docs/contributors/design/drives.md.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

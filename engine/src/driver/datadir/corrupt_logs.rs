@@ -1,4 +1,5 @@
-//! Logs that a cluster node has set aside, because their index is corrupt (ADR 0022).
+//! Logs that a cluster node has set aside, because their index is corrupt
+//! (docs/contributors/design/recovery.md#corruption).
 //!
 //! The shard starts with an empty log, and its groups replace its replicas. Until they have, the old log may hold the
 //! only copy of some records, so it stays as `DIR/log/<shard>.corrupt`.

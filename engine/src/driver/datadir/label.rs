@@ -7,7 +7,7 @@
 //! 2. The label gets that number.
 //! 3. The superblock raises `incarnation_min` to it.
 //!
-//! This happens at each start, at each shutdown, and periodically in between. See ADR 0074.
+//! This happens at each start, at each shutdown, and periodically in between. See docs/contributors/design/drives.md.
 
 use std::fs;
 use std::io;

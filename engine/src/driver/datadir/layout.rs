@@ -1,7 +1,8 @@
 //! The layout of a node: its drives, the drive of each shard, and the groups with which each shard starts.
 //!
 //! Shards are divided among drives, and groups among shards, in proportion to capacity by the Sainte-Laguë method,
-//! after each has received one. See ADR 0074. This module does no I/O, and the simulator runs it too.
+//! after each has received one. See docs/contributors/design/drives.md. This module does no I/O, and the simulator runs
+//! it too.
 
 use std::fmt;
 use std::path::PathBuf;

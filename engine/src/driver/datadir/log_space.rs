@@ -2,7 +2,8 @@
 //!
 //! The limit follows the space that the logs could use. Other files may fill the file system for a while, and a start
 //! during that time must not make the shortage permanent. The directory therefore records the most space that any start
-//! has found. The record is only advice: if it is missing or invalid, the current space counts. See ADR 0027.
+//! has found. The record is only advice: if it is missing or invalid, the current space counts.
+//! See docs/contributors/design/log-space.md#the-limit-of-a-drive.
 
 use std::path::Path;
 use std::{fs, io};

@@ -5,7 +5,7 @@
 //! the rate of the other work. Writes of the log do not count.
 //!
 //! Each shard, and each background transfer, may always have one part in flight. Nothing therefore waits for another
-//! thread, and nothing starves. See ADR 0092.
+//! thread, and nothing starves. See docs/contributors/design/log.md#catch-up-reads.
 
 use std::io;
 use std::ops::Range;

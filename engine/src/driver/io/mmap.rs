@@ -30,8 +30,9 @@ use crate::shard::{CheckpointCopy, LogImage};
 
 /// Restricts the process's transparent huge pages to the mappings that request them, which are the read buffers.
 ///
-/// The kernel clears a huge page on first touch, which would stall a shard at each growth of the heap (ADR 0006). Before
-/// Linux 6.18, a system that uses huge pages for all memory allows no such exception, so they are disabled entirely.
+/// The kernel clears a huge page on first touch, which would stall a shard at each growth of the heap
+/// (docs/contributors/design/runtime.md#http-stack-and-allocator). Before Linux 6.18, a system that uses huge pages for
+/// all memory allows no such exception, so they are disabled entirely.
 pub fn restrict_huge_pages() {
     const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
     let mode = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();

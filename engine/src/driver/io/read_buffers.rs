@@ -2,7 +2,7 @@
 //!
 //! Direct I/O pins each page of its buffer, and fresh memory must be mapped and cleared first. With ordinary pages,
 //! that costs more CPU time than all other work on a large read. If the kernel provides no huge pages, the buffers
-//! consist of ordinary pages, and are still reused. See ADR 0092.
+//! consist of ordinary pages, and are still reused. See docs/contributors/design/log.md#catch-up-reads.
 
 use std::collections::VecDeque;
 use std::io;

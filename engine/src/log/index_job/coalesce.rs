@@ -1,4 +1,5 @@
-//! Coalescing of the index rows of tiered records into about one row for each stream and chunk (ADR 0010).
+//! Coalescing of the index rows of tiered records into about one row for each stream and chunk
+//! (docs/contributors/design/log.md#dead-and-tiered-rows).
 //!
 //! Such a row locates no frames, because each chunk has its own index. It only records that the records exist, with
 //! their size, timestamps and arrival time. All coalesced rows of a table point to one evicted segment, the *anchor*,

@@ -1,4 +1,5 @@
-//! The *cut* of a backup: the rows of all groups, read while no Kafka transaction commits (ADR 0081).
+//! The *cut* of a backup: the rows of all groups, read while no Kafka transaction commits
+//! (docs/contributors/design/backups.md).
 //!
 //! The groups keep changing otherwise, so the order of the phases decides which references hold in the backup:
 //!

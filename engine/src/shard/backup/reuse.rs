@@ -1,4 +1,5 @@
-//! Incremental backup: decides which records of an earlier backup, the *parent*, the server still has (ADR 0081).
+//! Incremental backup: decides which records of an earlier backup, the *parent*, the server still has
+//! (docs/contributors/design/backups.md).
 //!
 //! Equal IDs and sequence numbers do not prove that. The parent may be from another cluster, and a restore or a
 //! recovery issues both again. Records are therefore reused only if all of these hold:

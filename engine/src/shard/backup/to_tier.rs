@@ -1,4 +1,5 @@
-//! Restore of a backup that is larger than the local log: copies it into an empty tier (ADR 0081).
+//! Restore of a backup that is larger than the local log: copies it into an empty tier
+//! (docs/contributors/design/backups.md).
 //!
 //! The result is the tier of a server that has uploaded everything. A restore from the tier then builds the data
 //! directory, and aborts the open transactions. The same backup always gives the same objects, so an interrupted copy

@@ -1,4 +1,5 @@
-//! Encodes a catalog delta: the changes to a data group since its base catalog started (ADR 0107).
+//! Encodes a catalog delta: the changes to a data group since its base catalog started
+//! (docs/contributors/design/tier.md#catalogs).
 //!
 //! ```text
 //! delta             header | 2 group | 31 delta | 32 chunk changes+ | 20 keyed* | (9 rows, 33 vacant slots)+ | end

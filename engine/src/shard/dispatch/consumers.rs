@@ -1,4 +1,5 @@
-//! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers (ADR 0085).
+//! Handles the requests of consumers and subscriptions, and drives the scans and removals of consumers
+//! (docs/contributors/design/subscriptions.md).
 
 mod queries;
 mod seeks;

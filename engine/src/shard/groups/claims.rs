@@ -5,7 +5,7 @@
 //! single-use create tokens and creates a stream only for a valid token.
 //!
 //! In all other respects a storage-class shard is an ordinary shard with one group and one voter, whose driver keeps
-//! the log in object storage. See ADR 0031.
+//! the log in object storage. See docs/contributors/design/tier.md#storage-classes.
 
 use std::collections::BTreeSet;
 

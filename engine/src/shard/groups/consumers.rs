@@ -1,4 +1,5 @@
-//! Applies and stages the changes to the consumers of a group, and checks commits. See ADR 0085.
+//! Applies and stages the changes to the consumers of a group, and checks commits.
+//! See docs/contributors/design/subscriptions.md.
 
 use std::ops::Range;
 

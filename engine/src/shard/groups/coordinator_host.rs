@@ -1,5 +1,6 @@
 //! The coordinators of one Raft group, on its leader: Kafka's for topics, consumer groups and transactions, and the
-//! cluster's controller (ADR 0069). They store their state in the group's keyed rows.
+//! cluster's controller (docs/contributors/design/placement.md#the-control-plane). They store their state in the
+//! group's keyed rows.
 //!
 //! A coordinator sees the pending rows, so its responses may depend on writes that a failover would undo. Every
 //! response is therefore held until all writes up to the end of its call are applied. A deposed leader drops the host,

@@ -7,7 +7,7 @@
 //! node cannot serve. To keep reads linearizable, every request for the group other than an append waits until those
 //! entries are applied. Appends need not wait, because they are validated against the pending state.
 //!
-//! See Ongaro's dissertation, section 10.2.1, and ADR 0003.
+//! See Ongaro's dissertation, section 10.2.1, and docs/contributors/design/replication.md#raft-on-the-shared-log.
 
 use std::collections::{BTreeMap, VecDeque};
 

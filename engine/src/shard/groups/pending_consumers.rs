@@ -1,5 +1,5 @@
 //! The leader's view of the consumers of a group: their staged states, and the slices in which it scans the streams of
-//! a new consumer and removes the positions of a deleted one. See ADR 0085.
+//! a new consumer and removes the positions of a deleted one. See docs/contributors/design/subscriptions.md.
 
 use std::collections::{BTreeMap, VecDeque};
 

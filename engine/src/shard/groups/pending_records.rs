@@ -5,7 +5,7 @@
 //! *runs*, and drops a run once the tiered index has reached its last entry.
 //!
 //! A run that is only partly in the tier stays. A new leader then uploads some records again, which is harmless. See
-//! ADR 0023.
+//! docs/contributors/design/tier.md#flushes.
 
 use std::collections::VecDeque;
 

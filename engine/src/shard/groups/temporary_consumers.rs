@@ -1,4 +1,4 @@
-//! Temporary consumers, which hold the positions of unnamed subscriptions (ADR 0085).
+//! Temporary consumers, which hold the positions of unnamed subscriptions (docs/contributors/design/subscriptions.md).
 //!
 //! A session installs one in each group, and removes it at its end. The leader limits their number, and removes those
 //! that have lost their session or hold too many positions. No memory is reserved for them.

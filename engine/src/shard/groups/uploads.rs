@@ -2,7 +2,8 @@
 //!
 //! The replicas of a group share the Raft index up to which the tier has its records, but their segments differ. Each
 //! replica therefore notes the group's last entry in each segment, and whether the segment has records of the group. A
-//! group that stops uploading keeps only the segments with its records on disk. See ADR 0023 and ADR 0066.
+//! group that stops uploading keeps only the segments with its records on disk. See docs/contributors/design/tier.md
+//! and docs/contributors/design/replication.md#independent-groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 

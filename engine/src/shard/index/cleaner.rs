@@ -6,7 +6,7 @@
 //!
 //! Moved frames have no effect by themselves: no Raft entry covers them and replay ignores them. They take effect only
 //! through the table of their new segment, whose rows supersede the old ones. A later scan then finds the victim empty.
-//! A crash at any point therefore loses only the work done. See ADR 0011.
+//! A crash at any point therefore loses only the work done. See docs/contributors/design/log-space.md#log-cleaning.
 //!
 //! ```text
 //! scan counts -> victims -> scan collects rows -> log read -> moved frames in the open extent -> sealed

@@ -1,4 +1,5 @@
-//! The compaction reserve: the log space that appends must leave, so that key compaction can always run (ADR 0043).
+//! The compaction reserve: the log space that appends must leave, so that key compaction can always run
+//! (docs/contributors/design/compaction.md#the-compaction-reserve).
 //!
 //! A pass needs space for only one part of a base. But streams share segments, so the log cleaner can free one only
 //! after passes over a quarter of the streams in it. The reserve is therefore as large as all compacted streams

@@ -3,7 +3,8 @@
 //! The cleaner normally leaves such segments alone, because it would write several bytes for each byte that it frees.
 //! But dead records can be spread thinly over the whole log, for example after some replicas have moved to a new node.
 //! A *plan* then lists every segment that is worth anything. The cleaner works through it in batches, and continues
-//! after appends have resumed, so that they are not rejected again for each batch. See ADR 0011.
+//! after appends have resumed, so that they are not rejected again for each batch.
+//! See docs/contributors/design/log-space.md#log-cleaning.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,7 +9,8 @@
 //!                  tables with mostly dead rows  -> the same (see `rewrite`)
 //! ```
 //!
-//! One job runs at a time. Long work is split into batches, and the shard yields between them. See ADR 0010.
+//! One job runs at a time. Long work is split into batches, and the shard yields between them.
+//! See docs/contributors/design/log.md#index-tables.
 
 mod liveness;
 mod merge;

@@ -4,7 +4,7 @@
 //! can also outlive their segment, as *leftovers* in a recycled file. The log overwrites those, except in the file's
 //! tail, which is therefore zero-filled first. A segment that is closed early keeps its leftovers.
 //!
-//! Times are in Unix seconds. See ADR 0104.
+//! Times are in Unix seconds. See docs/contributors/design/log-space.md#erasure.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,7 @@
 //! once for all groups, and only a few messages at a time, so that the network and disks stay available for new
 //! appends. The window grows for a follower that is not catching up fast enough.
 //!
-//! See ADR 0016.
+//! See docs/contributors/design/replication.md#catch-up-from-the-log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;

@@ -11,7 +11,7 @@
 //!   it.
 //! - A follower that stays behind for lack of space is sent a snapshot, which conveys deletions without using the log.
 //!
-//! See ADR 0027, which also lists the cases in which this is not enough.
+//! See docs/contributors/design/log-space.md#a-full-log, which also lists the cases in which this is not enough.
 
 use std::collections::BTreeMap;
 

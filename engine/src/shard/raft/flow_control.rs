@@ -6,7 +6,7 @@
 //! Each follower divides its free space among the groups of its shard, and reports that *window* with its disk
 //! pressure. The windows of all groups and leaders that share a log thus fit into it. A leader pauses the writes of a
 //! group while its uncommitted entries fill the window of a quorum. A group can exceed its window by one extent, for
-//! which the follower keeps room if it can. See ADR 0027.
+//! which the follower keeps room if it can. See docs/contributors/design/log-space.md#a-full-log.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! earlier term that will ever commit has been applied. An append that has not appeared by then never took effect,
 //! unless the cache has missed it. Only the forwarding node can judge that, because it knows the age of the append.
 //!
-//! See ADR 0071.
+//! See docs/contributors/design/peers.md#forwarding.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -9,8 +9,8 @@
 //!   fault at different times; without confirmation, the first to notice would transfer all its groups.
 //! - **Balancing:** the preferred node (near the clients, or the group's home) is healthy and has been for a while.
 //!
-//! The model only chooses. `Replicator::rebalance_leaders` performs the transfer, and Raft keeps it safe. See ADRs 0037
-//! and 0069.
+//! The model only chooses. `Replicator::rebalance_leaders` performs the transfer, and Raft keeps it safe.
+//! See docs/contributors/design/placement.md.
 
 mod bucket;
 mod disk;

@@ -1,4 +1,5 @@
-//! Collects the shard's renewals and its health report into one heartbeat for each peer (ADR 0095).
+//! Collects the shard's renewals and its health report into one heartbeat for each peer
+//! (docs/contributors/design/replication.md#idle-groups).
 
 use model::{GroupId, NodeId};
 use replication::Renewal;

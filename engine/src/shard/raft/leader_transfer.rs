@@ -11,7 +11,8 @@
 //! 2. The leader sends `TimeoutNow`, which cannot be revoked. Writes stay paused for up to an election timeout, because
 //!    a transferee that campaigns without the latest entry deposes the leader and cannot replace it.
 //!
-//! The pause normally lasts about two messages and one synced write. See ADR 0037.
+//! The pause normally lasts about two messages and one synced write.
+//! See docs/contributors/design/placement.md#leader-placement.
 
 use std::collections::BTreeMap;
 

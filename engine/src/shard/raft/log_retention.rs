@@ -6,7 +6,8 @@
 //!
 //! Retention never causes an append to be rejected. The entries' metadata may use as much memory as the index, and the
 //! segments at most half of the log; the segments are also released as soon as the log runs short. Beyond these bounds
-//! the follower may need another snapshot, which transfers only the records that it still lacks. See ADR 0016.
+//! the follower may need another snapshot, which transfers only the records that it still lacks.
+//! See docs/contributors/design/replication.md#snapshots.
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 //!
 //! A leader keeps its role while a quorum responds to heartbeats. A follower that is installing a snapshot responds to
 //! heartbeats but cannot acknowledge entries, so leadership alone does not show that appends succeed. This module
-//! checks the commit quorum without writing an entry. See ADR 0039.
+//! checks the commit quorum without writing an entry. See docs/contributors/design/operations.md#health-checks.
 
 use model::{GroupId, NodeId};
 

@@ -8,7 +8,7 @@
 //! entries in a closed segment -> read from the log -> copies, in order -> last copy durable -> originals obsolete
 //! ```
 //!
-//! A shard relocates one group at a time. See ADR 0066.
+//! A shard relocates one group at a time. See docs/contributors/design/replication.md#independent-groups.
 
 use std::ops::Range;
 

@@ -10,7 +10,7 @@
 //!                       committed -> apply the entries that are also durable here
 //! ```
 //!
-//! See ADR 0003.
+//! See docs/contributors/design/replication.md#raft-on-the-shared-log.
 
 use std::collections::VecDeque;
 

@@ -19,7 +19,8 @@
 //! the next group, whose dead records may be what fills the log. An install is also suspended if it has no
 //! source, or if no source has some of its records.
 //!
-//! A new replica starts in that state too, with nothing. See ADRs 0016 and 0068.
+//! A new replica starts in that state too, with nothing. See docs/contributors/design/replication.md#snapshots and
+//! docs/contributors/design/placement.md#membership.
 
 pub(crate) mod fetcher;
 pub(crate) mod response;

@@ -4,7 +4,7 @@
 //! ranges that its reply needs at once, and scans them when the last one has arrived.
 //!
 //! The buffers of all reads in flight share a budget. While it is exhausted, further reads wait in a FIFO queue.
-//! Appends, replication and the cleaner do not use the budget. See ADR 0092.
+//! Appends, replication and the cleaner do not use the budget. See docs/contributors/design/log.md#catch-up-reads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! The leader's side of subscriptions: the members of each consumer, and their long polls for turns (ADR 0085).
+//! The leader's side of subscriptions: the members of each consumer, and their long polls for turns
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! All of this is in the leader's memory. After an election, the sessions attach again, and continue at the committed
 //! positions.

@@ -1,5 +1,5 @@
 //! Reads of evicted records from the tier. Each request fetches as much as one reply can hold, from as many chunks as
-//! that takes (ADR 0105).
+//! that takes (docs/contributors/design/tier.md#reads).
 
 use model::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX};
 use tiering::{DISTANT_CHUNKS_MAX, ReadPattern, TierQuery, TierRead};

@@ -13,7 +13,8 @@
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
 //! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. The adopted
-//! objects may have the formats of a higher feature level, so the first change is always that level. See ADR 0088.
+//! objects may have the formats of a higher feature level, so the first change is always that level.
+//! See docs/contributors/design/recovery.md#rewinds.
 
 mod chunks;
 mod copy;

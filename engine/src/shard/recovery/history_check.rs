@@ -2,7 +2,8 @@
 //!
 //! A leader writes to the tier only after an entry has recorded its term. The group's lineage therefore bounds the terms
 //! and indexes of its own objects, however far the log has advanced while the bucket was unreachable. Any object beyond
-//! that bound is positive evidence of another history. See ADR 0098.
+//! that bound is positive evidence of another history.
+//! See docs/contributors/design/recovery.md#a-tier-with-another-history.
 
 use model::planted_bugs::planted;
 use tiering::inventory::InventoryStore;

@@ -4,8 +4,8 @@
 //! records are all in the tier, and a log that continues after it.
 //!
 //! A chunk contains only records of applied entries, regardless of which node uploaded it and whether its group
-//! recorded the upload. Every intact chunk is therefore used, up to the first gap in each stream (see `adopt`). See ADR
-//! 0023 and ADR 0098.
+//! recorded the upload. Every intact chunk is therefore used, up to the first gap in each stream (see `adopt`).
+//! See docs/contributors/design/tier.md and docs/contributors/design/recovery.md#restore-from-the-tier.
 
 mod adopt;
 pub(crate) mod final_frames;

@@ -4,7 +4,8 @@
 //! appends continue, so like a checkpoint its rows are current to different entries.
 //!
 //! A restore finds appended records in the chunks, whether or not a catalog lists them. A large catalog therefore waits
-//! while only records are appended and expire, until it costs little compared with their upload (ADR 0107).
+//! while only records are appended and expire, until it costs little compared with their upload
+//! (docs/contributors/design/tier.md#catalogs).
 //!
 //! A large group uploads only its changes since a base catalog (see [`base`]). To everything else in the shard, such a
 //! delta is a catalog like any other.

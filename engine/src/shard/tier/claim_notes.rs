@@ -9,7 +9,7 @@
 //!
 //! The deletion of a claim needs no note. If a restore brings the claim back, it has no stream and is removed again.
 //!
-//! See ADR 0031.
+//! See docs/contributors/design/tier.md#storage-classes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

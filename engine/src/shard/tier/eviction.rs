@@ -1,7 +1,8 @@
 //! Eviction of the segments that are in the tier, oldest first.
 //!
 //! A segment is *pending* while the tier lacks records that some group has in it. Eviction passes over pending
-//! segments, so the log keeps recycling the others while a group cannot upload. See ADR 0066.
+//! segments, so the log keeps recycling the others while a group cannot upload.
+//! See docs/contributors/design/replication.md#independent-groups.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The segment stays open, so a flush uses no log space. It has no table yet, and the rows come from the in-memory
-//! index. All groups of a shard flush together, because their jobs read the same blocks. See ADR 0023.
+//! index. All groups of a shard flush together, because their jobs read the same blocks.
+//! See docs/contributors/design/tier.md#flushes.
 
 use std::ops::Range;
 

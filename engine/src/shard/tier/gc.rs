@@ -367,8 +367,9 @@ impl Tier {
         let listed = &step.groups[slot].applied.tiered.chunks;
         self.per_group[slot].may_have_orphans = orphans.iter().any(|id| is_held(id) && !listed.contains(*id));
         planted!(orphans.retain(|id| !is_held(id)), UnadoptedChunksDeleted => ());
-        // Version 0.5.0 uploaded some appends in objects that are in no chunk list (ADR 0031). They are kept until the
-        // listed chunks have all records of earlier leaders.
+        // Version 0.5.0 uploaded some appends in objects that are in no chunk list
+        // (docs/contributors/design/tier.md#streams-outside-a-class-shard). They are kept until the listed chunks have
+        // all records of earlier leaders.
         let group @ Group { leader_state, applied, .. } = &step.groups[slot];
         let has_all =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.start_index <= applied.tiered.up_to);

@@ -1,4 +1,5 @@
-//! The recovery point: the age of the oldest acknowledged change that a restore from the tier would lack (ADR 0098).
+//! The recovery point: the age of the oldest acknowledged change that a restore from the tier would lack
+//! (docs/contributors/design/recovery.md#the-recovery-point).
 //!
 //! A leader knows when it applied its own changes, and when they reached the tier. It does not know that of its
 //! predecessor's changes. They are usually younger than [`usual_age_max_us`], so it assumes that age until it has saved

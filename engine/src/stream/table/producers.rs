@@ -1,4 +1,5 @@
-//! The bound on the idempotent Kafka producers of a Raft group, and the totals of their open transactions (ADR 0091).
+//! The bound on the idempotent Kafka producers of a Raft group, and the totals of their open transactions
+//! (docs/contributors/design/access.md#kafkas-pools).
 //!
 //! A producer is never evicted while it can still retry. Once the group has many producers, each new one evicts idle
 //! ones. If the holder of its stream has still used up its share, the leader refuses the new producer.

@@ -2,7 +2,7 @@
 //!
 //! An append can give every matching consumer a position, and must not be refused for that. One position is therefore
 //! reserved for each pair of a consumer and a stream that it follows. New streams and consumers are admitted against
-//! these reservations (ADR 0085).
+//! these reservations (docs/contributors/design/subscriptions.md).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! The bounds on the idempotent writers of a Raft group (ADR 0084).
+//! The bounds on the idempotent writers of a Raft group (docs/contributors/design/clients.md#idempotent-appends).
 //!
 //! No append is refused for them. An evicted writer can continue, but the outcome of its retries may be unknown.
 //!

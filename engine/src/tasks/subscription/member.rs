@@ -1,4 +1,5 @@
-//! Flow control for the session of a consumer's member (ADR 0100).
+//! Flow control for the session of a consumer's member
+//! (docs/contributors/design/subscriptions.md#flow-control-and-retries).
 //!
 //! The leaders decide which streams a member gets. Its session decides when it sends their records, from the reports
 //! in the member's commits:

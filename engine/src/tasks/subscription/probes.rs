@@ -1,4 +1,5 @@
-//! The search for a record that kills the members of a consumer (ADR 0100).
+//! The search for a record that kills the members of a consumer
+//! (docs/contributors/design/subscriptions.md#flow-control-and-retries).
 //!
 //! When members are lost repeatedly, the leaders mark the turns of their streams as *probes*. A session keeps its
 //! probes apart, so that the next loss has few suspects:

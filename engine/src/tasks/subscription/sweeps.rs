@@ -1,4 +1,5 @@
-//! Limits the groups whose backlog a member reads from the tier at the same time (ADR 0105).
+//! Limits the groups whose backlog a member reads from the tier at the same time
+//! (docs/contributors/design/tier.md#sweeps).
 //!
 //! Each such group needs a few chunks in the tier's cache. So only a few groups are *active*, and the others wait until
 //! one has had its share, hangs or is done. A group has no turns between a report and the next grant. As in

@@ -1,4 +1,5 @@
-//! The temporary consumer of an unnamed subscription in one group, as its session sees it (ADR 0085).
+//! The temporary consumer of an unnamed subscription in one group, as its session sees it
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! Its positions are replicated like those of a named consumer, so the subscription survives elections and moves. The
 //! session commits what it has delivered. That only frees memory, so it happens in batches and late. Before the session

@@ -1,4 +1,5 @@
-//! Flow control for the session of a member, measured in work instead of bytes (ADR 0100).
+//! Flow control for the session of a member, measured in work instead of bytes
+//! (docs/contributors/design/subscriptions.md#flow-control-and-retries).
 //!
 //! Nothing can take an event back once it is in the member's buffers. A handover, a seek or a new leader would have to
 //! wait for all of them, or repeat them. The session therefore sends only about two seconds of work.

@@ -1,4 +1,5 @@
-//! The rule by which a node with drives moves to a new epoch without a restart (ADR 0075).
+//! The rule by which a node with drives moves to a new epoch without a restart
+//! (docs/contributors/design/drives.md#drive-failures).
 //!
 //! A drive takes its replicas and tombstones with it, so the node no longer knows which member IDs it has used. It
 //! therefore creates only members of an epoch in which it has lost no drive. Drives can change in any way while the

@@ -1,4 +1,4 @@
-//! The placement of replicas on the drives and shards of one node (ADR 0075).
+//! The placement of replicas on the drives and shards of one node (docs/contributors/design/drives.md#drive-failures).
 //!
 //! A new replica goes to the drive with the least *pressure*: its replicas and their bytes, divided by its capacity.
 //! There it goes to the shard with the fewest replicas. A replica is *misplaced* if that rule would put it somewhere

@@ -1,4 +1,5 @@
-//! The controller's rules for members that are lost with a drive, or are on a drive that has too many (ADR 0075).
+//! The controller's rules for members that are lost with a drive, or are on a drive that has too many
+//! (docs/contributors/design/drives.md#drive-failures).
 //!
 //! Only a node knows its drives. It reports members, and the controller replaces them like any others. A successor on
 //! the same node has the node's current epoch, and the node's agent chooses its drive.

@@ -1,4 +1,5 @@
-//! The moves that take a replica to another drive or shard of its node (ADR 0075).
+//! The moves that take a replica to another drive or shard of its node
+//! (docs/contributors/design/drives.md#drive-failures).
 //!
 //! A group has at most one member on each node, so a replacement in place lowers its redundancy during the copy. If
 //! another node can take the replica, it therefore makes a *detour*: it moves there, and then back. Balancing must not

@@ -1,4 +1,5 @@
-//! `millrace backup delete`: deletes backups, except for the chunks that other backups need (ADR 0081).
+//! `millrace backup delete`: deletes backups, except for the chunks that other backups need
+//! (docs/contributors/design/backups.md).
 //!
 //! A deleted backup loses its manifest and gains a tombstone. Objects are removed only from folders with a tombstone.
 //! Each run cleans all of those folders, so an interrupted deletion can be repeated.

@@ -1,4 +1,5 @@
-//! Selects the backup whose chunks a new one may reuse, and protects them from a concurrent deletion (ADR 0081).
+//! Selects the backup whose chunks a new one may reuse, and protects them from a concurrent deletion
+//! (docs/contributors/design/backups.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

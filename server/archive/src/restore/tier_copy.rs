@@ -1,4 +1,5 @@
-//! `millrace restore --tier`: copies a backup into an empty tier, from which the restore then continues (ADR 0081).
+//! `millrace restore --tier`: copies a backup into an empty tier, from which the restore then continues
+//! (docs/contributors/design/backups.md).
 
 use std::io;
 use std::process::ExitCode;

@@ -147,7 +147,7 @@ impl TierSource<'_> {
 }
 
 /// Finds the streams of a tier that request a class, but are not in its shard. Version 0.5.0 gave them the durability
-/// of that class (ADR 0031).
+/// of that class (docs/contributors/design/tier.md#streams-outside-a-class-shard).
 fn native_fallbacks(groups: &[TieredGroup]) -> Result<NativeFallbacks, ExitCode> {
     let mut fallbacks = NativeFallbacks::default();
     for group in groups {

@@ -5,7 +5,8 @@
 //! once most members have one of them, so that a rolling change never sends all groups to a few nodes.
 //!
 //! Nodes that advertise the same address report that as a condition, because clients would reach only one of them. A
-//! missing listener is only logged, because a condition would stop a rolling change. See ADR 0080.
+//! missing listener is only logged, because a condition would stop a rolling change.
+//! See docs/contributors/design/kafka.md#listeners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

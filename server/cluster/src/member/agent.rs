@@ -1,7 +1,7 @@
 //! The task that drives this node's [`Agent`], and the task that caches the cluster map.
 //!
 //! The agent makes all decisions. Its task polls it after every change of the map or of a replica, and otherwise once
-//! a second, for the heartbeat. See ADR 0069.
+//! a second, for the heartbeat. See docs/contributors/design/placement.md#the-control-plane.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -89,7 +89,8 @@ impl AgentTask {
 
     /// Polls the agent and executes its actions. Does not return after one that ends the process.
     async fn poll(self: &Rc<Self>) {
-        // The handshake misses a copy that is only seconds old, but a leader's heartbeat reveals it (ADR 0026).
+        // The handshake misses a copy that is only seconds old, but a leader's heartbeat reveals it
+        // (docs/contributors/design/peers.md#stale-directories-and-clocks).
         if self.worker.health.shards().iter().any(|shard| shard.groups.has_lost_state) {
             return self.restart_in_new_epoch(0, "entries that this node acknowledged are missing").await;
         }

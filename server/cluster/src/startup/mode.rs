@@ -7,7 +7,8 @@
 //! | Yes | No | Yes | Creates a cluster of one, once all other nodes in `--join` show that they are empty |
 //! | Yes | No | No | Waits until it has joined or created a cluster |
 //!
-//! The first part of a restore creates a cluster of one, and each other part waits until it has joined (ADR 0081).
+//! The first part of a restore creates a cluster of one, and each other part waits until it has joined
+//! (docs/contributors/design/backups.md).
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -392,5 +393,5 @@ fn reject_data_loss(config: &NodeConfig, file: &ClusterFile) -> anyhow::Result<(
 }
 
 /// Number of data groups in a new cluster without `--raft-groups`. It does not depend on the machine, so that all nodes
-/// agree on it. See ADR 0001.
+/// agree on it. See docs/contributors/design/log.md#the-number-of-groups.
 pub const GROUPS_DEFAULT: u32 = 120;

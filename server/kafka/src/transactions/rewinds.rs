@@ -1,4 +1,5 @@
-//! The driver of the [`RewindTask`], which ends the transactions that a restore or a recovery has left open (ADR 0088).
+//! The driver of the [`RewindTask`], which ends the transactions that a restore or a recovery has left open
+//! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! A recovered group can also have lost changes to its partitions, so all topics are synced again first.
 

@@ -1,4 +1,4 @@
-//! The limit on the rate at which one holder adds changes to the audit log (ADR 0091).
+//! The limit on the rate at which one holder adds changes to the audit log (docs/contributors/design/access.md#shares).
 //!
 //! Only age and the operator remove the record of a change, so without a limit one client could fill the log. Each
 //! holder has a token bucket of bytes. A change is charged before it starts, so that concurrent ones cannot exceed the

@@ -1,4 +1,5 @@
-//! The permissions of a client: its credential's own grants, and those stored for its principals (ADR 0077).
+//! The permissions of a client: its credential's own grants, and those stored for its principals
+//! (docs/contributors/design/access.md).
 //!
 //! A check tries the credential's own grants first, which takes no lock. Stored grants are cached with their version,
 //! so a handle that lives as long as a connection sees every change.

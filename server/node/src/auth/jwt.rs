@@ -1,7 +1,8 @@
 //! Authentication with JSON Web Tokens, from an OpenID Connect provider or from applications that sign their own.
 //!
 //! The `iss` claim selects the keys. Nothing else in a token is believed before its signature is verified, and no URL
-//! or key in its header is ever used. See ADR 0078 and docs/guides/access.md.
+//! or key in its header is ever used. See docs/contributors/design/access.md#jwts-and-certificates and
+//! docs/guides/access.md.
 
 pub(crate) mod applications;
 pub mod cache;

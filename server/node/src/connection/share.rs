@@ -1,4 +1,5 @@
-//! Counts a connection towards the shares of the client that has authenticated on it (ADR 0091).
+//! Counts a connection towards the shares of the client that has authenticated on it
+//! (docs/contributors/design/access.md#shares).
 //!
 //! The connection of a proxy carries the requests of many clients. It counts for the latest one.
 

@@ -1,4 +1,5 @@
-//! The eviction of connections that have not authenticated, so that they cannot lock out other clients (ADR 0091).
+//! The eviction of connections that have not authenticated, so that they cannot lock out other clients
+//! (docs/contributors/design/access.md#shares).
 //!
 //! At `connections-max`, a new connection replaces one of the address that has the most. Only the oldest connections of
 //! that address are candidates, because a new one is idle too until its first bytes arrive.

@@ -2,7 +2,8 @@
 //!
 //! The leaders' reports name the voters of each group, and show whether it has enough of them. A stale success could
 //! cost a group its quorum, though, and a report can be seconds old. Each check therefore also fetches the commit index
-//! of every group from its leader, and waits for each voter to apply that entry. See ADRs 0039 and 0071.
+//! of every group from its leader, and waits for each voter to apply that entry.
+//! See docs/contributors/design/operations.md#health-checks and docs/contributors/design/peers.md#forwarding.
 //!
 //! With `?scope=node`, it waits only for this node's replicas. Kubernetes uses that as a startup probe.
 //! Replicas that were lost with a drive do not count, because their rebuild may never come, and the node can serve.

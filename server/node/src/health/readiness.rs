@@ -7,7 +7,8 @@
 //! A halted node is never ready, so that a load balancer sends clients to another deployment.
 //!
 //! Data groups do not count. One without a quorum is unavailable through every node, and would remove all of them from
-//! their load balancer. See ADRs 0039 and 0071.
+//! their load balancer. See docs/contributors/design/operations.md#health-checks and
+//! docs/contributors/design/peers.md#forwarding.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

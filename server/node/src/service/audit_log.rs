@@ -1,4 +1,4 @@
-//! The tasks that write the audit log (ADR 0079).
+//! The tasks that write the audit log (docs/contributors/design/access.md#the-audit-log).
 //!
 //! They use ordinary appends, so a full log refuses them, and its last space stays with the operations that free some.
 //! No request waits for them.

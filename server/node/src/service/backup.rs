@@ -1,4 +1,5 @@
-//! The requests of `millrace backup` that read no data: the pause of Kafka commits (ADR 0081), and the completion.
+//! The requests of `millrace backup` that read no data: the pause of Kafka commits
+//! (docs/contributors/design/backups.md), and the completion.
 
 use coordinators::transactions::CommitStatus;
 use engine::call;

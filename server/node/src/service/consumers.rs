@@ -1,4 +1,5 @@
-//! Named consumers: create, get, list and delete, and the lookups of their sessions (ADR 0085).
+//! Named consumers: create, get, list and delete, and the lookups of their sessions
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! The methods of [`Caller`] take names as the client sent them, and check the permissions themselves.
 

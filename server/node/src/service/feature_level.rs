@@ -1,4 +1,5 @@
-//! The gate for requests that need a finalized upgrade. A request never raises the feature level (ADR 0087).
+//! The gate for requests that need a finalized upgrade. A request never raises the feature level
+//! (docs/contributors/design/upgrades.md).
 
 use model::{Failure, Feature, Rejected};
 

@@ -1,4 +1,4 @@
-//! Stored grants: list, add and remove (ADR 0077).
+//! Stored grants: list, add and remove (docs/contributors/design/access.md).
 //!
 //! In a cluster, the dispatcher has refreshed the metadata before any of these run, so local lookups are linearizable.
 

@@ -1,5 +1,6 @@
 //! Queries the leaders of all Raft groups for their progress with the tier: for the recovery point that `millrace
-//! restore` prints (ADR 0098), and for the result of `millrace cluster recover`.
+//! restore` prints (docs/contributors/design/recovery.md#the-recovery-point), and for the result of `millrace cluster
+//! recover`.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Restore of one stream or topic from a backup (ADR 0081): authorizes and validates each step, and passes it to the
-//! stream's shard or to the registry.
+//! Restore of one stream or topic from a backup (docs/contributors/design/backups.md): authorizes and validates each
+//! step, and passes it to the stream's shard or to the registry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Token activity: the latest use of each access token (docs/guides/access.md, ADR 0079).
+//! Token activity: the latest use of each access token (docs/guides/access.md,
+//! docs/contributors/design/access.md#token-activity).
 //!
 //! A worker notes only a token's first use in each minute, and stores it in the registry unless another worker has
 //! already done so. Every node therefore has the same result, which survives restarts and the loss of nodes.

@@ -1,4 +1,5 @@
-//! The setting `advertise`: the address at which clients reach this node's HTTP and gRPC port (ADR 0083).
+//! The setting `advertise`: the address at which clients reach this node's HTTP and gRPC port
+//! (docs/contributors/design/clients.md#the-grpc-api).
 
 use std::net::SocketAddr;
 use std::str::FromStr;

@@ -1,4 +1,5 @@
-//! Named Kafka listeners: the value of `kafka-listeners`, and its validation (ADR 0080).
+//! Named Kafka listeners: the value of `kafka-listeners`, and its validation
+//! (docs/contributors/design/kafka.md#listeners).
 //!
 //! `kafka-listen` and `kafka-advertise` are a short form of the listener `default`.
 

@@ -2,7 +2,7 @@
 //!
 //! A handler's charges end with the handler, but the shard or the other node still executes its request. The reply's
 //! slot therefore takes an equal charge until the reply arrives. Otherwise a client that cancels its requests would
-//! have no limit on the work that it queues (ADR 0091).
+//! have no limit on the work that it queues (docs/contributors/design/access.md#shares).
 
 use std::rc::Rc;
 

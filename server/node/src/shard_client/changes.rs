@@ -1,4 +1,5 @@
-//! Recognizes the operations that are administrative changes, and describes them for the audit log (ADR 0079).
+//! Recognizes the operations that are administrative changes, and describes them for the audit log
+//! (docs/contributors/design/access.md#the-audit-log).
 //!
 //! Every protocol changes things by sending an operation to a shard, so a new protocol or endpoint is audited without
 //! any code of its own. The matches are exhaustive, so that a new operation needs a decision.

@@ -3,7 +3,7 @@
 //! A lookup in the directory writes to its lock and to the entry's reference count, so those cache lines would move
 //! between cores for every request. A lookup of a copy only reads the directory's *generation*. The directory increases
 //! the generation under its lock with each change, which discards all copies. A copy is therefore never older than what
-//! the directory would return. See ADR 0076.
+//! the directory would return. See docs/contributors/design/runtime.md#many-cores.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,5 @@
-//! Finding a stream by the ID that clients know, and the addresses of its leader and replicas (ADR 0083).
+//! Finding a stream by the ID that clients know, and the addresses of its leader and replicas
+//! (docs/contributors/design/clients.md#the-grpc-api).
 
 use std::cell::RefCell;
 

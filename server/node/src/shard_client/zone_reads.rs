@@ -1,7 +1,8 @@
 //! Reads from a replica in this node's zone, so that their records need not cross zones.
 //!
 //! The first request of a read passes a read barrier. Later ones need none: a reply is accepted only if its tail is not
-//! below the tail that the read has already seen. The leader decides whenever a follower fails. See ADR 0072.
+//! below the tail that the read has already seen. The leader decides whenever a follower fails.
+//! See docs/contributors/design/replication.md#follower-reads.
 
 use std::future::Future;
 use std::pin::Pin;

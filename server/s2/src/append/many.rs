@@ -1,4 +1,5 @@
-//! The multiplexed append: one call carries appends to many streams (ADR 0102).
+//! The multiplexed append: one call carries appends to many streams
+//! (docs/contributors/design/clients.md#multiplexed-appends).
 //!
 //! Each entry runs the code of a single request, and its result is sent as soon as it is complete. The model is TiKV's
 //! `BatchCommands`.

@@ -1,4 +1,5 @@
-//! Connection steering: the hint with which a gRPC client finds the worker of its shard (ADR 0094).
+//! Connection steering: the hint with which a gRPC client finds the worker of its shard
+//! (docs/contributors/design/runtime.md#connection-steering).
 //!
 //! Only the leader knows that worker, and it changes when the leader or the replica moves. The hint is therefore part
 //! of each acknowledgement that came from another worker.

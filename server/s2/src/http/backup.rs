@@ -1,4 +1,5 @@
-//! The endpoint through which `millrace backup` reads the groups of a server or cluster (ADR 0081).
+//! The endpoint through which `millrace backup` reads the groups of a server or cluster
+//! (docs/contributors/design/backups.md).
 
 use std::rc::Rc;
 

@@ -2,7 +2,7 @@
 //!
 //! The files contain no data, so they need no token. The page calls the API with the user's token, like any other
 //! client. Every path other than `/console/sign-in.json` and those in `/console/assets/` returns the page, which
-//! selects its view by the path. See ADR 0046.
+//! selects its view by the path. See docs/contributors/design/operations.md#the-console.
 
 use std::sync::OnceLock;
 
@@ -53,7 +53,8 @@ pub(super) async fn respond(
     response
 }
 
-/// Returns the parameters for signing in through the OpenID Connect provider (ADR 0078).
+/// Returns the parameters for signing in through the OpenID Connect provider
+/// (docs/contributors/design/access.md#jwts-and-certificates).
 fn sign_in_response(sign_in: Result<Option<ConsoleSignIn>, &str>) -> HttpResponse {
     let mut response = match sign_in {
         Ok(oidc) => response::json(StatusCode::OK, json!({ "oidc": oidc }).to_string()),

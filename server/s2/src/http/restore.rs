@@ -1,4 +1,4 @@
-//! The endpoint through which one stream or topic is restored from a backup (ADR 0081).
+//! The endpoint through which one stream or topic is restored from a backup (docs/contributors/design/backups.md).
 
 use std::rc::Rc;
 

@@ -2,7 +2,8 @@
 //!
 //! Only a reply shows where the next one starts. But replies often cover equally many sequence numbers, because their
 //! batches are full or the appends are alike. The following reads can then start early. Such a read is used only if it
-//! is exactly the read that the session needs next, so a wrong prediction costs work and never records. See ADR 0092.
+//! is exactly the read that the session needs next, so a wrong prediction costs work and never records.
+//! See docs/contributors/design/log.md#catch-up-reads.
 
 use std::collections::VecDeque;
 

@@ -3,7 +3,7 @@
 //! The `h2` crate writes and flushes each DATA frame by itself, so a read reply of 4 MiB takes 256 system calls. This
 //! wrapper collects such frames. It skips a flush that directly follows a collected write, and wakes the connection's
 //! task instead. `h2` flushes whenever it is polled, so the data leaves as soon as no further frame is ready. See
-//! ADR 0092.
+//! docs/contributors/design/log.md#catch-up-reads.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};

@@ -1,4 +1,4 @@
-"""The path of an append (ADR 0101). Each module uses those below it.
+"""The path of an append (docs/contributors/design/clients.md#python-and-typescript). Each module uses those below it.
 
 queue        orders the calls of one handle
 cache        lends idle writers to handles

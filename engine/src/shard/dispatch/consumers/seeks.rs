@@ -1,4 +1,5 @@
-//! Seeks in one group: the fence against superseded seeks, and the positions that a seek sets (ADR 0085).
+//! Seeks in one group: the fence against superseded seeks, and the positions that a seek sets
+//! (docs/contributors/design/subscriptions.md#seeks).
 //!
 //! Both are decided against the applied state. While a staged change could alter the decision, the leader replies that
 //! it is busy, and the worker repeats the request.

@@ -1,4 +1,5 @@
-//! Keeps a leader from writing to a tier that has another history of its group (ADR 0098).
+//! Keeps a leader from writing to a tier that has another history of its group
+//! (docs/contributors/design/recovery.md#a-tier-with-another-history).
 //!
 //! ```text
 //! new leader -> list the tier -> only own objects -> BeginWriting entry -> uploads, catalogs and deletions

@@ -1,4 +1,5 @@
-//! Completes the rewind of a group that this node leads, after a restore, a recovery or an abandonment (ADR 0088).
+//! Completes the rewind of a group that this node leads, after a restore, a recovery or an abandonment
+//! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! ```text
 //! skip sequence numbers -> upload all records -> adopt from the tier -> serve reads

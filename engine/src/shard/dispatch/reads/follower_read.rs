@@ -1,7 +1,8 @@
 //! Serves the reads of a whole group's state, and reads on replicas that need not lead.
 //!
 //! The sender of a follower read has obtained a read index from the leader. A replica that has applied this index has
-//! everything that any client had observed by then. See Ongaro's dissertation, section 6.4, and ADR 0072.
+//! everything that any client had observed by then. See Ongaro's dissertation, section 6.4, and
+//! docs/contributors/design/replication.md#follower-reads.
 
 use model::GroupId;
 use model::planted_bugs::planted;

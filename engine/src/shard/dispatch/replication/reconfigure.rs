@@ -1,7 +1,7 @@
 //! Moves the groups that this node leads towards their targets in the cluster map, one configuration entry at a time.
 //!
 //! A configuration needs no free space, because a move is how a full node gets relief. It therefore has an entry of
-//! its own, which a follower accepts however full its log is. See ADR 0068.
+//! its own, which a follower accepts however full its log is. See docs/contributors/design/placement.md#membership.
 
 use replication::MembershipStep;
 

@@ -1,4 +1,5 @@
-//! Executes the agent's commands, which create, remove and force the replicas of a running shard (ADR 0068).
+//! Executes the agent's commands, which create, remove and force the replicas of a running shard
+//! (docs/contributors/design/placement.md#membership).
 //!
 //! ```text
 //! command -> the replica is paused -> a checkpoint starts: its state changes -> the checkpoint is committed

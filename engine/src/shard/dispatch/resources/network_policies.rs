@@ -1,4 +1,4 @@
-//! The rules that connect access tokens and network policies (ADR 0077).
+//! The rules that connect access tokens and network policies (docs/contributors/design/access.md).
 //!
 //! Both belong to the metadata group, and each change is checked against the pending state of the other kind. Of a
 //! concurrent issue and deletion, only the one that reaches the leader first can therefore succeed.

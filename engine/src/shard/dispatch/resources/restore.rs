@@ -1,4 +1,4 @@
-//! The shard's side of restoring one stream from a backup (ADR 0081).
+//! The shard's side of restoring one stream from a backup (docs/contributors/design/backups.md).
 //!
 //! The stream is created with `is_restoring` in its configuration, which makes every lookup by name fail. Its records
 //! take the append path as sparse frames, like those of key compaction. One entry then trims the stream to its

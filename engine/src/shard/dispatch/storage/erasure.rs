@@ -1,4 +1,5 @@
-//! Erases deleted data from the local disk, by freeing and zero-filling the segments that are due (ADR 0104).
+//! Erases deleted data from the local disk, by freeing and zero-filling the segments that are due
+//! (docs/contributors/design/log-space.md#erasure).
 //!
 //! ```text
 //! due and open -> closed -> with a tier: uploaded, evicted  -> checkpoint -> free -> zero-filled and deleted

@@ -1,7 +1,7 @@
 //! Group commit: operations are staged in the open extent, which is then sealed with one Raft entry per group and
 //! written.
 //!
-//! See ADR 0003.
+//! See docs/contributors/design/replication.md#raft-on-the-shared-log.
 
 use crate::shard::Dispatcher;
 use crate::shard::groups::step::Step;

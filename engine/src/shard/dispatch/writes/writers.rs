@@ -1,4 +1,5 @@
-//! Idempotent appends: replies to the retries of writers, and evicts idle writers (ADR 0084).
+//! Idempotent appends: replies to the retries of writers, and evicts idle writers
+//! (docs/contributors/design/clients.md#idempotent-appends).
 //!
 //! The worker and the client rely on one rule of sessions: if a batch fails without effect, so do all later ones. The
 //! session continues after a retry that is recognized here, so the reply to that retry must never become such a failure

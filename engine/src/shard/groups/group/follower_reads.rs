@@ -2,7 +2,7 @@
 //!
 //! A follower applies an entry once it learns of the commit, which normally waits for the next entry or heartbeat. A
 //! follower with readers therefore requests a commit broadcast. The request is soft state: the follower repeats it, and
-//! it expires at the leader. See ADR 0072.
+//! it expires at the leader. See docs/contributors/design/replication.md#follower-reads.
 
 use model::GroupId;
 use replication::control::ClusterMap;

@@ -1,4 +1,5 @@
-//! Rewrites of index tables that consist mostly of rows that are dead or can be coalesced (ADR 0010).
+//! Rewrites of index tables that consist mostly of rows that are dead or can be coalesced
+//! (docs/contributors/design/log.md#dead-and-tiered-rows).
 //!
 //! ```text
 //! liveness scan -> plan -> a checkpoint starts and is committed -> one merge for each run of neighbouring tables

@@ -1,4 +1,4 @@
-//! The assignment of a group's streams to the members of a consumer (ADR 0085).
+//! The assignment of a group's streams to the members of a consumer (docs/contributors/design/subscriptions.md).
 //!
 //! A stream's *assignee* is the member with the highest rendezvous hash (Thaler and Ravishankar, 1998), so a change of
 //! the members moves only the streams that must move. Pulsar's `Key_Shared` subscriptions work alike. A busy member

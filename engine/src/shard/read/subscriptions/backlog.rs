@@ -1,4 +1,5 @@
-//! The order in which a member gets the streams whose next records are in the tier (ADR 0105).
+//! The order in which a member gets the streams whose next records are in the tier
+//! (docs/contributors/design/tier.md#sweeps).
 //!
 //! A chunk has records of many streams, sorted by stream. If the streams took turns wherever their next records are,
 //! each would download the same bytes again. So the leader looks up the arrival time of each stream's next record,

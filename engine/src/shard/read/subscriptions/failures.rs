@@ -1,4 +1,5 @@
-//! The streams of one consumer whose delivery has failed, and the rules for their retries (ADR 0100).
+//! The streams of one consumer whose delivery has failed, and the rules for their retries
+//! (docs/contributors/design/subscriptions.md#flow-control-and-retries).
 //!
 //! A failed stream is delivered again from its position, with exponential backoff. All other streams continue, like the
 //! message groups of an SQS FIFO queue.

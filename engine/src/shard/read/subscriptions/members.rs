@@ -1,4 +1,5 @@
-//! The members of one consumer in one group: joining, leaving, and the timeouts that end a membership (ADR 0085).
+//! The members of one consumer in one group: joining, leaving, and the timeouts that end a membership
+//! (docs/contributors/design/subscriptions.md).
 //!
 //! | The member | Its streams go to the others |
 //! |---|---|

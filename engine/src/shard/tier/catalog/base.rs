@@ -1,4 +1,5 @@
-//! Chooses whether a group's next catalog is full, a new base catalog or a delta (ADR 0107).
+//! Chooses whether a group's next catalog is full, a new base catalog or a delta
+//! (docs/contributors/design/tier.md#catalogs).
 //!
 //! A delta is cumulative, so it repeats rows that have long stopped changing. A new base catalog follows once those
 //! repetitions have cost as much as it does. This is the ski rental rule, which at most doubles the lowest cost.

@@ -1,4 +1,4 @@
-//! Erasure of deleted names from the retained catalogs and notes (ADR 0107).
+//! Erasure of deleted names from the retained catalogs and notes (docs/contributors/design/tier.md#catalogs).
 //!
 //! Only newer catalogs displace old ones, so an idle group would keep the name of a deleted stream indefinitely. An
 //! object is *outdated* if it may predate a deletion. Once such an object is a day old, the leader writes further

@@ -1,4 +1,4 @@
-//! Moves the positions of a named consumer (ADR 0085).
+//! Moves the positions of a named consumer (docs/contributors/design/subscriptions.md#seeks).
 //!
 //! The worker pages through the streams of each group. It resolves the target to a sequence number for each stream, and
 //! the group logs those numbers. A request that is delayed or repeated therefore never skips a newer record.
