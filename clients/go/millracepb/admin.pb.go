@@ -348,7 +348,7 @@ type ClusterStatus struct {
 	Groups []*RaftGroup `protobuf:"bytes,13,rep,name=groups,proto3" json:"groups,omitempty"`
 	// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
 	Events []*ClusterEvent `protobuf:"bytes,14,rep,name=events,proto3" json:"events,omitempty"`
-	// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+	// The feature level, and whether an upgrade can be rolled back.
 	Upgrade       *UpgradeStatus `protobuf:"bytes,15,opt,name=upgrade,proto3" json:"upgrade,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

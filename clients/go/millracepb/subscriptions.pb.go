@@ -160,8 +160,7 @@ type SubscribeRequest struct {
 	// For a consumer: the number of events that the member handles at the same time. The window always has room for that
 	// many. At most 1,000; 0 means 1.
 	Concurrency uint32 `protobuf:"varint,10,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
-	// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event. Version
-	// 0.7.0 ignores it.
+	// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event.
 	BatchRecordsMax uint32 `protobuf:"varint,11,opt,name=batch_records_max,json=batchRecordsMax,proto3" json:"batch_records_max,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -483,8 +482,7 @@ type Delivery struct {
 	Generation uint32 `protobuf:"varint,6,opt,name=generation,proto3" json:"generation,omitempty"`
 	// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had
 	// other events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the
-	// first attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not
-	// know.
+	// first attempt. A client must accept values that it does not know.
 	RetryCause string `protobuf:"bytes,7,opt,name=retry_cause,json=retryCause,proto3" json:"retry_cause,omitempty"`
 	// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
 	MayReturn     bool `protobuf:"varint,8,opt,name=may_return,json=mayReturn,proto3" json:"may_return,omitempty"`

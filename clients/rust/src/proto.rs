@@ -2013,7 +2013,7 @@ pub struct ClusterStatus {
     /// The latest events of the nodes that responded, newest first. A node forgets its events when it restarts.
     #[prost(message, repeated, tag = "14")]
     pub events: ::prost::alloc::vec::Vec<ClusterEvent>,
-    /// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+    /// The feature level, and whether an upgrade can be rolled back.
     #[prost(message, optional, tag = "15")]
     pub upgrade: ::core::option::Option<UpgradeStatus>,
 }
@@ -5983,8 +5983,7 @@ pub struct SubscribeRequest {
     /// many. At most 1,000; 0 means 1.
     #[prost(uint32, tag = "10")]
     pub concurrency: u32,
-    /// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event. Version
-    /// 0.7.0 ignores it.
+    /// For a consumer: the maximum number of records in one event. 0 means that only the window limits an event.
     #[prost(uint32, tag = "11")]
     pub batch_records_max: u32,
     /// What to follow. It is required.
@@ -6073,8 +6072,7 @@ pub struct Delivery {
     pub generation: u32,
     /// Why the previous attempt has failed: `reported` by the member, `timed_out`, `member_lost` while it may have had
     /// other events too, or `crashed` if a member was lost while this record was its only suspect. It is empty in the
-    /// first attempt, and until an upgrade from version 0.7.0 is finalized. A client must accept values that it does not
-    /// know.
+    /// first attempt. A client must accept values that it does not know.
     #[prost(string, tag = "7")]
     pub retry_cause: ::prost::alloc::string::String,
     /// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.

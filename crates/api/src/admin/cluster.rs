@@ -32,7 +32,7 @@ pub struct ClusterStatus {
     pub queried_count: Option<u32>,
     /// The placement of the replicas, or null on a single server.
     pub placement: Option<ReplicaPlacement>,
-    /// The feature level, and whether an upgrade can be rolled back. Version 0.7.0 does not report it.
+    /// The feature level, and whether an upgrade can be rolled back.
     pub upgrade: Option<UpgradeStatus>,
     /// The number of Raft groups, including the metadata group.
     pub groups_count: u32,
