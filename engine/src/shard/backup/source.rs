@@ -180,7 +180,7 @@ impl WantedRanges {
 }
 
 /// Returns the `LOST` frame for the records from `seq_num` on of which the server finds no intact copy. Returns `None`
-/// if it can read the first one after all, or cannot tell, like version 0.7.0.
+/// if it can read the first one after all, or cannot tell.
 pub(super) async fn fetch_hole<I: BackupIo>(
     io: &mut I,
     group: GroupId,
