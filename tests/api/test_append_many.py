@@ -54,6 +54,13 @@ def test_one_request_creates_and_appends_to_streams_of_several_basins(account):
     assert streams[0].send("GET").json()["retention_policy"] == {"age": 1234}
 
 
+def test_the_stream_config_of_an_entry_can_have_any_text(account):
+    stream = account.create_basin({"create_stream_on_append": True}).stream("keyed")
+    (result,) = post(account, entry(stream, "first", stream_config={"compaction": {"key_header": "clé"}}))
+    assert "ack" in result, result
+    assert stream.send("GET").json()["compaction"]["key_header"] == "clé"
+
+
 def test_an_entry_fails_alone_with_the_error_of_a_single_append(account, basin, stream):
     records = {"records": [{"body": "refused"}]}
     cases = [

@@ -524,7 +524,9 @@ impl Bucket {
         increment(&REQUESTS.writes);
         let path = self.path(name);
         let listed = self.store.list_with_delimiter(Some(&path)).await;
-        let mut listed = self.monitor.record(Operation::List, listed.map_err(|error| to_tier_error(name, &error)))?;
+        // An empty folder is no error, so status 404 concerns the bucket, and is no evidence about any object.
+        let listed = listed.map_err(|error| TierError::Unavailable(format!("{name}: {}", error_chain(&error))));
+        let mut listed = self.monitor.record(Operation::List, listed)?;
         // Consoles and copy tools create empty objects as folder markers: `a/`, `a` or `a_$folder$`.
         let is_marker = |location: &Path| {
             *location == path || listed.common_prefixes.contains(location) || location.as_ref().ends_with("_$folder$")

@@ -49,6 +49,13 @@ async fn probe_reports_the_violated_guarantee() {
 }
 
 #[tokio::test]
+async fn a_listing_of_a_missing_bucket_is_no_evidence_of_a_lost_object() {
+    let (store, bucket) = FaultyStore::bucket();
+    store.inject_next(&[Fault::NoSuchBucket]);
+    assert!(matches!(bucket.list_sizes("catalog").await, Err(TierError::Unavailable(_))));
+}
+
+#[tokio::test]
 async fn retried_create_recognizes_its_own_object_by_content() {
     for fault in [Fault::ResponseLost, Fault::Refused, Fault::Conflict] {
         let (store, bucket) = FaultyStore::bucket();

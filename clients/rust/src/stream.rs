@@ -54,7 +54,7 @@ impl StreamClient {
     ///
     /// Fails if `json` cannot be sent in a header.
     pub fn with_create_config(mut self, json: &str) -> Result<Self, ConfigError> {
-        let value = HeaderValue::from_str(json).map_err(|_| ConfigError::InvalidStreamConfig)?;
+        let value = HeaderValue::from_bytes(json.as_bytes()).map_err(|_| ConfigError::InvalidStreamConfig)?;
         self.target.caller.headers.insert(STREAM_CONFIG_HEADER, value);
         Ok(self)
     }

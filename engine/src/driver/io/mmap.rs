@@ -33,18 +33,17 @@ use crate::shard::{CheckpointCopy, LogImage};
 /// The kernel clears a huge page on first touch, which would stall a shard at each growth of the heap
 /// (docs/contributors/design/runtime.md#http-stack-and-allocator). Before Linux 6.18, a system that uses huge pages for
 /// all memory allows no such exception, so they are disabled entirely.
+///
+/// This replaces the setting of mimalloc, which disables them for every mapping when the process starts.
 pub fn restrict_huge_pages() {
     const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
-    let mode = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
-    if mode.contains("[madvise]") {
-        return;
-    }
     let disable: libc::c_ulong = 1;
     let unused: libc::c_ulong = 0;
     // SAFETY: the call takes only integers, and only changes the size of the pages that back later mappings.
     if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, EXCEPT_ADVISED, unused, unused) } != 0 {
-        // This fails on a kernel without huge pages, where there is nothing to disable.
-        let _ = rustix::thread::disable_transparent_huge_pages(true);
+        let mode = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+        // This fails on a kernel without huge pages, where there is nothing to change.
+        let _ = rustix::thread::disable_transparent_huge_pages(!mode.contains("[madvise]"));
     }
 }
 

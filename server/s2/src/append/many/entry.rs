@@ -140,7 +140,7 @@ impl CallContext {
 fn header_value(field: &str, text: &str) -> Result<HeaderValue, ApiError> {
     // JSON may have line breaks, but a header may not.
     let line = (text.len() <= CONTROL_BYTES_MAX).then(|| text.replace(['\r', '\n'], " "));
-    line.and_then(|line| HeaderValue::try_from(line).ok())
+    line.and_then(|line| HeaderValue::from_bytes(line.as_bytes()).ok())
         .ok_or_else(|| ApiError::new(Code::BadHeader, format!("`{field}` is too long, or has a control character")))
 }
 
