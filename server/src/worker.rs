@@ -202,6 +202,11 @@ async fn serve(
     worker.services.enable_audit_log(settings);
     let shard_client = worker.services.shard_client.clone();
     spawn_essential("shard reply pump", async move { shard_client.pump().await });
+    if is_first {
+        // A rewind and the peer connections can wait for this task, and the startup for them.
+        let own = Rc::clone(&worker);
+        spawn_essential("feature level", async move { own.level_writer.follow_deployment(&own.services.router).await });
+    }
     if let (Some(cluster_context), Some(peer_connections)) = (cluster, peer_connections) {
         spawn_essential("gRPC health status", report_grpc_health(Rc::clone(&worker), Rc::clone(&tonic_services)));
         cluster::member::tasks::start_peer_tasks(&worker, cluster_context, peer_connections, &admin.history)?;
@@ -252,8 +257,6 @@ async fn serve(
         let router = worker.services.router.clone();
         spawn_essential("storage usage recorder", storage::record_hourly(shard_client, router, storage_totals));
         kafka::tasks::start_for_node(&worker);
-        let own = Rc::clone(&worker);
-        spawn_essential("feature level", async move { own.level_writer.follow_deployment(&own.services.router).await });
         let own = Rc::clone(&worker);
         spawn_essential("consumer reconciler", async move {
             own.services.run_consumer_reconciler(&own.metrics.consumers).await;

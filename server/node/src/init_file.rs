@@ -159,6 +159,10 @@ async fn with_retries<T>(request: impl AsyncFn() -> Result<T, Failure>) -> Resul
                 tracing::info!("waiting for a quorum to apply the init file");
                 sleep(RETRY_INTERVAL).await;
             }
+            Err(Failure::Unavailable(Unavailable::Rewinding)) => {
+                tracing::info!("waiting for a restore or recovery to complete before applying the init file");
+                sleep(RETRY_INTERVAL).await;
+            }
             result => return result,
         }
     }
