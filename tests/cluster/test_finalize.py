@@ -107,6 +107,7 @@ def test_a_cluster_is_finalized_only_once_every_node_supports_the_level(tmp_path
         cluster.wait_until_healthy()
         assert [node["feature_level_max"] for node in cluster.status()["nodes"]] == [5, 5, 4]
         assert f"node {last.peer} runs a version of Millrace without feature level 5" in finalize(first, "-y").stderr
+        assert "which lacks feature level 5" in finalize(last, "--yes").stderr
         assert last.terminate() == 0
         assert f"node {last.peer} is unreachable" in finalize(first, "--yes").stderr
         assert cluster.status()["upgrade"]["can_roll_back"]

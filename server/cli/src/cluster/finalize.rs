@@ -5,6 +5,7 @@ use cluster::finalization::FinalizationPlan;
 use cluster::operator::{Finalize, PlanFinalization};
 use commands::ConnectionArgs;
 use commands::output::{self, CommandError, OutputArgs, confirm, escape};
+use engine::driver::supported_level;
 use serde_json::json;
 
 use super::client::endpoint::EndpointClient;
@@ -17,6 +18,14 @@ pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: Out
     if plan.current.active < level {
         eprintln!("{}", describe(&plan));
         confirm(&format!("Finalize the upgrade at {}?", connection.url()), yes)?;
+    } else if level < supported_level() {
+        let problem = format!(
+            "the server at {} runs Millrace {}, which lacks feature level {}",
+            connection.url(),
+            escape(&plan.version),
+            supported_level()
+        );
+        return Err(CommandError::new(problem).hint("upgrade every node first").into());
     }
     let finalized = client.call(Finalize { level }).await.with_context(|| {
         CommandError::new("the finalization is not complete").hint(
