@@ -312,33 +312,23 @@ def test_deletion_creation_and_a_changing_basin_never_mix_records(encrypted_stre
 # ---------------------------------------------------------------- streams without a cipher
 
 
-def test_without_a_cipher_only_the_key_length_is_checked(stream):
+def test_without_a_cipher_a_read_checks_only_the_length_of_the_key(stream):
+    assert stream.append("x").status == 200
     for key in [KEY, "?", "not base64 at all"]:
-        assert stream.append("x", headers=with_key(key)).status == 200
         assert stream.read(with_key(key), seq_num=0).status == 200
-    assert stream.append("x", headers=with_key("A" * 45)).code == "bad_header"
     assert stream.read(with_key("A" * 45), seq_num=0).code == "bad_header"
 
 
 @pytest.mark.millrace_only
-def test_an_append_with_an_ignored_key_is_logged_and_counted(tmp_path, driver):
-    with millrace_process.Millrace(tmp_path / "data", driver) as server:
-        account = raw_http.Account(server.target)
-        encrypted = account.create_basin({"stream_cipher": "aegis-256"}).create_stream()
-        stream = account.create_basin().create_stream()
-        assert encrypted.append("x", headers=with_key()).status == 200
-        assert stream.append("x").status == 200
-        assert stream.read(with_key(), seq_num=0).status == 200
-        assert server.metric("millrace_encryption_keys_ignored_total") == 0
-
-        assert stream.append("x", headers=with_key()).status == 200
+def test_an_append_with_a_key_is_never_stored_in_plaintext(account):
+    basin = account.create_basin({"create_stream_on_append": True})
+    for stream in (basin.create_stream(), basin.stream("created-by-the-append")):
+        for key in [KEY, "not base64 at all"]:
+            response = stream.append(SECRET, headers=with_key(key))
+            assert response.code == "bad_header" and "no cipher" in response.json()["message"], response
         with Session.append(stream, with_key()) as session:
-            session.send_frame(append_input([append_record(b"x")]))
-            assert session.read_head() == 200
-            session.read_ack()
-        assert server.metric("millrace_encryption_keys_ignored_total") == 2
-        millrace_process.wait_until(lambda: server.log().count("ignoring an encryption key") == 2, "both are logged")
-        assert stream.name in server.log() and KEY not in server.log()
+            assert session.read_head() == 400
+        assert stream.tail()["seq_num"] == 0
 
 
 # ---------------------------------------------------------------- secrets on disk and in the log

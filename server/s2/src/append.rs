@@ -19,7 +19,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use model::config::StreamCipher;
 use model::grant::AccessTarget;
 use model::writer::AppendWriter;
-use model::{Batch, Failure, GroupId, Operation, Principal, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
+use model::{Batch, Failure, GroupId, Operation, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::offload::{JobQueue, offload, offload_if};
@@ -44,8 +44,6 @@ pub(crate) struct AppendRequestOptions<'a> {
     stream_id: u64,
     /// Set if the append, or the first one of the session, is idempotent.
     writer: Option<AppendWriter>,
-    /// True if a key for a stream without a cipher is an error. The S2 API must ignore such a key.
-    refuses_unused_key: bool,
 }
 
 impl<'a> AppendRequestOptions<'a> {
@@ -56,7 +54,7 @@ impl<'a> AppendRequestOptions<'a> {
     pub(crate) fn from_headers(headers: &'a HeaderMap, access: &'a Access) -> Result<Self, ApiError> {
         encryption::check_header(headers)?;
         let config = stream_config_header(headers)?;
-        Ok(Self { headers, access, config, stream_id: 0, writer: None, refuses_unused_key: false })
+        Ok(Self { headers, access, config, stream_id: 0, writer: None })
     }
 
     /// Adds the fields of an idempotent append.
@@ -67,44 +65,20 @@ impl<'a> AppendRequestOptions<'a> {
         if writer.is_some() && stream_id == 0 {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
-        // A writer is not part of S2's API, so it gets the stricter rule of gRPC.
-        Ok(Self { stream_id, writer, refuses_unused_key: self.refuses_unused_key || writer.is_some(), ..self })
+        Ok(Self { stream_id, writer, ..self })
     }
 
-    /// Adds the fields of a gRPC request, and the rules that apply only to those.
+    /// Refuses a key for a stream without a cipher, whose client expects an encryption that would not happen.
     ///
     /// # Errors
-    /// See [`Self::with_writer`].
-    pub(crate) fn for_grpc(self, stream_id: u64, writer: Option<AppendWriter>) -> Result<Self, ApiError> {
-        Self { refuses_unused_key: true, ..self }.with_writer(WriterFields { stream_id, writer })
-    }
-
-    /// Refuses or reports a key for a stream without a cipher, whose client expects an encryption that does not happen.
-    ///
-    /// # Errors
-    /// 400 `bad_header`, only for gRPC or with a writer.
-    fn check_key_is_used(
-        &self,
-        worker: &Worker,
-        target: &Target,
-        cipher: Option<StreamCipher>,
-    ) -> Result<(), ApiError> {
+    /// 400 `bad_header`.
+    fn check_key_is_used(&self, cipher: Option<StreamCipher>) -> Result<(), ApiError> {
         if cipher.is_some() || !encryption::has_key(self.headers) {
             return Ok(());
         }
-        if self.refuses_unused_key {
-            let message = "the append has an encryption key, but the stream has no cipher and would store plaintext; \
-                           remove the key, or use a new stream in a basin that has a `stream_cipher`";
-            return Err(ApiError::new(Code::BadHeader, message));
-        }
-        worker.metrics.encryption_keys_ignored_total.add(1);
-        tracing::warn!(
-            basin = target.basin.as_str(),
-            stream = target.stream.as_str(),
-            principal = self.access.principal().map(Principal::as_str),
-            "ignoring an encryption key, because the stream has no cipher; its records are stored in plaintext"
-        );
-        Ok(())
+        let message = "the append has an encryption key, but the stream has no cipher and would store plaintext; \
+                       remove the key, or use a new stream in a basin that has a `stream_cipher`";
+        Err(ApiError::new(Code::BadHeader, message))
     }
 
     fn job_queue(&self, target: &Target) -> JobQueue {
@@ -188,7 +162,7 @@ async fn append_by_id(
         Some(generation) => SessionStream::unencrypted(target.with_generation(generation), options.headers),
         None => {
             let resolved = client.resolve_id(target, options.stream_id).await?;
-            options.check_key_is_used(worker, &resolved.target, resolved.cipher)?;
+            options.check_key_is_used(resolved.cipher)?;
             SessionStream::new(resolved, options.headers)?
         }
     };
@@ -270,7 +244,7 @@ async fn find_cipher_and_append(
                 (stream, cipher, location)
             }
         };
-        options.check_key_is_used(worker, &target, cipher)?;
+        options.check_key_is_used(cipher)?;
         let mut batch = batch.clone();
         if let Some(record_cipher) = encryption::record_cipher(headers, cipher, &target, stream)? {
             let is_slow = record_cipher.is_slow_to_encrypt(&batch);
@@ -315,7 +289,7 @@ pub(crate) async fn resolve_session_stream(
         0 => client.resolve_name(target, create).await?,
         stream_id => client.resolve_id(target, stream_id).await?,
     };
-    options.check_key_is_used(worker, &resolved.target, resolved.cipher)?;
+    options.check_key_is_used(resolved.cipher)?;
     SessionStream::new(resolved, options.headers)
 }
 

@@ -117,8 +117,6 @@ pub struct WorkerMetrics {
     pub panics_total: Counter,
     /// Connections evicted because a pool of the memory budget was full and they were its largest idle holders.
     pub connections_evicted_total: Counter,
-    /// Appends and append sessions that had an encryption key for a stream without a cipher.
-    pub encryption_keys_ignored_total: Counter,
     /// The metrics of Kafka connections and requests.
     pub kafka: KafkaMetrics,
     /// The lag of named consumers.
@@ -149,7 +147,6 @@ impl Default for WorkerMetrics {
             http_requests_open: Counter::default(),
             panics_total: Counter::default(),
             connections_evicted_total: Counter::default(),
-            encryption_keys_ignored_total: Counter::default(),
             kafka: KafkaMetrics::default(),
             consumers: LatestConsumers::default(),
             buffered_bytes: Default::default(),

@@ -6,6 +6,7 @@ use api::grpc::append::{AppendInput, append_response};
 use api::grpc::v1::{self, Intent};
 use api::grpc::{basin_name, stream_name};
 use api::proto::group_of_stream;
+use api::writer::WriterFields;
 use api::{ApiError, Code};
 use engine::event::{BasinInfo, StreamSpec};
 use http::HeaderMap;
@@ -64,7 +65,7 @@ impl SingleRequest<'_> {
         let basin = services.router.basin_for(&APPEND_OPERATIONS, &basin)?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);
         let options = AppendRequestOptions::from_headers(self.headers, &access)?;
-        let options = options.for_grpc(destination.stream_id, writer)?;
+        let options = options.with_writer(WriterFields { stream_id: destination.stream_id, writer })?;
         let metered_bytes = batch.metered_bytes().into();
         let appended = append_batch(self.worker, self.connection, &basin, &name, &options, batch, conditions).await?;
         let group_of_name = || services.shard_client.recent_group(&services.router.target(&basin, name));

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use api::grpc::append::AppendInput;
 use api::grpc::basin_name;
+use api::writer::WriterFields;
 use api::{ApiError, Compression};
 use http::HeaderMap;
 use model::{Failure, Operation, Unavailable};
@@ -108,7 +109,8 @@ impl AppendStart {
         let stream_id = first.destination.stream_id;
         let writer = first.writer;
         Ok(Box::pin(async move {
-            let options = AppendRequestOptions::from_headers(&headers, &access)?.for_grpc(stream_id, writer)?;
+            let options = AppendRequestOptions::from_headers(&headers, &access)?
+                .with_writer(WriterFields { stream_id, writer })?;
             worker.services.refresh_metadata(Some(&basin)).await?;
             let basin = worker.services.router.basin_named(&basin)?;
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::Append), 1);

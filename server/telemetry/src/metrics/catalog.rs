@@ -96,9 +96,6 @@ catalog! {
         "Appends and sessions rejected by a token, basin, stream or holder limit, by scope and kind.";
     RATE_LIMIT_WAITS_TOTAL: Counter "millrace_rate_limit_waits_total" ["scope", "kind"]
         "Append session batches delayed by a token, basin, stream or holder limit, by scope and kind.";
-    ENCRYPTION_KEYS_IGNORED_TOTAL: Counter "millrace_encryption_keys_ignored_total" []
-        "HTTP appends and append sessions that had an encryption key for a stream without a cipher. Their records \
-         are stored in plaintext. Should be 0.";
     WORKER_BUFFERED_BYTES: Gauge "millrace_worker_buffered_bytes" ["category"]
         "Memory that the workers use to buffer client data, in bytes, by category.";
     WORKER_POLL_SECONDS: Histogram "millrace_worker_poll_seconds" []

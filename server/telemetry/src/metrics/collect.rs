@@ -52,7 +52,6 @@ pub fn workers(page: &mut MetricsPage<'_>, workers: &[Arc<WorkerMetrics>]) -> fm
     page.single(&catalog::CONNECTIONS_STALLED_TOTAL, sum(workers, |w| &w.connections_stalled_total))?;
     page.single(&catalog::CONNECTIONS_FLOODING_TOTAL, sum(workers, |w| &w.connections_flooding_total))?;
     page.single(&catalog::CONNECTIONS_EVICTED_TOTAL, sum(workers, |w| &w.connections_evicted_total))?;
-    page.single(&catalog::ENCRYPTION_KEYS_IGNORED_TOTAL, sum(workers, |w| &w.encryption_keys_ignored_total))?;
     page.single(&catalog::ACCEPT_FAILURES_TOTAL, sum(workers, |w| &w.accept_failures_total))?;
     page.single(&catalog::SESSIONS, sum(workers, |w| &w.sessions))?;
     page.single(&catalog::REQUESTS_OPEN, sum(workers, |w| &w.requests_open))?;
