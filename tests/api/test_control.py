@@ -228,3 +228,17 @@ def test_an_invalid_read_creates_nothing(account):
     basin = account.create_basin({"create_stream_on_read": True})
     assert basin.stream("s").read(seq_num=0, tail_offset=1).status == 422
     assert basin.send("GET", "/streams").json()["streams"] == []
+
+
+@pytest.mark.millrace_only
+def test_the_body_of_a_put_without_a_content_type_is_applied(account):
+    basin = account.create_basin()
+    stream = basin.create_stream({"retention_policy": {"age": 3650 * 86400}})
+    forever = b'{"retention_policy": {"infinite": {}}}'
+    assert stream.send("PUT", body=forever, headers={}).status == 200
+    assert stream.send("GET").json()["retention_policy"] == {"infinite": {}}
+    assert stream.send("PUT", body=b"retention=1", headers={}).code == "bad_json"
+
+    path, config = f"/basins/{basin.name}", b'{"config": {"default_stream_config": %s}}' % forever
+    assert account.send("PUT", path, body=config, headers={}).status == 200
+    assert account.send("GET", path).json()["default_stream_config"]["retention_policy"] == {"infinite": {}}

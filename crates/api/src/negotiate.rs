@@ -108,14 +108,16 @@ pub fn required_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&
     }
 }
 
-/// Returns the optional body of a control-plane PUT. Without a content type, the body is treated as empty.
+/// Returns the optional body of a control-plane PUT. A body without a content type is JSON too.
+///
+/// That is safe only for a PUT. A web page can send a POST without a content type to any origin, with no preflight.
 ///
 /// # Errors
 ///
 /// 400 `bad_json` if a content type other than JSON is given.
 pub fn optional_json<'a>(content_type: Option<&str>, body: &'a [u8]) -> Result<&'a [u8], ApiError> {
     match content_type {
-        None => Ok(&[]),
+        None => Ok(body),
         Some(_) => required_json(content_type, body),
     }
 }
@@ -283,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_put_without_content_type_has_no_body() {
-        assert_eq!(optional_json(None, b"{}"), Ok(&b""[..]));
+        assert_eq!(optional_json(None, b"{}"), Ok(&b"{}"[..]));
         assert_eq!(optional_json(Some("application/json"), b"{}"), Ok(&b"{}"[..]));
         assert_eq!(optional_json(Some("text/plain"), b"{}"), Err(json_expected()));
         assert_eq!(required_json(None, b"{}"), Err(json_expected()));
