@@ -109,6 +109,10 @@ fn main() -> ExitCode {
     if !matches!(command, Command::Serve(_)) {
         broken_pipe::exit_on_broken_pipe();
     }
+    // These commands write records to a `file:` tier through object_store, which has no option for the files' modes.
+    if matches!(command, Command::Serve(_) | Command::Restore(_)) {
+        rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    }
     match command {
         Command::Serve(args) => match args.load().and_then(sizing::apply) {
             Ok(loaded) => serve::serve(&loaded),

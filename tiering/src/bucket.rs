@@ -3,8 +3,10 @@
 //! The tier requires three guarantees from a bucket: atomic create-if-absent (conditional PUT), range reads of an
 //! object as soon as it exists, and listings that include every existing object. [`Bucket::probe`] checks them.
 
+use std::fs::DirBuilder;
 use std::io::ErrorKind;
 use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -186,7 +188,7 @@ impl Bucket {
     fn in_directory(dir: &FilePath) -> Result<Self, OpenBucketError> {
         let failed = |error: &dyn std::fmt::Display| OpenBucketError::Directory(dir.to_owned(), error.to_string());
         // Do not create parent directories: a missing parent may mean that the volume is not mounted.
-        if let Err(error) = std::fs::create_dir(dir)
+        if let Err(error) = DirBuilder::new().mode(0o700).create(dir)
             && error.kind() != ErrorKind::AlreadyExists
         {
             let is_parent_missing = error.kind() == ErrorKind::NotFound;
