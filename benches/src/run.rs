@@ -35,7 +35,6 @@ use crate::{command_line, compare, directory};
 
 /// Runs the selected scenarios and prints the report, or runs a subcommand. The exit status is non-zero if any
 /// operation failed.
-#[must_use]
 pub fn run(program: Program, args: BenchArgs) -> ExitCode {
     let status = match &args.command {
         Some(BenchCommand::Compare(args)) => compare::run(args).map(|()| ExitCode::SUCCESS),

@@ -178,7 +178,7 @@ impl Message {
             return Err(MalformedMessage);
         }
         let index = u64_at(head, 16);
-        let entries = (1..).zip(entries.chunks_exact(ENTRY_BYTES)).map(|(offset, entry)| {
+        let entries = (1..).zip(entries.as_chunks::<ENTRY_BYTES>().0).map(|(offset, entry)| {
             let descriptor = Descriptor::decode(&entry[8..]).map_err(|_| MalformedMessage)?;
             let descriptor = (descriptor.frames_count > 0).then_some(descriptor);
             let index = index.checked_add(offset).ok_or(MalformedMessage)?;

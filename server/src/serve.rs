@@ -64,7 +64,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves until SIGTERM or SIGINT.
-#[must_use]
 pub(crate) fn serve(loaded: &LoadedSettings) -> ExitCode {
     run(loaded).unwrap_or_else(|status| status)
 }

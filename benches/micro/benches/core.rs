@@ -179,7 +179,7 @@ fn appends(criterion: &mut Criterion, streams: usize, records: usize, record_byt
     for burst in targets.chunks(BURST) {
         bench.burst(burst, &batch);
     }
-    let mut bursts = targets.chunks_exact(BURST).cycle();
+    let mut bursts = targets.as_chunks::<BURST>().0.iter().cycle();
     let mut group = criterion.benchmark_group("step");
     group.throughput(Throughput::Elements(BURST as u64));
     let shape = format!("{streams} streams, {records}x{record_bytes}");

@@ -65,7 +65,6 @@ pub enum ClientCommand {
 
 impl ClientCommand {
     /// Runs the command, and returns its exit status.
-    #[must_use]
     pub fn run(self) -> ExitCode {
         runtime::run_with_worker(async {
             match self {

@@ -117,7 +117,6 @@ fn parse_seeds(text: &str) -> anyhow::Result<(u64, u64)> {
 }
 
 /// Runs the simulation selected by `args`.
-#[must_use]
 pub fn run_command(args: &SimArgs) -> ExitCode {
     match run_all(args) {
         Ok(code) => code,

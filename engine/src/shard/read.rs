@@ -272,7 +272,7 @@ impl PendingRead {
         let after = entries.partition_point(|entry| entry.first_seq_num <= self.next_seq_num);
         let start = |next: &IndexEntry| Position { seq_num: next.first_seq_num, timestamp: next.first_timestamp };
         let end = entries.get(after).map_or(end, start);
-        Some((entries[..after].last()?, end)).filter(|_| self.next_seq_num < end.seq_num)
+        (self.next_seq_num < end.seq_num).then_some((entries[..after].last()?, end))
     }
 
     /// Makes the read stop before `end_seq_num`.

@@ -64,7 +64,6 @@ enum BackupCommand {
 }
 
 /// Takes a backup, or lists or deletes existing ones.
-#[must_use]
 pub fn backup(args: &BackupArgs) -> ExitCode {
     let output = args.output;
     // clap requires --to unless there is a subcommand.

@@ -103,7 +103,6 @@ fn parse_shards(text: &str) -> Result<u16, &'static str> {
 }
 
 /// Creates the data directory, and reports the recovery point.
-#[must_use]
 pub fn restore(args: &RestoreArgs) -> ExitCode {
     let Some(data) = args.data.as_ref().filter(|_| !args.dry_run) else {
         return restore_tier(args, &args.from, None, NodeConfig::new(PathBuf::new()));

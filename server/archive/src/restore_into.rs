@@ -84,13 +84,11 @@ struct CommonArgs {
 }
 
 /// Restores a stream, or continues an interrupted restore.
-#[must_use]
 pub fn restore_stream(args: &RestoreStreamArgs) -> ExitCode {
     commands::run(copy_stream(args))
 }
 
 /// Restores a topic, or continues an interrupted restore.
-#[must_use]
 pub fn restore_topic(args: &RestoreTopicArgs) -> ExitCode {
     commands::run(copy_topic(args))
 }

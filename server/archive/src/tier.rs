@@ -133,7 +133,6 @@ struct CostArgs {
 }
 
 /// Runs a `millrace tier` subcommand.
-#[must_use]
 pub fn tier(args: &TierArgs) -> ExitCode {
     let (TierCommand::List(tier_url)
     | TierCommand::Verify(tier_url)

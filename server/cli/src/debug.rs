@@ -59,7 +59,6 @@ struct BundleArgs {
 }
 
 /// Runs a `millrace debug` subcommand.
-#[must_use]
 pub fn debug(args: &DebugArgs) -> ExitCode {
     let DebugCommand::Bundle(args) = &args.command;
     commands::run(create_bundle(args))

@@ -62,7 +62,6 @@ struct Row {
 }
 
 /// Runs all checks and prints the results.
-#[must_use]
 pub fn doctor(args: &DoctorArgs) -> ExitCode {
     let run = || {
         let subject = load(&args.settings, args.timeout)

@@ -72,7 +72,6 @@ enum DriveCommand {
 }
 
 /// Runs a subcommand of `millrace drive`.
-#[must_use]
 pub fn drive(args: &DriveArgs) -> ExitCode {
     let (DriveCommand::Add { settings, .. }
     | DriveCommand::List { settings, .. }

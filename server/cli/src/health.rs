@@ -71,7 +71,6 @@ struct Outcome {
 }
 
 /// Runs the check. Every failure of the check has status 1, because Docker reserves the other statuses.
-#[must_use]
 pub fn health(args: &HealthArgs) -> ExitCode {
     commands::run(async {
         let address = match (&args.address, &args.endpoint) {

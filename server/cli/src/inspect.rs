@@ -36,7 +36,6 @@ pub struct InspectArgs {
 }
 
 /// Prints the contents of a data directory. Fails if a server could not start on it.
-#[must_use]
 pub fn inspect(args: &InspectArgs) -> ExitCode {
     let initial_members = match ClusterFile::load(&args.dir) {
         Ok(file) => file.map_or_else(Vec::new, |file| file.initial_cluster.ids().collect()),

@@ -104,7 +104,7 @@ fn skip_secret_value<'a>(name: &str, text: &'a str) -> Option<(&'a str, &'a str)
         Some(_) if name.eq_ignore_ascii_case("authorization") => value.find('\n'),
         Some(_) | None => value.find(char::is_whitespace),
     };
-    Some((separator, &value[end.unwrap_or(value.len())..])).filter(|_| end != Some(0))
+    (end != Some(0)).then_some((separator, &value[end.unwrap_or(value.len())..]))
 }
 
 /// Returns whether a variable, setting, header or field with this name holds a secret.

@@ -41,7 +41,6 @@ pub struct StopArgs {
 }
 
 /// Sends SIGTERM and waits. Fails if the server does not exit in time, or does not exit cleanly.
-#[must_use]
 pub fn stop(args: &StopArgs) -> ExitCode {
     if args.endpoint.is_some() {
         let message = "`millrace stop` stops a server on this machine, and takes --data or --pid instead of \

@@ -102,7 +102,6 @@ impl VerifySettings {
 ///
 /// Exit status: 0 if the history is consistent, 1 if not, 2 for invalid settings, 3 if the server was unreachable at
 /// the start or end or rejected the setup, and 73 if the history cannot be written.
-#[must_use]
 pub fn verify(args: VerifyArgs) -> ExitCode {
     let settings = match VerifySettings::resolve(args) {
         Ok(settings) => settings,

@@ -52,7 +52,6 @@ impl CommandError {
 }
 
 /// Prints an error and its hint to standard error, and returns the exit status. A closed pipe prints nothing.
-#[must_use]
 pub fn report(error: &anyhow::Error) -> ExitCode {
     if error.is::<ClosedPipe>() {
         return ExitCode::from(EXIT_PIPE);

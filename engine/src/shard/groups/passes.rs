@@ -132,7 +132,7 @@ impl StreamProgress {
         pass.unsaved_since_us = now.mono_us;
         if link.unfinished.is_none() {
             // The next record of a continued pass can be much older than this pass, so the index has to estimate it.
-            self.dirty_since_s = summary.next_arrived_s.or(Some(pass.began_s).filter(|_| !pass.plan.is_continued));
+            self.dirty_since_s = summary.next_arrived_s.or((!pass.plan.is_continued).then_some(pass.began_s));
             self.pass = None;
         }
         Some((link, removed_count))

@@ -193,7 +193,7 @@ impl Step<'_> {
         let offset = first.seq_num;
         let end = Position { seq_num: first.seq_num + 1, ..first };
         // The leader epoch of a storage class is not the term of its shard, and -1 stands for an unknown one.
-        let term = Some(self.groups[stream_ref.slot].replica.term()).filter(|_| self.cx.config.class_group().is_none());
+        let term = self.cx.config.class_group().is_none().then(|| self.groups[stream_ref.slot].replica.term());
         let leader_epoch = term.map_or(-1, |term| i32::try_from(term).unwrap_or(i32::MAX));
         let frame = self.log.put_kafka_batch(
             self.groups.kafka_frame(self.now, stream_ref, &batch, first, end),

@@ -57,8 +57,7 @@ fn stalled_pair(has_tier: bool) -> (Pair, Vec<u64>) {
 /// Appends `count` MB to the other group, one every 50 ms. Without a tier, it trims them too.
 fn write_others(pair: &mut Pair, count: u64) {
     for _ in 0..count {
-        let trim =
-            Some(command("trim", &(u64::MAX >> 1).to_be_bytes())).filter(|_| !pair.0[0].shard.cx.config.has_tier);
+        let trim = (!pair.0[0].shard.cx.config.has_tier).then(|| command("trim", &(u64::MAX >> 1).to_be_bytes()));
         for batch in [batch(&[&vec![b'x'; 1_000_000]])].into_iter().chain(trim) {
             let token = pair.0[0].send(Op::Append(append_op(BUSY, batch)));
             pair.deliver_messages_except(Some(stalled_id()));

@@ -180,7 +180,6 @@ enum Command {
 }
 
 /// Runs a `millrace cluster` subcommand and prints its result.
-#[must_use]
 pub fn run(args: &ClusterArgs) -> ExitCode {
     if let Command::Dev(args) = &args.command {
         return dev::run(args);

@@ -99,7 +99,6 @@ enum DevCommand {
 }
 
 /// Runs `millrace cluster dev` or one of its subcommands. A failure has the same status as in `millrace cluster`.
-#[must_use]
 pub(crate) fn run(args: &DevArgs) -> ExitCode {
     let announce = |cluster: &Description| args.output.print(cluster, || banner(cluster, args));
     let result = commands::block_on(async {

@@ -50,13 +50,13 @@ impl UsageFiles {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let path = self.path(day);
         let mut file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(path)?;
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         let before = file.seek(SeekFrom::End(0))?;
         if before > 0 {
             file.seek(SeekFrom::End(-1))?;
             file.read_exact(&mut last)?;
         }
-        let separator = if last == [b'\n'] { "" } else { "\n" };
+        let separator = if last == *b"\n" { "" } else { "\n" };
         let written = write!(file, "{separator}{lines}").and_then(|()| file.sync_data());
         if written.is_err() {
             // Roll back, because the caller writes the lines again and they must not count twice.

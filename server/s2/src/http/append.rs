@@ -180,6 +180,7 @@ pub(super) async fn read_whole_body(
 
 /// Opens an s2s append session. Once the stream is resolved the response is 200, before any frame arrives. On error,
 /// returns the unread request body too.
+#[expect(clippy::result_large_err, reason = "the response is as large, and a session opens only once")]
 async fn open_session(
     worker: &Rc<Worker>,
     connection: &Rc<ClientConnection>,

@@ -215,7 +215,7 @@ impl Attachment {
             shared.failures.on_read(stream);
             self.resume_slot = slot_of(stream.id).wrapping_add(1);
         }
-        planted!(Some(stream), AppendDuringTurnMissed => Some(stream).filter(|_| end_seq_num < turn.tail_seq_num))
+        planted!(Some(stream), AppendDuringTurnMissed => (end_seq_num < turn.tail_seq_num).then_some(stream))
     }
 
     /// Ends the open turns of an attachment that is being replaced, and returns their streams. Each turn may have
