@@ -33,7 +33,7 @@ CLIPPY = [
 ]
 # `--examples` enables the features of the dev-dependencies, so Cargo reuses the dependencies that clippy has checked.
 DOC_SELECTION = ["--workspace", "--all-features", "--lib", "--bins", "--examples"]
-DOC = ["env", "RUSTDOCFLAGS=-Dwarnings", "cargo", "doc", "--locked", "--no-deps", "--keep-going", *DOC_SELECTION]
+DOC = ["cargo", "doc", "--locked", "--no-deps", *DOC_SELECTION]
 # The reasons that `#[ignore]` may give. `.ci/run` runs the first kind, and the slice `simulation` the second. The third
 # kind is a measurement or a tool that has no assertion.
 IGNORE_REASONS = ["slow", "very slow", "manual"]

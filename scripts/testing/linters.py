@@ -1,9 +1,10 @@
-"""Runs Ruff, mypy and ShellCheck on the repository's Python and shell files.
+"""Runs Ruff, mypy, ShellCheck and rustdoc on the repository's files.
 
-A check applies to every file that was created after it. Older files that fail it are listed by name, in `EXEMPTIONS`
-for mypy and ShellCheck, and in ruff.toml for Ruff.
+A check applies to every file that was created after it. Older files that fail it are listed by name, in ruff.toml
+for Ruff, and in `EXEMPTIONS` for the others.
 """
 
+import json
 import pathlib
 import re
 import tomllib
@@ -33,6 +34,19 @@ def shellcheck() -> None:
     run("shellcheck", *_without_exemptions("shellcheck", _find_files(".sh", "(bash|sh)")))
 
 
+def rustdoc(*command: str) -> None:
+    """Runs `cargo doc`, and treats its warnings as errors. The flag `-Dwarnings` could not exempt a file."""
+    exempt = _exemptions("rustdoc")
+    reports = map(json.loads, output_of(*command, "--message-format=json").splitlines())
+    warnings = [report["message"] for report in reports if report["reason"] == "compiler-message"]
+    # A warning without a place only counts the others.
+    failures = [each for each in warnings if any(span["file_name"] not in exempt for span in each["spans"])]
+    for failure in failures:
+        print(failure["rendered"])
+    if failures:
+        raise Failure("rustdoc has warnings; see above")
+
+
 def _find_files(suffix: str, interpreter_pattern: str) -> list[str]:
     """Returns the files with this suffix or this interpreter, except those that Git ignores."""
     shebang = re.compile(rf"#!.*\b{interpreter_pattern}\b".encode())
@@ -48,9 +62,14 @@ def _first_line(path: pathlib.Path) -> bytes:
 
 
 def _without_exemptions(check: str, files: list[str]) -> list[str]:
-    exempt = _read_toml(EXEMPTIONS)[check]
-    _require_files(EXEMPTIONS, exempt)
+    exempt = _exemptions(check)
     return [each for each in files if each not in exempt]
+
+
+def _exemptions(check: str) -> list[str]:
+    exempt: list[str] = _read_toml(EXEMPTIONS)[check]
+    _require_files(EXEMPTIONS, exempt)
+    return exempt
 
 
 def _require_files(listed_in: str, names: list[str]) -> None:

@@ -1,4 +1,4 @@
-"""Checks that Ruff, mypy and ShellCheck reject a defect in a new file, and accept it in an exempt one."""
+"""Checks that Ruff, mypy, ShellCheck and rustdoc reject a defect in a new file, and accept it in an exempt one."""
 
 import shutil
 import subprocess
@@ -12,6 +12,7 @@ pytestmark = pytest.mark.ci
 
 PYTHON = "#!/usr/bin/env python3\n"
 MUTABLE_DEFAULT = "def collect(items=[]):\n    return items\n"
+BROKEN_LINK = "//! See [`Missing`].\n"
 UNQUOTED = "rm -r $1\n"
 
 
@@ -21,7 +22,8 @@ def root(tmp_path):
     (tmp_path / "scripts/testing").mkdir(parents=True)
     for name in ("scripts/mypy.ini", "scripts/testing/linters.py", "scripts/testing/runner.py"):
         shutil.copy(ROOT / name, tmp_path / name)
-    (tmp_path / "target").mkdir()
+    for name in ("src", "target"):
+        (tmp_path / name).mkdir()
     for name in ("target/venv", "target/lint-venv"):
         (tmp_path / name).symlink_to(ROOT / name)
     rules, table, _ = (ROOT / "ruff.toml").read_text().partition("[lint.per-file-ignores]")
@@ -30,10 +32,15 @@ def root(tmp_path):
         "scripts/lint-exemptions.toml": """
             mypy = ["scripts/old.py", "scripts/testing/runner.py"]
             shellcheck = ["scripts/old.sh"]
+            rustdoc = ["src/old.rs"]
         """,
         "scripts/old.py": MUTABLE_DEFAULT,
         "scripts/old.sh": f"#!/bin/sh\n{UNQUOTED}",
         "scripts/good.sh": "#!/bin/sh\ntrue\n",
+        "Cargo.toml": '[package]\nname = "sample"\nedition = "2024"\n\n[workspace]\n',
+        "src/lib.rs": "pub mod new;\npub mod old;\n",
+        "src/new.rs": "",
+        "src/old.rs": BROKEN_LINK,
         "target/ignored.py": MUTABLE_DEFAULT,
     }
     for name, text in files.items():
@@ -42,7 +49,8 @@ def root(tmp_path):
 
 
 def lint(root, check):
-    command = [sys.executable, "-B", "-c", f"from scripts.testing import linters; linters.{check}()"]
+    arguments = "'cargo', 'doc'" if check == "rustdoc" else ""
+    command = [sys.executable, "-B", "-c", f"from scripts.testing import linters; linters.{check}({arguments})"]
     return subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
 
 
@@ -55,8 +63,17 @@ def lint(root, check):
         ("mypy", "scripts/new", PYTHON + 'count: int = "one"\n', "assignment"),
         ("shellcheck", "scripts/new.sh", f"# shellcheck shell=sh\n{UNQUOTED}", "SC2086"),
         ("shellcheck", "scripts/new", f"#!/usr/bin/env bash\n{UNQUOTED}", "SC2086"),
+        ("rustdoc", "src/new.rs", BROKEN_LINK, "unresolved link"),
     ],
-    ids=["ruff-module", "ruff-script", "mypy-module", "mypy-script", "shellcheck-module", "shellcheck-script"],
+    ids=[
+        "ruff-module",
+        "ruff-script",
+        "mypy-module",
+        "mypy-script",
+        "shellcheck-module",
+        "shellcheck-script",
+        "rustdoc",
+    ],
 )
 def test_only_a_new_file_fails(root, check, name, text, finding):
     before = lint(root, check)
