@@ -144,11 +144,11 @@ impl Scenario {
         self.nodes_count > INITIAL_MEMBERS_MAX
     }
 
-    /// Half of the upgrades start at the level of the previous release, and half at that of the oldest backups.
+    /// Every fifth upgrade starts at the level of the previous release, and the others at that of the oldest backups.
     pub(super) const fn initial_level(&self, seed: u64) -> FeatureLevel {
         if !self.has_upgrade {
             FeatureLevel::LATEST
-        } else if seed.is_multiple_of(2) {
+        } else if seed.is_multiple_of(5) {
             FeatureLevel::PREVIOUS
         } else {
             FeatureLevel::BASE

@@ -47,7 +47,8 @@ impl Upgrade {
     pub(super) fn new(seed: u64, level: FeatureLevel) -> Self {
         Self {
             rng: Rng::new(seed ^ 0x6c65_7665_6c73),
-            tier_level: level,
+            // The tier gets a level with its first catalog. Only a run with an upgrade observes that.
+            tier_level: if level == TARGET { TARGET } else { FeatureLevel::BASE },
             initial_level: level,
             attempt: None,
             is_finalized: false,
