@@ -36,6 +36,9 @@ def make_certificate(folder, name, signer=None):
     if signer:
         command += ["-CA", signer[0], "-CAkey", signer[1], "-addext", "basicConstraints=critical,CA:FALSE"]
         command += ["-addext", "extendedKeyUsage=serverAuth,clientAuth"]
+    else:
+        # Python verifies strictly, and rejects an authority without this extension.
+        command += ["-addext", "keyUsage=critical,keyCertSign,digitalSignature"]
     command += ["-addext", "subjectAltName=IP:127.0.0.1,DNS:localhost"]
     subprocess.run(command, check=True, capture_output=True)
     return cert, key

@@ -186,14 +186,15 @@ def test_rate_limit_only_delays_the_command(tmp_path, driver):
 
 @pytest.mark.parametrize(("cause", "status"), [("interrupted", 130), ("authn", 1)])
 def test_stopped_command_prints_how_to_continue(tmp_path, driver, cause, status):
-    streams = [f"it's/{number:02}" for number in range(30)]
+    streams = [f"it's/{number:03}" for number in range(400)]
     configure = ["stream", "configure", "--prefix", "some-basin/it", "--retention", "1h", "--yes"]
-    # This rate permits a few changes, and then hardly any.
-    with rate_limited(tmp_path, driver, "16B") as (root, user):
+    # This rate permits a burst, and then hardly any change. The command's first 64 requests arrive in any order, so
+    # only a burst of at least that size is sure to include the first stream.
+    with rate_limited(tmp_path, driver, "128B") as (root, user):
         for name in streams:
             basin_of(root).create_stream(name=name)
         with user.spawn(*configure, "--json") as process:
-            assert b"found 30 streams" in read_line(process.stderr) and b"rate_limited" in read_line(process.stderr)
+            assert b"found 400 streams" in read_line(process.stderr) and b"rate_limited" in read_line(process.stderr)
             wait_until(lambda: retention(root, f"some-basin/{streams[0]}") == 3600, "the first stream is configured")
             if cause == "interrupted":
                 process.send_signal(signal.SIGINT)
@@ -202,5 +203,6 @@ def test_stopped_command_prints_how_to_continue(tmp_path, driver, cause, status)
             output, error = (text.decode() for text in process.communicate(timeout=SECONDS_MAX))
         assert process.returncode == status and cause in error
         advice = shlex.split(error.splitlines()[0].partition("again with ")[2])
-        assert root.json(*configure, *advice)["changed"] == 30 - json.loads(output)["changed"]
-        assert {retention(root, f"some-basin/{name}") for name in streams} == {3600}
+        assert root.json(*configure, *advice)["changed"] == len(streams) - json.loads(output)["changed"]
+        policies = [basin_of(root).stream(name).send("GET").json()["retention_policy"] for name in streams]
+        assert policies == [{"age": 3600}] * len(streams)
