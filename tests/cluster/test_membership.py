@@ -98,7 +98,8 @@ def test_a_waiting_node_accepts_no_cluster_from_a_program_that_copies_its_proof(
     status = raw_peer.exchange(node.peer, raw_peer.request("get-status"))["Ok"]
     member = {"id": status["id"], "key": status["key"], "address": node.peer}
     initial_cluster = {"cluster": "1" * 32, "is_encrypted": True, "nodes": [member]}
-    request = raw_peer.request("join", initial_cluster=initial_cluster, proof=status["proof"], groups_count=6)
+    fields = {"proof": status["proof"], "groups_count": 6, "level": {"active": 5, "required": 5}}
+    request = raw_peer.request("join", initial_cluster=initial_cluster, **fields)
     assert "did not authenticate" in raw_peer.exchange(node.peer, request)["Err"]["rejected"]
     assert not (node.data / "cluster.toml").exists()
 
@@ -109,7 +110,7 @@ def pose_as_member(node):
     other = next(each["id"] for each in status["cluster"]["nodes"] if each["id"] != status["id"])
     fields = {"cluster": status["cluster"]["cluster"], "from": other, "to": status["id"], "incarnations": []}
     request = raw_peer.request(
-        "handshake", address="127.0.0.1:1", feature_level_max=status["feature_level_max"], **fields
+        "handshake", address="127.0.0.1:1", feature_level=5, feature_level_max=status["feature_level_max"], **fields
     )
     request["request"]["kind"] = "forwarding"
     return raw_peer.exchange_without_tls(node.peer, request)

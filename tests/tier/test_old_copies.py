@@ -10,7 +10,7 @@ from harness.checks.acknowledged_records import Acknowledged
 from harness.commands import backups, guides
 from harness.commands.backups import SKIPPED
 from harness.protocols import raw_http
-from harness.servers.millrace_cluster import Cluster
+from harness.servers.millrace_cluster import Cluster, RetryingBasin
 from harness.servers.millrace_process import Millrace, faults_binary, wait_until
 
 SMALL = ["--shards", "1", "--workers", "1", "--segment-bytes", "16MiB", "--log-bytes-max", "256MiB"]
@@ -150,9 +150,12 @@ def test_a_whole_cluster_on_snapshots_halts_and_continues_its_own_history(tmp_pa
         acknowledged.check_exactly(restored)
 
 
-def test_no_node_continues_an_abandoned_history_of_a_higher_level_before_it_has_stored_that_level(tmp_path, driver):
+def test_after_an_abandonment_a_node_receives_no_record_until_it_has_stored_the_level_of_the_tier(tmp_path, driver):
     def is_marked(node):
         return "required_feature_level = 5" in (node.data / "millrace.toml").read_text()
+
+    def has_record(node):
+        return any(b"after the abandonment" in segment.read_bytes() for segment in node.data.rglob("*.seg"))
 
     cluster = Cluster(tmp_path, driver, tier_arguments(tmp_path))
     cluster.groups_count = 2
@@ -183,10 +186,13 @@ def test_no_node_continues_an_abandoned_history_of_a_higher_level_before_it_has_
         run("tier", "abandon", f"file:{tmp_path}/tier", "--accept-data-loss")
         cluster.wait(quorum)
         acknowledged.append_to_all(quorum[0])
-        assert all(map(is_marked, quorum))
-        assert late.is_halted() and not is_marked(late)
+        assert RetryingBasin.create(quorum[0].target).create_stream().append("after the abandonment").status == 200
+        assert all(map(is_marked, quorum)) and all(map(has_record, quorum))
+        time.sleep(1)
+        assert not is_marked(late) and not has_record(late)
 
         is_stalled.unlink()
         cluster.wait_until_healthy()
         assert is_marked(late)
-        acknowledged.check(late)
+        wait_until(lambda: has_record(late), "the late node catches up", 60)
+        acknowledged.check_exactly(late)

@@ -659,7 +659,7 @@ def test_tier_commands_list_and_verify_objects(tmp_path):
     path.write_bytes(corrupted)
     verified = tool("verify", bucket)
     assert verified.returncode != 0 and path.name in verified.stderr, verified
-    assert restore(bucket, tmp_path / "believed", "--force", "--no-verify").returncode == 0
+    assert restore(bucket, tmp_path / "believed", "--force").returncode == 0
     path.unlink()
     restored = restore(bucket, tmp_path / "restored", "--force", "--streams")
     assert restored.returncode == 65 and f"{path.name} is missing" in restored.stderr, restored

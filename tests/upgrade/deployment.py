@@ -20,7 +20,7 @@ SETTINGS = {
     "workers": 1,
     "segment-bytes": "16MiB",
     "log-bytes-max": "256MiB",
-    "tier-flush-secs": 5,
+    "tier-flush": "5s",
 }
 
 
@@ -40,7 +40,7 @@ class Node(Millrace):
         self.host, self.port = host, free_port()
         self.bootstrap = f"{host}:{free_port()}"
         self.peer = None
-        self.settings = {"data": self.data, "drives": ",".join(map(str, self.drives)), "kafka-listen": self.bootstrap}
+        self.settings = {"data": self.data, "drives": self.drives, "kafka-listen": self.bootstrap}
         self.install(version)
         self.erase_disks()
 
@@ -69,8 +69,11 @@ class Node(Millrace):
     def label_drives(self):
         self.run("drive", "add", "--config", self.config)
 
+    def drives_flag(self):
+        return ",".join(map(str, self.drives))
+
     def restore_flags(self):
-        return ["--yes", "--data", self.data, "--drives", self.settings["drives"], "--shards", SHARDS_COUNT]
+        return ["--yes", "--data", self.data, "--drives", self.drives_flag(), "--shards", SHARDS_COUNT]
 
     def run(self, *arguments):
         """Runs a command of the installed version, with this node as its endpoint. Returns its output."""
@@ -124,7 +127,7 @@ class Deployment(Cluster):
             node.configure({"tier": self.tier_url})
             node.peer = f"{node.host}:{free_port()}" if self.is_cluster else None
         for node in added if self.is_cluster else []:
-            node.configure({"peer-listen": node.peer, "join": ",".join(each.peer for each in self.nodes)})
+            node.configure({"peer-listen": node.peer, "join": [each.peer for each in self.nodes]})
             node.configure({"join-secret-file": self.join_secret})
         for node in added:
             # A rollback restores this copy, also on a node that has never run the old version.

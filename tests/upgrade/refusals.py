@@ -48,7 +48,7 @@ def old_version_refuses_disks(deployment, node):
     assert TOO_NEW in message, message
     OLD.refusal("drive", "rebalance", "--config", node.config)
     other = deployment.machine(OLD, "refused")
-    message = OLD.refusal("drive", "add", "--config", other.config, "--drives", node.settings["drives"])
+    message = OLD.refusal("drive", "add", "--config", other.config, "--drives", node.drives_flag())
     assert TOO_NEW in message, message
     assert fingerprint(node.disks) == before, "the old version changed a file"
     node.install(NEW)

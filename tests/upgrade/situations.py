@@ -161,7 +161,7 @@ def take_leadership(deployment, node):
     """Moves all leadership to a node. Steps repeat this, because a stall of the machine can cause an election."""
 
     def leads_all_groups():
-        status = deployment.status("--groups")
+        status = deployment.status("--raft-groups")
         ids = [each["id"] for each in status["nodes"] if each["address"] == node.peer]
         led = {group["group"] for group in status["groups"] if group["leader"] in ids}
         missing = set(range(1 + DATA_GROUPS_COUNT)) - led
