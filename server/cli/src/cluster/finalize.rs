@@ -52,5 +52,5 @@ fn describe(FinalizationPlan { current, level, version, features }: &Finalizatio
     text + "\nIt cannot be undone. Earlier versions can then no longer:\n\
          - start on the data directories, or join the cluster;\n\
          - take a backup, so upgrade the `millrace` command of your backup and tier jobs first;\n\
-         - restore the tier or a later backup. It can still restore earlier backups.\n"
+         - restore the tier or a later backup. They can still restore earlier backups.\n"
 }
