@@ -190,6 +190,7 @@ def test_after_an_abandonment_a_node_receives_no_record_until_it_has_stored_the_
         assert all(map(is_marked, quorum)) and all(map(has_record, quorum))
         time.sleep(1)
         assert not is_marked(late) and not has_record(late)
+        wait_until(lambda: "until it has stored feature level 5" in str(cluster.status()), "the status names the cause")
 
         is_stalled.unlink()
         cluster.wait_until_healthy()

@@ -239,11 +239,23 @@ impl Health {
         lines.extend(unavailable.map(|class| {
             format!("storage class {class} is unavailable: appends to its streams fail. Check its buckets")
         }));
+        lines.extend(self.unstored_level_condition());
         lines.extend(clock::step_condition());
         lines.extend(clock::skew_condition());
         lines.extend(self.certificates.conditions());
         lines.extend(self.jwt.iter().flat_map(|verifier| verifier.conditions()));
         lines
+    }
+
+    fn unstored_level_condition(&self) -> Option<String> {
+        let directory = self.node.upgrade()?.cluster_directory();
+        let level = directory.feature_level();
+        (level > directory.stored_level().required).then(|| {
+            format!(
+                "this node cannot continue until it has stored feature level {level}. If this lasts, check that its \
+                 data directory is writable and has free space"
+            )
+        })
     }
 }
 
