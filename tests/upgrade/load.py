@@ -122,11 +122,11 @@ class Load(contextlib.ExitStack):
             self.old_client(old_go_client(), "subscribe", "--consumer", GO_CONSUMER),
         ]
         producer = self.old_client(OLD_PYTHON_CLIENT, "produce", "--stream", "native", "--streams", len(records.NATIVE))
-        in_go = self.old_client(old_go_client(), "produce", "--stream", "go", "--streams", len(records.NATIVE_OF_GO))
+        in_go = self.old_client(old_go_client(), "produce", "--stream", records.NATIVE_OF_GO)
         appender = self.old_client(OLD_PYTHON_CLIENT, "append", "--stream", records.STANDARD)
         self.writers = [
             Writer("Native", producer, records.NATIVE, self.hurry),
-            Writer("Native in Go", in_go, records.NATIVE_OF_GO, self.hurry),
+            Writer("Native in Go", in_go, [records.NATIVE_OF_GO], self.hurry),
             Writer("Standard", appender, [records.STANDARD], self.hurry),
         ]
         self.transactions = Transactions(self.deployment.kafka(self.deployment.nodes), self.hurry)

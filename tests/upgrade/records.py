@@ -6,7 +6,7 @@ from harness.servers.millrace_cluster import RetryingBasin
 # The clients use this basin.
 BASIN = "upgrade-load"
 NATIVE = [f"native-{number}" for number in range(4)]
-NATIVE_OF_GO = [f"go-{number}" for number in range(2)]
+NATIVE_OF_GO = "go"
 STANDARD = "standard"
 # The steps use this basin, which has no consumer.
 STEPS_BASIN = "upgrade-steps"
@@ -53,7 +53,7 @@ def write_before_skip(node):
     """Creates the basins and the Native streams, on the server whose backup the deployment restores."""
     for name in (BASIN, STEPS_BASIN):
         RetryingBasin.create(node.target, name)
-    for name in NATIVE + NATIVE_OF_GO:
+    for name in [*NATIVE, NATIVE_OF_GO]:
         basin(node).create_stream(name=name)
     for name in ("ends-with-skip", "contains-skip", *FILLERS):
         append(basin(node, STEPS_BASIN).create_stream(name=name), {"body": "before"})
