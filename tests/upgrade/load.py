@@ -126,7 +126,7 @@ class Load(contextlib.ExitStack):
         appender = self.old_client(OLD_PYTHON_CLIENT, "append", "--stream", records.STANDARD)
         self.writers = [
             Writer("Native", producer, records.NATIVE, self.hurry),
-            Writer("Native in Go", in_go, [records.NATIVE_OF_GO], self.hurry),
+            Writer("Go client", in_go, [records.NATIVE_OF_GO], self.hurry),
             Writer("Standard", appender, [records.STANDARD], self.hurry),
         ]
         self.transactions = Transactions(self.deployment.kafka(self.deployment.nodes), self.hurry)

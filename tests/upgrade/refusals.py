@@ -57,12 +57,12 @@ def old_version_refuses_disks(deployment, node):
 
 
 @step
-def cluster_refuses_old_node(deployment, node):
-    """Starts the old version on disks without a mark, waits until it logs the refusal, and kills it."""
+def old_node_is_refused(deployment, node, reason):
+    """Starts the old version on disks without a mark, waits until it logs the reason, and kills it."""
     earlier_log = node.log()
     node.install(OLD)
     node.spawn()
-    eventually(lambda: PEER_REFUSAL in node.log().removeprefix(earlier_log), f"{node} logs the refusal")
+    eventually(lambda: reason in node.log().removeprefix(earlier_log), f"{node} logs the refusal")
     deployment.load.wait_for_progress()
     assert not deployment.ready(node)
     node.kill()
@@ -73,5 +73,9 @@ def old_node_cannot_join(deployment):
     (node,) = deployment.add_machines(OLD)
     deployment.nodes.remove(node)
     node.label_drives()
-    cluster_refuses_old_node(deployment, node)
+    old_node_is_refused(deployment, node, TOO_NEW)
+    # Without the tier, the node gets as far as its peers.
+    del node.settings["tier"]
+    node.configure({})
+    old_node_is_refused(deployment, node, PEER_REFUSAL)
     deployment.settle()

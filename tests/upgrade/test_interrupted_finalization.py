@@ -75,7 +75,7 @@ def test_a_node_is_killed_before_its_mark_and_returns_with_the_old_version(deplo
         wait_for_marks(leader, follower)
         late.kill_running()
     assert not refusals.is_marked(late) and level_of(leader) == OLD.feature_level
-    refusals.cluster_refuses_old_node(deployment, late)
+    refusals.old_node_is_refused(deployment, late, refusals.PEER_REFUSAL)
     late.install(NEW)
     late.start()
     situations.lead(deployment, late)
@@ -150,7 +150,7 @@ def test_an_old_node_that_was_removed_can_return_after_finalization_only_with_th
     situations.remove(deployment, absent)
     procedure.finalize(deployment)
 
-    refusals.cluster_refuses_old_node(deployment, absent)
+    refusals.old_node_is_refused(deployment, absent, TOO_NEW)
     absent.install(NEW)
     deployment.nodes.append(absent.start())
     procedure.check_level(deployment, NEW.feature_level)
