@@ -142,7 +142,7 @@ def test_a_server_with_drives_keeps_everything(tmp_path, driver, version):
 @pytest.mark.parametrize("name", ["data", *(pytest.param(each, marks=pytest.mark.full) for each in ("tier", "backup"))])
 def test_what_version_0_8_wrote_before_its_finalization_is_kept_at_level_3(tmp_path, driver, name):
     expected = unpack("0.8.0", "unfinalized", tmp_path)
-    arguments = ["--shards", "1", *tier_arguments(tmp_path)]
+    arguments = ["--shards", "auto", *tier_arguments(tmp_path)]
     if name == "tier":
         restore_tier(tmp_path)
     elif name == "backup":

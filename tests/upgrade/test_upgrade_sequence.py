@@ -72,8 +72,13 @@ def test_a_planted_bug_that_writes_new_formats_too_early_is_detected(deployment,
     for source in (restores.copy_tier(deployment), restores.back_up(deployment, NEW)):
         with pytest.raises(AssertionError, match=f"the old version failed.*{TOO_NEW}"):
             restores.restore(deployment, source, OLD)
-    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*checkpoint"):
+    with pytest.raises(AssertionError, match=rf"(?s)\(old\) exited with status.*{TOO_NEW}"):
         procedure.roll_back(deployment, server)
+    # Without the tier, the old version gets as far as the checkpoints.
+    del server.settings["tier"]
+    server.configure({})
+    with pytest.raises(AssertionError, match=r"(?s)\(old\) exited with status.*checkpoint is corrupt"):
+        server.start()
 
 
 def write_every_format(deployment, node):
