@@ -74,7 +74,7 @@ impl PieceKind {
     }
 }
 
-/// What the CRC of a piece covers.
+/// The bytes that the CRC of a piece covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum PieceChecksum {
     /// The form of all catalogs, snapshots and backups. Version 0.8.0 verifies the pieces of a catalog before it checks
