@@ -61,6 +61,7 @@ def read_proto(stream, key=KEY, **query):
 # ---------------------------------------------------------------- unary
 
 
+@pytest.mark.millrace_only
 def test_stream_keeps_its_cipher_when_the_basin_changes(encrypted_stream, cipher):
     basin = encrypted_stream.basin
     listed = basin.send("GET", "/streams").json()["streams"]
@@ -74,7 +75,8 @@ def test_stream_keeps_its_cipher_when_the_basin_changes(encrypted_stream, cipher
     assert encrypted_stream.append("more", headers=with_key()).status == 200
     assert bodies(encrypted_stream.read(with_key(), seq_num=0)) == [SECRET, "more"]
     assert account.send("PATCH", f"/basins/{basin.name}", {"stream_cipher": cipher}).status == 200
-    assert plaintext_stream.append("still open", headers=with_key("?")).status == 200
+    assert plaintext_stream.append(SECRET, headers=with_key()).code == "bad_header"
+    assert plaintext_stream.append("still open").status == 200
     assert bodies(plaintext_stream.read(seq_num=0)) == ["open", "still open"]
 
 
@@ -272,6 +274,7 @@ def test_auto_created_streams_are_encrypted(encrypted_stream, cipher):
     assert created_by_read.append("x").json() == missing_key_error(cipher)
 
 
+@pytest.mark.millrace_only
 def test_deletion_creation_and_a_changing_basin_never_mix_records(encrypted_stream, cipher):
     """Recreates one stream repeatedly, with and without a cipher. A read must never return wrong records or a 400."""
     basin, account = encrypted_stream.basin, raw_http.Account(encrypted_stream.basin.target)
@@ -280,15 +283,23 @@ def test_deletion_creation_and_a_changing_basin_never_mix_records(encrypted_stre
 
     def append():
         while not stop.is_set():
-            response = stream.append(SECRET, headers=with_key())
-            acks[0] += response.status == 200
-            if response.status not in (200, 404, 409):
-                wrong.append(response)
+            # The stream refuses one of the two, depending on whether it has a cipher now.
+            for response in (stream.append(SECRET, headers=with_key()), stream.append("open")):
+                acks[0] += response.status == 200
+                if response.status not in (200, 404, 409) and response.code != "bad_header":
+                    wrong.append(response)
 
     def read():
         while not stop.is_set():
             response = stream.read(with_key(), seq_num=0)
-            if response.status == 200 and set(bodies(response)) - {SECRET} or response.status == 400:
+            if (
+                response.status == 200
+                and set(bodies(response)) not in (set(), {SECRET}, {"open"})
+                or response.status == 400
+            ):
+                wrong.append(response)
+            response = stream.read(seq_num=0)
+            if response.status == 200 and SECRET in bodies(response):
                 wrong.append(response)
 
     threads = [threading.Thread(target=target) for target in [append, append, read]]
