@@ -619,6 +619,8 @@ def test_unsafe_settings_are_rejected_and_secrets_are_not_printed(tmp_path):
 
     open_to_all = serve("--listen", "0.0.0.0:0")
     assert open_to_all.returncode == 2 and "--insecure" in open_to_all.stderr
+    for undecided in (serve("--listen", "0.0.0.0:0", "--insecure"), serve("--check-config", MILLRACE_INSECURE="true")):
+        assert undecided.returncode == 2 and "--auth off" in undecided.stderr, undecided
     for arguments in (["--print-config"], ["--help"], ["--print-config", "--auth", "required"]):
         result = serve(*arguments, MILLRACE_ROOT_TOKEN=ROOT)
         assert result.returncode == 0 and ROOT not in result.stdout + result.stderr

@@ -123,7 +123,7 @@ def test_drain_by_pid_signals_only_a_server(serve):
 def test_listen_address_accepts_common_forms(tmp_path, listen, host):
     port = millrace_process.free_port()
     command = [millrace_process.binary(), "serve", "--listen", listen.format(port), "--data", str(tmp_path / "data")]
-    command += ["--insecure"] if listen.startswith(":") else []
+    command += ["--insecure", "--auth", "off"] if listen.startswith(":") else []
     if host == "::1" and not pathlib.Path("/proc/net/if_inet6").exists():
         pytest.skip("this machine has no IPv6")
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

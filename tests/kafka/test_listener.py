@@ -139,7 +139,7 @@ def run_serve(tmp_path, *arguments):
     ("arguments", "message"),
     [
         ("--kafka-listen :9092 --kafka-advertise a:1", "refusing to listen on 0.0.0.0:9092 without TLS"),
-        ("--kafka-listen :9092 --insecure", "Set --kafka-advertise"),
+        ("--kafka-listen :9092 --insecure --auth off", "Set --kafka-advertise"),
         ("--kafka-advertise a:1", "requires --kafka-listen"),
         ("--kafka-listen 9092 --kafka-advertise a", "expected HOST:PORT"),
         ("--kafka-basin short", "kafka-basin is `short`"),

@@ -147,7 +147,8 @@ settings! {
     connections_max: usize = 16_384, "connections-max", "MILLRACE_CONNECTIONS_MAX";
     /// Maximum number of open append, read and SSE sessions per worker. Further sessions get status 429
     sessions_max: usize = 65_536, "sessions-max", "MILLRACE_SESSIONS_MAX";
-    /// Allow connections without TLS, and requests without access tokens, on an address other than loopback
+    /// Allow connections without TLS on an address other than loopback. Requires a credential, such as a root token, or
+    /// --auth required or --auth off
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     insecure: bool = false, "insecure", "MILLRACE_INSECURE";
     /// Do not send CORS headers
@@ -390,7 +391,7 @@ settings! {
     peer_ca: PathBuf = PathBuf::new(), "peer-ca", "MILLRACE_PEER_CA";
     ["Access"]
     /// Authentication mode. `auto` requires access tokens if a root token, JWTs or certificate principals are
-    /// configured, or if a port for clients or monitoring is not loopback and --insecure is not set
+    /// configured, or if a port for clients or monitoring is not loopback
     auth: AuthChoice = AuthChoice::Auto, "auth", "MILLRACE_AUTH";
     /// Root access token: 16 to 512 visible ASCII characters. Prefer the environment variable or --root-token-file,
     /// because every user of the machine can see flags
@@ -678,10 +679,13 @@ impl Settings {
         match self.auth {
             AuthChoice::Required => true,
             AuthChoice::Off => false,
-            AuthChoice::Auto => {
-                self.root_token.is_some() || self.has_external_identities() || (self.is_exposed() && !self.insecure)
-            }
+            AuthChoice::Auto => self.has_credentials() || self.is_exposed(),
         }
+    }
+
+    /// Returns whether a root token, JWTs or certificate principals are configured.
+    fn has_credentials(&self) -> bool {
+        self.root_token.is_some() || self.has_external_identities()
     }
 
     /// Returns whether clients need an access token or a certificate.

@@ -25,6 +25,7 @@ impl Settings {
     /// A message for the operator about the first invalid or unsafe setting.
     pub fn check(&self) -> anyhow::Result<()> {
         self.check_plaintext()?;
+        self.check_insecure()?;
         if self.peer_listen.get().is_some() {
             self.check_peer_listen()?;
         }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use anyhow::bail;
 use telemetry::certificates::{CertificateFiles, optional_path};
 
-use super::Settings;
+use super::{AuthChoice, Settings};
 
 /// The number of connections per worker that the monitoring port accepts beyond `connections-max`, so that clients
 /// cannot make a liveness probe fail.
@@ -114,11 +114,24 @@ impl Settings {
             Some(PortSettings { address, .. }) if !self.insecure => bail!(
                 "refusing to listen on {address} without TLS: it is not a loopback address, so records and access \
                  tokens could be read in transit. Set --tls-cert and --tls-key (or --tls-self-signed for \
-                 testing), or listen on 127.0.0.1. On a trusted network, pass --insecure (with --auth required \
-                 to keep access tokens)"
+                 testing), or listen on 127.0.0.1. On a trusted network, pass --insecure --auth required"
             ),
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Refuses `insecure` unless the other settings decide whether access tokens are required.
+    ///
+    /// Up to version 0.8.0, such settings turned tokens off. Either default would be wrong: one leaves the data open to
+    /// the network, and the other locks out the clients of a server that is upgraded.
+    pub(super) fn check_insecure(&self) -> anyhow::Result<()> {
+        if self.insecure && self.auth == AuthChoice::Auto && !self.has_credentials() {
+            bail!(
+                "insecure is set, which allows connections without TLS, but no longer turns off access tokens. Add \
+                 --auth off to give every client full access, as before, or --auth required to require tokens"
+            );
+        }
+        Ok(())
     }
 }
 

@@ -116,7 +116,24 @@ fn plain_http_beyond_loopback_requires_insecure() {
     assert!(load(&["--listen", "[::1]:1"]).expect("valid").settings.check().is_ok());
     let open = load(&["--listen", "0.0.0.0:8080"]).expect("valid").settings;
     assert!(error_text(open.check()).contains("--insecure"));
-    assert!(load(&["--listen", "0.0.0.0:8080", "--insecure"]).expect("valid").settings.check().is_ok());
+}
+
+#[test]
+fn insecure_needs_a_credential_or_a_choice_of_auth() {
+    let insecure =
+        |more: &[&str]| load(&[&["--listen", ":8080", "--insecure"], more].concat()).expect("valid").settings;
+    for undecided in [&[][..], &["--auth", "auto"]] {
+        assert!(error_text(insecure(undecided).check()).contains("--auth off"), "{undecided:?}");
+    }
+    for (args, requires_tokens) in [
+        (["--auth", "off"], false),
+        (["--auth", "required"], true),
+        (["--root-token", "a-root-token-of-the-tests"], true),
+    ] {
+        let settings = insecure(&args);
+        assert!(settings.check().is_ok(), "{args:?}");
+        assert_eq!(settings.requires_tokens(), requires_tokens, "{args:?}");
+    }
 }
 
 #[test]
@@ -153,7 +170,7 @@ fn token_requirement_follows_the_address_and_auth_mode() {
     for (args, expected) in [
         (&["--auth", "required"][..], true),
         (&["--listen", "0.0.0.0:80"], true),
-        (&["--listen", "0.0.0.0:80", "--insecure"], false),
+        (&["--listen", "0.0.0.0:80", "--insecure"], true),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], true),
         (&["--auth", "off"], false),
     ] {
@@ -161,7 +178,7 @@ fn token_requirement_follows_the_address_and_auth_mode() {
     }
     for (args, expected) in [
         (&["--auth", "required"][..], false),
-        (&["--listen", "0.0.0.0:80", "--insecure"], true),
+        (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "off"], true),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required"], false),
         (&["--listen", "0.0.0.0:80", "--insecure", "--auth", "required", "--metrics-no-auth"], true),
     ] {
