@@ -32,6 +32,8 @@ pub struct RestoreRequest {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RestoreStep {
+    /// Changes nothing. The response is the ID of the deployment.
+    Identify,
     /// Creates a topic that clients cannot use yet. The response is a [`TopicProgress`].
     ReserveTopic {
         /// The new topic.

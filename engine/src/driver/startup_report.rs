@@ -4,8 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use model::NodeId;
 use model::placement::Placement;
 
+use super::config::Superblock;
 use super::io::probe::{DeviceProbe, DurabilityOp};
 use crate::shard::RecoverySummary;
 
@@ -82,6 +84,15 @@ pub struct NodeReport {
     pub recovery_duration: Duration,
     /// The memory limits.
     pub memory: MemoryBudget,
+}
+
+impl NodeReport {
+    /// Returns the ID that the node has in a cluster, or would have as a single server that becomes one.
+    #[must_use]
+    pub fn directory_node_id(&self) -> NodeId {
+        let Self { directory_id, placement, segment_bytes, .. } = *self;
+        Superblock { directory_id, placement, segment_bytes }.replica_id()
+    }
 }
 
 impl fmt::Display for NodeReport {

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! message  group u32 | snapshot message bytes (see `format::peer`) | frames
-//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32  or  fffffffd | started_ms u64
+//! request  ffffffff | message  or  fffffffe | group u32 | duration_ms u32  or  fffffffd | started_ms u64  or  fffffffc
 //! ```
 
 use bytes::Bytes;
@@ -30,6 +30,8 @@ pub enum BackupRequest {
         /// The start of the backup, in Unix milliseconds.
         started_ms: u64,
     },
+    /// Asks for the ID of the deployment. The response is a `NodeId` in JSON.
+    Identify,
 }
 
 impl BackupRequest {
@@ -41,6 +43,7 @@ impl BackupRequest {
             Self::Read(message) => w.u32(READ).raw(&message.encode()),
             Self::PauseCommits { group, duration_ms } => w.u32(PAUSE_COMMITS).u32(group.0).u32(*duration_ms),
             Self::Complete { started_ms } => w.u32(COMPLETE).u64(*started_ms),
+            Self::Identify => w.u32(IDENTIFY),
         };
         w.finish()
     }
@@ -56,6 +59,7 @@ impl BackupRequest {
             READ => BackupMessage::decode(&bytes.slice_ref(r.rest())).map(Self::Read),
             PAUSE_COMMITS => Ok(Self::PauseCommits { group: GroupId(r.u32()?), duration_ms: r.u32()? }),
             COMPLETE => Ok(Self::Complete { started_ms: r.u64()? }),
+            IDENTIFY => Ok(Self::Identify),
             _ => Err(Malformed),
         }
     }
@@ -105,3 +109,4 @@ impl BackupMessage {
 const READ: u32 = u32::MAX;
 const PAUSE_COMMITS: u32 = u32::MAX - 1;
 const COMPLETE: u32 = u32::MAX - 2;
+const IDENTIFY: u32 = u32::MAX - 3;

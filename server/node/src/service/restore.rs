@@ -56,6 +56,7 @@ impl Restore<'_> {
     /// 403 without `restore` on the new name, 409 if anything else has that name, and 422 for invalid records.
     pub async fn run(self, step: RestoreStep, frames: Bytes) -> Result<Value, ApiError> {
         let (destination, action) = match step {
+            RestoreStep::Identify => return Ok(to_json(self.caller.services.deployment_id)),
             RestoreStep::ReserveTopic { topic, partitions_count, settings } => {
                 return self.reserve_topic(&topic, partitions_count, &settings).await.map(to_json);
             }

@@ -54,6 +54,7 @@ pub(crate) async fn serve(
             services.record_backup(&access, started_ms).await?;
             return Ok(response::empty(StatusCode::OK));
         }
+        BackupRequest::Identify => return Ok(response::serialized(StatusCode::OK, &services.deployment_id)),
         BackupRequest::Read(_) | BackupRequest::PauseCommits { .. } => {
             return Err(invalid());
         }
