@@ -237,7 +237,7 @@ choices!(Op {
     32 Watch(watch);
     7 CancelFollow(token);
     8 CreateStream { target, spec, request_key };
-    9 EnsureStream { target, spec };
+    9 EnsureStream { target, spec, omitted };
     10 ReconfigureStream { target, change, defaults };
     11 GetStreamConfig { target };
     70 DescribeStream { target };

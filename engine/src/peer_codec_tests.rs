@@ -1,5 +1,6 @@
 //! Tests of the peer codec: round trips, and rejection of malformed input.
 
+use model::omitted_limits::OmittedLimits;
 use model::record::Span;
 use model::writer::{AppendWriter, WriterTag};
 use model::{BatchBuilder, Holder, Scope, SecretHash, ShardId};
@@ -118,7 +119,7 @@ fn ops() -> Vec<Op> {
         Op::Watch(Watch { streams: vec![WatchedStream { target: target(), tail_seq_num: 3 }], mode: WatchMode::Wait }),
         Op::CancelFollow(4),
         Op::CreateStream { target: target(), spec: spec(), request_key: Some(1) },
-        Op::EnsureStream { target: target(), spec: spec() },
+        Op::EnsureStream { target: target(), spec: spec(), omitted: OmittedLimits::NONE },
         Op::ReconfigureStream {
             target: target(),
             change: Box::new(reconfiguration.clone()),

@@ -180,6 +180,7 @@ async fn serve(
             authenticator,
             location: settings.location.as_str().into(),
             storage_classes: settings.storage_classes().into(),
+            allows_native_fallback: settings.storage_class_fallback,
             meters: WorkerMeters::new(totals),
             usage_client: ClusterUsageClient::new(
                 usage_client,
@@ -330,7 +331,7 @@ fn start_recording(worker: &Rc<Worker>, settings: &Settings, is_first: bool) {
     spawn_essential("token activity", async move { own.services.run_token_activity().await });
     if is_first {
         let worker = Rc::clone(worker);
-        let retention = settings.audit_retention_policy();
+        let retention = settings.audit_retention.map(|retention| retention.0);
         let trim_before_ms = settings.audit_trim_before_ms().ok().flatten();
         spawn_essential("audit log", async move { worker.services.run_audit_log(retention, trim_before_ms).await });
     }

@@ -11,7 +11,8 @@ mod read;
 mod request;
 mod resource;
 mod resource_spec;
-pub(crate) mod strict;
+pub(crate) pub mod size_limit;
+mod strict;
 mod time;
 mod token;
 

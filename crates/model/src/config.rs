@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
+use crate::feature_level::{Feature, FeatureLevel};
 use crate::kafka::TopicId;
 use crate::placement::StreamId;
 
-/// Retention policy of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Retention policy of a stream. The greater of two policies keeps records longer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetentionPolicy {
     /// Keep records for this many seconds after they are written. Never 0.
     AgeSecs(u64),
@@ -18,8 +19,14 @@ pub enum RetentionPolicy {
 }
 
 impl RetentionPolicy {
-    /// Seven days.
+    /// Seven days, which is S2's default. Stored formats encode it as absence, so this value must never change.
     pub const DEFAULT: Self = Self::AgeSecs(604_800);
+
+    /// Returns the retention of new basins and topics if the operator has not set one.
+    #[must_use]
+    pub const fn default_at(level: FeatureLevel) -> Self {
+        if level.enables(Feature::RetentionForEver) { Self::Infinite } else { Self::DEFAULT }
+    }
 }
 
 /// Source of record timestamps.
@@ -152,7 +159,7 @@ pub struct StreamConfig {
     pub timestamping_uncapped: Option<bool>,
     /// Delete the stream once it is empty and has not been written for this many seconds. 0 disables deletion.
     pub delete_on_empty_min_age_secs: Option<u64>,
-    /// Trim the oldest records while the others have at least this many metered bytes.
+    /// Trim the oldest records while the others have at least this many metered bytes. See [`Self::UNLIMITED_BYTES`].
     pub retention_bytes: Option<u64>,
     /// Key compaction.
     pub compaction: Option<Arc<CompactionConfig>>,
@@ -223,6 +230,9 @@ impl Default for ResolvedStreamConfig {
 }
 
 impl StreamConfig {
+    /// The value of `retention_bytes` that overrides the basin's size limit with none.
+    pub const UNLIMITED_BYTES: u64 = u64::MAX;
+
     /// Returns `None` if no field is set, which for a basin means that it has no defaults.
     #[must_use]
     pub fn non_empty(self) -> Option<Self> {
@@ -252,7 +262,7 @@ impl StreamConfig {
             },
             timestamping_uncapped: merged.timestamping_uncapped.unwrap_or(false),
             delete_on_empty_min_age_secs: merged.delete_on_empty_min_age_secs.unwrap_or(0),
-            retention_bytes: merged.retention_bytes,
+            retention_bytes: merged.retention_bytes.filter(|bytes| *bytes != Self::UNLIMITED_BYTES),
             compaction: merged.compaction,
             partition: None,
             is_restoring: false,
@@ -317,6 +327,12 @@ pub struct StreamReconfiguration {
 }
 
 impl StreamReconfiguration {
+    /// Returns the storage class that the patch names.
+    #[must_use]
+    pub fn storage_class(&self) -> Option<&str> {
+        if let Patch::Set(class) = &self.storage_class { Some(class) } else { None }
+    }
+
     /// Returns a stream's configuration after this patch. Cleared fields revert to `defaults`. Other fields keep their
     /// values even if the defaults have changed.
     #[must_use]
@@ -357,6 +373,12 @@ pub struct BasinConfig {
 }
 
 impl BasinConfig {
+    /// Returns the storage class that the basin names as the default of new streams.
+    #[must_use]
+    pub fn storage_class(&self) -> Option<&str> {
+        self.default_stream_config.as_ref()?.storage_class.as_deref()
+    }
+
     /// Returns the configuration of a stream that is created without settings of its own.
     #[must_use]
     pub fn new_stream_config(&self) -> ResolvedStreamConfig {
@@ -378,6 +400,12 @@ pub struct BasinReconfiguration {
 }
 
 impl BasinReconfiguration {
+    /// Returns the storage class that the patch names as the default of new streams.
+    #[must_use]
+    pub fn storage_class(&self) -> Option<&str> {
+        if let Patch::Set(defaults) = &self.default_stream_config { defaults.storage_class() } else { None }
+    }
+
     /// Applies the patch to `config`.
     pub fn apply(self, config: &mut BasinConfig) {
         match self.default_stream_config {

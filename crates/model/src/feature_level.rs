@@ -31,6 +31,9 @@ pub enum Feature {
     LostRecords,
     /// The checksum of each piece of a checkpoint covers the kind of that piece.
     PieceKindChecksums,
+    /// New basins and topics keep their records unless `default-retention` is set. A topic stores that default, and a
+    /// forwarded PUT names the limits that its client has omitted.
+    RetentionForEver,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -80,13 +83,14 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
         Self::LostRecords,
         Self::LocalErasure,
         Self::PieceKindChecksums,
+        Self::RetentionForEver,
     ];
 
     /// Returns the first level that has the feature.
@@ -96,7 +100,7 @@ impl Feature {
             Self::SkipTimes | Self::UploadPositions | Self::LocalErasure | Self::CatalogDeltas | Self::LostRecords => {
                 FeatureLevel(4)
             }
-            Self::PieceKindChecksums => FeatureLevel(5),
+            Self::PieceKindChecksums | Self::RetentionForEver => FeatureLevel(5),
         }
     }
 
@@ -113,6 +117,9 @@ impl Feature {
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
+            Self::RetentionForEver => {
+                "new basins and topics KEEP THEIR RECORDS FOR EVER instead of 7 days, unless default-retention is set"
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::config::{BasinConfig, Cipher, RetentionPolicy};
+use crate::config::{BasinConfig, Cipher, RetentionPolicy, StreamConfig};
 use crate::name::{BasinName, StreamName};
 use crate::placement::{BasinId, GroupId};
 use crate::pool::Holder;
@@ -47,10 +47,24 @@ impl BasinInfo {
     /// S2's default of seven days stays implicit, so that a configuration reads back as it does in S2.
     #[must_use]
     pub fn with_config(&self, mut config: BasinConfig) -> Self {
+        let mut defaults = config.default_stream_config.unwrap_or_default();
         if self.default_retention != RetentionPolicy::DEFAULT {
-            config.default_stream_config.get_or_insert_default().retention.get_or_insert(self.default_retention);
+            defaults.retention.get_or_insert(self.default_retention);
         }
+        defaults.retention_bytes.take_if(|bytes| *bytes == StreamConfig::UNLIMITED_BYTES);
+        config.default_stream_config = defaults.non_empty();
         Self { config, ..self.clone() }
+    }
+
+    /// Returns this basin after a PUT of `config`. Omitting a field never removes the cipher or shortens the retention.
+    #[must_use]
+    pub fn with_replaced_config(&self, mut config: BasinConfig) -> Self {
+        config.stream_cipher = config.stream_cipher.or(self.config.stream_cipher);
+        let retention = self.config.default_stream_config.as_ref().and_then(|defaults| defaults.retention);
+        if let Some(longer) = retention.filter(|retention| *retention > self.default_retention) {
+            config.default_stream_config.get_or_insert_default().retention.get_or_insert(longer);
+        }
+        self.with_config(config)
     }
 }
 

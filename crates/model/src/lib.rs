@@ -22,6 +22,7 @@ pub mod lineage;
 pub mod name;
 pub mod network_policy;
 mod node_id;
+pub mod omitted_limits;
 pub mod operation;
 pub mod placement;
 pub mod planted_bugs;

@@ -12,6 +12,7 @@ use engine::shard::ShardConfig;
 use model::claim::CreateToken;
 use model::config::{BasinConfig, CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::placement::Placement;
 use model::{BasinName, Failure, Holder, Routes, Slot, StreamConfig, StreamName};
 use records::{NewRecord, Rules, build_batch, validate};
@@ -69,7 +70,11 @@ impl FullLogScenario {
                 create_token: CreateToken::default(),
                 holder: Holder::ANONYMOUS,
             };
-            node.request(Op::EnsureStream { target: target.clone(), spec: partition_spec() })?;
+            node.request(Op::EnsureStream {
+                target: target.clone(),
+                spec: partition_spec(),
+                omitted: OmittedLimits::NONE,
+            })?;
             targets.push(target);
         }
         let live_bytes = node.shard().stats().log_bytes_max * rng.pick(&[1, 30, 50, 50]) / 100;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::StreamInfo;
 use model::config::{ResolvedStreamConfig, StreamConfig, StreamReconfiguration};
+use model::omitted_limits::OmittedLimits;
 
 use super::Call;
 use crate::event::{Op, Provision, Reply, StreamLayout, StreamSpec, Target};
@@ -39,14 +40,16 @@ pub struct EnsureStream {
     pub target: Target,
     /// The stream's configuration.
     pub spec: StreamSpec,
+    /// The limits of `spec` that the client has not named.
+    pub omitted: OmittedLimits,
 }
 
 impl Call for EnsureStream {
     type Output = (StreamInfo, Provision);
 
     fn into_op(self) -> Op {
-        let Self { target, spec } = self;
-        Op::EnsureStream { target, spec }
+        let Self { target, spec, omitted } = self;
+        Op::EnsureStream { target, spec, omitted }
     }
 
     fn from_reply(reply: Reply) -> Result<Self::Output, Box<Reply>> {

@@ -140,7 +140,7 @@ pub struct NodeConfig {
     /// See [`ShardConfig::default_class`].
     pub default_class: MeteredClass,
     /// See [`ShardConfig::default_retention`].
-    pub default_retention: RetentionPolicy,
+    pub default_retention: Option<RetentionPolicy>,
     /// Truncate a corrupt log instead of refusing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
     /// See [`ShardConfig::skipped_after_loss`].
@@ -181,7 +181,7 @@ impl NodeConfig {
             scrub_interval_s: 0,
             erasure_deadline: None,
             default_class: MeteredClass::Native,
-            default_retention: RetentionPolicy::DEFAULT,
+            default_retention: None,
             accept_data_loss: false,
             skipped_after_loss: model::lineage::SKIPPED_DEFAULT,
             membership: NodeMembership::standalone(),

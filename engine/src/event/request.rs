@@ -113,6 +113,8 @@ pub enum Op {
         target: Target,
         /// The complete configuration. The cipher applies only if the stream is created.
         spec: StreamSpec,
+        /// The limits of `spec` that are mere defaults, and do not become stricter in a stream that exists.
+        omitted: model::omitted_limits::OmittedLimits,
     },
     /// Changes a stream's configuration (PATCH). Replies with `Reply::StreamConfig`.
     ReconfigureStream {

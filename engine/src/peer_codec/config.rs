@@ -1,8 +1,9 @@
-//! The peer encoding of a stream reconfiguration.
+//! The peer encoding of changes to the configuration of a stream.
 
 use std::sync::Arc;
 
 use model::config::{CompactionConfig, StreamReconfiguration};
+use model::omitted_limits::OmittedLimits;
 
 use super::{Decoder, Encoder, Wire};
 use crate::format::codec::Malformed;
@@ -48,5 +49,18 @@ impl Wire for Arc<CompactionConfig> {
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         get_compaction(&mut from.head).map(Self::new)
+    }
+}
+
+/// The last field of its frame. It is absent if no limit is omitted, which is the only form of protocol 13.
+impl Wire for OmittedLimits {
+    fn put(&self, out: &mut Encoder) {
+        if *self != Self::NONE {
+            out.head.u8(self.0);
+        }
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        if from.head.is_empty() { Ok(Self::NONE) } else { from.head.u8().map(Self) }
     }
 }

@@ -81,8 +81,9 @@ pub struct ShardConfig {
     pub base_catalog_bytes_min: u64,
     /// The storage class of streams that do not specify one.
     pub default_class: MeteredClass,
-    /// The retention that the leader of the metadata group copies into each new basin.
-    pub default_retention: RetentionPolicy,
+    /// The retention that the leader of the metadata group copies into each new basin. `None` selects the default of
+    /// the feature level.
+    pub default_retention: Option<RetentionPolicy>,
     /// Truncates the log before a corrupt extent instead of failing to start. This loses acknowledged records.
     pub accept_data_loss: bool,
     /// The sequence numbers that each stream skips at a start with [`Self::accept_data_loss`]. Every shard rewinds then,
@@ -130,7 +131,7 @@ impl ShardConfig {
             erasure_deadline: None,
             base_catalog_bytes_min: 300,
             default_class: MeteredClass::Native,
-            default_retention: RetentionPolicy::DEFAULT,
+            default_retention: None,
             accept_data_loss: false,
             skipped_after_loss: model::lineage::SKIPPED_DEFAULT,
             feature_level: FeatureLevel::LATEST,

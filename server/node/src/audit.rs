@@ -36,6 +36,8 @@ use self::queue::RecordQueue;
 
 /// The name of the basin with the audit log. Clients cannot create a basin with this name.
 pub const BASIN: &str = "millrace-audit";
+/// The retention of the audit log unless `audit-retention` is set: 90 days.
+pub(crate) const RETENTION_DEFAULT: model::RetentionPolicy = model::RetentionPolicy::AgeSecs(90 * 86_400);
 
 /// A request that was refused for lack of a permission.
 pub struct Denial<'a> {

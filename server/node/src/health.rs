@@ -46,10 +46,7 @@ pub struct Health {
     /// The certificates whose expiry is reported.
     pub certificates: CertificateWatcher,
     jwt: Option<Arc<JwtVerifier>>,
-    /// The part of [`Self::shared_settings`] that does not change.
-    shared_settings: Arc<BTreeMap<String, String>>,
-    /// The value of `streams-max`.
-    streams_max: u64,
+    settings: Arc<Settings>,
     /// The latest events of this node.
     pub events: Arc<EventLog>,
     /// The latest result of the monitor of each drive.
@@ -77,8 +74,7 @@ impl Health {
             tier,
             certificates,
             jwt,
-            shared_settings: Arc::new(settings.shared_values()),
-            streams_max: settings.streams_max as u64,
+            settings: Arc::new(settings.clone()),
             events,
             writes,
             free_space,
@@ -187,7 +183,8 @@ impl Health {
     pub fn shared_settings(&self) -> BTreeMap<String, String> {
         let checksum = self.jwt.as_ref().and_then(|jwt| jwt.application_keys_checksum());
         let keys = checksum.map(|checksum| format!("a file with checksum {checksum:08x}")).unwrap_or_default();
-        let mut settings = BTreeMap::clone(&self.shared_settings);
+        let level = self.node.upgrade().map(|node| node.cluster_directory().feature_level()).unwrap_or_default();
+        let mut settings = self.settings.shared_values(level);
         settings.insert("application-keys".to_owned(), keys);
         settings
     }
@@ -196,7 +193,7 @@ impl Health {
     pub fn collect(&self, page: &mut MetricsPage<'_>) -> fmt::Result {
         page.single(&catalog::READY, self.readiness.check().is_ok())?;
         page.single(&catalog::STREAMS_USED, self.shards().iter().map(|stats| stats.pooled_streams_count).sum::<u64>())?;
-        page.single(&catalog::STREAMS_MAX, self.streams_max)?;
+        page.single(&catalog::STREAMS_MAX, self.settings.streams_max as u64)?;
         page.single(&catalog::HALTED, self.tier.halt().is_some())?;
         page.single(&catalog::GROUPS_NON_VOTING, self.non_voting_count())?;
         page.single(&catalog::CLASS_SHARDS_UNAVAILABLE, self.unavailable_classes().len() as u64)?;

@@ -18,10 +18,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::auth::Access;
 use crate::service::Services;
-use crate::service::basins::ensure_basin;
-use crate::service::streams::ensure_stream;
-use crate::shard_client::AuthorizedClient;
-use crate::shard_client::router::Router;
 
 /// A parsed and validated init file.
 #[derive(Debug)]
@@ -85,11 +81,9 @@ impl InitFile {
     /// A message for the operator that names the resource that failed, and the reason.
     pub async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
-        let client = services.shard_client.authorized(&Access::INTERNAL);
-        let router = &services.router;
         let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
         for basin in resources.basins {
-            match apply_basin(client, router, basin, &mut summary).await {
+            match apply_basin(services, basin, &mut summary).await {
                 Ok(()) => {}
                 Err((resource, Failure::Unavailable(Unavailable::Halted(_)))) => {
                     tracing::warn!(%resource, "skipped the rest of the init file, because this deployment is halted");
@@ -107,18 +101,14 @@ impl InitFile {
 /// A description of the resource that could not be applied, and the failure.
 type ApplyError = (String, Failure);
 
-async fn apply_basin(
-    client: AuthorizedClient<'_>,
-    router: &Router,
-    basin: BasinResource,
-    summary: &mut InitSummary,
-) -> Result<(), ApplyError> {
+async fn apply_basin(services: &Services, basin: BasinResource, summary: &mut InitSummary) -> Result<(), ApplyError> {
     let BasinResource { name, config, streams } = basin;
-    let ensured = with_retries(|| ensure_basin(client, name.clone(), config.clone())).await;
+    let client = services.shard_client.authorized(&Access::INTERNAL);
+    let ensured = with_retries(|| services.ensure_basin(client, name.clone(), config.clone())).await;
     let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
     summary.count(provision);
     for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
-        let requests = batch.iter().map(|stream| apply_stream(client, router, &basin, stream));
+        let requests = batch.iter().map(|stream| apply_stream(services, &basin, stream));
         for provision in join_all(requests).await {
             summary.count(provision?);
         }
@@ -127,13 +117,13 @@ async fn apply_basin(
 }
 
 async fn apply_stream(
-    client: AuthorizedClient<'_>,
-    router: &Router,
+    services: &Services,
     basin: &BasinInfo,
     stream: &StreamResource,
 ) -> Result<Provision, ApplyError> {
     let StreamResource { name, config } = stream;
-    match with_retries(|| ensure_stream(client, router, basin, name.clone(), config)).await {
+    let client = services.shard_client.authorized(&Access::INTERNAL);
+    match with_retries(|| services.ensure_stream(client, basin, name.clone(), config)).await {
         Ok((_, provision)) => Ok(provision),
         Err(error) => Err((format!("stream `{name}` of basin `{}`", basin.name), error)),
     }

@@ -20,6 +20,7 @@ mod rate_limits;
 mod registry;
 mod repair;
 pub mod restore;
+mod storage_class;
 pub(crate) mod streams;
 pub mod token_activity;
 pub(crate) mod tokens;
@@ -66,6 +67,8 @@ pub struct Services {
     pub location: Arc<str>,
     /// The available storage classes, with the default first.
     pub storage_classes: Arc<[&'static str]>,
+    /// True if a request may name a storage class that is not available, whose streams are then stored as Native.
+    pub allows_native_fallback: bool,
     /// True if this node serves the Kafka API.
     pub has_kafka_listener: bool,
     /// Counts the requests that wait for a lease.

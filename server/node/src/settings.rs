@@ -35,8 +35,8 @@ use commands::retention::Retention;
 use commands::size::ByteSize;
 use engine::driver::recorded_groups;
 use engine::shard::ErasureDeadline;
-use model::RetentionPolicy;
 use model::lineage::{SKIPPED_DEFAULT, SKIPPED_MAX};
+use model::{FeatureLevel, RetentionPolicy};
 use peers::compression::PeerCompression;
 use telemetry::log::LogFormat;
 
@@ -287,10 +287,14 @@ settings! {
     /// Default storage class of streams. `native` acknowledges a record once it is on the nodes' disks; `standard` and
     /// `express` acknowledge it once it is in object storage
     storage_class: StorageClass = StorageClass::Native, "storage-class", "MILLRACE_STORAGE_CLASS";
-    /// Time for which the streams of a new basin keep their records, such as 30d or `infinite`. It is copied into a
-    /// basin at its creation, so a change affects no existing basin. Kafka topics use their `retention.ms` instead.
-    /// Must be the same on all nodes; `cluster status` warns otherwise
-    default_retention: Retention = Retention::DEFAULT, "default-retention", "MILLRACE_DEFAULT_RETENTION";
+    /// Store a stream as `native` if a request names a storage class that has no buckets, instead of refusing that
+    /// request. Such a stream loses its records if the disks are lost. For programs that were written for S2
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    storage_class_fallback: bool = false, "storage-class-fallback", "MILLRACE_STORAGE_CLASS_FALLBACK";
+    /// Time for which new basins and Kafka topics keep their records, such as 30d or `infinite`. If unset, they keep
+    /// them for ever, or for 7d below feature level 5. A change affects no existing basin or topic. Must be the same on
+    /// all nodes; `cluster status` warns otherwise
+    default_retention: Option<Retention> = None, "default-retention", "MILLRACE_DEFAULT_RETENTION";
     /// Time within which the bytes of trimmed, expired and deleted data are erased from the tier and the local disks,
     /// from 3d to 3650d. A shorter time rewrites more data. `auto` means 28d. At feature level 3, it means 3d, and the
     /// local disks are not erased. Use the same value on all nodes
@@ -426,9 +430,9 @@ settings! {
     /// basin `millrace-audit`. Set it on every node
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     audit_log: bool = false, "audit-log", "MILLRACE_AUDIT_LOG";
-    /// Time for which the audit log keeps its records: at least 1d, or `infinite`. The node that started last decides
-    #[syntax(ZeroAs("infinite"))]
-    audit_retention: Period = Period::from_days(90), "audit-retention", "MILLRACE_AUDIT_RETENTION";
+    /// Time for which the audit log keeps its records: at least 1d, or `infinite`. If unset, it keeps them for 90d, or
+    /// for a longer time that was set before. Otherwise, the node that started last decides
+    audit_retention: Option<Retention> = None, "audit-retention", "MILLRACE_AUDIT_RETENTION";
     /// Bytes of audit records per second that the changes of one principal may add on this node, in bursts of 256 times
     /// as much. Further changes get status 429. Root has no limit. `off` disables the limit
     #[syntax(ZeroAs("off"))]
@@ -661,10 +665,10 @@ impl Settings {
         shards_count.saturating_sub(self.is_data_metadata_only().into()).max(1)
     }
 
-    /// Returns the retention of the audit log's streams.
+    /// Returns the retention of the basins and topics that a deployment at `level` creates.
     #[must_use]
-    pub fn audit_retention_policy(&self) -> RetentionPolicy {
-        self.audit_retention.nonzero().map_or(RetentionPolicy::Infinite, |age| RetentionPolicy::AgeSecs(age.as_secs()))
+    pub fn default_retention_at(&self, level: FeatureLevel) -> RetentionPolicy {
+        self.default_retention.map_or(RetentionPolicy::default_at(level), |retention| retention.0)
     }
 
     /// Returns the addresses in `--join`.

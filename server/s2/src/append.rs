@@ -26,7 +26,7 @@ use node::offload::{JobQueue, offload, offload_if};
 use node::service::encryption;
 use node::shard_client::AuthorizedClient;
 use node::shard_client::locate::{ROUTED_HEADER, is_routed};
-use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::router::check_not_deleting;
 use node::usage::worker::MeteredStream;
 use node::worker::Worker;
 
@@ -81,6 +81,19 @@ impl<'a> AppendRequestOptions<'a> {
         Err(ApiError::new(Code::BadHeader, message))
     }
 
+    /// Returns the settings with which the request creates its stream, if the basin and the client allow that.
+    async fn stream_to_create(
+        &self,
+        worker: &Worker,
+        basin: &BasinInfo,
+        name: &StreamName,
+    ) -> Result<Option<StreamSpec>, Failure> {
+        if !should_create_stream(basin, name, self.access) {
+            return Ok(None);
+        }
+        worker.services.auto_create_spec(basin, name, &self.config).await
+    }
+
     fn job_queue(&self, target: &Target) -> JobQueue {
         JobQueue::Requests(self.access.holder().or_basin(target.basin_id))
     }
@@ -123,7 +136,7 @@ pub(crate) async fn append_batch(
     worker.rate_limiter.admit(&worker.rate_limiter.keys(options.access, &basin.name, stream), metered_bytes)?;
     let target = worker.services.router.target(basin, stream.clone());
     let appended = if options.stream_id == 0 {
-        let create = should_create_stream(basin, stream, options.access).then(|| stream_spec(basin, &options.config));
+        let create = options.stream_to_create(worker, basin, stream).await?;
         append_with_cipher(worker, options, target, batch, conditions, create).await?
     } else {
         append_by_id(worker, options, target, batch, conditions).await?
@@ -282,7 +295,7 @@ pub(crate) async fn resolve_session_stream(
     options: &AppendRequestOptions<'_>,
 ) -> Result<SessionStream, ApiError> {
     check_not_deleting(basin)?;
-    let create = should_create_stream(basin, &stream, options.access).then(|| stream_spec(basin, &options.config));
+    let create = options.stream_to_create(worker, basin, &stream).await?;
     let client = options.shard_client(worker);
     let target = worker.services.router.target(basin, stream);
     let resolved = match options.stream_id {

@@ -28,7 +28,7 @@ use node::service::encryption::{self, RecordCipher};
 use node::session::SessionSlot;
 use node::shard_client::AuthorizedClient;
 use node::shard_client::locate::is_routed;
-use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::router::check_not_deleting;
 use node::shutdown_phase::ShutdownPhase;
 use node::usage::Meter;
 use node::worker::Worker;
@@ -115,7 +115,8 @@ pub(crate) async fn open_read(
     let config = stream_config_header(headers)?;
     check_not_deleting(basin)?;
     let may_create = basin.config.create_stream_on_read && target.stream_id.is_none();
-    let create = may_create.then(|| stream_spec(basin, &config));
+    let create =
+        if may_create { caller.services.auto_create_spec(basin, &target.stream, &config).await? } else { None };
     let is_routed = is_routed(headers);
     // A session begins with one batch if memory is short.
     let is_session = category == MemoryCategory::Sessions;

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::object::Object;
 use super::resource::cipher_name;
+use super::size_limit::SizeLimitJson;
 use super::strict::NoUnknownFields;
 use crate::compaction::{CompactionInput, dirty_ratio};
 use crate::json_writer::JsonWriter;
@@ -73,18 +74,18 @@ impl From<OutOfRange> for ApiError {
 }
 
 /// The configuration of a stream. A null or absent field uses the basin's default, or the server's default if the basin
-/// has none.
+/// has none. An existing stream keeps a limit instead if that default would remove more records.
 #[derive(Debug, Default, Deserialize, JsonSchema)]
 #[schemars(rename = "StreamConfigInput")]
 #[serde(default)]
 pub(super) struct StreamConfigJson {
     #[schemars(schema_with = "schema::storage_class_field", default)]
     storage_class: Option<String>,
-    /// Default: an age of 604800 seconds (7 days).
+    /// Default: the server's `default-retention` when the basin was created, which is infinite unless it is set.
     retention_policy: Option<RetentionJson>,
     /// A Millrace extension. The oldest records are trimmed while the others have at least this many metered bytes.
-    /// Default: no limit.
-    retention_bytes: Option<u64>,
+    /// `unlimited` overrides a limit of the basin. Default: no limit.
+    retention_bytes: Option<SizeLimitJson>,
     compaction: Option<Object<CompactionInput>>,
     timestamping: Option<Object<TimestampingJson>>,
     delete_on_empty: Option<Object<DeleteOnEmptyJson>>,
@@ -103,7 +104,7 @@ impl StreamConfigJson {
             delete_on_empty_min_age_secs: self
                 .delete_on_empty
                 .map(|Object(delete_on_empty)| delete_on_empty.min_age_secs),
-            retention_bytes: self.retention_bytes,
+            retention_bytes: self.retention_bytes.map(validate_size_limit).transpose()?,
             compaction: self.compaction.map(validate_compaction).transpose()?,
         })
     }
@@ -116,7 +117,7 @@ impl StreamConfigJson {
 pub(super) struct BasinConfigJson {
     /// Defaults for the fields that a new stream's own configuration leaves unset.
     default_stream_config: Option<Object<StreamConfigJson>>,
-    /// The cipher of new streams. If null or absent, new streams are not encrypted.
+    /// The cipher of new streams. If null or absent, a new basin has none, and an existing basin keeps its cipher.
     stream_cipher: Option<CipherJson>,
     /// If true, an append to a stream that does not exist creates the stream.
     create_stream_on_append: bool,
@@ -227,6 +228,10 @@ impl From<CipherJson> for Cipher {
 
 pub(super) fn validate_compaction(Object(input): Object<CompactionInput>) -> Result<Arc<CompactionConfig>, OutOfRange> {
     input.validate().map_err(OutOfRange)
+}
+
+pub(super) fn validate_size_limit(limit: SizeLimitJson) -> Result<u64, OutOfRange> {
+    limit.validate().map_err(OutOfRange)
 }
 
 pub(super) fn validate_storage_class(class: String) -> Result<Arc<str>, OutOfRange> {

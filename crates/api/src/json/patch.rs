@@ -5,8 +5,11 @@ use model::config::{BasinReconfiguration, Cipher, Patch, StreamReconfiguration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
-use super::config::{CipherJson, ModeJson, OutOfRange, RetentionJson, validate_compaction, validate_storage_class};
+use super::config::{
+    CipherJson, ModeJson, OutOfRange, RetentionJson, validate_compaction, validate_size_limit, validate_storage_class,
+};
 use super::object::Object;
+use super::size_limit::SizeLimitJson;
 use super::strict::NoUnknownFields;
 use crate::compaction::CompactionInput;
 use crate::schema;
@@ -81,9 +84,9 @@ pub(super) struct StreamPatchJson {
     storage_class: PatchField<String>,
     #[schemars(with = "Option<RetentionJson>")]
     retention_policy: PatchField<RetentionJson>,
-    /// A Millrace extension: the size to which the stream is trimmed, in metered bytes.
-    #[schemars(with = "Option<u64>")]
-    retention_bytes: PatchField<u64>,
+    /// A Millrace extension: the size to which the stream is trimmed, in metered bytes, or `unlimited`.
+    #[schemars(with = "Option<SizeLimitJson>")]
+    retention_bytes: PatchField<SizeLimitJson>,
     /// Replaces all settings of key compaction.
     #[schemars(with = "Option<CompactionInput>")]
     compaction: PatchField<Object<CompactionInput>>,
@@ -115,7 +118,7 @@ impl StreamPatchJson {
                 Patch::Clear => Patch::Clear,
                 Patch::Set(Object(inner)) => inner.min_age_secs.0,
             },
-            retention_bytes: self.retention_bytes.0,
+            retention_bytes: try_map(self.retention_bytes.0, validate_size_limit)?,
             compaction: try_map(self.compaction.0, validate_compaction)?,
         })
     }

@@ -18,6 +18,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::config::{CipherJson, ModeJson, validate_storage_class};
+use super::size_limit::SizeLimitJson;
 
 /// The declared basins and their streams. Basin names are unique.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -175,6 +176,7 @@ struct StreamConfigJson {
     storage_class: Option<Arc<str>>,
     #[serde(deserialize_with = "retention")]
     retention_policy: Option<RetentionPolicy>,
+    #[serde(deserialize_with = "size_limit")]
     retention_bytes: Option<u64>,
     #[serde(deserialize_with = "compaction")]
     compaction: Option<Arc<CompactionConfig>>,
@@ -213,6 +215,10 @@ struct DeleteOnEmptyJson {
 
 fn compaction<'de, D: Deserializer<'de>>(json: D) -> Result<Option<Arc<CompactionConfig>>, D::Error> {
     Option::<CompactionInput>::deserialize(json)?.map(CompactionInput::validate).transpose().map_err(D::Error::custom)
+}
+
+fn size_limit<'de, D: Deserializer<'de>>(json: D) -> Result<Option<u64>, D::Error> {
+    Option::<SizeLimitJson>::deserialize(json)?.map(SizeLimitJson::validate).transpose().map_err(D::Error::custom)
 }
 
 fn basin_name<'de, D: Deserializer<'de>>(json: D) -> Result<BasinName, D::Error> {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use engine::event::{Append, Op, Reply, StreamSpec, Target};
 use model::config::{BasinConfig, Patch, StreamReconfiguration};
+use model::omitted_limits::OmittedLimits;
 use model::{BasinId, BasinName, Holder, RetentionPolicy, Slot, StreamConfig, StreamName};
 
 use super::{Actor, Cluster};
@@ -57,7 +58,7 @@ impl Cluster {
         match self.rng.below(40) {
             0 => Op::DeleteBasin { basin },
             1..4 => Op::DeleteStream { target },
-            4..7 => Op::EnsureStream { target, spec: self.churn_spec() },
+            4..7 => Op::EnsureStream { target, spec: self.churn_spec(), omitted: OmittedLimits::NONE },
             7..9 => Op::ReconfigureStream {
                 target,
                 change: Box::new(StreamReconfiguration {

@@ -20,6 +20,7 @@ use engine::read::view::records_of;
 use model::claim::CreateToken;
 use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::record::{BatchBuilder, Span};
 use model::stored::{StoredRecord, StoredRecords};
 use model::{Batch, Failure, GroupId, Holder, Rejected, Routes, Slot, StreamConfig, StreamName};
@@ -125,7 +126,11 @@ impl CompactedHistory {
         let mut config = config.resolve(&StreamConfig::default());
         config.partition =
             Some(PartitionBinding { topic_id: TOPIC_ID, revision: 1, new_producer_id_min: 0, is_adopted: false });
-        Op::EnsureStream { target: self.target.clone(), spec: StreamSpec { config: Arc::new(config), cipher: None } }
+        Op::EnsureStream {
+            target: self.target.clone(),
+            spec: StreamSpec { config: Arc::new(config), cipher: None },
+            omitted: OmittedLimits::NONE,
+        }
     }
 
     pub(crate) const fn is_idle(&self) -> bool {

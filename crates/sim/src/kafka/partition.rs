@@ -15,6 +15,7 @@ use engine::event::{
 use model::claim::CreateToken;
 use model::config::{CompactionConfig, PartitionBinding};
 use model::kafka::{Compression, ProducerSequence, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::{Failure, GroupId, Holder, Routes, Slot, StreamConfig, StreamName};
 use records::{NewRecord, RecordReader, Rules, build_batch, parse_marker, validate};
 
@@ -96,7 +97,7 @@ impl PartitionHistory {
     }
 
     pub(crate) fn create_op(&self) -> Op {
-        Op::EnsureStream { target: self.target.clone(), spec: self.spec.clone() }
+        Op::EnsureStream { target: self.target.clone(), spec: self.spec.clone(), omitted: OmittedLimits::NONE }
     }
 
     /// Builds a batch of new records. Returns their numbers, and the operation for every attempt.

@@ -9,6 +9,7 @@ use engine::event::{
 use model::config::{
     BasinConfig, BasinReconfiguration, Cipher, Patch, RetentionPolicy, StreamConfig, StreamReconfiguration,
 };
+use model::omitted_limits::OmittedLimits;
 use model::{BasinId, Command, GroupId, Holder, NamePrefix, ShardId, Slot, StreamId};
 
 use super::history_clients::call_of;
@@ -230,7 +231,7 @@ impl SingleNodeSim {
                 let spec = self.random_spec();
                 self.send_request(
                     client,
-                    Op::EnsureStream { target, spec },
+                    Op::EnsureStream { target, spec, omitted: OmittedLimits::NONE },
                     Some(stream_ref),
                     ClientRequestKind::EnsureStream,
                 );

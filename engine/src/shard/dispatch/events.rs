@@ -268,7 +268,7 @@ impl Dispatcher {
                 self.replicator.cancel_repair(ReplyTo { worker: to.worker, token });
             }
             Op::CreateStream { target, spec, request_key } => self.create_stream(step, to, &target, spec, request_key),
-            Op::EnsureStream { target, spec } => self.ensure_stream(step, to, &target, spec),
+            Op::EnsureStream { target, spec, omitted } => self.ensure_stream(step, to, &target, spec, omitted),
             Op::ReconfigureStream { target, change, defaults } => {
                 self.reconfigure_stream(step, to, &target, *change, &defaults);
             }

@@ -52,9 +52,11 @@ impl FormatReport {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
             Feature::LostRecords => !stream.lost.ranges().is_empty(),
-            Feature::UploadPositions | Feature::LocalErasure | Feature::CatalogDeltas | Feature::PieceKindChecksums => {
-                false
-            }
+            Feature::UploadPositions
+            | Feature::LocalErasure
+            | Feature::CatalogDeltas
+            | Feature::PieceKindChecksums
+            | Feature::RetentionForEver => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);
         self.rows_with_skips += u64::from(!stream.skipped.is_empty());

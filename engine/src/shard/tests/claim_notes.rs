@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::BasinConfig;
+use model::omitted_limits::OmittedLimits;
 use model::{Failure, GroupId, Holder, ResolvedStreamConfig, Routes, StreamConfig, Unavailable};
 
 use super::tier::{request_and_wait, restored, rig, tiered};
@@ -97,7 +98,7 @@ fn repeated_creation_fails_until_the_claim_is_in_the_tier_even_after_a_restart()
     let mut class = Rig::recover_with(class_config, MemoryDisk::default()).expect("an empty log").0;
     let standard = StreamConfig { storage_class: Some("standard".into()), ..StreamConfig::default() };
     let spec = StreamSpec { config: standard.resolve(&StreamConfig::default()).into(), cipher: None };
-    let create = Op::EnsureStream { target: target("s"), spec };
+    let create = Op::EnsureStream { target: target("s"), spec, omitted: OmittedLimits::NONE };
     let mut names = rig();
     for _ in 0..2 {
         names = Rig::recover_with(names_config(), names.disk).expect("the log is intact").0;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{Patch, StreamReconfiguration};
+use model::omitted_limits::OmittedLimits;
 use model::{Failure, GroupId, Rejected, ResolvedStreamConfig, Routes, StreamConfig, Unavailable};
 
 use crate::event::{ClassRequest, Op, Reply, StreamSpec, Target};
@@ -134,7 +135,10 @@ fn stream_cannot_move_into_or_out_of_a_class_with_a_shard() {
             change: Box::new(change),
             defaults: StreamConfig::default(),
         }));
-        assert_eq!(failure(rig.request(Op::EnsureStream { target, spec: of_class(class) })), patched);
+        assert_eq!(
+            failure(rig.request(Op::EnsureStream { target, spec: of_class(class), omitted: OmittedLimits::NONE })),
+            patched
+        );
         patched.is_none_or(|error| !error.to_string().contains("copy the records"))
     };
     let mut names = name_shard();

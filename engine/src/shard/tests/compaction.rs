@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::config::{Cipher, CompactionConfig, Patch, StreamConfig, StreamReconfiguration};
 use model::kafka::{Compression, ProducerSequence, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecords;
 use model::{BasinId, Failure, NamePrefix, Position, Rejected, RetentionPolicy};
@@ -421,6 +422,7 @@ fn an_encrypted_stream_refuses_compaction() {
         rig.request(Op::EnsureStream {
             target: target("s"),
             spec: StreamSpec { config, cipher: Some(Cipher::Aegis256) },
+            omitted: OmittedLimits::NONE,
         })
     };
     assert!(matches!(rejected(create(&mut rig, compaction.clone())), Rejected::Invalid(_)));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::config::{CompactionConfig, PartitionBinding, Patch, StreamReconfiguration};
 use model::kafka::{ErrorCode, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
 use registry::{PartitionAction, SettingRevisions, StreamChange};
 
@@ -36,7 +37,10 @@ fn config(rig: &mut Rig) -> Option<Arc<ResolvedStreamConfig>> {
 
 fn ensure(rig: &mut Rig, config: &StreamConfig) {
     let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), ..spec() };
-    assert!(matches!(rig.request(Op::EnsureStream { target: target("s"), spec }), Reply::Stream(..)));
+    assert!(matches!(
+        rig.request(Op::EnsureStream { target: target("s"), spec, omitted: OmittedLimits::NONE }),
+        Reply::Stream(..)
+    ));
 }
 
 #[test]

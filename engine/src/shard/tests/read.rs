@@ -5,6 +5,7 @@ use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::BLOCK_BYTES;
 use crate::shard::test_harness::*;
 use crate::shard::*;
+use model::omitted_limits::OmittedLimits;
 
 /// Performs one read from `start`. Returns the number of frames scanned and of records returned.
 fn measure_read(rig: &mut Rig, stream: &str, start: u64) -> (u64, usize) {
@@ -254,7 +255,7 @@ fn expiry_ends_the_grace_period_of_an_earlier_trim() {
     let retention = Some(model::RetentionPolicy::AgeSecs(20));
     let config = model::config::StreamConfig { retention, ..Default::default() };
     let spec = StreamSpec { config: std::sync::Arc::new(config.resolve(&Default::default())), cipher: None };
-    rig.request(Op::EnsureStream { target: target("s"), spec });
+    rig.request(Op::EnsureStream { target: target("s"), spec, omitted: OmittedLimits::NONE });
     rig.advance_time(2000);
     assert_eq!(
         seq_nums(rig.request(Op::Read(read_from("s", 1, limits())))),

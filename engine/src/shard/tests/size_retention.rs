@@ -1,6 +1,7 @@
 //! Retention by size.
 
 use model::StreamConfig;
+use model::omitted_limits::OmittedLimits;
 
 use crate::event::{Op, StreamSpec};
 use crate::shard::test_harness::{Rig, target};
@@ -8,7 +9,7 @@ use crate::shard::test_harness::{Rig, target};
 fn set_limit(rig: &mut Rig, bytes: u64) {
     let config = StreamConfig { retention_bytes: Some(bytes), ..StreamConfig::default() };
     let spec = StreamSpec { config: config.resolve(&StreamConfig::default()).into(), cipher: None };
-    rig.request(Op::EnsureStream { target: target("s"), spec });
+    rig.request(Op::EnsureStream { target: target("s"), spec, omitted: OmittedLimits::NONE });
 }
 
 /// Appends records that each get an index entry of their own.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use model::kafka::TransactionOutcome::{Abort, Commit};
 use model::kafka::{BatchHeader, Compression, TopicId};
+use model::omitted_limits::OmittedLimits;
 use model::{Position, Rejected, RetentionPolicy, StreamConfig, StreamId};
 use registry::PartitionAction;
 
@@ -205,7 +206,7 @@ fn clients_can_only_delete_an_unfinished_stream() {
         Op::Read(frames_read(&target("copy"), 0)),
         Op::CheckTail { target: target("copy"), create: None },
         Op::CreateStream { target: target("copy"), spec: spec(), request_key: Some(ID) },
-        Op::EnsureStream { target: target("copy"), spec: spec() },
+        Op::EnsureStream { target: target("copy"), spec: spec(), omitted: OmittedLimits::NONE },
         Op::GetStreamConfig { target: target("copy") },
     ] {
         assert!(rejected(rig.request(op)).to_string().contains("is being restored"));

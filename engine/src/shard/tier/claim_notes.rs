@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use model::omitted_limits::OmittedLimits;
 use model::planted_bugs::planted;
 use model::{BasinInfo, BasinName, GroupId, StreamId, Unavailable};
 use tiering::ChunkId;
@@ -161,7 +162,7 @@ impl GroupNotes {
 
 impl WaitingRequest {
     fn into_ready_request(self) -> Request {
-        let op = Op::EnsureStream { target: self.target, spec: self.ready };
+        let op = Op::EnsureStream { target: self.target, spec: self.ready, omitted: OmittedLimits::NONE };
         Request { reply_to: self.to, arrived_us: self.since_us, forwarded_by: None, op }
     }
 }

@@ -6,17 +6,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::event::{Append, Op, Read, ReadLimits, ReadStart};
+use engine::event::{Append, BasinInfo, Op, Read, ReadLimits, ReadStart};
 use futures_util::future::join_all;
 use model::config::RetentionPolicy;
 use model::record::{BatchBuilder, Span};
-use model::{Batch, Failure, Holder, Rejected, StreamConfig, StreamName};
+use model::{BasinConfig, Batch, Failure, Holder, Rejected, StreamConfig, StreamName};
 use serde_json::json;
 use telemetry::clock::now_ms;
 use tokio::time::sleep;
 
 use super::Services;
-use super::streams::ensure_stream;
 use crate::audit::{self, AuditStream};
 use crate::auth::Access;
 use crate::settings::Settings;
@@ -30,9 +29,10 @@ impl Services {
         }
     }
 
-    /// Aggregates and appends the events of this node. Never returns. Records are kept for `retention`. Those from
-    /// before `trim_before_ms` (Unix milliseconds) are removed.
-    pub async fn run_audit_log(&self, retention: RetentionPolicy, trim_before_ms: Option<u64>) {
+    /// Aggregates and appends the events of this node. Never returns. Records are kept for `retention`, or else for
+    /// the longer of their current retention and the default. Those from before `trim_before_ms` (Unix milliseconds)
+    /// are removed.
+    pub async fn run_audit_log(&self, retention: Option<RetentionPolicy>, trim_before_ms: Option<u64>) {
         if let Some(time_ms) = trim_before_ms {
             audit::request_trim(time_ms);
         }
@@ -90,18 +90,18 @@ impl Services {
         }
     }
 
-    async fn write_audit_stream(&self, stream: AuditStream, retention: RetentionPolicy) {
+    async fn write_audit_stream(&self, stream: AuditStream, retention: Option<RetentionPolicy>) {
         if !audit::is_enabled() {
             return;
         }
         let client = self.shard_client.authorized(&Access::INTERNAL);
-        let basin = audit::basin();
+        let basin = BasinInfo { default_retention: audit::RETENTION_DEFAULT, ..BasinInfo::clone(&audit::basin()) };
+        let basin = basin.with_config(BasinConfig::default());
         let name = StreamName::try_from(stream.name()).expect("a valid name");
         // The records of principals have no size limit, because a flood would then remove those of others.
         let retention_bytes = (stream == AuditStream::AuthenticationFailures).then_some(FAILURES_BYTES);
-        let config = StreamConfig { retention: Some(retention), retention_bytes, ..StreamConfig::default() };
-        retry(stream, async || ensure_stream(client, &self.router, &basin, name.clone(), &config).await.map(drop))
-            .await;
+        let config = StreamConfig { retention, retention_bytes, ..StreamConfig::default() };
+        retry(stream, async || self.ensure_stream(client, &basin, name.clone(), &config).await.map(drop)).await;
         let target = self.router.target(&basin, name);
         let mut reported_count = 0;
         loop {

@@ -6,12 +6,12 @@ use api::json::{CreateBasin, EnsureBasin};
 use api::query::ListQuery;
 use api::{ApiError, Code, json};
 use engine::call;
-use engine::event::{BasinInfo, Losses, Op, Provision};
+use engine::event::{BasinInfo, Op, Provision};
 use model::config::BasinReconfiguration;
 use model::token::{AccessTarget, Operation};
-use model::{BasinConfig, BasinName, Failure, NamePrefix, Principal, Rejected};
+use model::{BasinConfig, BasinName, Failure, Feature, NamePrefix, Principal, Rejected};
 
-use super::{Caller, request_key};
+use super::{Caller, Services, request_key};
 use crate::auth::list_filter::{VisibleListing, narrow};
 use crate::shard_client::AuthorizedClient;
 use crate::shard_client::router::check_not_deleting;
@@ -52,6 +52,7 @@ impl Caller<'_> {
         self.access.authorize(Operation::CreateBasin, AccessTarget::basin(&spec.basin))?;
         check_not_reserved(&spec.basin)?;
         self.check_location(spec.location.as_deref())?;
+        self.services.check_basin_class(&spec.basin, spec.config.storage_class()).await?;
         #[cfg(feature = "faults")]
         self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
@@ -63,7 +64,7 @@ impl Caller<'_> {
     /// Creates a basin, or replaces its configuration.
     pub async fn ensure_basin(&self, basin: BasinName, spec: EnsureBasin) -> Result<(BasinInfo, Provision), ApiError> {
         self.check_location(spec.location.as_deref())?;
-        let ensured = ensure_basin(self.shard_client(), basin, spec.config).await?;
+        let ensured = self.services.ensure_basin(self.shard_client(), basin, spec.config).await?;
         if matches!(ensured.1, Provision::Updated(_)) {
             self.services.propagate_metadata().await?;
         }
@@ -83,6 +84,7 @@ impl Caller<'_> {
         basin: BasinName,
         change: BasinReconfiguration,
     ) -> Result<BasinInfo, ApiError> {
+        self.services.check_basin_class(&basin, change.storage_class()).await?;
         let basin = self.shard_client().request(call::ReconfigureBasin { basin, change }).await?;
         self.services.propagate_metadata().await?;
         Ok(basin)
@@ -109,22 +111,40 @@ impl Caller<'_> {
     }
 }
 
-/// Creates a basin, or replaces the configuration of an existing one.
-///
-/// # Errors
-/// Returns the shard's failure.
-pub(crate) async fn ensure_basin(
-    client: AuthorizedClient<'_>,
-    basin: BasinName,
-    config: BasinConfig,
-) -> Result<(BasinInfo, Provision), Failure> {
-    check_not_reserved(&basin)?;
-    let ensure = call::EnsureBasin { basin, config, holder: client.holder() };
-    let (basin, provision) = client.request(ensure).await?;
-    if let Provision::Updated(losses) = provision {
-        log_losses(client, &basin, losses);
+impl Services {
+    /// Creates a basin, or replaces the configuration of an existing one as in [`BasinInfo::with_replaced_config`].
+    ///
+    /// # Errors
+    /// Returns the shard's failure.
+    pub(crate) async fn ensure_basin(
+        &self,
+        client: AuthorizedClient<'_>,
+        basin: BasinName,
+        mut config: BasinConfig,
+    ) -> Result<(BasinInfo, Provision), Failure> {
+        check_not_reserved(&basin)?;
+        self.check_basin_class(&basin, config.storage_class()).await?;
+        if !self.router.cluster_directory().feature_level().enables(Feature::RetentionForEver) {
+            // The leader may reset every omitted field. Filling them in here misses only a concurrent change.
+            self.refresh_metadata(None).await?;
+            if let Some(current) = self.router.basin(&basin).filter(|current| current.deleted_at_ms.is_none()) {
+                config = current.with_replaced_config(config).config;
+            }
+        }
+        let (basin, provision) = client.request(call::EnsureBasin { basin, config, holder: client.holder() }).await?;
+        if matches!(provision, Provision::Updated(losses) if losses.shortens_retention) {
+            let config = basin.config.new_stream_config();
+            tracing::warn!(
+                basin = basin.name.as_str(),
+                principal = client.principal().map(Principal::as_str),
+                retention_secs = config.retention_age_secs,
+                retention_bytes = config.retention_bytes,
+                is_compacted = config.compaction.is_some(),
+                "a PUT replaced the configuration of a basin, and shortened the retention of its new streams"
+            );
+        }
+        Ok((basin, provision))
     }
-    Ok((basin, provision))
 }
 
 /// Creates a basin with `create_stream_on_append`, unless it already exists.
@@ -137,29 +157,6 @@ pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -
     match client.request(call::CreateBasin { basin, config, request_key: None, holder: client.holder() }).await {
         Ok(_) | Err(Failure::Rejected(Rejected::BasinExists(_))) => Ok(()),
         Err(failure) => Err(failure),
-    }
-}
-
-/// Warns of a replacement that is probably a mistake: a client that only wanted to create the basin if it is missing.
-fn log_losses(client: AuthorizedClient<'_>, basin: &BasinInfo, losses: Losses) {
-    let principal = client.principal().map(Principal::as_str);
-    if losses.shortens_retention {
-        let config = basin.config.new_stream_config();
-        tracing::warn!(
-            basin = basin.name.as_str(),
-            principal,
-            retention_secs = config.retention_age_secs,
-            retention_bytes = config.retention_bytes,
-            is_compacted = config.compaction.is_some(),
-            "a PUT replaced the configuration of a basin, and shortened the retention of its new streams"
-        );
-    }
-    if losses.removes_cipher {
-        tracing::warn!(
-            basin = basin.name.as_str(),
-            principal,
-            "a PUT replaced the configuration of a basin, and removed its cipher; new streams store plaintext"
-        );
     }
 }
 

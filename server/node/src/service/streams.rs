@@ -7,14 +7,19 @@ use api::{ApiError, Code, json};
 use engine::call;
 use engine::event::{BasinInfo, Op, Provision, StreamInfo};
 use model::config::StreamReconfiguration;
+use model::omitted_limits::OmittedLimits;
 use model::token::{AccessTarget, Operation};
-use model::{Failure, Grant, NamePrefix, Position, Principal, ResolvedStreamConfig, StreamConfig, StreamName};
+use model::{
+    Failure, Feature, Grant, NamePrefix, Position, Principal, Rejected, ResolvedStreamConfig, RetentionPolicy,
+    StreamConfig, StreamName,
+};
 
 use super::listing::PageRange;
-use super::{Caller, request_key};
+use super::{Caller, Services, request_key};
+use crate::auth::Access;
 use crate::auth::list_filter::{VisibleListing, narrow};
 use crate::shard_client::AuthorizedClient;
-use crate::shard_client::router::{Router, check_not_deleting, stream_spec};
+use crate::shard_client::router::{check_not_deleting, stream_spec};
 
 impl Caller<'_> {
     /// Returns a page of the streams that the client may list, without the token's prefix, and true if there are more.
@@ -49,6 +54,7 @@ impl Caller<'_> {
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         self.access.authorize(Operation::CreateStream, AccessTarget::stream(&basin.name, &name))?;
         check_not_deleting(basin)?;
+        self.services.check_stream_class(basin, &name, config.storage_class.as_deref()).await?;
         let request_key = request_token.map(|token| request_key(token, &json::stream_config(&config)));
         let spec = stream_spec(basin, &config);
         let target = self.services.router.target(basin, name);
@@ -64,8 +70,7 @@ impl Caller<'_> {
         config: StreamConfig,
     ) -> Result<(json::StreamInfo, Provision), ApiError> {
         check_not_deleting(basin)?;
-        let (stream, provision) =
-            ensure_stream(self.shard_client(), &self.services.router, basin, name, &config).await?;
+        let (stream, provision) = self.services.ensure_stream(self.shard_client(), basin, name, &config).await?;
         Ok((self.listed_stream(stream).expect("the name has the client's prefix"), provision))
     }
 
@@ -86,6 +91,7 @@ impl Caller<'_> {
         name: StreamName,
         change: StreamReconfiguration,
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
+        self.services.check_stream_class(basin, &name, change.storage_class()).await?;
         let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
         let target = self.services.router.target(basin, name);
         let request = call::ReconfigureStream { target, change: Box::new(change), defaults };
@@ -159,31 +165,58 @@ impl Caller<'_> {
     }
 }
 
-/// Creates a stream, or replaces the configuration of an existing one. The basin must not be being deleted.
-///
-/// # Errors
-/// Returns the shard's failure.
-pub(crate) async fn ensure_stream(
-    client: AuthorizedClient<'_>,
-    router: &Router,
-    basin: &BasinInfo,
-    name: StreamName,
-    config: &StreamConfig,
-) -> Result<(StreamInfo, Provision), Failure> {
-    let target = router.target(basin, name);
-    let spec = stream_spec(basin, config);
-    let config = Arc::clone(&spec.config);
-    let (stream, provision) = client.request(call::EnsureStream { target, spec }).await?;
-    if matches!(provision, Provision::Updated(losses) if losses.shortens_retention) {
-        tracing::warn!(
-            basin = basin.name.as_str(),
-            stream = stream.name.as_str(),
-            principal = client.principal().map(Principal::as_str),
-            retention_secs = config.retention_age_secs,
-            retention_bytes = config.retention_bytes,
-            is_compacted = config.compaction.is_some(),
-            "a PUT replaced the configuration of a stream, and shortened its retention"
-        );
+impl Services {
+    /// Creates a stream, or replaces the configuration of an existing one. A limit that `config` omits never becomes
+    /// stricter. The basin must not be being deleted.
+    ///
+    /// # Errors
+    /// Returns the shard's failure.
+    pub(crate) async fn ensure_stream(
+        &self,
+        client: AuthorizedClient<'_>,
+        basin: &BasinInfo,
+        name: StreamName,
+        config: &StreamConfig,
+    ) -> Result<(StreamInfo, Provision), Failure> {
+        self.check_stream_class(basin, &name, config.storage_class.as_deref()).await?;
+        let mut spec = stream_spec(basin, config);
+        let mut omitted = OmittedLimits::of(config);
+        if !self.router.cluster_directory().feature_level().enables(Feature::RetentionForEver) {
+            // The leader may not know omitted limits. Applying them here misses only a concurrent change.
+            if let Some(current) = self.find_stream_config(basin, &name).await? {
+                omitted.keep_records(&current, Arc::make_mut(&mut spec.config));
+            }
+            omitted = OmittedLimits::NONE;
+        }
+        let target = self.router.target(basin, name);
+        let (stream, provision) = client.request(call::EnsureStream { target, spec, omitted }).await?;
+        if matches!(provision, Provision::Updated(losses) if losses.shortens_retention) {
+            let unlimited = StreamConfig { retention: Some(RetentionPolicy::Infinite), ..StreamConfig::default() };
+            let named = config.resolve(&unlimited);
+            tracing::warn!(
+                basin = basin.name.as_str(),
+                stream = stream.name.as_str(),
+                principal = client.principal().map(Principal::as_str),
+                retention_secs = named.retention_age_secs,
+                retention_bytes = named.retention_bytes,
+                is_compacted = named.compaction.is_some(),
+                "a PUT replaced the configuration of a stream, and shortened its retention"
+            );
+        }
+        Ok((stream, provision))
     }
-    Ok((stream, provision))
+
+    /// Returns the configuration of a stream, if it exists, without checking any permission.
+    pub(super) async fn find_stream_config(
+        &self,
+        basin: &BasinInfo,
+        name: &StreamName,
+    ) -> Result<Option<Arc<ResolvedStreamConfig>>, Failure> {
+        let target = self.router.target(basin, name.clone());
+        match self.shard_client.authorized(&Access::INTERNAL).request(call::GetStreamConfig { target }).await {
+            Ok(config) => Ok(Some(config)),
+            Err(Failure::Rejected(Rejected::StreamNotFound(..))) => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
 }

@@ -6,8 +6,10 @@ use std::net::SocketAddr;
 
 use anyhow::bail;
 use commands::duration::Period;
+use commands::retention::Retention;
 use commands::size::ByteSize;
 use engine::shard::ErasureDeadline;
+use model::RetentionPolicy;
 use model::claim::CLASS_SHARDS_MAX;
 use model::placement::GROUPS_COUNT_MAX;
 use peers::identity::JoinSecret;
@@ -121,10 +123,11 @@ impl Settings {
                 self.tier_orphan_age
             );
         }
-        for (name, period) in [("scrub-interval", self.scrub_interval), ("audit-retention", self.audit_retention)] {
-            if period != Period::ZERO {
-                check_at_least(name, period, Period::from_days(1))?;
-            }
+        if self.scrub_interval != Period::ZERO {
+            check_at_least("scrub-interval", self.scrub_interval, Period::from_days(1))?;
+        }
+        if let Some(Retention(RetentionPolicy::AgeSecs(secs))) = self.audit_retention {
+            check_at_least("audit-retention", Period::from_secs(secs), Period::from_days(1))?;
         }
         Ok(())
     }

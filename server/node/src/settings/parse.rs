@@ -99,8 +99,14 @@ macro_rules! parse_with_from_str {
     })+ };
 }
 parse_with_from_str!(ListenAddress OptionalListen ByteSize Period ScopeLimits AllowedHosts AllowedOrigins);
-parse_with_from_str!(Advertise KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths Retention);
+parse_with_from_str!(Advertise KafkaAdvertise KafkaBasin KafkaListeners ProxyRanges DrivePaths);
 parse_with_from_str!(RootTokenFile);
+
+impl ParseSetting for Option<Retention> {
+    fn read(raw: &OsStr) -> anyhow::Result<Self> {
+        parse(as_utf8(raw)?).map(Some)
+    }
+}
 
 impl ParseSetting for RootToken {
     const IS_SECRET: bool = true;

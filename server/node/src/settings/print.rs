@@ -131,7 +131,6 @@ to_toml_quoted! {
     KafkaListeners => |listeners| listeners.to_string();
     ByteSize => |b| b.to_string();
     Period => |period| period.to_string();
-    Retention => |retention| retention.to_string();
     PathBuf => |p| p.display().to_string();
     ScopeLimits => |l| l.to_string();
     AllowedHosts => |hosts| hosts.to_string();
@@ -151,6 +150,12 @@ to_toml_quoted! {
 impl ToToml for RootToken {
     fn to_toml(&self) -> String {
         if self.is_some() { "\"***\"".to_owned() } else { UNSET.to_owned() }
+    }
+}
+
+impl ToToml for Option<Retention> {
+    fn to_toml(&self) -> String {
+        self.map_or_else(|| UNSET.to_owned(), |retention| quote(&retention.to_string()))
     }
 }
 

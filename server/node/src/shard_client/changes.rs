@@ -98,7 +98,12 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         Op::ReconfigureBasin { basin, .. } => ("reconfigure-basin", json!({ "basin": basin.as_str() })),
         Op::DeleteBasin { basin } => ("delete-basin", json!({ "basin": basin.as_str() })),
         Op::CreateStream { target, spec, .. } => ("create-stream", stream(target, &config(spec))),
-        Op::EnsureStream { target, spec } => ("ensure-stream", stream(target, &config(spec))),
+        Op::EnsureStream { target, spec, omitted } => {
+            // An existing stream may keep these fields instead of the defaults that `spec` has.
+            let mut details = config(spec);
+            details["omitted"] = omitted.names().collect();
+            ("ensure-stream", stream(target, &details))
+        }
         Op::ReconfigureStream { target, .. } => ("reconfigure-stream", stream(target, &Value::Null)),
         Op::DeleteStream { target } => ("delete-stream", stream(target, &Value::Null)),
         Op::TrimStream { target, up_to, .. } => ("delete-records", stream(target, &json!({ "up_to": up_to }))),

@@ -16,7 +16,7 @@ use node::audit;
 use node::auth::Access;
 use node::connection::timeouts::ClientConnection;
 use node::service::Services;
-use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::router::check_not_deleting;
 use node::usage::Meter;
 use node::worker::Worker;
 use tokio::sync::OnceCell;
@@ -94,7 +94,7 @@ impl SingleRequest<'_> {
         let basin = services.router.basin_for(operations, &basin)?;
         services.meters.record_basin(basin.id, &basin.name, Meter::operation(Operation::CheckTail), 1);
         check_not_deleting(&basin)?;
-        let create = self.stream_to_create(&basin, &name, intent)?;
+        let create = self.stream_to_create(&basin, &name, intent).await?;
         if create.is_some() {
             self.connection.check_client_waits().await?;
         }
@@ -111,7 +111,7 @@ impl SingleRequest<'_> {
     }
 
     /// Returns the settings with which Locate creates a missing stream, if the basin and the client allow that.
-    fn stream_to_create(
+    async fn stream_to_create(
         self,
         basin: &BasinInfo,
         name: &StreamName,
@@ -124,7 +124,10 @@ impl SingleRequest<'_> {
             Intent::Append => should_create_stream(basin, name, self.access),
             Intent::Read => basin.config.create_stream_on_read && may_read(),
         };
-        Ok(should_create.then(|| stream_spec(basin, &config)))
+        if !should_create {
+            return Ok(None);
+        }
+        Ok(self.worker.services.auto_create_spec(basin, name, &config).await?)
     }
 }
 

@@ -17,7 +17,7 @@ use node::connection::timeouts::ClientConnection;
 use node::memory::BudgetClient;
 use node::offload::{JobQueue, offload_if};
 use node::service::basins::auto_create_basin;
-use node::shard_client::router::{check_not_deleting, stream_spec};
+use node::shard_client::router::check_not_deleting;
 use node::usage::Meter;
 use node::worker::Worker;
 use telemetry::metrics::routes::{APPEND_ROW, APPEND_SESSION_ROW};
@@ -116,11 +116,12 @@ impl ControlRequest<'_> {
     pub(crate) async fn locate(&self, basin: &BasinInfo, name: StreamName) -> Result<HttpResponse, ApiError> {
         check_not_deleting(basin)?;
         let config = stream_config_header(&self.parts.headers)?;
-        let create = should_create_stream(basin, &name, &self.access).then(|| stream_spec(basin, &config));
-        if create.is_some() {
+        let services = &self.worker.services;
+        let mut create = None;
+        if should_create_stream(basin, &name, &self.access) {
+            create = services.auto_create_spec(basin, &name, &config).await?;
             self.connection.check_client_waits().await?;
         }
-        let services = &self.worker.services;
         let client = services.shard_client.authorized(&self.access);
         let stream = client.locate(services.router.target(basin, name), create).await?;
         Ok(response::serialized(StatusCode::OK, &LocateResponse::new(stream.public_id, stream.tail)))

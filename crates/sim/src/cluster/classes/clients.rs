@@ -11,6 +11,7 @@ use engine::event::{
 use engine::storage_class::{ClassRouter, RoutingStep};
 use model::claim::CreateToken;
 use model::config::MeteredClass;
+use model::omitted_limits::OmittedLimits;
 use model::{
     BasinName, Failure, GroupId, Holder, Outcome, Rejected, Slot, StreamConfig, StreamId, StreamName, Unavailable,
 };
@@ -106,7 +107,7 @@ impl ClassSim {
         let target = self.target(name);
         let op = match kind {
             ClientOpKind::Create(class) => Op::CreateStream { target, spec: spec(class), request_key: None },
-            ClientOpKind::Ensure(class) => Op::EnsureStream { target, spec: spec(class) },
+            ClientOpKind::Ensure(class) => Op::EnsureStream { target, spec: spec(class), omitted: OmittedLimits::NONE },
             ClientOpKind::Append(class) => {
                 Op::Append(Append { create: class.map(spec), ..self.append(client_op, target) })
             }

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use model::config::{BasinConfig, BasinReconfiguration, StreamConfig, StreamReconfiguration};
+use model::config::{BasinConfig, BasinReconfiguration, RetentionPolicy, StreamConfig, StreamReconfiguration};
+use model::omitted_limits::OmittedLimits;
 use model::planted_bugs::planted;
 use model::pool::Occupancy;
 use model::{BasinName, Failure, GroupId, Holder, Pool, Rejected};
@@ -49,7 +50,14 @@ impl Dispatcher {
         step.reply_after(apply_point, to, reply);
     }
 
-    pub(crate) fn ensure_stream(&mut self, step: &mut Step<'_>, to: ReplyTo, target: &Target, mut spec: StreamSpec) {
+    pub(crate) fn ensure_stream(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        target: &Target,
+        mut spec: StreamSpec,
+        omitted: OmittedLimits,
+    ) {
         match step.groups.find_live_stream(step.cx, target) {
             Err(failure) => step.fail(to, failure),
             Ok(None) => {
@@ -61,9 +69,9 @@ impl Dispatcher {
                 let stream = step.groups.stream(stream_ref);
                 let info = stream.applied.info();
                 let apply_point = step.groups.apply_point(stream_ref);
-                if let Some(binding) = stream.config().partition {
-                    Arc::make_mut(&mut spec.config).partition = Some(binding);
-                }
+                let config = Arc::make_mut(&mut spec.config);
+                omitted.keep_records(stream.config(), config);
+                config.partition = stream.config().partition.or(config.partition);
                 let purpose = WritePurpose::of_reconfiguration(stream.config(), &spec.config);
                 let updated = Provision::Updated(Losses::of_stream(stream.config(), &spec.config));
                 if *stream.config() == spec.config {
@@ -165,7 +173,7 @@ impl Dispatcher {
             Err(failure) => step.fail(to, failure),
             Ok(None) => self.create_new_basin(step, to, name, config, None, holder),
             Ok(Some((basin, apply_point))) => {
-                let info = basin.info.with_config(config);
+                let info = basin.info.with_replaced_config(config);
                 let request_key = basin.request_key;
                 let updated = Provision::Updated(Losses::of_basin(&basin.info.config, &info.config));
                 if info.config == basin.info.config {
@@ -240,7 +248,8 @@ impl Dispatcher {
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
-        let default_retention = step.cx.config.default_retention;
+        let default_retention =
+            step.cx.config.default_retention.unwrap_or(RetentionPolicy::default_at(step.cx.feature_level));
         let info = BasinInfo { default_retention, holder, ..BasinInfo::new(id, name, step.now.wall_ms) };
         step.stage_basin(info.with_config(config), request_key, to, Provision::Created);
     }
