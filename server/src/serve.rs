@@ -529,6 +529,8 @@ fn start_workers(
     let contexts = shared.cluster.map(|cluster| cluster.worker_contexts(settings, ports.client.address, node));
     let contexts = contexts.transpose()?.unwrap_or_default();
     let peers = contexts.first().map(|context| context.peers.clone());
+    let founder = peers.as_ref().and_then(|peers| peers.initial_cluster.ids().min());
+    let deployment_id = founder.unwrap_or_else(|| node.report().directory_node_id());
     let jwt = shared.authenticator.jwt_verifier().cloned();
     let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone(), jwt, settings);
     let exporter = Arc::new(exporter(health.clone(), metrics.clone(), peers, recovery_time));
@@ -556,6 +558,7 @@ fn start_workers(
             router: Router::new(node.basins(), node.cluster_directory(), node.group_leaders(), node.routes()),
             authenticator: shared.authenticator.clone(),
             cluster: contexts.next(),
+            deployment_id,
             ready,
             limits: Arc::clone(&limits),
             map_memory: map_memory.clone(),

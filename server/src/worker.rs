@@ -18,7 +18,7 @@ use admin::AdminState;
 use cluster::WorkerClusterContext;
 use engine::driver::{Affinity, HostedShard, WorkerPort};
 use kafka::context::KafkaWorker;
-use model::Pool;
+use model::{NodeId, Pool};
 use node::auth::Authenticator;
 use node::auth::jwt::cache::JwtCache;
 use node::connection::timeouts::ConnectionMonitor;
@@ -81,6 +81,8 @@ pub(crate) struct WorkerConfig {
     pub(crate) authenticator: Authenticator,
     /// Cluster resources, or `None` on a single node.
     pub(crate) cluster: Option<WorkerClusterContext>,
+    /// See [`Services::deployment_id`].
+    pub(crate) deployment_id: NodeId,
     /// Startup barrier. The first worker releases it when clients may be accepted.
     pub(crate) ready: StartupBarrier,
     /// The rate limiter state that all workers share.
@@ -139,6 +141,7 @@ async fn serve(
         router,
         authenticator,
         cluster,
+        deployment_id,
         ready,
         limits,
         map_memory,
@@ -178,6 +181,7 @@ async fn serve(
             router,
             jwts: JwtCache::new(&authenticator, settings.jwt_cache_bytes()),
             authenticator,
+            deployment_id,
             location: settings.location.as_str().into(),
             storage_classes: settings.storage_classes().into(),
             allows_native_fallback: settings.storage_class_fallback,

@@ -89,18 +89,6 @@ def test_a_folder_that_was_removed_by_hand_breaks_no_later_backup(server, tmp_pa
     check_restore(backups, tmp_path / "restored", driver, acknowledged)
 
 
-def test_two_servers_share_a_location(server, tmp_path, driver):
-    backups = tmp_path / "backups"
-    with Millrace(tmp_path / "other", driver, SMALL) as other:
-        histories = [(node, Acknowledged(node, STREAMS)) for node in (server, other)]
-        for is_first in [True, False]:
-            for node, acknowledged in histories:
-                acknowledged.append_to_all(node)
-                taken = back_up(node, backups)
-                assert (taken["copied_bytes"] == taken["bytes"]) == is_first
-    check_restore(backups, tmp_path / "restored", driver, acknowledged)
-
-
 @pytest.mark.parametrize("is_larger_than_the_log", full_except_first([False, True]))
 def test_a_backup_of_all_storage_classes_needs_none_of_their_buckets(tmp_path, driver, is_larger_than_the_log):
     buckets, backups, log = tmp_path / "buckets", tmp_path / "backups", ["--log-bytes-max", "160MiB"]

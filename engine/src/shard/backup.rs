@@ -6,6 +6,7 @@
 //!
 //! The callers supply all I/O, so tests run these jobs unchanged against a real shard.
 
+mod ancestry;
 mod copy;
 mod cut;
 mod index;
@@ -19,6 +20,7 @@ mod to_tier;
 
 pub use coordinators::transactions::CommitStatus;
 
+pub use self::ancestry::Ancestry;
 pub use self::copy::{Backup, BackupHole, back_up};
 pub use self::log_writer::{LogFile, RestoreIo};
 pub use self::objects::{BackupChunk, BackupGroup};

@@ -4,6 +4,7 @@
 //! The engine decides what to copy (`engine::shard::backup`). This command performs its requests and its writes.
 
 mod delete;
+mod deployments;
 pub(crate) mod location;
 pub(crate) mod manifest;
 mod parent;
@@ -11,12 +12,14 @@ mod transfer;
 
 use std::process::ExitCode;
 
+use anyhow::Context as _;
 use api::json::rfc3339;
 use commands::ConnectionArgs;
 use commands::output::{CommandError, EXIT_USAGE, OutputArgs, Table, confirm, format_bytes, format_count, warn};
 use serde_json::{Value, json};
 use telemetry::clock::now_ms;
 
+use self::deployments::Deployments;
 use self::location::{BackupLocation, State, new_backup_name};
 use self::manifest::Manifest;
 use self::transfer::{Transfer, report_completion};
@@ -29,7 +32,8 @@ use self::transfer::{Transfer, report_completion};
 pub struct BackupArgs {
     #[command(subcommand)]
     command: Option<BackupCommand>,
-    /// Directory, or URL of a bucket (s3://, gs:// or az://). Each backup gets a new folder in it
+    /// Directory, or URL of a bucket (s3://, gs:// or az://). Each backup gets a new folder in it. It must not have the
+    /// backups of another deployment, unless this one was restored from them
     #[arg(long, value_name = "DIR|URL", required = true)]
     to: Option<String>,
     /// Copy all records, so that the backup needs no earlier one
@@ -57,6 +61,10 @@ enum BackupCommand {
         /// Names of the backups, as `millrace backup list` shows them
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
+        /// Refuse the backups of any other deployment than this one, as `millrace backup list` shows it. Required if the
+        /// location has the backups of several
+        #[arg(long, value_name = "ID")]
+        deployment: Option<String>,
         /// Delete without a confirmation prompt
         #[arg(long)]
         yes: bool,
@@ -75,7 +83,9 @@ pub fn backup(args: &BackupArgs) -> ExitCode {
                 Err(error.hint("name the location of the backups with --from").status(EXIT_USAGE).into())
             }
             Some(BackupCommand::List { from }) => list(from, output).await,
-            Some(BackupCommand::Delete { from, names, yes }) => delete_backups(from, names, *yes, output).await,
+            Some(BackupCommand::Delete { from, names, deployment, yes }) => {
+                delete_backups(from, names, deployment.as_deref(), *yes, output).await
+            }
             None => take(args, to).await,
         }
     })
@@ -88,12 +98,11 @@ async fn take(args: &BackupArgs, to: &str) -> anyhow::Result<()> {
         let error = CommandError::new(format!("{to} is the tier of a server"));
         return Err(error.hint("choose another directory or prefix for backups").status(EXIT_USAGE).into());
     }
-    let selected = if args.full { None } else { parent::select(&location, &args.connection.url()).await? };
     let started_ms = now_ms();
     let name = new_backup_name(started_ms)?;
-    let transfer = Transfer::begin(&location, &name)?;
-    let copied = transfer.run(&endpoint, selected).await;
-    let (backup, bytes) = match copied {
+    let transfer = Transfer::new(&location, &name);
+    let outcome = transfer.run(&endpoint, args.connection.url(), args.full).await;
+    let copied = match outcome {
         Ok(copied) => copied,
         Err(error) => {
             transfer.discard().await;
@@ -101,7 +110,7 @@ async fn take(args: &BackupArgs, to: &str) -> anyhow::Result<()> {
         }
     };
     drop(transfer);
-    let manifest = Manifest::new(&backup, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()), bytes);
+    let manifest = Manifest::new(&copied, args.connection.url(), rfc3339(started_ms), rfc3339(now_ms()));
     location.commit(&name, &manifest).await?;
     if !manifest.holes.is_empty() {
         let holes = manifest.describe_holes();
@@ -117,20 +126,24 @@ async fn take(args: &BackupArgs, to: &str) -> anyhow::Result<()> {
         format!(
             "backup {name} is complete: {streams}, {size}, {} copied\nto restore it, run `millrace restore --from {to} \
              --backup {name} --data DIR`",
-            format_bytes(bytes)
+            format_bytes(copied.bytes)
         )
     })
 }
 
 async fn list(from: &str, output: OutputArgs) -> anyhow::Result<()> {
     let location = BackupLocation::open(from).map_err(usage_error)?;
-    let mut table = Table::new(&["NAME", "STATE", "STREAMS", "SIZE", "COPIED", "SOURCE"]);
+    let mut table = Table::new(&["NAME", "STATE", "STREAMS", "SIZE", "COPIED", "SOURCE", "DEPLOYMENT"]);
     let names = location.names().await?;
+    let deployments = Deployments::read(&location).await.unwrap_or_else(|error| {
+        warn(&format!("cannot tell the deployments apart: {error:#}"));
+        Deployments::default()
+    });
     let mut summaries = Vec::new();
     for name in names.clone() {
         let unusable =
             |state| (Manifest::incomplete_summary(&name), [state, "-", "-", "-", "-"].map(String::from).to_vec());
-        let (summary, mut cells) = match location.state(&name).await {
+        let (mut summary, mut cells) = match location.state(&name).await {
             Ok(State::Complete(manifest)) if manifest.earlier_backups().iter().all(|it| names.contains(it)) => {
                 let size = format_bytes(manifest.bytes);
                 let copied = format_bytes(manifest.copied_bytes);
@@ -150,6 +163,9 @@ async fn list(from: &str, output: OutputArgs) -> anyhow::Result<()> {
                 unusable("unreadable")
             }
         };
+        let deployment = deployments.label_of(&name);
+        summary["deployment"] = json!(deployment);
+        cells.push(deployment.unwrap_or_else(|| "-".to_owned()));
         cells.insert(0, name);
         table.row(cells);
         summaries.push(summary);
@@ -159,13 +175,21 @@ async fn list(from: &str, output: OutputArgs) -> anyhow::Result<()> {
     output.print(&Value::Array(summaries), text)
 }
 
-async fn delete_backups(from: &str, names: &[String], yes: bool, output: OutputArgs) -> anyhow::Result<()> {
+async fn delete_backups(
+    from: &str,
+    names: &[String],
+    deployment: Option<&str>,
+    yes: bool,
+    output: OutputArgs,
+) -> anyhow::Result<()> {
     let location = BackupLocation::open(from).map_err(usage_error)?;
     let existing = location.names().await?;
     if let Some(unknown) = names.iter().find(|name| !existing.contains(name)) {
         let error = CommandError::new(format!("`{unknown}` is not among the backups; nothing was deleted"));
         return Err(error.hint(format!("run `millrace backup list --from {from}`")).status(EXIT_USAGE).into());
     }
+    let deployments = Deployments::read(&location).await.context("nothing was deleted")?;
+    deployments.check_deletion(&location, names, deployment)?;
     let backups = format_count(names.len() as u64, "backup");
     confirm(&format!("Delete {backups} from {from}?"), yes)?;
     let deletion = delete::delete(&location, names).await?;

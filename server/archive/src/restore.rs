@@ -13,7 +13,7 @@ use api::json::rfc3339;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
 use cli::skip::SkipArgs;
 use cli::{drive, sizing};
-use commands::output::OutputArgs;
+use commands::output::{self, CommandError, OutputArgs};
 use commands::size::ByteSize;
 use engine::driver::{
     NodeConfig, check_has_no_log, clear_interrupted_restore, pluralize, preview_restore, restore_directory,
@@ -41,7 +41,8 @@ pub struct RestoreArgs {
     /// --tier`
     #[arg(long, value_name = "DIR|URL")]
     from: String,
-    /// Name of the backup to restore [default: the latest complete backup]
+    /// Name of the backup to restore [default: the latest complete backup, unless several deployments have backups
+    /// there]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Data directory to restore into. Use a new or empty directory, or that of an interrupted restore
@@ -133,7 +134,7 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
     };
     let found = runtime.block_on(async {
         let is_tier = args.backup.is_none() && location.is_tier().await?;
-        if is_tier { Ok(None) } else { location.find(args.backup.as_deref()).await }
+        if is_tier { Ok(None) } else { location.find(args.backup.as_deref(), None).await }
     });
     match found {
         Ok(Some(_)) if args.take_over => exit_with_error(EXIT_SETTINGS, "--take-over applies only to a tier"),
@@ -166,6 +167,7 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
             exit_with_error(EXIT_SETTINGS, "--tier applies only to a backup; a restore from a tier keeps that tier")
         }
         Ok(None) => restore_tier(args, &args.from, None, config),
+        Err(error) if error.is::<CommandError>() => output::report(&error),
         Err(error) => exit_with_error(EXIT_CORRUPT, &error),
     }
 }

@@ -70,7 +70,7 @@ struct CommonArgs {
     /// Location of the backups, as given to `millrace backup --to`
     #[arg(long, value_name = "DIR|URL")]
     from: String,
-    /// Name of the backup [default: the latest complete backup]
+    /// Name of the backup [default: the latest complete backup, unless several deployments have backups there]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
     /// Do not prompt for confirmation if named consumers would receive the restored records, or if a Standard or
@@ -95,7 +95,7 @@ pub fn restore_topic(args: &RestoreTopicArgs) -> ExitCode {
 
 async fn copy_stream(args: &RestoreStreamArgs) -> anyhow::Result<()> {
     let RestoreStreamArgs { stream, to, common, .. } = args;
-    let backup = SourceBackup::open(&common.from, common.backup.as_deref(), &stream.basin).await?;
+    let backup = SourceBackup::open(common, &stream.basin, &to.basin).await?;
     let group = backup.load_group_of(&stream.stream).await?;
     let source = group.stream(&stream.stream)?;
     let keys = load_keys(&source, &args.encryption_key_file)?;
@@ -118,9 +118,9 @@ async fn copy_stream(args: &RestoreStreamArgs) -> anyhow::Result<()> {
 
 async fn copy_topic(args: &RestoreTopicArgs) -> anyhow::Result<()> {
     let RestoreTopicArgs { to, common, .. } = args;
-    let backup = SourceBackup::open(&common.from, common.backup.as_deref(), &args.basin).await?;
-    let topic = backup.topic(&args.topic)?;
     let basin = args.to_basin.as_ref().unwrap_or(&args.basin);
+    let backup = SourceBackup::open(common, &args.basin, basin).await?;
+    let topic = backup.topic(&args.topic)?;
     let partitions: Vec<_> = (0..topic.ready_count).map(|index| to.partition_stream(index)).collect();
     confirm_topic_class(args, &backup, &topic).await?;
     confirm_replay(&common.connection, basin, &partitions, common.yes).await?;

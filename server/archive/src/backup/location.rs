@@ -4,6 +4,7 @@
 //! chunks of earlier backups.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
@@ -12,11 +13,13 @@ use anyhow::{Context as _, bail, ensure};
 use api::json::rfc3339;
 use bytes::Bytes;
 use commands::output::warn;
+use model::NodeId;
 use peers::identity::random;
 use tiering::bucket::Bucket;
 use tiering::{Sink as _, TierError, create};
 use tokio::task::JoinSet;
 
+use super::deployments::Deployments;
 use super::manifest::{Manifest, is_backup_name};
 
 /// The destination of `millrace backup`, and the source of `millrace restore`.
@@ -116,15 +119,21 @@ impl BackupLocation {
 
     /// Returns the backup `wanted`, or else the latest complete one. The location may also be the folder of one backup.
     /// Returns `None` if there is no trace of any backup.
-    pub(crate) async fn find(&self, wanted: Option<&str>) -> anyhow::Result<Option<FoundBackup>> {
-        let found = self.select(wanted).await?;
+    ///
+    /// Never chooses among the backups of several deployments. `target` is the one that receives the records, if known.
+    pub(crate) async fn find(
+        &self,
+        wanted: Option<&str>,
+        target: Option<NodeId>,
+    ) -> anyhow::Result<Option<FoundBackup>> {
+        let found = self.select(wanted, target).await?;
         if let Some(FoundBackup { name, manifest, .. }) = found.as_ref().filter(|it| !it.manifest.holes.is_empty()) {
             warn(&format!("backup {name} has gaps in place of these corrupt records:\n{}", manifest.describe_holes()));
         }
         Ok(found)
     }
 
-    async fn select(&self, wanted: Option<&str>) -> anyhow::Result<Option<FoundBackup>> {
+    async fn select(&self, wanted: Option<&str>, target: Option<NodeId>) -> anyhow::Result<Option<FoundBackup>> {
         let found = |name: &str, manifest| {
             Ok(Some(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: name.to_owned() }))
         };
@@ -141,6 +150,7 @@ impl BackupLocation {
             ensure!(names.iter().any(|it| it == name), "`{name}` is not among the backups; {hint}");
             return found(name, self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?);
         }
+        Deployments::read(self).await?.check_choice(self, target)?;
         for name in names.iter().rev() {
             match self.state(name).await? {
                 State::Complete(manifest) if manifest.holes.is_empty() => return found(name, *manifest),
@@ -169,7 +179,7 @@ impl BackupLocation {
         Ok(FoundBackup { name: name.to_owned(), manifest, location, folder: folder.to_owned() })
     }
 
-    async fn read(&self, folder: &str, object: &str) -> Result<Bytes, TierError> {
+    pub(super) async fn read(&self, folder: &str, object: &str) -> Result<Bytes, TierError> {
         self.bucket.get_object(&object_name(folder, object)).await
     }
 
@@ -250,6 +260,12 @@ impl BackupLocation {
     /// Returns the full name of a folder or an object, for messages.
     pub(super) fn describe(&self, name: &str) -> String {
         format!("{}/{name}", self.text.trim_end_matches('/'))
+    }
+}
+
+impl fmt::Display for BackupLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
     }
 }
 

@@ -9,7 +9,7 @@ use api::json::parse_rfc3339;
 use commands::output::escape;
 use engine::driver::name_records;
 use engine::shard::backup::{Backup, BackupChunk, BackupGroup, BackupHole};
-use model::{FeatureLevel, GroupId};
+use model::{FeatureLevel, GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use telemetry::version;
@@ -25,6 +25,9 @@ pub(crate) struct Manifest {
     version: String,
     /// The URL of the server.
     pub(crate) source: String,
+    /// The ID of the deployment. Versions before 0.9.0 omit and ignore it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) deployment: Option<NodeId>,
     /// The recovery point, in RFC 3339 format.
     pub(crate) started_at: String,
     finished_at: String,
@@ -71,6 +74,16 @@ impl fmt::Display for OutdatedBackup {
 
 impl std::error::Error for OutdatedBackup {}
 
+/// The result of copying a server.
+#[derive(Debug)]
+pub(super) struct Copied {
+    pub(super) backup: Backup,
+    /// The ID of the deployment, unless the server is too old to have one.
+    pub(super) deployment: Option<NodeId>,
+    /// The total size of the objects that were written.
+    pub(super) bytes: u64,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 struct GroupEntry {
     catalogs: u32,
@@ -89,7 +102,8 @@ struct ChunkEntry {
 }
 
 impl Manifest {
-    pub(super) fn new(backup: &Backup, source: String, started_at: String, finished_at: String, copied: u64) -> Self {
+    pub(super) fn new(copied: &Copied, source: String, started_at: String, finished_at: String) -> Self {
+        let Copied { ref backup, deployment, bytes: copied_bytes } = *copied;
         let chunk = |BackupChunk { backup, number, bytes, frames_bytes }: BackupChunk| ChunkEntry {
             backup,
             number,
@@ -105,7 +119,6 @@ impl Manifest {
         let version = version::VERSION.to_owned();
         let groups = backup.groups.iter().map(entry).collect();
         let bytes = backup.bytes;
-        let copied_bytes = copied;
         let segment_bytes = backup.segment_bytes;
         let feature_level = backup.feature_level;
         let hole = |BackupHole { basin, stream, seq_nums }| HoleEntry {
@@ -121,6 +134,7 @@ impl Manifest {
             feature_level,
             version,
             source,
+            deployment,
             started_at,
             finished_at,
             bytes,
@@ -199,7 +213,7 @@ impl Manifest {
         json!({
             "name": name, "is_complete": self.holes.is_empty(), "source": self.source, "started_at": self.started_at,
             "finished_at": self.finished_at, "streams_count": self.streams_count(), "bytes": self.bytes,
-            "copied_bytes": self.copied_bytes, "holes": self.holes,
+            "copied_bytes": self.copied_bytes, "holes": self.holes, "deployment": self.deployment,
         })
     }
 
@@ -207,7 +221,7 @@ impl Manifest {
     pub(super) fn incomplete_summary(name: &str) -> Value {
         json!({
             "name": name, "is_complete": false, "source": null, "started_at": null, "finished_at": null,
-            "streams_count": null, "bytes": null, "copied_bytes": null, "holes": null,
+            "streams_count": null, "bytes": null, "copied_bytes": null, "holes": null, "deployment": null,
         })
     }
 }

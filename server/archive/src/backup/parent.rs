@@ -6,18 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use commands::output::warn;
 use engine::shard::backup::ParentBackup;
 
+use super::deployments::Deployments;
 use super::location::{BackupLocation, object_name};
 use super::manifest::Manifest;
 
-/// Returns the latest complete backup of the server at the URL `source`, or else the latest from any source, because a
-/// cluster has many URLs. The choice affects only the amount to copy: the engine verifies what it reuses.
-pub(super) async fn select(location: &BackupLocation, source: &str) -> anyhow::Result<Option<(String, Manifest)>> {
+/// Returns the latest complete backup of the same deployment as the new one in `folder`, or else the latest of those
+/// from which it was restored. The choice affects only the amount to copy: the engine verifies what it reuses.
+pub(super) async fn select(
+    location: &BackupLocation,
+    deployments: &Deployments,
+    folder: &str,
+) -> anyhow::Result<Option<(String, Manifest)>> {
     let mut latest = None;
     for name in location.names().await?.into_iter().rev() {
         match location.manifest(&name).await {
             // The records may have been repaired since, and its gaps would stand for them.
             Ok(Some(manifest)) if !manifest.holes.is_empty() => {}
-            Ok(Some(manifest)) if manifest.source == source => {
+            Ok(Some(manifest)) if deployments.is_same(folder, &name) => {
                 return Ok(Some((name, manifest)));
             }
             Ok(Some(manifest)) if latest.is_none() => latest = Some((name, manifest)),

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use api::Code;
 use api::backup::{BACKUP_PATH, CONTENT_TYPE};
 use bytes::Bytes;
 use client::Backoff;
@@ -12,14 +13,15 @@ use commands::http::{HttpClient, HttpError, Request, Response};
 use commands::output::{CommandError, warn};
 use commands::progress::{self, Progress};
 use engine::event::{BackupMessage, BackupRequest};
-use engine::shard::backup::{Backup, BackupError, BackupIo, CommitStatus, back_up};
-use model::GroupId;
+use engine::shard::backup::{Ancestry, BackupError, BackupIo, CommitStatus, back_up};
+use model::{GroupId, NodeId};
 use tiering::{ChunkOptions, TierError};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
+use super::deployments::{Deployments, Origin};
 use super::location::{BackupLocation, STARTED};
-use super::manifest::Manifest;
+use super::manifest::Copied;
 use super::parent;
 
 /// A backup in progress.
@@ -47,26 +49,36 @@ struct Connection<'a> {
 }
 
 impl<'a> Transfer<'a> {
-    pub(super) fn begin(location: &'a BackupLocation, folder: &'a str) -> anyhow::Result<Self> {
-        location.create_folder(folder)?;
+    pub(super) fn new(location: &'a BackupLocation, folder: &'a str) -> Self {
         let progress = progress::bytes("backing up", None);
-        Ok(Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress })
+        Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress }
     }
 
-    /// Copies what the backup `selected` lacks, and waits until it is durable. Also returns the bytes written.
-    pub(super) async fn run(
-        &self,
-        endpoint: &Endpoint,
-        selected: Option<(String, Manifest)>,
-    ) -> anyhow::Result<(Backup, u64)> {
-        self.writes.lock().await.objects.push(STARTED.to_owned());
-        let parent = parent::reserve(self.location, self.folder, selected).await?;
+    /// Copies the server at `endpoint`, whose URL is `source`, and waits until the copy is durable. Unless `is_full`, it
+    /// reuses an earlier backup.
+    pub(super) async fn run(&self, endpoint: &Endpoint, source: String, is_full: bool) -> anyhow::Result<Copied> {
+        let Self { location, folder, .. } = *self;
         let connect = |_| Connection { client: HttpClient::new(endpoint.clone()), transfer: self };
         let mut connections: [_; CONNECTIONS_COUNT] = std::array::from_fn(connect);
+        let ancestry = Ancestry::fetch(&mut connections[0]).await?;
+        let id = connections[0].identify().await?;
+        let deployments =
+            Deployments::admit(location, Origin { backup: folder.to_owned(), source, id, ancestry }).await?;
+        if !deployments.are_one_history() {
+            warn(&format!(
+                "a deployment and its restored copy both back up to {location}, so a restore needs --backup. Give one \
+                 of them another destination:\n{}",
+                deployments.describe()
+            ));
+        }
+        let selected = if is_full { None } else { parent::select(location, &deployments, folder).await? };
+        location.create_folder(folder)?;
+        self.writes.lock().await.objects.push(STARTED.to_owned());
+        let parent = parent::reserve(location, folder, selected).await?;
         let backup = back_up(&mut connections, parent.as_ref(), ChunkOptions::default()).await?;
         let mut writes = self.writes.lock().await;
         self.await_writes(&mut writes, 0).await?;
-        Ok((backup, writes.bytes))
+        Ok(Copied { backup, deployment: id, bytes: writes.bytes })
     }
 
     /// Removes the objects of a backup that has failed, so that they do not fill the destination.
@@ -74,7 +86,9 @@ impl<'a> Transfer<'a> {
         let mut writes = self.writes.into_inner();
         while writes.running.join_next().await.is_some() {}
         self.progress.finish_and_clear();
-        if let Err(error) = self.location.remove(self.folder, &writes.objects).await {
+        if !writes.objects.is_empty()
+            && let Err(error) = self.location.remove(self.folder, &writes.objects).await
+        {
             warn(&format!("cannot remove the incomplete backup {}: {error:#}", self.location.describe(self.folder)));
         }
     }
@@ -101,6 +115,15 @@ pub(super) async fn report_completion(endpoint: &Endpoint, started_ms: u64) {
 }
 
 impl Connection<'_> {
+    /// Returns the ID of the deployment, or `None` from a node before version 0.9.0, which does not know the request.
+    async fn identify(&mut self) -> anyhow::Result<Option<NodeId>> {
+        match self.post(&BackupRequest::Identify).await {
+            Ok(response) => Ok(Some(response.json()?)),
+            Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::Invalid) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn post(&mut self, request: &BackupRequest) -> anyhow::Result<Response> {
         let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;
         let response = response.with_context(|| CommandError::new("cannot back up the server"))?;

@@ -8,12 +8,12 @@ use api::restore::{RESTORE_PATH, RestoreRequest, RestoreStep};
 use bytes::Bytes;
 use client::Backoff;
 use commands::ConnectionArgs;
-use commands::http::{HttpClient, Request};
+use commands::http::{HttpClient, HttpError, Request};
 use commands::output::warn;
 use commands::progress::{self, Progress};
 use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::encode_frames;
-use model::BasinName;
+use model::{BasinName, NodeId};
 use serde::de::DeserializeOwned;
 
 /// The connection to the server that receives the records.
@@ -65,6 +65,20 @@ impl Connection {
             }
         }
     }
+}
+
+/// Returns the ID of the deployment that has `basin`, or `None` if the server refuses the request. A node before version
+/// 0.9.0 does not know it, and the next request reports a missing basin or permission with its own advice.
+pub(super) async fn identify(args: &ConnectionArgs, basin: &BasinName) -> anyhow::Result<Option<NodeId>> {
+    match Connection::new(args, basin, String::new())?.call(RestoreStep::Identify, &[]).await {
+        Ok(id) => Ok(Some(id)),
+        Err(error) if error.downcast_ref().is_some_and(is_refusal) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn is_refusal(error: &HttpError) -> bool {
+    error.response().is_some() && !error.is_transient()
 }
 
 /// The time for which one request may keep failing before the command fails.

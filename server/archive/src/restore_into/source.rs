@@ -16,6 +16,8 @@ use model::placement::Placement;
 use model::{BasinInfo, BasinName, GroupId, Routes, Slot, StreamId, StreamName};
 use registry::{RegistryView, Topic};
 
+use super::CommonArgs;
+use super::connection::identify;
 use crate::backup::location::{BackupLocation, FoundBackup};
 
 /// One basin of a backup.
@@ -47,10 +49,11 @@ pub(super) struct SourceFrames<'a> {
 }
 
 impl SourceBackup {
-    /// Opens the backup `name` in a location, or else the latest complete one.
-    pub(super) async fn open(location: &str, name: Option<&str>, basin: &BasinName) -> anyhow::Result<Self> {
-        let found =
-            BackupLocation::open(location).map_err(|error| usage_error(format!("{error:#}")))?.find(name).await?;
+    /// Opens the backup that `args` select, for a restore from `basin` into the server's basin `new_basin`.
+    pub(super) async fn open(args: &CommonArgs, basin: &BasinName, new_basin: &BasinName) -> anyhow::Result<Self> {
+        let location = BackupLocation::open(&args.from).map_err(|error| usage_error(format!("{error:#}")))?;
+        let target = if args.backup.is_none() { identify(&args.connection, new_basin).await? } else { None };
+        let found = location.find(args.backup.as_deref(), target).await?;
         let found = found.ok_or_else(|| usage_error(format!("there is no backup in {location}")))?;
         let groups = found.manifest.groups();
         let metadata = load(&found, &groups[0]).await?;
