@@ -34,6 +34,8 @@ pub enum Feature {
     /// New basins and topics keep their records unless `default-retention` is set. A topic stores that default, and a
     /// forwarded PUT names the limits that its client has omitted.
     RetentionForEver,
+    /// A leader sends how often a record itself has failed, and whether it was alone in the event that has failed.
+    FailureCounts,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -83,7 +85,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -91,6 +93,7 @@ impl Feature {
         Self::LocalErasure,
         Self::PieceKindChecksums,
         Self::RetentionForEver,
+        Self::FailureCounts,
     ];
 
     /// Returns the first level that has the feature.
@@ -100,7 +103,7 @@ impl Feature {
             Self::SkipTimes | Self::UploadPositions | Self::LocalErasure | Self::CatalogDeltas | Self::LostRecords => {
                 FeatureLevel(4)
             }
-            Self::PieceKindChecksums | Self::RetentionForEver => FeatureLevel(5),
+            Self::PieceKindChecksums | Self::FailureCounts | Self::RetentionForEver => FeatureLevel(5),
         }
     }
 
@@ -116,6 +119,7 @@ impl Feature {
             }
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
+            Self::FailureCounts => "the count of a record's own failures, by which a consumer's handler gives up on it",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "new basins and topics KEEP THEIR RECORDS FOR EVER instead of 7 days, unless default-retention is set"

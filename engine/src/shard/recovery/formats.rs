@@ -55,6 +55,7 @@ impl FormatReport {
             Feature::UploadPositions
             | Feature::LocalErasure
             | Feature::CatalogDeltas
+            | Feature::FailureCounts
             | Feature::PieceKindChecksums
             | Feature::RetentionForEver => false,
         };
