@@ -67,6 +67,7 @@ func newConsumerInfo(consumer *millracepb.Consumer) ConsumerInfo {
 // starts at the oldest retained records if fromEarliest is true, and otherwise with the records that are appended next.
 func (c *Client) CreateConsumer(ctx context.Context, basin, consumer, prefix string, fromEarliest bool) error {
 	request := &millracepb.CreateConsumerRequest{Basin: basin, Consumer: consumer, Prefix: prefix}
+	request.Start = millracepb.ConsumerStart_CONSUMER_START_NOW
 	if fromEarliest {
 		request.Start = millracepb.ConsumerStart_CONSUMER_START_EARLIEST
 	}
@@ -74,13 +75,24 @@ func (c *Client) CreateConsumer(ctx context.Context, basin, consumer, prefix str
 	return err
 }
 
-// EnsureConsumer is like [Client.CreateConsumer], but accepts any consumer with this name. That one keeps its settings,
-// and the credentials then need only the operation consume.
+// EnsureConsumer is like [Client.CreateConsumer], but also accepts an existing consumer with another start. The
+// credentials then need only the operation consume. It fails with [ErrAlreadyExists] if the prefix differs.
 func (c *Client) EnsureConsumer(ctx context.Context, basin, consumer, prefix string, fromEarliest bool) error {
-	return ensure(c.CreateConsumer(ctx, basin, consumer, prefix, fromEarliest), func() error {
+	created := c.CreateConsumer(ctx, basin, consumer, prefix, fromEarliest)
+	err := ensure(created, func() error {
 		_, err := c.DescribeConsumer(ctx, basin, consumer)
 		return err
 	})
+	if created == nil || err != nil {
+		return err
+	}
+	existing, err := c.DescribeConsumer(ctx, basin, consumer)
+	if err != nil || existing.Prefix == prefix {
+		return err
+	}
+	return localError(ErrAlreadyExists,
+		"consumer %q follows the prefix %q, not %q; pass its prefix, choose another name, or delete it first",
+		consumer, existing.Prefix, prefix)
 }
 
 // DescribeConsumer returns a consumer's settings and its lag.

@@ -15,9 +15,12 @@ type Event struct {
 	StreamID uint64
 	// Records are the next records, in order. An event can have none, and must still be acknowledged.
 	Records []Record
-	// Attempt is 1, plus the number of times that the first record has failed. It starts again when the stream's leader
-	// changes. It is 0 in an unnamed subscription.
+	// Attempt is 1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1.
+	// It is 0 in an unnamed subscription.
 	Attempt int
+	// Failures is how often this record has failed by itself. If that is not 0, it is the only record. A [*RetryLater],
+	// the failure of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+	Failures int
 	// RetryCause is the reason why the previous attempt has failed, or empty.
 	RetryCause RetryCause
 	// OmittedCommands is the number of command records that were left out of Records.
@@ -51,8 +54,9 @@ type Range struct {
 	Start, End uint64
 }
 
-// A RetryLater fails an event, and chooses the delay before its stream is delivered again. After any other error, the
-// delay starts at one second, and doubles with each attempt up to five minutes.
+// A RetryLater postpones an event, and chooses the delay before its stream is delivered again. It does not raise
+// [Batch.Failures]. After any other error, the delay starts at one second, and doubles with each attempt up to five
+// minutes.
 type RetryLater struct {
 	// Delay is the time until the next attempt. A delay of more than one hour is shortened to that.
 	Delay time.Duration
@@ -97,6 +101,7 @@ func newEvent(response *millracepb.SubscribeResponse) (Event, bool) {
 	event := Event{
 		Stream: response.Stream, StreamID: response.StreamId, Attempt: int(sent.GetAttempt()),
 		RetryCause: RetryCause(sent.GetRetryCause()), OmittedCommands: int(response.OmittedCommands),
+		Failures: int(sent.GetFailures()),
 	}
 	event.delivery = delivery{
 		cursor: response.Cursor, end: response.EndSeqNum, generation: sent.GetGeneration(),

@@ -18,6 +18,8 @@ const (
 	concurrencyMax    = 1000
 	// The interval at which Run checks the time limits.
 	supervisionInterval = 250 * time.Millisecond
+	// After this many failures, a batch that only reports missed records no longer holds up its stream.
+	missedFailuresMax = 3
 )
 
 // A Batch is the next records of one stream, for a [Handler].
@@ -26,11 +28,16 @@ type Batch struct {
 	Stream string
 	// StreamID changes if the stream is deleted and created again. Its sequence numbers then start at 0.
 	StreamID uint64
-	// Records has at least one record. After a handler has failed, that batch's records return one at a time.
+	// Records has at least one record, unless Missed is set. After a failure, the batch's records return one at a time.
 	Records []Record
-	// Attempt is 1, plus the number of times that the first record has failed. It starts again when the stream's leader
-	// changes.
+	// Missed is the number of records that were trimmed or expired before the consumer got them. Such a batch has no
+	// records. The stream then continues, at the latest after that batch has failed three times.
+	Missed uint64
+	// Attempt is 1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1.
 	Attempt int
+	// Failures is how often this record has failed by itself. If that is not 0, it is the only record. A [*RetryLater],
+	// the failure of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+	Failures int
 	// RetryCause is the reason why the previous attempt has failed, or empty.
 	RetryCause RetryCause
 }
@@ -39,7 +46,7 @@ type Batch struct {
 //
 // If it returns an error or panics, the stream is delivered again from that batch, after a growing delay or that of a
 // [*RetryLater]. Operators see the error's text. No record is ever skipped: to give up on one, store it elsewhere once
-// [Batch.Attempt] is high and [Batch.RetryCause] is not [RetryMemberLost], and return nil.
+// [Batch.Failures] is high, and return nil.
 type Handler func(ctx context.Context, batch Batch) error
 
 // RunOptions are the settings of [Client.Run]. The zero value is valid.
@@ -54,7 +61,7 @@ type RunOptions struct {
 
 // Run joins a named consumer as one of its members, and calls the handler for each batch. Handlers run concurrently for
 // different streams, and in order for each stream. Delivery is at least once. Trimmed records and unreadable streams
-// are logged as warnings.
+// are logged as warnings. The handler gets the number of the trimmed ones in [Batch.Missed].
 //
 // Run outlasts an outage of any length. When the context ends, it lets the running handlers finish, commits, leaves
 // the consumer, and returns the error of that commit, if any. The handlers' contexts do not end with this one. Run
@@ -218,17 +225,22 @@ func (r *runner) runJob(ctx context.Context, started *job) {
 }
 
 func (r *runner) handle(ctx context.Context, event Event) error {
+	batch := Batch{
+		Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
+		Attempt: event.Attempt, Failures: event.Failures, RetryCause: event.RetryCause,
+	}
 	switch {
 	case event.Err != nil:
 		r.logger.Warn("stream cannot be read; retrying", "stream", event.Stream, "error", event.Err.Error())
 	case event.Trimmed != nil:
 		r.logger.Warn("records were trimmed before they were delivered",
 			"stream", event.Stream, "start_seq_num", event.Trimmed.Start, "end_seq_num", event.Trimmed.End)
+		if batch.Failures < missedFailuresMax {
+			batch.Missed = event.Trimmed.End - event.Trimmed.Start
+			return r.handler(ctx, batch)
+		}
 	case len(event.Records) > 0:
-		return r.handler(ctx, Batch{
-			Stream: event.Stream, StreamID: event.StreamID, Records: event.Records,
-			Attempt: event.Attempt, RetryCause: event.RetryCause,
-		})
+		return r.handler(ctx, batch)
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ def work(job: str, batch: millrace.Batch) -> None:
 
 
 def handle(batch: millrace.Batch) -> None:
-    if batch.attempt > 3 and batch.retry_cause != "member_lost":
+    if batch.failures >= 3:
         dead_letters.append(*batch.records)
         return
     for record in batch.records:

@@ -227,7 +227,7 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
         case ["delete", name]:
             await basin.stream(name).delete()
         case ["ensure-consumer", name, prefix]:
-            await basin.consumer(name).ensure(prefix=prefix, start="earliest")
+            await basin.consumer(name).ensure(prefix=prefix)
         case ["delete-consumer", name]:
             await basin.consumer(name).delete()
         case _:
@@ -276,10 +276,14 @@ async def obey(word: str, number: int, delay_ms: int, attempt: int, gate: pathli
 
 async def run(consumer: millrace.Consumer, arguments: argparse.Namespace) -> None:
     async def handle(batch: millrace.Batch) -> None:
+        if batch.missed:
+            emit("missed", batch.stream, batch.missed, len(batch.records))
+            if batch.stream == "fail":
+                raise RuntimeError("scripted failure")
         for record in batch.records:
             place = (batch.stream, record.seq_num, batch.attempt)
             if command := COMMAND.fullmatch(record.text):
-                details = (batch.retry_cause or "none", len(batch.records))
+                details = (batch.retry_cause or "none", len(batch.records), batch.failures)
                 emit("start", *place, int(time.time() * 1000), *details, record.text)
             if arguments.record_ms:
                 await asyncio.sleep(arguments.record_ms / 1000)

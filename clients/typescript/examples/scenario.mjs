@@ -191,7 +191,7 @@ async function manage() {
     trim: (name, seqNum) => basin.stream(name).trim(Number(seqNum)),
     copy: async (from, to) => basin.stream(to).append(await collect(basin.stream(from).read())),
     delete: (name) => basin.stream(name).delete(),
-    "ensure-consumer": (name, prefix) => basin.consumer(name).ensure({ prefix, start: "earliest" }),
+    "ensure-consumer": (name, prefix) => basin.consumer(name).ensure({ prefix }),
     "delete-consumer": (name) => basin.consumer(name).delete(),
   };
   for await (const line of inputLines()) {
@@ -241,10 +241,12 @@ async function obey([, word, amount, delayMs], attempt, signal) {
   throw word === "panic" ? "scripted panic" : new Error("scripted failure");
 }
 
-async function handle({ stream, records, attempt, retryCause = "none" }, signal) {
+async function handle({ stream, records, attempt, retryCause = "none", failures, missed }, signal) {
+  if (missed) print("missed", stream, missed, records.length);
+  if (missed && stream === "fail") throw new Error("scripted failure");
   for (const { seqNum, text } of records) {
     const command = COMMAND.exec(text);
-    if (command) print("start", stream, seqNum, attempt, Date.now(), retryCause, records.length, text);
+    if (command) print("start", stream, seqNum, attempt, Date.now(), retryCause, records.length, failures, text);
     if (number("record-ms")) await sleep(number("record-ms"), undefined, { signal });
     if (command) await obey(command, attempt, signal);
     print("record", stream, seqNum, attempt, Date.now(), text);

@@ -1,6 +1,7 @@
 // Named consumers (docs/concepts/subscriptions.md).
 
 import { query } from "./call.js";
+import { MillraceError } from "./errors.js";
 import { toJson } from "./fields.js";
 import { type Headers, type Request, segment } from "./http.js";
 import { type ConsumerInfo, decodeConsumer } from "./listing.js";
@@ -17,7 +18,7 @@ const SEEK_ALL_MS_MAX = 3_600_000;
 export interface ConsumerConfig {
   /** The default matches all streams. */
   prefix?: string;
-  /** The default is `now`, which skips the records that exist when the consumer is created. */
+  /** The default is `earliest`. `now` skips the records that exist when the consumer is created. */
   start?: "earliest" | "now";
 }
 
@@ -57,12 +58,24 @@ export class Consumer {
     this.#headers = headers;
   }
 
-  /** Creates the consumer, unless one has this name. That one keeps its settings, and needs only `consume`. */
+  /**
+   * Creates the consumer, unless one has this name. That one keeps its settings, and needs only `consume`.
+   *
+   * @throws {MillraceError} The code is `resource_already_exists` if `prefix` is given, and the consumer has another.
+   */
   async ensure(config: ConsumerConfig = {}, options?: CallOptions): Promise<void> {
     const signal = signalOf(options);
     checkNames(config, { prefix: true, start: true }, "setting");
-    const body = JSON.stringify({ ...config, consumer: this.name });
+    const { prefix, start = "earliest" } = config;
+    const body = JSON.stringify({ consumer: this.name, prefix, start });
     await ensure(this.#transport, { path: "/consumers", headers: this.#headers, body }, [this.#lookup()], signal);
+    if (typeof prefix !== "string") return;
+    const existing = (await this.describe(options)).prefix;
+    if (existing === prefix) return;
+    const [name, found, wanted] = [this.name, existing, prefix].map((text) => JSON.stringify(text));
+    const advice = "pass its prefix, choose another name, or delete it first";
+    const message = `consumer ${name} follows the prefix ${found}, not ${wanted}; ${advice}`;
+    throw new MillraceError("resource_already_exists", message);
   }
 
   /** Returns the consumer's settings and its lag. */
@@ -107,8 +120,10 @@ export class Consumer {
    *
    * Each record is handled at least once, and the records of each stream in order. A batch is committed when the
    * handler's promise is fulfilled. After an error, only that stream is retried, after a growing delay or that of a
-   * `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.attempt` is high,
-   * unless `Batch.retryCause` is `member_lost`.
+   * `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.failures` is high.
+   *
+   * If records were trimmed or have expired before their delivery, the handler gets a batch without records, whose
+   * `missed` is their number. The stream then continues, at the latest after that batch has failed three times.
    *
    * @throws {MillraceError} No retry can help, as after `consumer_not_found`, or the last commit has failed.
    */

@@ -4,7 +4,7 @@ import { fromBase64, toBase64, toBytes, toText } from "./bytes.js";
 import { check, checkInteger, MillraceError } from "./errors.js";
 import { checkNames, type Names } from "./options.js";
 import type { ServerEvent } from "./session.js";
-import type { Position, SubscriptionEvents, WireRecord } from "./wire.js";
+import type { Position, StreamEvent, SubscriptionEvents, WireRecord } from "./wire.js";
 
 export const BATCH_RECORDS_MAX = 1000;
 export const BATCH_BYTES_MAX = 1 << 20;
@@ -92,12 +92,19 @@ export interface Batch {
   type: "batch";
   stream: string;
   streamId: string;
-  /** At least one record. After a handler has failed, the records of that batch return one at a time. */
+  /** At least one record, unless `missed` is set. After a failure, the batch's records return one at a time. */
   records: StoredRecord[];
-  /** 1, plus the number of times that the first record has failed. It starts again when the leader changes. */
+  /** 1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1. */
   attempt: number;
   /** Why the previous attempt has failed. Absent in the first attempt. */
   retryCause?: RetryCause;
+  /**
+   * How often this record has failed by itself. If that is not 0, it is the batch's only record. `RetryLater`, the
+   * failure of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+   */
+  failures: number;
+  /** The number of records that were trimmed or expired before the consumer got them. Such a batch has no records. */
+  missed: number;
 }
 
 /** Records from `start` up to `end`, exclusive, were trimmed before they were delivered. */
@@ -149,13 +156,20 @@ export function decodeEvent({ name, data }: ServerEvent<SubscriptionEvents>): Su
     case "batch": {
       if (!data.records?.length) return undefined;
       const records = data.records.map((record) => new StoredRecord(streamId, record));
-      const batch: Batch = { type: "batch", stream, streamId, records, attempt: data.delivery?.attempt ?? 1 };
-      if (data.delivery?.retry_cause) batch.retryCause = data.delivery.retry_cause;
-      return batch;
+      return batchOf(data, records);
     }
     case "trimmed":
       return { type: "trimmed", stream, streamId, start: data.start_seq_num, end: data.end_seq_num };
     case "stream_error":
       return { type: "error", stream, streamId, error: new MillraceError(data.code, data.message) };
   }
+}
+
+export function batchOf({ stream, stream_id, delivery }: StreamEvent, records: StoredRecord[], missed = 0): Batch {
+  // The events of an unnamed subscription have no delivery.
+  const attempt = delivery?.attempt ?? 1;
+  const failures = delivery?.failures ?? 0;
+  const batch: Batch = { type: "batch", stream, streamId: stream_id, records, attempt, failures, missed };
+  if (delivery?.retry_cause) batch.retryCause = delivery.retry_cause;
+  return batch;
 }

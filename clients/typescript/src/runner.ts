@@ -5,7 +5,7 @@ import { AttemptError, check, decoding, describe, RetryLater } from "./errors.js
 import { type Headers, IS_NODE, segment } from "./http.js";
 import { type Job, Member } from "./member.js";
 import { checkNames, type Names } from "./options.js";
-import { type Batch, decodeEvent } from "./records.js";
+import { type Batch, batchOf, decodeEvent } from "./records.js";
 import { type Query, type ServerEvent, Sessions } from "./session.js";
 import type { Logger } from "./settings.js";
 import type { Transport } from "./transport.js";
@@ -17,6 +17,8 @@ const SUPERVISION_INTERVAL_MS = 250;
 const QUEUE_BYTES_MAX = 64 << 20;
 /** Handlers that await no I/O would starve the heartbeats. After this time, no job starts until a timer has run. */
 const TIME_SLICE_MS = 20;
+/** After this many failures, a batch that only reports missed records no longer holds up its stream. */
+const MISSED_FAILURES_MAX = 3;
 
 /** Processes one batch. `signal` is aborted when the handler exceeds its time limit, or when `run` fails. */
 export type Handler = (batch: Batch, signal: AbortSignal) => unknown;
@@ -235,10 +237,13 @@ export class Runner {
   }
 
   /** Returns the handler's error, if there is one. */
-  async #handle({ event: { content }, cancellation }: Job): Promise<Error | undefined> {
+  async #handle({ event, cancellation }: Job): Promise<Error | undefined> {
+    let { content } = event;
     if (content?.type === "trimmed") {
       const range = `${content.start} to ${content.end - 1} of ${JSON.stringify(content.stream)}`;
       this.#logger.warn(`records were trimmed before they were delivered: ${range}`);
+      content = batchOf(event, [], content.end - content.start);
+      if (content.failures >= MISSED_FAILURES_MAX) return undefined;
     }
     if (content?.type !== "batch") return undefined;
     try {

@@ -40,6 +40,7 @@ export interface StreamEvent {
   cursor: string;
   delivery: {
     attempt: number;
+    failures?: number;
     weight: number;
     report_after: number;
     generation: number;

@@ -137,8 +137,9 @@ class Subscription(raw_http.Conversation):
             raw_http.request(self.basin.target, "POST", path, headers, body, timeout=REPORT_SECONDS_MAX)
 
 
-def create_consumer(basin, name="c", **fields):
-    response = basin.send("POST", "/consumers", {"consumer": name, **fields})
+def create_consumer(basin, name="c", start="now", **fields):
+    """Unlike the server's default, `now` needs no scan, so the lag is complete at once."""
+    response = basin.send("POST", "/consumers", {"consumer": name, "start": start, **fields})
     assert response.status == 201, response
 
 

@@ -51,11 +51,17 @@ func run(ctx context.Context, client *millrace.Client) error {
 }
 
 func handle(ctx context.Context, batch millrace.Batch) error {
+	if batch.Missed > 0 {
+		fmt.Println("missed", batch.Stream, batch.Missed, len(batch.Records))
+		if batch.Stream == "fail" {
+			return errScripted
+		}
+	}
 	for _, record := range batch.Records {
 		scripted := parseCommand(record.Body)
 		if scripted.word != "" {
 			fmt.Println("start", batch.Stream, record.SeqNum, batch.Attempt, time.Now().UnixMilli(),
-				cmp.Or(batch.RetryCause, "none"), len(batch.Records), string(record.Body))
+				cmp.Or(batch.RetryCause, "none"), len(batch.Records), batch.Failures, string(record.Body))
 		}
 		if err := sleep(ctx, *recordMs); err != nil {
 			return err

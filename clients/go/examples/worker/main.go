@@ -39,7 +39,7 @@ func run(ctx context.Context) error {
 
 	deadLetters := client.Stream(basin, "dead-letters")
 	handler := func(ctx context.Context, batch millrace.Batch) error {
-		if batch.Attempt > 3 && batch.RetryCause != millrace.RetryMemberLost {
+		if batch.Failures >= 3 {
 			_, err := deadLetters.Append(ctx, batch.Records...)
 			return err
 		}

@@ -11,7 +11,7 @@ basin = client.basin("agent-demo")
 
 
 def handle(batch: millrace.Batch) -> None:
-    if batch.records[0].seq_num == 0:
+    if any(record.seq_num == 0 for record in batch.records):
         print(f"worker {os.getpid()} follows {batch.stream}", flush=True)
     if any(record.header("status") == "finished" for record in batch.records):
         text = "".join(record.text for record in basin.stream(batch.stream).read())
@@ -24,6 +24,6 @@ def handle(batch: millrace.Batch) -> None:
 
 with client:
     consumer = basin.consumer("summarizer")
-    consumer.ensure(prefix="runs/", start="earliest")
+    consumer.ensure(prefix="runs/")
     signal.signal(signal.SIGTERM, lambda *_: consumer.stop())
     consumer.run(handle, concurrency=4)

@@ -13,7 +13,8 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from ._outcomes import EventOutcome, Outcomes, Unstarted
 from ._repeats import HandledSpans, Span
-from .records import Batch, StreamError, Trimmed
+from .errors import RetryLater
+from .records import Batch, StreamError, Trimmed, decode_batch
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -41,7 +42,7 @@ class Chain:
 class Delivery:
     """An event that has a cursor. docs/reference/http-api.md describes the fields that the server sends."""
 
-    content: Batch | Trimmed | None
+    content: Batch | None
     stream_id: int
     cursor: str
     end: int
@@ -61,14 +62,15 @@ class Delivery:
     chain: Chain = dataclasses.field(default_factory=Chain)
 
     def __post_init__(self) -> None:
-        if isinstance(self.content, Batch):
-            records = self.content.records
+        if self.content and (records := self.content.records):
             self.span = Span(self.generation, records[0].seq_num, self.end, records[-1].timestamp)
 
     @classmethod
     def decode(cls, content: Batch | Trimmed | StreamError | None, data: Mapping[str, Any], size_bytes: int) -> Self:
         if isinstance(content, StreamError):
             raise ValueError("an error has no cursor")
+        if isinstance(content, Trimmed):
+            content = decode_batch(data, [], missed=content.end - content.start)
         delivery = data["delivery"]
         return cls(
             content,
@@ -267,7 +269,9 @@ class Member:
     def abandon_jobs(self, now: float, time_max: float) -> list[Job]:
         """Fails and returns the jobs that have run for `time_max`. They keep their slots and streams until they end."""
         overdue = [job for job in self.jobs if job.abandoned_at is None and now - job.started_at >= time_max]
-        error = TimeoutError("the handler did not finish within its time limit")
+        # A limit of 0 aborts the member, which is no fault of the records.
+        timeout = TimeoutError("the handler did not finish within its time limit")
+        error = timeout if time_max else RetryLater(0, "the member is stopping")
         for job in overdue:
             job.abandoned_at = now
             self._fail(job.event, error)

@@ -25,11 +25,13 @@ from ._settings import Settings
 from ._threads import check_native_threads
 from ._transport import Transport, quote
 from .errors import AttemptError, RetryLater, decoding
-from .records import Batch, StreamError, Trimmed, decode_event
+from .records import Batch, StreamError, decode_event
 
 _SUPERVISION_INTERVAL = 0.25
 _QUEUE_BYTES_MAX = 64 << 20
 """While its queued events have this size, the member does not read its session."""
+_MISSED_FAILURES_MAX = 3
+"""After this many failures, a batch that only reports missed records no longer holds up its stream."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -218,14 +220,14 @@ class _Runner:
         if self._thread.stop.is_set() or self._thread.abort.is_set():
             member.stop()
         while job := member.start_job(time.monotonic()):
-            content = job.event.content
-            if isinstance(content, Batch):
-                self._handlers.start(content, functools.partial(self._end_job, job))
-                continue
-            if isinstance(content, Trimmed):
-                message = "records %d to %d of stream %r were trimmed before they were delivered"
-                logger.warning(message, content.start, content.end - 1, content.stream)
-            member.end_job(job, None)
+            batch = job.event.content
+            if batch and batch.missed:
+                message = "%d records of stream %r were trimmed before they were delivered, up to record %d"
+                logger.warning(message, batch.missed, batch.stream, job.event.end - 1)
+            if batch and (batch.records or batch.failures < _MISSED_FAILURES_MAX):
+                self._handlers.start(batch, functools.partial(self._end_job, job))
+            else:
+                member.end_job(job, None)
 
     def _end_job(self, job: Job, error: BaseException | None) -> None:
         """Runs in the handler's thread. It wakes the member's thread only if that has work."""

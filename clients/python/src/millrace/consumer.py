@@ -31,15 +31,24 @@ class Consumer:
         self._path = f"/consumers/{quote(name)}"
         self._headers = headers
 
-    async def ensure(self, *, prefix: str = "", start: Literal["earliest", "now"] = "now") -> None:
+    async def ensure(self, *, prefix: str | None = None, start: Literal["earliest", "now"] = "earliest") -> None:
         """Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its settings.
 
-        With the default `start`, the consumer skips the records that exist when it is created. If it exists, the token
-        needs only the operation `consume`.
+        By default, a new consumer follows all streams from their first retained records. With `start="now"`, it skips
+        the existing records. If the consumer exists, the token needs only the operation `consume`.
+
+        Raises:
+            Error: The code is `resource_already_exists` if `prefix` is given, and the consumer has another one.
         """
         body = json.dumps({"consumer": self.name, "prefix": prefix, "start": start}).encode()
         lookup = Request("GET", self._path, self._headers)
         await ensure(self._transports.current(), Request("POST", "/consumers", self._headers, body), lookup)
+        if prefix is not None and (existing := (await self.describe()).prefix) != prefix:
+            raise Error(
+                "resource_already_exists",
+                f"consumer {self.name!r} follows the prefix {existing!r}, not {prefix!r}; pass its prefix, choose "
+                "another name, or delete it first",
+            )
 
     async def describe(self) -> ConsumerInfo:
         """Returns the consumer's settings and its lag."""
@@ -105,8 +114,10 @@ class Consumer:
 
         Each record is handled at least once, and the records of each stream in order. A batch is committed when the
         handler returns. If it raises an exception, only that stream is retried, after a growing delay or that of a
-        `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.attempt` is high,
-        unless `Batch.retry_cause` is `member_lost`.
+        `RetryLater`. No record is ever skipped. To give up on one, store it elsewhere once `Batch.failures` is high.
+
+        If records were trimmed or have expired before their delivery, the handler gets a batch without records, whose
+        `missed` is their number. The stream then continues, at the latest after that batch has failed three times.
 
         A cancellation lets the running handlers finish, commits, and leaves the consumer. A second one cancels them.
 

@@ -80,11 +80,18 @@ class Batch:
     stream_id: int
     """Changes if the stream is deleted and created again. Its sequence numbers then start at 0."""
     records: Sequence[StoredRecord]
-    """At least one record. After a handler has failed, the records of that batch return one at a time."""
+    """At least one record, unless `missed` is set. After a failure, the batch's records return one at a time."""
     attempt: int = 1
-    """1, plus the number of times that the first record has failed. It starts again when the leader changes."""
+    """1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1."""
     retry_cause: RetryCause | None = None
     """Why the previous attempt has failed. None in the first attempt."""
+    failures: int = 0
+    """How often this record has failed by itself. If that is not 0, it is the batch's only record.
+
+    `RetryLater`, the failure of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+    """
+    missed: int = 0
+    """The number of records that were trimmed or expired before the consumer got them. Such a batch has no records."""
     _lazy: dict[str, threading.Event] = dataclasses.field(default_factory=dict, repr=False, compare=False)
 
     @property
@@ -157,14 +164,25 @@ def decode_records(records: Sequence[Mapping[str, Any]]) -> list[StoredRecord]:
 def decode_event(name: str, data: Mapping[str, Any]) -> Batch | Trimmed | StreamError | None:
     """Decodes an event of a subscription. Returns None if it has nothing for the application."""
     if name == "batch" and data.get("records"):
-        records = decode_records(data["records"])
-        delivery = data.get("delivery", {"attempt": 1})
-        return Batch(data["stream"], int(data["stream_id"]), records, delivery["attempt"], delivery.get("retry_cause"))
+        return decode_batch(data, decode_records(data["records"]))
     if name == "trimmed":
         return Trimmed(data["stream"], int(data["stream_id"]), data["start_seq_num"], data["end_seq_num"])
     if name == "stream_error":
         return StreamError(data["stream"], int(data["stream_id"]), Error(data["code"], data["message"]))
     return None
+
+
+def decode_batch(data: Mapping[str, Any], records: Sequence[StoredRecord], missed: int = 0) -> Batch:
+    delivery = data.get("delivery", {"attempt": 1})
+    return Batch(
+        data["stream"],
+        int(data["stream_id"]),
+        records,
+        attempt=delivery["attempt"],
+        retry_cause=delivery.get("retry_cause"),
+        failures=delivery.get("failures", 0),
+        missed=missed,
+    )
 
 
 def _to_bytes(value: str | bytes) -> bytes:
