@@ -29,7 +29,8 @@ VARIABLE = re.compile(r"\$\((\w+)\)")
 
 
 def render(**values):
-    """Returns the objects of the release `millrace`, by kind and name."""
+    """Returns the objects of the release `millrace`, by kind and name. Without `tlsSecret`, it uses plaintext."""
+    values = {"plaintext": "tlsSecret" not in values} | values
     flags = [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
     objects = yaml.safe_load_all(run("helm", "template", "millrace", CHART, "--namespace", NAMESPACE, *flags))
     return {(each["kind"], each["metadata"]["name"]): each for each in objects if each}

@@ -58,7 +58,7 @@ def documented_command(pattern):
 
 @pytest.mark.parametrize("replicas", [1, 3, 9])
 def test_chart_passes_the_linter(replicas):
-    run("helm", "lint", "--strict", CHART, f"--set=replicas={replicas}")
+    run("helm", "lint", "--strict", CHART, f"--set=replicas={replicas},tlsSecret=certificate")
 
 
 def test_cluster_can_form_and_tolerates_one_disruption():
@@ -160,6 +160,9 @@ def test_only_the_external_listener_is_exposed_and_every_service_port_is_reachab
 @pytest.mark.parametrize(
     ("value", "message"),
     [
+        ("plaintext=false", "set tlsSecret, or plaintext=true"),
+        # The values that an upgrade reuses from an older chart lack this one.
+        ("plaintext=null", "set tlsSecret, or plaintext=true"),
         ("replicas=2", "replicas"),
         ("persistence.size=100G", "size"),
         ("replicaCount=3", "replicaCount"),
@@ -175,8 +178,32 @@ def test_only_the_external_listener_is_exposed_and_every_service_port_is_reachab
     ],
 )
 def test_invalid_value_is_rejected(value, message):
-    result = subprocess.run(["helm", "template", ROOT / CHART, "--set", value], capture_output=True, text=True)
+    command = ["helm", "template", ROOT / CHART, "--set", "plaintext=true", "--set", value]
+    result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode != 0 and message in result.stderr
+
+
+def test_plaintext_is_never_the_default_and_a_certificate_overrides_it():
+    result = subprocess.run(["helm", "template", ROOT / CHART], capture_output=True, text=True)
+    assert result.returncode != 0 and "set tlsSecret, or plaintext=true" in result.stderr
+    for values, is_plaintext in [({}, True), ({"tlsSecret": "certificate"}, False)]:
+        (server,) = render(plaintext=True, **values)["StatefulSet", "millrace"]["spec"]["template"]["spec"][
+            "containers"
+        ]
+        assert ("--insecure=true" in server["args"]) == is_plaintext and "--auth=required" in server["args"]
+
+
+def test_no_process_has_a_password_in_its_arguments():
+    # Kubernetes would expand the reference to a variable of environmentSecret in an argument too.
+    settings = {"schema-registry-url": "$(REGISTRY)", "tier": "s3://b?k=hunter2", "oidc-issuer": "https://a:hunter2@b"}
+    objects = render(settings=settings, persistence={"drives": {"count": 1}})
+    pods = [each["spec"]["template"]["spec"] for (kind, _), each in objects.items() if kind in ("StatefulSet", "Job")]
+    containers = [container for pod in pods for container in pod["containers"] + pod.get("initContainers", [])]
+    assert len(containers) == 5
+    for container in containers:
+        assert not re.search("hunter2|REGISTRY", " ".join(container["args"]))
+        variables = {each["name"]: each.get("value") for each in container["env"]}
+        assert {name: variables[f"MILLRACE_{name.upper().replace('-', '_')}"] for name in settings} == settings
 
 
 def test_pods_form_a_cluster_and_a_rolling_update_loses_nothing(install):
@@ -288,9 +315,11 @@ def test_misspelt_setting_fails_the_upgrade_check(install):
 
 
 def test_doctor_and_debug_bundle_work_in_a_pod(install):
-    release = install(replicas=1)
+    registry = {"schema-registry-url": "http://user:hunter2@127.0.0.1:8081"}
+    release = install(replicas=1, settings=SMALL["settings"] | registry)
     pod = release.create(0)
     release.wait_until_ready(0)
+    assert "http://***@127.0.0.1:8081" in pod.execute("millrace", "serve", "--print-config")
     assert "with the flags of the running server" in pod.execute("millrace", "doctor")
     pod.execute("millrace", "debug", "bundle")
     assert list(release.volume(0).glob("millrace-debug-*.tar.gz"))

@@ -345,13 +345,15 @@ def test_pods_use_several_drives_and_refill_a_replaced_one(own_namespace):
 def test_the_previous_release_is_upgraded_rolled_back_and_finalized(own_namespace, pytestconfig):
     release = own_namespace
     old_tag = pytestconfig.getoption("kubernetes_old_tag") or pytest.skip("needs --kubernetes-old-tag")
-    install = release.guide("Install")[0].splitlines()[0]
+    # The old chart has no such value, and uses plaintext by default.
+    install = release.guide("Install")[0].splitlines()[0].replace("--set plaintext=true", "")
     release.shell(f"cd {old_release.extract(release.folder / 'old')}; {install} --set image.tag={old_tag}")
     members = release.wait_until_healthy()
 
     def follow(heading):
         """Returns the status afterwards."""
         (script,) = release.guide(heading, "upgrade.md")
+        script = script.replace("--reset-then-reuse-values", "--reset-then-reuse-values --set plaintext=true")
         release.shell(script.replace("REVISION", "1").replace("cluster finalize", "cluster finalize --yes"))
         assert release.wait_until_healthy() == members
         return release.attempt("kubectl exec millrace-0 -- millrace cluster status localhost:7070").stdout
@@ -360,6 +362,9 @@ def test_the_previous_release_is_upgraded_rolled_back_and_finalized(own_namespac
         versions = release.shell("for n in 0 1 2; do kubectl exec millrace-$n -- millrace --version; done")
         return versions.count(f"millrace {old_release.VERSION}")
 
+    assert (
+        "set tlsSecret, or plaintext=true" in release.attempt(*release.guide("Upgrade with Helm", "upgrade.md")).stdout
+    )
     assert old_pods_count() == 3
     with release.writing():
         assert "a rollback is possible" in follow("Upgrade with Helm")

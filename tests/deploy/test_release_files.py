@@ -75,5 +75,5 @@ def test_the_crate_has_the_texts_of_its_licences(files):
 
 
 def test_the_chart_uses_the_published_image(files):
-    rendered = run("helm", "template", "millrace", files["chart"])
+    rendered = run("helm", "template", "millrace", files["chart"], "--set=tlsSecret=certificate")
     assert set(re.findall(r'image: "?([^"\s]+)', rendered)) == {f"example.org/team/millrace:{VERSION}"}

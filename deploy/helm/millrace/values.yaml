@@ -36,6 +36,8 @@ persistence:
 # Settings of `millrace serve`, named and written like its flags. They override the chart's own choices. For example:
 #   tier: s3://my-bucket/millrace
 #   log-format: json
+# URLs that can have a password reach the server as variables, so that they are not among its arguments. To keep one
+# out of the pod's specification too, put its variable into environmentSecret, such as MILLRACE_SCHEMA_REGISTRY_URL.
 settings: {}
 
 # Secret with the keys `root-token` and `join-secret`, each at least 32 random characters. If it is empty, the chart
@@ -45,9 +47,12 @@ existingSecret: ""
 # Secret whose keys become environment variables of the server, such as AWS_ACCESS_KEY_ID for the tier.
 environmentSecret: ""
 
-# Secret of type kubernetes.io/tls for the HTTP and Kafka ports. If it is empty, client traffic is not encrypted.
-# Access tokens are required, and traffic between nodes is encrypted, in either case.
+# Secret of type kubernetes.io/tls for the HTTP and Kafka ports. Required, unless plaintext is true.
 tlsSecret: ""
+
+# Run without tlsSecret, so that access tokens and records cross the network unencrypted. Tokens are still required, and
+# traffic between nodes is still encrypted.
+plaintext: false
 
 # Secret whose key `ca.crt` has the authorities of client certificates. If it is set, every client must present a
 # certificate. Probes and Prometheus use the monitoring port, 8090, and need none. Requires tlsSecret.

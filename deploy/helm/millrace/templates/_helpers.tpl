@@ -118,6 +118,18 @@ statefulset.kubernetes.io/pod-name: {{ include "millrace.name" . }}-0
       requests: {storage: {{ required "persistence.drives.size is not set" .size }}}
 {{- end }}
 
+{{/*
+The settings that can contain a password, in JSON. They become variables, because every user of a machine can read the
+arguments of its processes. The others stay flags, for which every misspelling is an error.
+*/}}
+{{- define "millrace.privateSettings" -}}
+{{- $private := pick .Values.settings "schema-registry-url" "tier" "tier-express" -}}
+{{- range $name, $value := .Values.settings -}}
+  {{- if regexMatch "://.*@" (toString $value) }}{{ $_ := set $private $name $value }}{{ end -}}
+{{- end -}}
+{{ toJson $private }}
+{{- end }}
+
 {{/* The flags of `millrace serve`. */}}
 {{- define "millrace.flags" -}}
 {{- $bind := .Values.bindAddress -}}
@@ -177,6 +189,9 @@ statefulset.kubernetes.io/pod-name: {{ include "millrace.name" . }}-0
   {{- /* Helm reads numbers as floats, and would print large ones with an exponent. */ -}}
   {{- $_ = set $flags $name (ternary (int64 $value) $value (kindIs "float64" $value)) -}}
 {{- end -}}
+{{- range include "millrace.privateSettings" . | fromJson | keys -}}
+  {{- $_ = unset $flags . -}}
+{{- end -}}
 {{- range $name, $value := $flags }}
 - {{ printf "--%s=%v" $name $value | quote }}
 {{- end }}
@@ -206,6 +221,9 @@ env:
   # Kubernetes 1.35 copies this label from the machine to the pod. Before that, the zone is empty.
   - name: MILLRACE_ZONE
     valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+  {{- end }}
+  {{- range $name, $value := include "millrace.privateSettings" . | fromJson }}
+  - {name: MILLRACE_{{ $name | upper | replace "-" "_" }}, value: {{ toString $value | quote }}}
   {{- end }}
 {{- with .Values.environmentSecret }}
 envFrom:
@@ -253,6 +271,10 @@ envFrom:
 {{- end -}}
 {{- if and .Values.clientCASecret (not .Values.tlsSecret) -}}
   {{- fail "clientCASecret requires tlsSecret" -}}
+{{- end -}}
+{{- if not (or .Values.tlsSecret .Values.plaintext) -}}
+  {{- $hint := "or plaintext=true to send tokens and records unencrypted, as charts before 0.9.0 did without it" -}}
+  {{- fail (printf "client traffic needs TLS: set tlsSecret, %s" $hint) -}}
 {{- end -}}
 {{- $isCluster := gt (int .Values.replicas) 1 -}}
 {{- if and $isCluster (hasKey .Values.settings "advertise") -}}
