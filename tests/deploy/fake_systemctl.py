@@ -45,16 +45,16 @@ def system_calls(names):
 
 
 def spawn(unit, line, **variables):
-    user, state = pwd.getpwnam(unit["User"][0]), f"/var/lib/{unit['StateDirectory'][0]}"
+    user, states = pwd.getpwnam(unit["User"][0]), [f"/var/lib/{name}" for name in unit["StateDirectory"][0].split()]
     mode, allowed = unit["StateDirectoryMode"][0], list(system_calls(unit["SystemCallFilter"][0].split()))
-    subprocess.run(["install", "-d", "-o", user.pw_name, "-g", unit["Group"][0], "-m", mode, state], check=True)
+    subprocess.run(["install", "-d", "-o", user.pw_name, "-g", unit["Group"][0], "-m", mode, *states], check=True)
     file = pathlib.Path(unit["EnvironmentFile"][0].lstrip("-"))
     variables |= dict(re.findall(r"^(\w+)=(.*)$", file.read_text(), re.M)) if file.exists() else {}
 
     def confine():
         libc, seccomp = ctypes.CDLL(None), ctypes.CDLL("libseccomp.so.2")
         assert libc.unshare(0x2_0000) == 0  # CLONE_NEWNS
-        for path in filter(os.path.exists, [state, *(path.lstrip("-") for path in unit["ReadWritePaths"])]):
+        for path in filter(os.path.exists, [*states, *(path.lstrip("-") for path in unit["ReadWritePaths"])]):
             subprocess.run(["mount", "--rbind", path, path], check=True)
         subprocess.run(["mount", "-o", "remount,bind,ro", "/"], check=True)
         os.setgroups([])

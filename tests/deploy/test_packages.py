@@ -16,6 +16,12 @@ from machine import HOME, Machine
 
 pytestmark = [pytest.mark.full, pytest.mark.xdist_group("packages")]
 
+SETTINGS = "/etc/millrace/millrace.toml"
+LOG_IN = "export S2_ACCESS_TOKEN=$(sudo cat /var/lib/millrace/root-token)"
+STATUS_WITHOUT_TOKEN = "curl --silent --output /dev/null --write-out '%{http_code}' http://127.0.0.1:8080/v1/basins"
+# This limits the log, and leaves the settings file unedited.
+LIMIT_LOG = "echo MILLRACE_LOG_BYTES_MAX=1GiB | sudo tee -a /etc/millrace/environment"
+
 
 def steps(page, heading):
     """Returns the `sh` blocks under a heading of a guide."""
@@ -82,6 +88,7 @@ def test_upgrade_keeps_the_server_running_and_purge_keeps_the_data(machine):
     machine.type(
         "echo 'log-bytes-max = \"1GiB\"' | sudo tee -a /etc/millrace/millrace.toml",
         "sudo systemctl enable --now millrace",
+        LOG_IN,
         "millrace basin create my-basin && millrace stream create my-basin/events",
         "echo precious | millrace append my-basin/events",
     )
@@ -92,8 +99,24 @@ def test_upgrade_keeps_the_server_running_and_purge_keeps_the_data(machine):
     assert "Keeping the data" in machine.type("sudo dpkg --purge millrace")
     assert machine.path("/run/systemd/exit-status").read_text() == "0"
     assert not machine.path("/etc/systemd/system/multi-user.target.wants/millrace.service").is_symlink()
+    assert not machine.path("/etc/millrace").exists()
     machine.type("sudo dpkg --install millrace_*.deb", "sudo systemctl start millrace")
-    assert "precious" in machine.type("millrace read my-basin/events")
+    assert "precious" in machine.type(LOG_IN, "millrace read my-basin/events")
+
+
+@pytest.mark.parametrize("heading", ["Debian and Ubuntu", "Other distributions"])
+def test_a_new_installation_requires_tokens_and_does_not_start_without_its_volume(machine, heading):
+    mount = "sudo mount --bind /srv/disk /var/lib/millrace"
+    machine.type("sudo mkdir /srv/disk /var/lib/millrace", mount, *steps("install.md", heading), LIMIT_LOG)
+    assert machine.type("sudo systemctl start millrace", STATUS_WITHOUT_TOKEN) == "401"
+    machine.type(LOG_IN, "millrace basin create my-basin", "sudo systemctl stop millrace")
+
+    # The unit binds the empty directory onto itself, which must not pass for the volume.
+    machine.type("sudo umount /var/lib/millrace", "if sudo systemctl start millrace; then exit 1; fi")
+    assert "delete the note /var/lib/millrace-mounts/" in machine.journal()
+    assert "delete the note" in machine.type(f"sudo -u millrace millrace doctor --config {SETTINGS} || true")
+    assert not any(machine.path("/var/lib/millrace").iterdir())
+    assert "my-basin" in machine.type(mount, "sudo systemctl start millrace", LOG_IN, "millrace basin list")
 
 
 @pytest.fixture(scope="module")
@@ -130,6 +153,19 @@ def test_the_previous_package_is_upgraded_rolled_back_with_its_settings_and_fina
     follow("Upgrade with systemd")
     assert "a rollback is not possible" in follow("Finalize the upgrade")
     assert "\nlog-bytes-max" in machine.path("/etc/millrace/millrace.toml").read_text()
+
+
+@pytest.mark.parametrize(("edit", "status"), [("", "200"), ('auth = "required"\n', "401")], ids=["unedited", "edited"])
+def test_an_upgrade_and_its_rollback_keep_the_settings_without_a_question(old_package, machine, edit, status):
+    shutil.copy(old_package, machine.path(f"{HOME}/old.deb"))
+    machine.type("sudo dpkg --install old.deb", LIMIT_LOG)
+    settings = machine.path(SETTINGS).read_text() + edit
+    machine.path(SETTINGS).write_text(settings)
+    machine.type("sudo systemctl start millrace")
+    for package in ("millrace_*.deb", "millrace_*.deb", "old.deb", "millrace_*.deb"):
+        machine.type(f"sudo dpkg --install {package}", "sudo systemctl restart millrace")
+        assert machine.path(SETTINGS).read_text() == settings
+        assert machine.type(STATUS_WITHOUT_TOKEN) == status
 
 
 def test_bucket_credentials_reach_the_server_but_no_other_user(machine):
