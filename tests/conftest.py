@@ -117,6 +117,14 @@ def pytest_runtest_call(item):
     return result
 
 
+@pytest.fixture(scope="session", autouse=True)
+def private_mount_notes():
+    """Keeps the notes that servers make of their volumes out of the user's home directory."""
+    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", folder)
+        yield
+
+
 @pytest.fixture
 def guide(request):
     """The commands of the sections that the test's `guide` markers declare."""

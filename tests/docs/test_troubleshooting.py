@@ -7,7 +7,7 @@ import pytest
 
 from harness.servers.millrace_process import ROOT
 
-SOURCES = ("server", "server/*", "crates/api", "crates/model", "engine", "replication", "tiering")
+SOURCES = ("server", "server/*", "crates/api", "crates/commands", "crates/model", "engine", "replication", "tiering")
 # Each page, with the least number of messages that it quotes. A lower count means that the extraction is broken.
 PAGES = {
     "guides/troubleshoot.md": 60,

@@ -250,8 +250,8 @@ settings! {
     /// has removed the lost replicas. For cloud instances whose local drives are erased when they stop
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     replace_blank_drives: bool = false, "replace-blank-drives", "MILLRACE_REPLACE_BLANK_DRIVES";
-    /// Refuse to start if the data directory holds no data, as when its volume is not mounted. Set it after the first
-    /// start
+    /// Refuse to start if the data directory holds no data, as when its disk was wiped or replaced. Set it after the
+    /// first start
     #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     require_existing_data: bool = false, "require-existing-data", "MILLRACE_REQUIRE_EXISTING_DATA";
     /// Number of shards, each a single-threaded engine with its own log, at most 256. With --drives, each drive gets at
