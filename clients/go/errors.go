@@ -48,6 +48,8 @@ const (
 	ErrLeaseHeld Code = "lease_held"
 	// ErrLeaseLost means that the lease has expired or has a new holder.
 	ErrLeaseLost Code = "lease_lost"
+	// ErrRecordsRemoved means that the next records of a reader were trimmed, have expired or are marked as lost.
+	ErrRecordsRemoved Code = "records_removed"
 	// ErrSeekConflict means that another seek came first, or that the position is not the expected one.
 	ErrSeekConflict Code = "seek_conflict"
 	// The server did not issue the member ID for this consumer and principal.

@@ -2,6 +2,7 @@
 
 use crate::caller::{Caller, Idempotency};
 use crate::error::{Error, Result};
+use crate::guarantees::Guarantees;
 use crate::listing::{Consumer, ConsumerStart, Page, StreamInfo};
 use crate::management::{ensure, is_denied};
 use crate::pager::{FetchedPage, Listing};
@@ -63,13 +64,23 @@ impl BasinClient {
     ///
     /// Fails if the name or the configuration is invalid, or if the credentials lack the operation `create-stream`.
     /// If the stream exists, any operation on its records is sufficient instead.
+    ///
+    /// Fails with `resource_already_exists` if the stream has a shorter retention, a smaller size limit or a weaker
+    /// storage class than `config` names. That comparison needs the operation `get-stream-config`.
     pub async fn ensure_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
+        let requested = Guarantees::of_stream(&config);
         let created = self.create_stream(name, config).await;
+        if created.is_ok() {
+            return created;
+        }
         let intent = Intent::Unspecified.into();
         let request = LocateRequest { basin: self.name.clone(), stream: name.to_owned(), intent };
         let rpc = |channel, request| async move { RecordServiceClient::new(channel).locate(request).await };
         ensure(created, self.caller.call(Idempotency::ReadOnly, request, rpc)).await?;
-        Ok(self.stream(name))
+        let stream = self.stream(name);
+        let existing = async { Ok(Guarantees::of_existing(stream.config().await?, false)) };
+        requested.check(&format!("stream `{name}`"), existing).await?;
+        Ok(stream)
     }
 
     /// Starts deleting a stream. Its name stays in use until the deletion is complete.
@@ -250,10 +261,18 @@ impl BasinClient {
         Box::pin(run_member(self.caller.clone(), self.name.clone(), options, handler, stop)).await
     }
 
+    /// Returns what the basin's new streams get.
+    pub(crate) async fn guarantees(&self) -> Result<Guarantees> {
+        let rpc = |channel, request| async move { BasinServiceClient::new(channel).get_basin(request).await };
+        let request = GetBasinRequest { basin: self.name.clone() };
+        let config = self.caller.call(Idempotency::ReadOnly, request, rpc).await?.config.unwrap_or_default();
+        let defaults = StreamConfig::from_proto(config.default_stream_config.unwrap_or_default());
+        Ok(Guarantees::of_existing(defaults, config.stream_cipher != 0))
+    }
+
     /// Fails unless the basin exists, and the credentials have `get-basin-config` or `list-streams`.
     pub(crate) async fn look_up(&self) -> Result<()> {
-        let rpc = |channel, request| async move { BasinServiceClient::new(channel).get_basin(request).await };
-        match self.caller.call(Idempotency::ReadOnly, GetBasinRequest { basin: self.name.clone() }, rpc).await {
+        match self.guarantees().await {
             Err(error) if is_denied(&error) => {}
             result => return result.map(drop),
         }

@@ -15,6 +15,7 @@ use crate::caller::{Caller, Idempotency, RetryHook};
 use crate::channel::{Channel, HttpBody};
 use crate::config::{Address, ConfigError, Token};
 use crate::error::{Error, Result};
+use crate::guarantees::Guarantees;
 use crate::listing::{BasinInfo, Page};
 use crate::management::ensure;
 use crate::pager::{FetchedPage, Listing};
@@ -203,12 +204,20 @@ impl Client {
     ///
     /// Fails if the name is invalid, or if the credentials lack the operation `create-basin`. If the basin exists,
     /// `get-basin-config` or `list-streams` is sufficient instead.
+    ///
+    /// Fails with `resource_already_exists` if the basin has no cipher, or its new streams get a shorter retention, a
+    /// smaller size limit or a weaker storage class than `config` names. That comparison needs `get-basin-config`.
     pub async fn ensure_basin(&self, name: &str, config: BasinConfig) -> Result<BasinClient> {
+        let requested = Guarantees::of_basin(&config);
         let config = Some(config.into_proto());
         let request = CreateBasinRequest { basin: name.to_owned(), config, ..CreateBasinRequest::default() };
         let rpc = |channel, request| async move { BasinServiceClient::new(channel).create_basin(request).await };
         let basin = self.basin(name);
-        ensure(self.caller.call(Idempotency::Idempotent, request, rpc).await, basin.look_up()).await?;
+        let created = self.caller.call(Idempotency::Idempotent, request, rpc).await;
+        if created.is_err() {
+            ensure(created, basin.look_up()).await?;
+            requested.check(&format!("basin `{name}`"), basin.guarantees()).await?;
+        }
         Ok(basin)
     }
 

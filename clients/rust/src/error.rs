@@ -328,6 +328,13 @@ impl Error {
         self.with_retryable(false)
     }
 
+    /// Adds the next step to the message.
+    pub(crate) fn with_hint(mut self, hint: &str) -> Self {
+        let cause = Arc::make_mut(&mut self.cause);
+        cause.message = format!("{}; {hint}", cause.message);
+        self
+    }
+
     pub(crate) fn with_retry(mut self, retry: Arc<dyn Retry>) -> Self {
         Arc::make_mut(&mut self.cause).retry = Some(retry);
         self
@@ -413,6 +420,9 @@ impl IntoError for Status {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.code() == ErrorCode::RecordsRemoved {
+            return write!(f, "{} ({}); to continue after them, set `accept_gaps`", self.message(), self.code());
+        }
         if self.kind() == ErrorKind::Server {
             return write!(f, "{} ({})", self.message(), self.code());
         }

@@ -90,6 +90,8 @@ codes! {
     QuotaExhausted = "quota_exhausted";
     /// A server limit was reached. The request had no effect; retry after a delay.
     RateLimited = "rate_limited";
+    /// The next records of a reader were trimmed, have expired or are marked as lost.
+    RecordsRemoved = "records_removed";
     /// The request body did not arrive in time. The request may have taken effect.
     RequestTimeout = "request_timeout";
     /// A resource with this name already exists.

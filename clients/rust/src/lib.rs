@@ -17,6 +17,7 @@ mod connection;
 mod discovery;
 mod error;
 mod error_code;
+mod guarantees;
 mod lease;
 mod listing;
 mod liveness;

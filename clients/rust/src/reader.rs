@@ -18,16 +18,22 @@ use crate::record::{RESPONSE_BYTES_MAX, ReadBatch};
 use crate::target::{Location, Target};
 use crate::watchdog::Transfer;
 
-/// The first record of a read. A start among trimmed records moves to the first retained one.
+/// The first record of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// The record with this sequence number.
+    /// The record with this sequence number. The read fails with `records_removed` if that was trimmed or has expired,
+    /// except that 0 is the first retained record.
     SeqNum(u64),
     /// The first record with this timestamp or a later one, in milliseconds since the Unix epoch.
     Timestamp(u64),
     /// This many records before the tail. The default, 0, reads only new records.
     TailOffset(u64),
+}
+
+impl Start {
+    /// The first retained record. Unlike the sequence number 0, the server never finds a gap before it.
+    const OLDEST: Self = Self::TailOffset(u64::MAX);
 }
 
 impl Default for Start {
@@ -59,6 +65,9 @@ pub struct ReadOptions {
     /// The time to wait at the tail for new records, rounded up to seconds. The default is zero, except that a
     /// [`Reader`] without a limit waits indefinitely.
     pub wait: Option<Duration>,
+    /// If true, the read continues after records that were trimmed, have expired or are marked as lost. Otherwise it
+    /// fails with `records_removed`. Numbers without a record, as after compaction or a restore, are no gap.
+    pub accept_gaps: bool,
 }
 
 impl From<Start> for ReadOptions {
@@ -104,6 +113,12 @@ impl ReadOptions {
         Self { wait: Some(wait), ..self }
     }
 
+    /// Sets [`Self::accept_gaps`].
+    #[must_use]
+    pub const fn with_accept_gaps(self, accept_gaps: bool) -> Self {
+        Self { accept_gaps, ..self }
+    }
+
     fn request(&self, target: &Target, stream_id: u64) -> ReadRequest {
         let start = Some(match self.start {
             Start::SeqNum(seq_num) => read_request::Start::SeqNum(seq_num),
@@ -114,7 +129,8 @@ impl ReadOptions {
         let Self { clamp, count, bytes, until, .. } = *self;
         let basin = target.basin.clone();
         let stream = target.stream.clone();
-        ReadRequest { basin, stream, stream_id, start, clamp, count, bytes, until, wait_secs }
+        let fail_on_gap = !self.accept_gaps;
+        ReadRequest { basin, stream, stream_id, start, clamp, count, bytes, until, wait_secs, fail_on_gap }
     }
 
     /// Replaces a start that depends on the tail, because the tail moves between attempts.
@@ -125,7 +141,9 @@ impl ReadOptions {
         let tail = location.tail;
         self.start = match self.start {
             Start::TailOffset(0) => Start::SeqNum(tail.seq_num),
-            Start::TailOffset(offset) if offset >= tail.seq_num => Start::SeqNum(0),
+            Start::TailOffset(_) if tail.seq_num == 0 => Start::SeqNum(0),
+            Start::TailOffset(offset) if offset >= tail.seq_num => Start::OLDEST,
+            Start::SeqNum(0) if tail.seq_num > 0 => Start::OLDEST,
             Start::SeqNum(seq_num) if self.clamp => Start::SeqNum(seq_num.min(tail.seq_num)),
             Start::Timestamp(timestamp) if self.clamp && timestamp > tail.timestamp => Start::SeqNum(tail.seq_num),
             start @ (Start::SeqNum(_) | Start::Timestamp(_) | Start::TailOffset(_)) => start,
@@ -168,6 +186,9 @@ pub(crate) async fn read(target: &Target, mut options: ReadOptions) -> Result<Re
     let mut stream_id = 0;
     if wait.is_zero() {
         target.find_route().await?;
+        if options.start == Start::SeqNum(0) {
+            options.start = Start::OLDEST;
+        }
     } else {
         // Otherwise a retry would skip the records that were appended during the failed attempt.
         let location = target.locate(Intent::Read).await?;
@@ -219,6 +240,7 @@ impl Reader {
     /// # Errors
     ///
     /// Fails if the server rejects the read, if the stream is deleted, or if the retry time passes without progress.
+    /// Fails with `records_removed` if the next records are gone, unless [`ReadOptions::accept_gaps`] is set.
     pub async fn next(&mut self) -> Result<Option<ReadBatch>> {
         self.batches.next().await.transpose()
     }
@@ -264,8 +286,8 @@ impl ReaderState {
             let error = match self.receive().await {
                 Ok(Some(response)) => {
                     self.remaining.advance(&response.records)?;
-                    if let (Start::TailOffset(_), Some(tail)) = (self.remaining.start, &response.tail) {
-                        // A heartbeat came first, so the stream has no record before its tail.
+                    if let Some(tail) = response.tail.filter(|_| response.records.is_empty()) {
+                        // After a heartbeat, no record remains before the tail. The numbers in between may be trimmed.
                         self.remaining.start = Start::SeqNum(tail.seq_num);
                     }
                     return Ok(Some(ReadBatch::from_proto(response)));
@@ -336,7 +358,8 @@ mod tests {
         };
         assert_eq!(fixed(Start::TailOffset(0), false), Start::SeqNum(10));
         assert_eq!(fixed(Start::TailOffset(3), false), Start::TailOffset(3));
-        assert_eq!(fixed(Start::TailOffset(30), false), Start::SeqNum(0));
+        assert_eq!(fixed(Start::TailOffset(30), false), Start::OLDEST);
+        assert_eq!(fixed(Start::SeqNum(0), false), Start::OLDEST);
         assert_eq!(fixed(Start::SeqNum(30), true), Start::SeqNum(10));
         assert_eq!(fixed(Start::SeqNum(30), false), Start::SeqNum(30));
         assert_eq!(fixed(Start::Timestamp(501), true), Start::SeqNum(10));

@@ -40,9 +40,10 @@ pub enum Cipher {
 pub struct StreamConfig {
     /// The storage class: `native`, `express` or `standard`.
     pub storage_class: Option<String>,
-    /// The time for which records are retained. The default is seven days.
+    /// The time for which records are retained.
     pub retention: Option<Retention>,
-    /// The oldest records are trimmed while the others have at least this many metered bytes.
+    /// The oldest records are trimmed while the others have at least this many metered bytes, which must not be 0.
+    /// [`Self::UNLIMITED_BYTES`] sets no limit, even if the basin's default has one.
     pub retention_bytes: Option<u64>,
     /// The source of the records' timestamps.
     pub timestamping: Option<Timestamping>,
@@ -173,6 +174,9 @@ impl StreamField {
 }
 
 impl StreamConfig {
+    /// The value of [`Self::retention_bytes`] for no size limit. The server's responses have `None` instead.
+    pub const UNLIMITED_BYTES: u64 = u64::MAX;
+
     /// Sets [`Self::storage_class`].
     #[must_use]
     pub fn with_storage_class(self, storage_class: impl Into<String>) -> Self {

@@ -96,7 +96,8 @@ impl StreamClient {
     ///
     /// # Errors
     ///
-    /// Fails with `unwritten` if the start is beyond the tail, or at the tail without a time to wait.
+    /// Fails with `unwritten` if the start is beyond the tail, or at the tail without a time to wait. Fails with
+    /// `records_removed` if the start was trimmed or has expired, unless [`ReadOptions::accept_gaps`] is set.
     pub async fn read(&self, options: ReadOptions) -> Result<ReadBatch> {
         Box::pin(reader::read(&self.target, options)).await
     }

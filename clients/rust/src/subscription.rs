@@ -51,6 +51,7 @@ pub struct SubscribeOptions {
     concurrency: u32,
     batch_records_max: Option<usize>,
     includes_commands: bool,
+    accepts_gaps: bool,
     encryption_key: Option<EncryptionKey>,
 }
 
@@ -92,6 +93,12 @@ impl SubscribeOptions {
         Self { includes_commands: true, ..self }
     }
 
+    /// Makes an unnamed subscription deliver [`EventKind::Trimmed`] for the records that were removed before their
+    /// delivery. By default, it fails with `records_removed`. A named consumer always continues.
+    pub fn accept_gaps(self) -> Self {
+        Self { accepts_gaps: true, ..self }
+    }
+
     /// Sets the key of all encrypted streams.
     pub fn encryption_key(self, key: EncryptionKey) -> Self {
         Self { encryption_key: Some(key), ..self }
@@ -105,6 +112,7 @@ impl SubscribeOptions {
             concurrency: 1,
             batch_records_max: None,
             includes_commands: false,
+            accepts_gaps: false,
             encryption_key: None,
         }
     }
@@ -163,6 +171,7 @@ impl Subscription {
             concurrency,
             batch_records_max,
             includes_commands,
+            accepts_gaps,
             encryption_key,
         } = options;
         let consumer = match &source {
@@ -195,13 +204,14 @@ impl Subscription {
         let mut session =
             Box::new(Session { caller, attempts, committer: committer.clone(), request, is_named, responses: None });
         session.responses = Some(session.start().await.map_err(without_effect)?);
-        let events = stream::try_unfold(session, |mut session| async move {
+        let events = stream::try_unfold(session, move |mut session| async move {
             let committer = session.committer.clone();
             let event = tokio::select! {
                 biased;
                 error = committer.rejected() => Err(error),
                 event = session.next() => event.map_err(without_effect),
             };
+            let event = if is_named || accepts_gaps { event } else { event.and_then(fail_on_gap) };
             Ok(Some((event?, session)))
         });
         let (stop, stopped) = oneshot::channel();
@@ -360,6 +370,13 @@ impl Session {
 
 async fn receive(attempts: &Attempts, responses: &mut Streaming<SubscribeResponse>) -> Result<SubscribeResponse> {
     attempts.watchdog().guard(responses.message()).await?.ok_or_else(Error::ended_early)
+}
+
+fn fail_on_gap(event: Event) -> Result<Event> {
+    let EventKind::Trimmed(range) = &event.kind else { return Ok(event) };
+    let records = format!("records {} to {} of stream `{}`", range.start, range.end.saturating_sub(1), event.stream);
+    let message = format!("{records} were trimmed, have expired or are lost");
+    Err(Error::from_code(ErrorCode::RecordsRemoved, Outcome::NoEffect, message))
 }
 
 const fn without_effect(error: Error) -> Error {

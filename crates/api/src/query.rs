@@ -37,6 +37,8 @@ pub struct ReadQuery {
     pub until: Option<u64>,
     /// Time to wait for records, in seconds.
     pub wait_secs: Option<u32>,
+    /// If true, the read fails instead of passing removed records. S2's API does not have this parameter.
+    pub fail_on_gap: bool,
 }
 
 /// The parameters of one page of a listing.
@@ -65,6 +67,7 @@ impl ReadQuery {
         let mut bytes = None;
         let mut until = None;
         let mut wait_secs = None;
+        let mut fail_on_gap = None;
         for pair in pairs(query) {
             let (name, value) = pair?;
             match &*name {
@@ -76,6 +79,7 @@ impl ReadQuery {
                 "bytes" => set_once(&mut bytes, "bytes", &value)?,
                 "until" => set_once(&mut until, "until", &value)?,
                 "wait" => set_once(&mut wait_secs, "wait", &value)?,
+                "fail_on_gap" => set_once(&mut fail_on_gap, "fail_on_gap", &value)?,
                 _ => {}
             }
         }
@@ -85,7 +89,8 @@ impl ReadQuery {
             (None, None, tail_offset) => ReadStart::TailOffset(tail_offset.unwrap_or(0)),
             _ => return Err(invalid("only one of seq_num, timestamp, or tail_offset can be provided")),
         };
-        Self { start, clamp: clamp.unwrap_or(false), count, bytes, until, wait_secs }.validate()
+        let fail_on_gap = fail_on_gap.unwrap_or(false);
+        Self { start, clamp: clamp.unwrap_or(false), count, bytes, until, wait_secs, fail_on_gap }.validate()
     }
 
     /// Checks that the values are consistent.
@@ -137,6 +142,13 @@ impl ReadQuery {
                 "Time to wait for new records, in seconds. A unary read waits at most 60. By default a read \
                  does not wait, except that a session without limits follows the stream indefinitely.",
                 schema::u32("Seconds."),
+            ),
+            Parameter::optional(
+                "fail_on_gap",
+                "Fail with `records_removed` instead of passing records that were trimmed, have expired or are marked \
+                 as lost. It applies to a start at `seq_num`, and to any read once it has started. Not part of the S2 \
+                 API.",
+                boolean("Default: false."),
             ),
         ]
     }

@@ -4,8 +4,15 @@ use proptest::prelude::*;
 
 use super::*;
 
-const TAIL: ReadQuery =
-    ReadQuery { start: ReadStart::TailOffset(0), clamp: false, count: None, bytes: None, until: None, wait_secs: None };
+const TAIL: ReadQuery = ReadQuery {
+    start: ReadStart::TailOffset(0),
+    clamp: false,
+    count: None,
+    bytes: None,
+    until: None,
+    wait_secs: None,
+    fail_on_gap: false,
+};
 
 #[test]
 fn valid_read_queries_are_parsed() {
@@ -14,6 +21,7 @@ fn valid_read_queries_are_parsed() {
         ("&&other=1&x", TAIL),
         ("seq_num=18446744073709551615", ReadQuery { start: ReadStart::SeqNum(u64::MAX), ..TAIL }),
         ("timestamp=%35&until=6", ReadQuery { start: ReadStart::Timestamp(5), until: Some(6), ..TAIL }),
+        ("fail_on_gap=true", ReadQuery { fail_on_gap: true, ..TAIL }),
         ("tail_offset=3&clamp=false", ReadQuery { start: ReadStart::TailOffset(3), ..TAIL }),
         (
             "clamp=true&count=1&bytes=2&until=0&wait=4",

@@ -87,6 +87,8 @@ codes! {
     QuotaExhausted = "quota_exhausted", 403;
     /// A server limit was reached. The request had no effect; retry after `retry-after-ms`.
     RateLimited = "rate_limited", 429;
+    /// A read with `fail_on_gap` has reached records that were trimmed, have expired or are marked as lost.
+    RecordsRemoved = "records_removed", 410;
     /// The request body did not arrive in time. The request may have taken effect.
     RequestTimeout = "request_timeout", 408;
     /// A resource with this name already exists.

@@ -156,8 +156,9 @@ pub struct ReadReply {
     pub next_seq_num: u64,
     /// The durable tail at the time of the reply.
     pub tail: Position,
-    /// Records below this sequence number were trimmed at the time of the reply. It is 0 unless the read's limits have
-    /// `reports_trim_point`.
+    /// If the read's limits have `reports_trim_point`: records below this sequence number were trimmed at the time of
+    /// the reply. Otherwise it is the end of the trimmed or lost records that the read has passed over, or 0 if it has
+    /// missed none. A shard of version 0.8.0 then always sends 0.
     pub trim_point: u64,
     /// True if a limit or `until` was reached, so that the read is complete.
     pub done: bool,

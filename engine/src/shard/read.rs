@@ -7,6 +7,7 @@
 mod base;
 pub(crate) mod disk;
 mod lost;
+mod removals;
 pub(crate) mod reply;
 mod scan;
 pub(crate) mod search;
@@ -86,6 +87,8 @@ pub(crate) struct PendingRead {
     base: Option<StreamId>,
     /// The next sequence number to return.
     next_seq_num: u64,
+    /// The end of the trimmed or lost records that the read has passed over, or 0.
+    removed_end: u64,
     /// The minimum timestamp of the first record, for a read by timestamp.
     seek: Option<u64>,
     limits: ReadLimits,
@@ -166,6 +169,7 @@ impl PendingRead {
             target,
             base: None,
             next_seq_num,
+            removed_end: 0,
             seek: None,
             limits,
             may_follow: true,
@@ -424,7 +428,7 @@ impl Reader {
             let geometry = step.log.geometry();
             let is_relocated = |entry: &IndexEntry| !segments.is_local_or_evicted(geometry.segment(entry.lsn));
             read.table_rows.take_if(|found| found.entries.iter().any(is_relocated));
-            let query = table_query_for(indexer, &mut read, stream.applied);
+            let query = table_query_for(indexer, &mut read, owner, stream.applied);
             if let Some(gap) = lost_gap(step.groups, &read, stream.applied) {
                 read = pass_lost_records(step, indexer, read, gap)?;
                 continue;
@@ -458,7 +462,7 @@ impl Reader {
                 ReadProgress::Done(reply) => {
                     let Some(reply) = owner_reply(&mut read, owner, stream.applied, reply) else { continue };
                     record_frames_scanned(step.cx, scan_budget);
-                    send_read_reply(step.cx, read.to, with_trim_point(reply, owner, read.limits), step.effects);
+                    send_read_reply(step.cx, read.to, read.with_removals(reply, owner), step.effects);
                     return None;
                 }
                 ReadProgress::Corrupt(segment, problem) => {
@@ -602,7 +606,7 @@ pub(crate) fn continue_read_with(
         collector.offer_all(gap.as_ref().map_or(frames, std::slice::from_ref));
         let collected = collector.finish();
         if collected.has_reply() {
-            let reply = with_trim_point(read_reply(owner, collected), owner, read.limits);
+            let reply = read.with_removals(read_reply(owner, collected), owner);
             send_read_reply(step.cx, read.to, reply, step.effects);
             return Resumption::Replied;
         }
@@ -648,11 +652,11 @@ fn record_frames_scanned(cx: &mut Context, scan_budget: u32) {
 }
 
 /// Returns the table search that a read needs, if its records are not indexed in memory and have not been located
-/// yet.
-fn table_query_for(indexer: &Indexer, read: &mut PendingRead, stream: &Stream) -> Option<TableQuery> {
+/// yet. `stream` is `owner` or a part of its base.
+fn table_query_for(indexer: &Indexer, read: &mut PendingRead, owner: &Stream, stream: &Stream) -> Option<TableQuery> {
     let retained = trim_grace_for(indexer, read, stream);
     if planted!(retained.is_none(), TrimmedServed => false) {
-        read.next_seq_num = read.next_seq_num.max(stream.trim_point);
+        read.pass_trimmed(owner, stream.trim_point);
     }
     if read.table_rows.as_ref().is_some_and(|found| read.next_seq_num < found.end && !found.awaits_block) {
         return None;

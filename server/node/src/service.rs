@@ -12,6 +12,7 @@ mod description;
 pub mod encryption;
 mod feature_level;
 mod grants;
+mod incarnation;
 pub mod leases;
 mod lineage;
 mod listing;

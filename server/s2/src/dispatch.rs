@@ -266,6 +266,7 @@ async fn route_request(
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
+        | Route::Incarnation(..)
         | Route::Locate(_)
         | Route::Usage(..)
         | Route::RateLimits
@@ -376,6 +377,7 @@ async fn serve_v1(
         | Route::NetworkPolicies
         | Route::NetworkPolicy(_)
         | Route::Description(_)
+        | Route::Incarnation(..)
         | Route::Locate(_)
         | Route::Usage(..)
         | Route::RateLimits
@@ -418,6 +420,7 @@ fn authorize_names(access: &Access, parts: &Parts, route: &Route<'_>) -> Result<
         | Route::Stream(segment)
         | Route::Lease(segment)
         | Route::Locate(segment)
+        | Route::Incarnation(segment, _)
         | Route::Description(segment) => {
             let stream = stream(segment)?;
             ResourceNames { basin: header()?, stream }
@@ -618,8 +621,15 @@ async fn serve_control_plane(
         }
         Ok::<_, ApiError>(basin)
     };
-    let is_in_basin =
-        matches!(route, Route::Streams | Route::Stream(_) | Route::Lease(_) | Route::Description(_) | Route::Locate(_));
+    let is_in_basin = matches!(
+        route,
+        Route::Streams
+            | Route::Stream(_)
+            | Route::Lease(_)
+            | Route::Description(_)
+            | Route::Incarnation(..)
+            | Route::Locate(_)
+    );
     if !is_in_basin && !metered.is_extension() {
         worker.services.meters.record_account(Meter::operation(metered));
     }
@@ -638,6 +648,9 @@ async fn serve_control_plane(
         Route::Streams => request.streams(&*resolve_basin()?).await,
         Route::Stream(_) => request.stream(&*resolve_basin()?, stream.expect("the route has a stream")).await,
         Route::Description(_) => request.description(&*resolve_basin()?, stream.expect("the route has a stream")).await,
+        Route::Incarnation(_, created_at) => {
+            Box::pin(request.incarnation(&*resolve_basin()?, stream.expect("the route has a stream"), created_at)).await
+        }
         Route::Consumers => Box::pin(request.consumers(&*resolve_basin()?)).await,
         Route::Consumer(segment) => Box::pin(request.consumer(&*resolve_basin()?, segment)).await,
         Route::ConsumerStreams(segment) => Box::pin(request.consumer_streams(&*resolve_basin()?, segment)).await,

@@ -2,6 +2,7 @@
 
 pub(crate) mod cursor;
 pub(crate) mod framing;
+mod gaps;
 mod read_ahead;
 pub(crate) mod session;
 mod shared_follow;
@@ -35,6 +36,7 @@ use node::worker::Worker;
 use tokio::time::Instant;
 
 use self::cursor::{FirstReply, READ_BYTES_MAX, ReadCursor, TailWait, reply_bytes};
+use self::gaps::GapRule;
 use self::session::ReadSession;
 use self::unpack::unpack;
 use self::wire::ReadWire;
@@ -150,13 +152,17 @@ pub(crate) async fn open_read(
         }
     };
     let record_cipher = encryption::record_cipher(headers, first.cipher, &target, first.stream)?;
+    let gaps = GapRule::of(&query);
+    if let ReadStart::SeqNum(seq_num) = start {
+        gaps.check(seq_num, &first)?;
+    }
     let target = location.redirect(Target { stream_id: Some(first.stream), ..target });
     let unpacked = unpack(first, start, limits, charge.holder()).await?;
     Ok(OpenedRead {
         query,
         opened_at,
         record_cipher,
-        first: FirstReply { target, limits, unpacked, charge, is_routed },
+        first: FirstReply { target, limits, gaps, unpacked, charge, is_routed },
     })
 }
 
@@ -198,7 +204,7 @@ pub(crate) struct UnaryRead {
 pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> Result<UnaryRead, ApiError> {
     let services = caller.services;
     let OpenedRead { query, opened_at, record_cipher, first } = opened;
-    let FirstReply { target, limits, unpacked: (first, rest), mut charge, is_routed } = first;
+    let FirstReply { target, limits, gaps, unpacked: (first, rest), mut charge, is_routed } = first;
     drop(rest);
     let client = caller.shard_client().routed(is_routed);
     let first_tail = first.tail;
@@ -218,6 +224,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             if is_at_tail {
                 let follow = Follow { target: target.clone(), from_seq_num: seq_num, limits };
                 reply = client.continue_read(follow, reply.tail.seq_num).await?;
+                gaps.check(seq_num, &reply)?;
                 has_waited = true;
                 if charge.try_grow(reply_bytes(&reply)) {
                     reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
@@ -229,6 +236,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
             charge.merge(budget_client.charge_or_wait(charge.category(), BATCH_BYTES_MAX).await?);
             let read = Read::continuation(target.clone(), seq_num, limits);
             reply = client.continue_read(read, reply.tail.seq_num).await?;
+            gaps.check(seq_num, &reply)?;
             reply = unpack_once(reply, seq_num, limits, &mut charge).await?;
             has_waited = is_at_tail;
         }
@@ -246,7 +254,7 @@ pub(crate) async fn read_unary_batch(caller: Caller<'_>, opened: OpenedRead) -> 
     };
     let deadline = if has_waited { Instant::now() } else { opened_at } + FILL_DEADLINE;
     let filled = match reply {
-        Some(reply) => fill_batch(client, &target, limits, reply, &mut charge, deadline).await,
+        Some(reply) => fill_batch(client, &target, limits, gaps, reply, &mut charge, deadline).await,
         None => None,
     };
     let is_incomplete = filled.as_ref().is_some_and(|filled| filled.is_incomplete);
@@ -294,6 +302,7 @@ async fn fill_batch(
     client: AuthorizedClient<'_>,
     target: &Target,
     mut limits: ReadLimits,
+    gaps: GapRule,
     mut reply: ReadReply,
     charge: &mut Charge,
     deadline: Instant,
@@ -319,7 +328,7 @@ async fn fill_batch(
             Some(next) => next.last.seq_num != batch.last.seq_num + next.records_count,
             None => !next.frames.list.is_empty() && next.frames.from_seq_num != seq_num,
         };
-        if is_trimmed {
+        if is_trimmed || gaps.check(seq_num, &next).is_err() {
             break;
         }
         let Ok((next, _)) = unpack(next, ReadStart::SeqNum(seq_num), limits, charge.holder()).await else { break };

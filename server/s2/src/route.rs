@@ -38,6 +38,8 @@ pub enum Route<'a> {
     Description(&'a str),
     /// `/v1/streams/{stream}/locate`
     Locate(&'a str),
+    /// `/v1/streams/{stream}/incarnations/{created_at}`
+    Incarnation(&'a str, &'a str),
     /// `/v1/appends`
     AppendMany,
     /// `/v1/consumers`
@@ -175,6 +177,9 @@ impl<'a> Route<'a> {
             ("streams", [Some(stream), Some("lease"), None, None]) => Some(Self::Lease(stream)),
             ("streams", [Some(stream), Some("description"), None, None]) => Some(Self::Description(stream)),
             ("streams", [Some(stream), Some("locate"), None, None]) => Some(Self::Locate(stream)),
+            ("streams", [Some(stream), Some("incarnations"), Some(time), None]) => {
+                Some(Self::Incarnation(stream, time))
+            }
             ("streams", [Some(stream), None, None, None]) => Some(Self::Stream(stream)),
             ("streams", [None, None, None, None]) => Some(Self::Streams),
             ("consumers", [consumer, None, None, None]) => Some(consumer.map_or(Self::Consumers, Self::Consumer)),
@@ -214,6 +219,7 @@ impl<'a> Route<'a> {
             Self::System(_) | Self::Tail(_) | Self::Usage(..) | Self::Locations | Self::Admin(_) => "GET",
             Self::Basins | Self::Streams | Self::Records(_) | Self::AccessTokens => "GET, POST",
             Self::Basin(_) | Self::Stream(_) => "GET, PUT, PATCH, DELETE",
+            Self::Incarnation(..) => "PATCH, DELETE",
             Self::Lease(_) => "GET, POST, PUT, DELETE",
             Self::AccessToken(_) | Self::Grant(_) => "DELETE",
             Self::Description(_) | Self::ConsumerStreams(_) | Self::Subscription => "GET",
@@ -257,7 +263,8 @@ impl<'a> Route<'a> {
             Self::Records(_) => Route::Tail("{stream}"),
             Self::Tail(_) => Route::Lease("{stream}"),
             Self::Lease(_) => Route::Description("{stream}"),
-            Self::Description(_) => Route::Locate("{stream}"),
+            Self::Description(_) => Route::Incarnation("{stream}", "{created_at}"),
+            Self::Incarnation(..) => Route::Locate("{stream}"),
             Self::Locate(_) => Route::AppendMany,
             Self::AppendMany => Route::Consumers,
             Self::Consumers => Route::Consumer("{consumer}"),
@@ -292,7 +299,7 @@ impl<'a> Route<'a> {
             Self::Basins => 2,
             Self::Basin(_) => 3,
             Self::Streams => 4,
-            Self::Stream(_) | Self::Description(_) => 5,
+            Self::Stream(_) | Self::Description(_) | Self::Incarnation(..) => 5,
             Self::LegacyAppend(..) => APPEND_ROW,
             Self::Records(_) if method == Method::POST => APPEND_ROW,
             Self::Records(_) => READ_ROW,

@@ -24,8 +24,8 @@ pub fn read_query(request: &v1::ReadRequest) -> Result<ReadQuery, ApiError> {
         Some(Start::Timestamp(timestamp)) => ReadStart::Timestamp(timestamp),
         Some(Start::TailOffset(offset)) => ReadStart::TailOffset(offset),
     };
-    let v1::ReadRequest { clamp, count, bytes, until, wait_secs, .. } = *request;
-    ReadQuery { start, clamp, count, bytes, until, wait_secs }.validate()
+    let v1::ReadRequest { clamp, count, bytes, until, wait_secs, fail_on_gap, .. } = *request;
+    ReadQuery { start, clamp, count, bytes, until, wait_secs, fail_on_gap }.validate()
 }
 
 /// Encodes the fields of a `ReadResponse` that follow its records.

@@ -178,7 +178,7 @@ const fn status_code(code: Code) -> StatusCode {
         Code::RateLimited => StatusCode::ResourceExhausted,
         Code::RequestTimeout | Code::UpstreamTimeout => StatusCode::DeadlineExceeded,
         Code::ResourceAlreadyExists => StatusCode::AlreadyExists,
-        Code::SubscriptionLost => StatusCode::DataLoss,
+        Code::RecordsRemoved | Code::SubscriptionLost => StatusCode::DataLoss,
         Code::SessionExpired | Code::TransactionConflict => StatusCode::Aborted,
     }
 }

@@ -18,6 +18,7 @@ use super::reset::{exact_reset, parse_position};
 use super::session::{Session, check_no_members, topic_label};
 use crate::http::{HttpClient, HttpError};
 use crate::output::{self, CommandError, EXIT_USAGE};
+use crate::records::flags::GapArgs;
 use crate::time::parse_time;
 
 /// The arguments of `topic consume`.
@@ -54,6 +55,8 @@ pub(super) struct ConsumeArgs {
     /// the key, `%v` the value and `%h` the headers. The default is `%v\n`
     #[arg(long, value_name = "TEMPLATE")]
     format: Option<Template>,
+    #[command(flatten)]
+    gaps: GapArgs,
 }
 
 struct Consumer<'a> {
@@ -71,6 +74,9 @@ struct Consumer<'a> {
 struct Position {
     /// The offset of the next record to print.
     next: u64,
+    /// True if the user or the group has named `next`, or the command has reached it. Otherwise it is only a lower
+    /// bound of the first record, and removed records after it are no gap.
+    is_exact: bool,
     /// The offset that the group has, if there is a group and it has one.
     committed: Option<u64>,
     /// The end of the partition in the last round.
@@ -148,7 +154,9 @@ impl Consumer<'_> {
                 (None, None, Some(OffsetTarget::Latest)) => end,
                 (None, None, _) => self.args.last.map_or(first, |count| end.saturating_sub(count).max(first)),
             };
-            self.positions.insert(index, Position { next, committed: committed.get(&index).copied(), end });
+            let committed = committed.get(&index).copied();
+            let is_exact = committed.is_some() || matches!(self.args.offset, Some(OffsetTarget::Offset(1..)));
+            self.positions.insert(index, Position { next, is_exact, committed, end });
         }
         Ok(())
     }
@@ -184,10 +192,15 @@ impl Consumer<'_> {
         let first = partition.start_offset.unwrap_or(0);
         let position = self.positions.entry(index).or_default();
         ensure!(end >= position.end, "its end has moved back, so the topic was deleted and created again, or restored");
-        if position.next < first {
-            output::warn(&format!("offsets {} to {} of partition {index} have been removed", position.next, first - 1));
+        // Only the server can decide on a failure, because a restore may have skipped the offsets below `first`.
+        let mut accept_gaps = self.args.gaps.accept_gaps || !position.is_exact;
+        if accept_gaps && position.next < first {
+            if position.is_exact {
+                let last = first - 1;
+                output::warn(&format!("offsets {} to {last} of partition {index} have been removed", position.next));
+            }
+            position.next = first;
         }
-        position.next = position.next.max(first);
         position.end = end;
         let mut next = position.next;
         let mut window = Window::uncommitted(if self.args.read_committed { next } else { end });
@@ -195,11 +208,12 @@ impl Consumer<'_> {
             if next >= window.end {
                 window = Window::committed(self.session, &partition.stream, next..end).await?;
             }
-            next = match read_batch(self.session, &mut self.client, &partition.stream, next).await? {
+            next = match read_batch(self.session, &mut self.client, &partition.stream, next, accept_gaps).await? {
                 Some(batch) => self.print(partition, &window, &batch)?,
                 None => window.end,
             };
             self.advance(index, next).await?;
+            accept_gaps = self.args.gaps.accept_gaps;
         }
         // This repeats a commit that failed in the last round.
         self.advance(index, next).await
@@ -237,6 +251,7 @@ impl Consumer<'_> {
     async fn advance(&mut self, partition: u32, next: u64) -> anyhow::Result<()> {
         let position = self.positions.entry(partition).or_default();
         position.next = next;
+        position.is_exact = true;
         if let Some(group) = self.args.group.as_ref().filter(|_| position.committed != Some(next)) {
             self.session.set_offsets(group, vec![exact_reset(&self.args.topic, partition, next)], false).await?;
             position.committed = Some(next);

@@ -53,27 +53,29 @@ pub(super) async fn read_batch(
     client: &mut HttpClient,
     stream: &str,
     start: u64,
+    accept_gaps: bool,
 ) -> anyhow::Result<Option<Vec<u8>>> {
     let request = Request::get(stream_path(stream) + "/records").basin(&session.basin);
     let request = request.header("accept", "application/protobuf");
-    match client.call(&request.query("seq_num", start)).await {
+    match client.call(&request.query("seq_num", start).query("fail_on_gap", !accept_gaps)).await {
         Ok(response) if first_offset(&response.body)?.is_some() => return Ok(Some(response.body.into())),
         Err(error) if error.response().and_then(ErrorResponse::unwritten_tail).is_none() => return Err(error.into()),
         // A unary read is also empty if the next record exceeds 1 MiB, as a Kafka record may. A session has no limit.
         Ok(_) | Err(_) => {}
     }
-    read_first(session, stream, Start::SeqNum(start)).await
+    read_first(session, stream, ReadOptions::new(Start::SeqNum(start)).with_accept_gaps(accept_gaps)).await
 }
 
 /// Returns the offset of the first record with at least this timestamp in Unix milliseconds, if there is one.
 pub(super) async fn offset_at_time(session: &Session, stream: &str, timestamp: u64) -> anyhow::Result<Option<u64>> {
-    let batch = read_first(session, stream, Start::Timestamp(timestamp)).await?;
+    let batch =
+        read_first(session, stream, ReadOptions::new(Start::Timestamp(timestamp)).with_accept_gaps(true)).await?;
     batch.map_or(Ok(None), |batch| first_offset(&batch))
 }
 
-async fn read_first(session: &Session, stream: &str, start: Start) -> anyhow::Result<Option<Vec<u8>>> {
+async fn read_first(session: &Session, stream: &str, options: ReadOptions) -> anyhow::Result<Option<Vec<u8>>> {
     let stream = session.client.basin(session.basin.as_str()).stream(stream);
-    let mut read = Read::new(&stream, ReadOptions::new(start).with_count(1), false);
+    let mut read = Read::new(&stream, options.with_count(1), false);
     while let Some(batch) = read.next_batch().await.map_err(HttpError::Client)? {
         if !batch.records.is_empty() {
             // A `ReadResponse` has the encoding of a `ReadBatch`.

@@ -80,6 +80,8 @@ fn describe_call(error: &client::Error) -> String {
         Some(ErrorDetail::Lease { holder, expires_in, .. }) => {
             format!("`{holder}` holds the lease for {} ms", expires_in.as_millis())
         }
+        // The client's text names its own option.
+        None if error.code() == client::ErrorCode::RecordsRemoved => error.message().to_owned(),
         Some(_) | None => return error.to_string(),
     };
     format!("{text} ({})", error.code())
@@ -140,6 +142,7 @@ const CODE_HINTS: &[(Code, &str)] = &[
     (Code::ConsumerNotFound, "list the consumers with `millrace consumer list BASIN`; --consumer takes only the name"),
     (Code::TopicNotFound, "list the topics with `millrace topic list`, or create one with `millrace topic create`"),
     (Code::ConsumerGroupNotFound, "list the consumer groups with `millrace consumer-group list`"),
+    (Code::RecordsRemoved, "to continue with the next retained record, pass --accept-gaps"),
     (Code::AccessTokenNotFound, "list the access tokens with `millrace token list`"),
     (
         Code::BadHeader,

@@ -88,3 +88,11 @@ fn parse_key(text: &[u8]) -> Result<EncryptionKey, CommandError> {
 
 /// The rest of a longer file is ignored.
 const KEY_FILE_BYTES_MAX: u64 = 1024;
+
+/// The flag of the commands that read from a position.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct GapArgs {
+    /// Continue after records that were trimmed or have expired before they were read, instead of failing
+    #[arg(long)]
+    pub(crate) accept_gaps: bool,
+}

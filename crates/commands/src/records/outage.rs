@@ -21,8 +21,8 @@ impl Outage {
         })
     }
 
-    /// Records that the server has responded. Returns true if that ends an outage.
-    pub(super) fn end(&self) -> bool {
-        self.0.swap(false, Ordering::Relaxed)
+    /// Records that the server has responded.
+    pub(super) fn end(&self) {
+        self.0.store(false, Ordering::Relaxed);
     }
 }

@@ -37,7 +37,8 @@ impl PeekArgs {
         for (name, seq_num) in positions {
             let address = StreamAddress { basin: basin.clone(), stream: name.try_into()? };
             let options = ReadOptions::new(Start::SeqNum(seq_num)).with_clamp(true).with_wait(Duration::ZERO);
-            let reader = keyed_handle(&client, &address, key.clone()).reader(options);
+            // A member would continue after removed records too.
+            let reader = keyed_handle(&client, &address, key.clone()).reader(options.with_accept_gaps(true));
             match self.first_records(reader).await {
                 Ok(records) => output::write(&PrintArgs { commands: false, output }.lines(Some(name), &records)?)?,
                 Err(error) if is_limited_to_stream(error.code()) => {

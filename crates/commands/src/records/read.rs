@@ -7,9 +7,9 @@ use anyhow::Context;
 use client::{ErrorCode, ErrorDetail, ReadBatch, ReadOptions, Reader, Start, StreamClient};
 use serde_json::json;
 
-use super::flags::{KeyArgs, keyed_handle};
+use super::flags::{GapArgs, KeyArgs, keyed_handle};
 use super::outage::Outage;
-use super::printer::{PrintArgs, warn_of_removal};
+use super::printer::PrintArgs;
 use crate::address::StreamAddress;
 use crate::connection::ConnectionArgs;
 use crate::endpoint::RETRY_TIME;
@@ -19,7 +19,7 @@ use crate::time::parse_time;
 /// The arguments of `read`.
 #[derive(Debug, clap::Args)]
 pub struct ReadArgs {
-    /// Start at this sequence number
+    /// Start at this sequence number. The default, 0, is the first retained record
     #[arg(short, long, group = "start")]
     seq_num: Option<u64>,
     /// Start at this time: RFC 3339, Unix milliseconds, or a duration before now such as `10m`
@@ -64,6 +64,8 @@ pub struct AuditArgs {
     #[arg(short, long)]
     follow: bool,
     #[command(flatten)]
+    gaps: GapArgs,
+    #[command(flatten)]
     connection: ConnectionArgs,
 }
 
@@ -75,6 +77,8 @@ struct CommonArgs {
     /// Wait for new records at the tail, and reconnect for as long as necessary
     #[arg(short, long)]
     follow: bool,
+    #[command(flatten)]
+    gaps: GapArgs,
     #[command(flatten)]
     key: KeyArgs,
     #[command(flatten)]
@@ -111,9 +115,9 @@ pub(crate) async fn tail(args: TailArgs) -> anyhow::Result<()> {
     source.print_range(start, (!args.common.follow).then_some(args.count), None).await
 }
 
-pub(crate) async fn audit(AuditArgs { kind, since, follow, connection }: AuditArgs) -> anyhow::Result<()> {
+pub(crate) async fn audit(AuditArgs { kind, since, follow, gaps, connection }: AuditArgs) -> anyhow::Result<()> {
     let stream = format!("millrace-audit/{kind}").parse()?;
-    let args = CommonArgs { stream, follow, key: KeyArgs::default(), print: PrintArgs::default(), connection };
+    let args = CommonArgs { stream, follow, gaps, key: KeyArgs::default(), print: PrintArgs::default(), connection };
     let result = Source::open(&args).await?.print_range(Start::Timestamp(since.unwrap_or(0)), None, None).await;
     let is_missing = |error: &client::Error| error.code() == ErrorCode::StreamNotFound;
     match result {
@@ -148,13 +152,13 @@ impl<'a> Source<'a> {
         let mut offset = count;
         loop {
             let found = self.last_seq_nums(Start::TailOffset(offset), offset, count).await?;
-            let start = found.front().map_or(Start::TailOffset(offset), |first| Start::SeqNum(*first));
-            if found.len() as u64 == count || offset == u64::MAX {
-                return Ok(start);
+            if found.len() as u64 == count {
+                return Ok(found.front().map_or(Start::TailOffset(0), |first| Start::SeqNum(*first)));
             }
             let oldest = self.last_seq_nums(Start::SeqNum(0), 1, 1).await?;
-            if oldest.is_empty() || oldest.front() == found.front() {
-                return Ok(start);
+            if offset == u64::MAX || oldest.is_empty() || oldest.front() == found.front() {
+                // The oldest record may expire at any moment, which is no gap before the read has started.
+                return Ok(Start::SeqNum(0));
             }
             offset = offset.saturating_mul(4);
         }
@@ -162,7 +166,8 @@ impl<'a> Source<'a> {
 
     /// Reads up to `read_count` records, and returns the sequence numbers of the last `kept_count`.
     async fn last_seq_nums(&self, start: Start, read_count: u64, kept_count: u64) -> anyhow::Result<VecDeque<u64>> {
-        let mut read = Read::new(&self.stream, ReadOptions::new(start).with_count(read_count), false);
+        let options = ReadOptions::new(start).with_count(read_count).with_accept_gaps(true);
+        let mut read = Read::new(&self.stream, options, false);
         let mut found = VecDeque::new();
         while let Some(batch) = read.next_batch().await.with_context(|| self.args.failure())? {
             for record in batch.records {
@@ -180,6 +185,7 @@ impl<'a> Source<'a> {
         let mut options = ReadOptions::new(start).with_clamp(matches!(start, Start::Timestamp(_)));
         options.count = count;
         options.until = until;
+        options.accept_gaps = self.args.gaps.accept_gaps;
         let read = Read::new(&self.stream, options, self.args.follow);
         tokio::select! {
             biased;
@@ -190,17 +196,8 @@ impl<'a> Source<'a> {
     }
 
     async fn print_batches(&self, mut read: Read) -> anyhow::Result<()> {
-        let mut next_seq_num = None;
         while let Some(batch) = read.next_batch().await.with_context(|| self.args.failure())? {
-            let tail = batch.tail.map(|tail| tail.seq_num);
-            let first = batch.records.first().map(|record| record.seq_num).or(tail);
-            // Within a session, sequence numbers also skip at transaction markers and compacted records.
-            if let (true, Some(next), Some(first)) = (self.outage.end(), next_seq_num, first)
-                && next < first
-            {
-                warn_of_removal(&self.args.stream.to_string(), next, first);
-            }
-            next_seq_num = batch.records.last().map(|record| record.seq_num + 1).or(tail).or(next_seq_num);
+            self.outage.end();
             output::write(&self.args.print.lines(None, &batch.records)?)?;
         }
         Ok(())

@@ -12,7 +12,7 @@ use client::{Event, EventKind, SubscribeOptions, Subscription};
 use model::BasinName;
 use tokio::time::timeout;
 
-use super::flags::KeyArgs;
+use super::flags::{GapArgs, KeyArgs};
 use super::outage::Outage;
 use super::printer::{PrintArgs, warn_of_removal};
 use crate::address::parse_basin_and_prefix;
@@ -36,6 +36,8 @@ pub struct SubscribeArgs {
     /// Stop after this many records. A consumer commits whole batches, so it also prints the rest of the last one
     #[arg(short = 'n', long)]
     count: Option<usize>,
+    #[command(flatten)]
+    gaps: GapArgs,
     #[command(flatten)]
     key: KeyArgs,
     #[command(flatten)]
@@ -80,6 +82,7 @@ impl SubscribeArgs {
             }
         };
         let options = if self.print.commands { options.include_commands() } else { options };
+        let options = if self.gaps.accept_gaps { options.accept_gaps() } else { options };
         Ok(match self.key.key()? {
             Some(key) => options.encryption_key(key),
             None => options,

@@ -2,7 +2,8 @@
 //!
 //! The streams are listed twice, to count them and to change them, so memory use is constant. The second pass skips the
 //! streams that are newer than all counted ones, because the user has not confirmed those. Both times come from the
-//! server, so the client's clock does not matter.
+//! server, so the client's clock does not matter. Each request names the listed stream's time of creation, so it never
+//! reaches a stream that has taken the name since.
 //!
 //! Unlike other commands, these repeat a request whose outcome is unknown. Both changes are idempotent, and a run over
 //! a million streams must outlast a failover.
@@ -124,10 +125,11 @@ impl fmt::Display for Selection {
 }
 
 impl Change {
-    fn request(&self, basin: &BasinName, stream: &str) -> Request {
+    fn request(&self, basin: &BasinName, stream: &ListedStream) -> Request {
+        let path = format!("{}/incarnations/{}", stream_path(&stream.name), stream.created_ms);
         let request = match self {
-            Self::Delete => Request::delete(stream_path(stream)),
-            Self::Configure(fields) => Request::patch(stream_path(stream)).json(fields),
+            Self::Delete => Request::delete(path),
+            Self::Configure(fields) => Request::patch(path).json(fields),
         };
         request.basin(basin.as_str())
     }
@@ -227,8 +229,8 @@ impl Pass<'_> {
             let (counted, newer): (Vec<_>, Vec<_>) =
                 page.active_streams().partition(|stream| stream.created_ms <= self.newest_ms);
             tally.newer += newer.len() as u64;
-            let requests = counted.into_iter().map(|ListedStream { name, .. }| async move {
-                (name, self.call(&self.change.request(&self.selection.basin, name)).await)
+            let requests = counted.into_iter().map(|stream| async move {
+                (&stream.name, self.call(&self.change.request(&self.selection.basin, stream)).await)
             });
             let mut results = stream::iter(requests).buffered(IN_FLIGHT_MAX);
             while let Some((name, result)) = results.next().await {
@@ -245,6 +247,13 @@ impl Pass<'_> {
             Ok(_) => tally.changed += 1,
             Err(error) if matches!(error.code(), Some(Code::StreamNotFound | Code::StreamDeletionPending)) => {
                 tally.changed += 1;
+            }
+            Err(error) if error.code() == Some(Code::ResourceAlreadyExists) => tally.newer += 1,
+            // The node does not know the path.
+            Err(error) if error.code().is_none() && error.response().is_some_and(|it| it.status == 404) => {
+                let message = format!("{}: the node cannot rule out a stream that was created again", failure());
+                let hint = "upgrade all nodes behind this endpoint to version 0.9.0 or later";
+                return Err(CommandError::new(message).hint(hint).into());
             }
             // Examples are a partition of a topic, and a stream that the token may only list.
             Err(error) if matches!(error.code(), Some(Code::Invalid | Code::PermissionDenied)) => {

@@ -447,6 +447,15 @@ impl SingleNodeSim {
         check_limits(&request_target.stream, limits, count, metered)?;
         let reported_tail = pending.before.filter(|b| b.id == read.stream).map_or(0, |b| b.reported_tail);
         check_start(stream, start, first, reported_tail, read.tail.seq_num)?;
+        if let (ReadStart::SeqNum(start), Some(first)) = (start, first)
+            && (first > start) != (read.trim_point > 0)
+        {
+            let message = format!(
+                "stream `{}`: a read from {start} begins at {first}, and reports removed records up to {}",
+                request_target.stream, read.trim_point
+            );
+            return violated(Rule::ReadContents, message);
+        }
         if first.is_some_and(|first| first > 0 && first == stream.trim_point && start == ReadStart::SeqNum(0)) {
             self.coverage.point(CoveragePoint::TrimmedRead);
         }

@@ -33,7 +33,7 @@ pub(super) fn route_read<'a>(
         read.forget_location();
     }
     let Some((id, numbers)) = part else { return Ok(owner) };
-    read.next_seq_num = read.next_seq_num.max(numbers.start);
+    read.pass_trimmed(owner, numbers.start);
     streams.get(id).filter(|part| read.next_seq_num < part.tail.seq_num).ok_or_else(|| {
         format!(
             "the compacted records {}..{} of stream `{}` in basin `{}` are missing; trim the stream to {} to skip them",

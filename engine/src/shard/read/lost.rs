@@ -33,7 +33,7 @@ pub(super) fn readable_end(groups: &Groups, read: &PendingRead, stored: &Stream)
 pub(super) fn pass_lost_records(
     step: &mut Step<'_>,
     indexer: &Indexer,
-    read: PendingRead,
+    mut read: PendingRead,
     gap: FrameHeader,
 ) -> Option<PendingRead> {
     let owner = read.target.stream_id.and_then(|id| step.groups.applied_stream(read.target.group, id));
@@ -43,6 +43,7 @@ pub(super) fn pass_lost_records(
         step.effects.reply(read.to, Reply::Read(reply));
         return None;
     }
+    read.removed_end = gap.end_seq_num();
     match continue_read_with(step, indexer, read, &[(gap, Bytes::new())], 0) {
         Resumption::Replied => None,
         Resumption::Local(read) => Some(read),

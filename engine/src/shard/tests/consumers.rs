@@ -347,13 +347,13 @@ fn deleting_a_basin_removes_its_consumers_for_good() {
 }
 
 #[test]
-fn a_read_reports_the_trim_point_on_request() {
+fn a_read_reports_the_trim_point_on_request_or_if_it_has_missed_records() {
     let mut rig = Rig::new();
     append(&mut rig, "s", 5);
     appended(rig.request(Op::Append(append_op("s", command("trim", &3_u64.to_be_bytes())))));
-    for (reports_trim_point, expected) in [(true, 3), (false, 0)] {
+    for (reports_trim_point, from_seq_num, expected) in [(true, 3, 3), (false, 3, 0), (false, 2, 3)] {
         let limits = ReadLimits { reports_trim_point, ..ReadLimits::default() };
-        let reply = rig.request(Op::Follow(Follow { target: target("s"), from_seq_num: 0, limits }));
+        let reply = rig.request(Op::Follow(Follow { target: target("s"), from_seq_num, limits }));
         let Reply::Read(read) = reply else { panic!("{reply:?}") };
         assert_eq!(read.trim_point, expected);
     }

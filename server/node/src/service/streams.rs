@@ -89,18 +89,24 @@ impl Caller<'_> {
         &self,
         basin: &BasinInfo,
         name: StreamName,
+        created_at_ms: Option<u64>,
         change: StreamReconfiguration,
     ) -> Result<Arc<ResolvedStreamConfig>, ApiError> {
         self.services.check_stream_class(basin, &name, change.storage_class()).await?;
         let defaults: StreamConfig = basin.config.default_stream_config.clone().unwrap_or_default();
-        let target = self.services.router.target(basin, name);
+        let target = self.incarnation(basin, name, created_at_ms).await?;
         let request = call::ReconfigureStream { target, change: Box::new(change), defaults };
         Ok(self.shard_client().request(request).await?)
     }
 
-    /// Starts deleting a stream.
-    pub async fn delete_stream(&self, basin: &BasinInfo, name: StreamName) -> Result<(), ApiError> {
-        let target = self.services.router.target(basin, name);
+    /// Starts deleting a stream. With `created_at_ms`, this and a reconfiguration fail for any other stream of the name.
+    pub async fn delete_stream(
+        &self,
+        basin: &BasinInfo,
+        name: StreamName,
+        created_at_ms: Option<u64>,
+    ) -> Result<(), ApiError> {
+        let target = self.incarnation(basin, name, created_at_ms).await?;
         self.shard_client().request(Op::DeleteStream { target }).await?;
         Ok(())
     }

@@ -159,7 +159,9 @@ mod tests {
                 | Route::Subscription
                 | Route::ConsumerCommit(_)
         );
-        is_system || has_internal_format || is_data_plane
+        // Only the commands and the console use it.
+        let is_conditional_change = matches!(route, Route::Incarnation(..));
+        is_system || has_internal_format || is_data_plane || is_conditional_change
     }
 
     /// Returns the route and method as text, without the names of the route's segments.

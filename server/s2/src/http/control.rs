@@ -137,15 +137,35 @@ impl ControlRequest<'_> {
                 let (stream, provision) = self.caller().ensure_stream(basin, name, config).await?;
                 Ok(provision_response(ensure_status(provision), provision, json::stream_info(&stream)))
             }
-            Method::PATCH => {
-                let change = json::parse_stream_reconfiguration(self.required_json()?)?;
-                Ok(stream_config_response(&*self.caller().reconfigure_stream(basin, name, change).await?))
-            }
-            _ => {
-                self.caller().delete_stream(basin, name).await?;
-                Ok(response::empty(StatusCode::ACCEPTED))
-            }
+            _ => self.change_stream(basin, name, None).await,
         }
+    }
+
+    /// Handles `/streams/{stream}/incarnations/{created_at}`.
+    pub(crate) async fn incarnation(
+        &self,
+        basin: &BasinInfo,
+        name: StreamName,
+        created_at: &str,
+    ) -> Result<HttpResponse, ApiError> {
+        let invalid = |_| ApiError::new(Code::BadPath, "the time of creation must be in Unix milliseconds");
+        self.change_stream(basin, name, Some(created_at.parse().map_err(invalid)?)).await
+    }
+
+    /// Handles a PATCH or a DELETE of a stream.
+    async fn change_stream(
+        &self,
+        basin: &BasinInfo,
+        name: StreamName,
+        created_at_ms: Option<u64>,
+    ) -> Result<HttpResponse, ApiError> {
+        if self.parts.method == Method::PATCH {
+            let change = json::parse_stream_reconfiguration(self.required_json()?)?;
+            let config = self.caller().reconfigure_stream(basin, name, created_at_ms, change).await?;
+            return Ok(stream_config_response(&config));
+        }
+        self.caller().delete_stream(basin, name, created_at_ms).await?;
+        Ok(response::empty(StatusCode::ACCEPTED))
     }
 
     /// Handles `/metrics` of the account, a basin or a stream.

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api::ApiError;
 use bytes::Bytes;
 use engine::call::Call;
 use engine::event::{Follow, Read, ReadBatch, ReadLimits, ReadReply, ReadStart, Target};
@@ -22,6 +23,7 @@ use node::shard_client::{ShardClient, SubmitError};
 use node::worker::Worker;
 use tokio::time::{Instant, Sleep};
 
+use super::gaps::GapRule;
 use super::read_ahead::{ReadAhead, ReadPosition};
 use super::shared_follow::{FollowKey, SharedFollow};
 use super::unpack::{KeptFrames, Unpacked, unpack};
@@ -59,8 +61,8 @@ pub(crate) enum ReadStep {
     Heartbeat(Position),
     /// The read is complete.
     End,
-    /// The read ended with this failure.
-    Failed(Failure),
+    /// The read ended with this error.
+    Failed(ApiError),
 }
 
 /// The first reply of a read, and the address and limits with which the read continues.
@@ -68,6 +70,7 @@ pub(crate) struct FirstReply {
     /// Includes the stream's ID, so that the read never continues in a new stream of the same name.
     pub(crate) target: Target,
     pub(crate) limits: ReadLimits,
+    pub(crate) gaps: GapRule,
     pub(crate) unpacked: Unpacked,
     /// The memory reserved for the reply.
     pub(crate) charge: Charge,
@@ -84,6 +87,7 @@ pub(crate) struct ReadCursor {
     budget_client: Rc<BudgetClient>,
     target: Target,
     limits: ReadLimits,
+    gaps: GapRule,
     wait: TailWait,
     state: ReadCursorState,
     /// The next sequence number to fetch, after all records in `ready`.
@@ -142,7 +146,7 @@ impl ReadCursor {
     #[must_use]
     pub(crate) fn new(worker: &Worker, access: &Access, first: FirstReply, wait: TailWait, connection_id: u64) -> Self {
         let now = Instant::now();
-        let FirstReply { target, limits, unpacked: (first, rest), charge, is_routed } = first;
+        let FirstReply { target, limits, gaps, unpacked: (first, rest), charge, is_routed } = first;
         let budget_client = charge.budget_client();
         let mut cursor = Self {
             shard_client: worker.services.shard_client.clone(),
@@ -151,6 +155,7 @@ impl ReadCursor {
             budget_client: Rc::clone(budget_client),
             target,
             limits,
+            gaps,
             wait,
             state: ReadCursorState::AwaitingMemory,
             next_seq_num: 0,
@@ -209,7 +214,7 @@ impl ReadCursor {
                 ReadCursorState::Unauthorized(denial) => {
                     let denial = denial.clone();
                     self.state = ReadCursorState::Finished;
-                    return Poll::Ready(ReadStep::Failed(denial));
+                    return Poll::Ready(ReadStep::Failed(denial.into()));
                 }
                 ReadCursorState::AwaitingMemory => {
                     // Under memory pressure, one batch is enough to make progress.
@@ -315,7 +320,7 @@ impl ReadCursor {
         }
     }
 
-    fn handle_reply(&mut self, reply: Option<Result<ReadReply, Failure>>, charge: Option<Charge>) -> Option<Failure> {
+    fn handle_reply(&mut self, reply: Option<Result<ReadReply, Failure>>, charge: Option<Charge>) -> Option<ApiError> {
         let Some(reply) = reply else {
             drop(charge);
             self.leader_only_until = Some(Instant::now() + LEADER_ONLY_TIME);
@@ -332,11 +337,12 @@ impl ReadCursor {
             return None;
         }
         self.leader_wait.reset();
-        let read = match reply {
+        let check_gap = |read| self.gaps.check(self.next_seq_num, &read).map(|()| read);
+        let read = match reply.map_err(ApiError::from).and_then(check_gap) {
             Ok(read) => read,
-            Err(failure) => {
+            Err(error) => {
                 self.state = ReadCursorState::Finished;
-                return Some(failure);
+                return Some(error);
             }
         };
         self.reads_frames = read.frames.list.iter().any(|(frame, _)| frame.is_indivisible());
@@ -368,11 +374,11 @@ impl ReadCursor {
         self.state = ReadCursorState::Unpacking(Box::pin(unpacking), charge);
     }
 
-    fn handle_unpacked(&mut self, unpacked: Result<Unpacked, Failure>, charge: Option<Charge>) -> Option<Failure> {
+    fn handle_unpacked(&mut self, unpacked: Result<Unpacked, Failure>, charge: Option<Charge>) -> Option<ApiError> {
         self.state = ReadCursorState::Finished;
         let (reply, rest) = match unpacked {
             Ok(unpacked) => unpacked,
-            Err(failure) => return Some(failure),
+            Err(failure) => return Some(failure.into()),
         };
         self.kept_frames = KeptFrames::new(rest, &self.budget_client);
         self.buffer_reply(reply, charge);

@@ -191,7 +191,7 @@ impl ReadSession {
                 self.is_finished = true;
                 self.wire.put_end(&mut self.buffer);
             }
-            ReadStep::Failed(failure) => self.fail(&failure.into()),
+            ReadStep::Failed(error) => self.fail(&error),
         }
     }
 

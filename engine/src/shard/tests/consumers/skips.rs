@@ -48,3 +48,15 @@ fn a_read_of_trimmed_records_ends_at_a_skip() {
     let Reply::Read(read) = reply else { panic!("{reply:?}") };
     assert_eq!((read.batches.len(), read.next_seq_num, read.trim_point), (0, 2, SKIP + 3));
 }
+
+#[test]
+fn a_plain_read_misses_nothing_if_only_skipped_numbers_are_trimmed() {
+    let mut rig = behind_across_a_skip();
+    appended(rig.request(Op::Append(append_op("s", command("trim", &(SKIP + 2).to_be_bytes())))));
+    for (from_seq_num, expected) in [(1, SKIP + 2), (2, 0), (SKIP, 0)] {
+        let follow = Follow { target: target("s"), from_seq_num, limits: ReadLimits::default() };
+        let reply = rig.request(Op::Follow(follow));
+        let Reply::Read(read) = reply else { panic!("{reply:?}") };
+        assert_eq!((read.trim_point, read.next_seq_num), (expected, SKIP + 6));
+    }
+}

@@ -99,6 +99,20 @@ pub(super) fn streams(method: &Method) -> OperationSpec {
         .errors(&[Invalid, QuotaExhausted, ResourceAlreadyExists, BasinDeletionPending, StreamDeletionPending])
 }
 
+pub(super) fn incarnation(method: &Method) -> OperationSpec {
+    let description = "Like the request to `/v1/streams/{stream}`, but fails with `resource_already_exists` if the name \
+         belongs to a stream that was created at another time. Not part of the S2 API.";
+    let operation = if method == Method::PATCH {
+        OperationSpec::new(STREAMS, "reconfigure_incarnation", "Reconfigure a stream on a condition", description)
+            .json("StreamReconfiguration")
+            .response(200, "The whole configuration after the change.", reference("StreamConfig"))
+    } else {
+        OperationSpec::new(STREAMS, "delete_incarnation", "Delete a stream on a condition", description)
+            .empty_response(202, "The deletion has started.")
+    };
+    operation.in_basin().errors(&[BadPath, Invalid, StreamNotFound, StreamDeletionPending, ResourceAlreadyExists])
+}
+
 pub(super) fn stream(method: &Method) -> OperationSpec {
     let operation =
         |id, summary, description| OperationSpec::new(STREAMS, id, summary, description).in_basin().errors(&[BadPath]);

@@ -237,6 +237,7 @@ pub(super) fn path_parameter(segment: &str) -> Option<Value> {
     let schema = match name {
         "basin" => schema::basin_name(),
         "stream" => schema::stream_name(),
+        "created_at" => schema::u64("The stream's `created_at`, in milliseconds since the Unix epoch."),
         "id" => schema::token_id(),
         "topic" => schema::text("The name of a Kafka topic."),
         "group" => schema::text("The ID of a Kafka consumer group."),
