@@ -92,6 +92,7 @@ fn run(loaded: &LoadedSettings) -> Result<ExitCode, ExitCode> {
     let descriptors = DescriptorLimit::raise();
     log::start(filter, settings.log_format).map_err(exit(EXIT_SYSTEM))?;
     descriptors.check(settings.workers).and_then(|()| missing_volume::check(settings)).map_err(exit(EXIT_SYSTEM))?;
+    missing_volume::Storage::of(settings).note_volumes();
     let signals = Signals::listen().context("cannot install signal handlers").map_err(exit(EXIT_SYSTEM))?;
     log_start(loaded);
     #[cfg(feature = "faults")]
@@ -393,6 +394,10 @@ fn log_start(loaded: &LoadedSettings) {
             parent = %parent,
             "creating a data directory whose parent does not exist; check that the intended disk is mounted"
         );
+    }
+    // The operator may have moved the data off the volume, so this is no error.
+    if let Err(problem) = commands::mount::check_mounted(&loaded.settings.data) {
+        tracing::warn!(%data, %problem, "the data directory is not on its volume; check that it has the current data");
     }
     if let Some(name) = unrelated_file(&loaded.settings.data) {
         tracing::warn!(

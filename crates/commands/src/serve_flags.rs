@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 
-use crate::mount::Mount;
+use crate::mount::check_mounted;
 
 /// Returns whether `flags` contain the flag `name`, such as `--workers`.
 #[must_use]
@@ -52,8 +52,8 @@ pub fn drives_flag(drives: &[PathBuf]) -> String {
 /// If it is not a directory, is an empty mount point, or belongs to a node.
 pub fn check_drive(drive: &Path) -> anyhow::Result<()> {
     let path = drive.display();
-    if let Some(point) = Mount::missing(drive) {
-        bail!("cannot use drive {path}: /etc/fstab lists {}, but it is not mounted. Mount it", point.display());
+    if let Err(missing) = check_mounted(drive) {
+        bail!("cannot use drive {path}: {missing}");
     }
     ensure!(drive.is_dir(), "cannot use drive {path}: it is not a directory. Create it, or correct --drives");
     if let Some(file) = NODE_FILES.into_iter().find(|file| drive.join(file).exists()) {

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use anyhow::anyhow;
 use api::json::rfc3339;
 use cli::exit::{EXIT_CORRUPT, EXIT_SETTINGS, EXIT_SYSTEM, exit_with_error};
+use cli::missing_volume::Storage;
 use cli::skip::SkipArgs;
 use cli::{drive, sizing};
 use commands::output::{self, CommandError, OutputArgs};
@@ -110,6 +111,11 @@ pub fn restore(args: &RestoreArgs) -> ExitCode {
     };
     let mut config = NodeConfig::new(data.clone());
     config.drives = args.drives.clone().unwrap_or_default().0;
+    let storage = Storage { data, drives: &config.drives, tier: args.tier.as_deref().unwrap_or_default() };
+    if let Err(error) = storage.check_mounted() {
+        return exit_with_error(EXIT_SYSTEM, &error);
+    }
+    storage.note_volumes();
     if let Err(error) = clear_interrupted_restore(&config) {
         return exit_with_start_error(&error);
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
-use commands::mount::Mount;
+use commands::mount::check_mounted;
 use commands::output::{self, OutputArgs, Table, format_bytes};
 use engine::driver::{
     DriveListing, DropShards, ListedState, StartError, add_drives, list_drives, rebalance_drives, remove_drive,
@@ -107,9 +107,8 @@ pub fn check_blank(data: &Path, drives: &[PathBuf]) -> anyhow::Result<()> {
     let data_device = data.ancestors().chain([Path::new(".")]).find_map(|dir| dir.metadata().ok()).map(|it| it.dev());
     let blank = list_drives(data, drives)?.into_iter().filter(|it| it.state == ListedState::Unlabelled);
     for DriveListing { path, .. } in blank {
-        if let Some(point) = Mount::missing(&path) {
-            let reason = format!("/etc/fstab lists {}, but it is not mounted. Mount the drive", point.display());
-            return Err(StartError::Drive { path, reason }.into());
+        if let Err(missing) = check_mounted(&path) {
+            return Err(StartError::Drive { path, reason: missing.to_string() }.into());
         }
         check_user(&path)?;
         if path.metadata().ok().map(|it| it.dev()) == data_device {

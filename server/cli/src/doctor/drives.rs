@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use cluster::GROUPS_DEFAULT;
-use commands::mount::Mount;
+use commands::mount::check_mounted;
 use commands::output::format_count;
 use engine::driver::{DriveListing, ListedState, probe_device, recorded_groups};
 
@@ -29,10 +29,12 @@ pub(super) fn check(subject: &Subject, drive: &DriveListing) -> Outcome {
     let (found, fix) = split_advice(problem, "see `millrace drive list`");
     let label = match drive.state {
         ListedState::Online => Outcome::pass(format_count(drive.shards.len() as u64, "shard")),
-        ListedState::Unlabelled if Mount::missing(path).is_some() => {
-            return Outcome::fail("/etc/fstab lists it, but it is not mounted", "mount the drive");
-        }
         ListedState::Unlabelled => {
+            if let Err(missing) = check_mounted(path) {
+                let message = missing.to_string();
+                let (found, fix) = split_advice(&message, "mount the drive");
+                return Outcome::fail(found, fix);
+            }
             Outcome::warn("no label yet", "check that the drive is mounted, and run `millrace drive add`")
         }
         ListedState::Missing | ListedState::Unusable => return Outcome::fail(found, fix),
