@@ -50,3 +50,9 @@ pub fn confirm(question: &str, yes: bool) -> anyhow::Result<()> {
         Err(CommandError::new("cancelled; nothing was changed").into())
     }
 }
+
+/// Returns true if a command should prompt before a change that scripts may make without `--yes`.
+#[must_use]
+pub fn is_interactive(yes: bool) -> bool {
+    !yes && io::stdin().is_terminal()
+}
