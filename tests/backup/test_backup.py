@@ -15,6 +15,7 @@ import types
 import pytest
 
 from harness.checks.acknowledged_records import Acknowledged
+from harness.checks.tier_directory import count_groups_with_catalog
 from harness.commands.backups import (
     back_up,
     delete_backups,
@@ -359,7 +360,7 @@ def test_a_restore_fails_early_if_the_records_cannot_fit(server, tmp_path):
 def test_a_tier_is_no_destination_and_its_restore_has_json(tmp_path, driver):
     tier = f"file:{tmp_path / 'tier'}"
     with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", tier]) as server:
-        wait_until(lambda: len({it.parent for it in tmp_path.glob("tier/catalog/0*/*[!#]?")}) == 9, "all catalogs", 60)
+        wait_until(lambda: count_groups_with_catalog(tmp_path / "tier") == 9, "all catalogs", 60)
         result = finish(spawn_backup(server, tier))
         assert result.returncode == 2 and "is the tier of a server" in result.stderr, result
         server.terminate()

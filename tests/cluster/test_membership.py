@@ -11,6 +11,7 @@ import time
 import pytest
 
 from harness.checks.acknowledged_records import Acknowledged
+from harness.checks.tier_directory import count_groups_with_catalog
 from harness.protocols import raw_peer
 from harness.servers import millrace_process
 from harness.servers.millrace_cluster import Cluster
@@ -242,7 +243,7 @@ def test_nodes_that_lost_all_disks_reject_their_old_tier_until_it_is_restored(cl
         node.spawn()
     acknowledged = Acknowledged(cluster.wait().nodes[0], {"s": {"storage_class": "standard"}})
     acknowledged.append(first, "s")
-    wait_until(lambda: len(list((tmp_path / "tier" / "catalog").glob("0*"))) >= 31, "every group has a catalog", 60)
+    wait_until(lambda: count_groups_with_catalog(tmp_path / "tier") == 31, "every group has a catalog", 60)
     for node in cluster.nodes:
         node.kill()
     for node in cluster.nodes:

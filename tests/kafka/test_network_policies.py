@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from harness.checks.tier_directory import count_groups_with_catalog
 from harness.kafka.kafka_clients import AuthorizedBasin
 from harness.kafka.kafka_servers import KafkaCluster, KafkaNode
 from harness.protocols import h2_client, raw_grpc, raw_http
@@ -256,8 +257,7 @@ def test_policies_survive_a_crash_and_a_restore_from_the_tier(tmp_path, driver):
         ready(server.restart())
         assert (list_basins(server, allowed), list_basins(server, denied)) == (200, "network_policy_denied")
         wait_until(lambda: is_in_catalog(last_id), "the tokens are in the tier", 60)
-        groups = lambda: {catalog.parent for catalog in tmp_path.glob("tier/catalog/*/*-" + "?" * 16)}
-        wait_until(lambda: len(groups()) == 1 + 16, "every group has a catalog", 60)
+        wait_until(lambda: count_groups_with_catalog(tmp_path / "tier") == 1 + 16, "every group has a catalog", 60)
     restore = ["restore", "--from", f"file:{tmp_path}/tier", "--data", tmp_path / "new", "--shards", "2", "--force"]
     subprocess.run([binary(), *restore], check=True, timeout=120)
     with KafkaNode(tmp_path, driver, tier=True, root_token=ROOT, name="new") as server:

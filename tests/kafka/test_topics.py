@@ -12,6 +12,7 @@ import confluent_kafka
 import pytest
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
+from harness.checks.tier_directory import count_groups_with_catalog
 from harness.kafka.kafka_servers import KafkaNode
 from harness.kafka.raw_kafka import record_batch
 from harness.protocols.raw_http import unique
@@ -418,7 +419,7 @@ def test_a_lost_broker_disappears_first_from_responses_without_topics(start_clus
 def test_partitions_that_a_restore_lacks_are_created_again(start_node, tmp_path):
     node = start_node(tier=True)
     node.create_topic(name="early")
-    wait_until(lambda: len(list(tmp_path.glob("tier/catalog/*"))) == 17, "every group has a catalog", 60)
+    wait_until(lambda: count_groups_with_catalog(tmp_path / "tier") == 17, "every group has a catalog", 60)
     node.terminate()
     shutil.copytree(tmp_path / "tier", tmp_path / "older")
     node.start().create_topic(8, name="late")

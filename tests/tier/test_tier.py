@@ -20,6 +20,7 @@ import time
 import pytest
 
 from buckets import BUCKET, S3, Azure, FaultyProxy, Google, PrivateS3
+from harness.checks.tier_directory import count_groups_with_catalog
 from harness.protocols import raw_http
 from harness.servers import millrace_process
 from harness.servers.millrace_cluster import Cluster
@@ -91,9 +92,9 @@ def is_uploaded(server, bucket, groups_count=1 + 8):
     On a cluster node, the last sealed segment may still hold entries of a group that another node leads. That node
     uploads them later.
     """
-    catalogs = {path.parent for path in (bucket / "catalog").rglob("*-*")}
     waiting_max = 0 if groups_count == 1 + 8 else SEGMENT_BYTES
-    return len(catalogs) == groups_count and server.metric("millrace_shard_tier_pending_upload_bytes") <= waiting_max
+    has_catalogs = count_groups_with_catalog(bucket) == groups_count
+    return has_catalogs and server.metric("millrace_shard_tier_pending_upload_bytes") <= waiting_max
 
 
 def wait_until_restorable(bucket, count, environment=None):
