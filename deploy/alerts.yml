@@ -45,8 +45,8 @@ groups:
         annotations:
           summary: "The log in {{ $labels.drive }} on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
           description: >-
-            Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
-            restart with a larger log-bytes-max.
+            Appends are rejected when the log is full. Trim or delete streams, give them a retention, add a tier, or
+            plan a restart with a larger disk or log-bytes-max.
 
       - alert: MillraceLogFullTomorrow
         expr: >-
@@ -58,8 +58,8 @@ groups:
         annotations:
           summary: "The log in {{ $labels.drive }} on {{ $labels.instance }} will be full within a day"
           description: >-
-            The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Shorten the
-            retention of streams, or plan a restart with a larger log-bytes-max.
+            The log is more than half full, and will fill within 24 hours at the rate of the last 6 hours. Give streams a
+            retention, add a tier, or plan a restart with a larger disk or log-bytes-max.
 
       - alert: MillraceCompactionBehind
         expr: >-

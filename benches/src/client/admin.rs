@@ -20,9 +20,14 @@ pub(crate) async fn get_json<T: DeserializeOwned>(endpoint: &Endpoint, path: &st
     serde_json::from_slice(&body).map_err(|error| ClientError::Undecodable(error.to_string()))
 }
 
-/// Creates a basin that creates streams automatically on append or read.
+/// Creates a basin that creates streams automatically on append or read. Their records expire after a day, in case the
+/// benchmark is killed before it deletes the basin.
 pub(crate) async fn create_basin(endpoint: &Endpoint, basin: &str) -> Result<()> {
-    let config = json!({ "create_stream_on_append": true, "create_stream_on_read": true });
+    let config = json!({
+        "create_stream_on_append": true,
+        "create_stream_on_read": true,
+        "default_stream_config": { "retention_policy": { "age": 86_400 } },
+    });
     let head = RequestHead::new(endpoint, Method::POST, "/v1/basins").header(header::CONTENT_TYPE, "application/json");
     send(endpoint, &head, json!({ "basin": basin, "config": config }).to_string().into()).await.map(drop)
 }

@@ -11,8 +11,8 @@ mod read;
 mod request;
 mod resource;
 mod resource_spec;
-pub(crate) pub mod size_limit;
-mod strict;
+pub mod size_limit;
+pub(crate) mod strict;
 mod time;
 mod token;
 

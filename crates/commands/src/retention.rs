@@ -15,7 +15,7 @@ use crate::duration::format_seconds;
 pub struct Retention(pub RetentionPolicy);
 
 impl Retention {
-    /// The retention of a stream if nothing sets another: seven days.
+    /// The retention of a basin that reports none: seven days.
     pub const DEFAULT: Self = Self(RetentionPolicy::DEFAULT);
 }
 

@@ -279,8 +279,8 @@ impl fmt::Display for Unavailable {
                  `audit-change-rate` setting"
             }
             Self::LogFull => {
-                "the log is full; trim or delete streams, or give the server more log space (reads are not \
-                 affected)"
+                "the log is full; trim or delete streams, give them a retention, or give the server a tier or more log \
+                 space (reads are not affected)"
             }
             Self::TierBehind => {
                 "the log is full of records awaiting upload to the tier; retry shortly, and check the server \

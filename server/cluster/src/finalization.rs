@@ -2,6 +2,8 @@
 //!
 //! The node that receives the request calls every member. A single server is its own only member.
 
+pub mod expiring;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -21,6 +23,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::timeout;
 
+use self::expiring::Expiring;
+
 /// The effect that a finalization would have now.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FinalizationPlan {
@@ -39,6 +43,9 @@ pub struct FinalizationPlan {
 pub struct Finalized {
     /// A message for each node or tier that does not have the level yet. It follows without a further command.
     pub delayed: Vec<String>,
+    /// The basins and topics whose records expire. Version 0.8.0 omits this.
+    #[serde(default)]
+    pub expiring: Expiring,
 }
 
 /// Checks that a finalization could begin. Changes nothing.
@@ -68,7 +75,7 @@ pub(crate) async fn finalize(worker: &Worker, access: &Access, level: FeatureLev
     }
     record.finish(true);
     finalizer.await_tier().await;
-    Ok(Finalized { delayed: finalizer.delayed })
+    Ok(Finalized { delayed: finalizer.delayed, expiring: Expiring::find(&worker.services.router) })
 }
 
 /// Durably raises this node's levels, unless its binary lacks them.

@@ -1,15 +1,16 @@
 //! `millrace basin`: manages basins.
 
 use model::{BasinName, RetentionPolicy};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::config::{BasinConfigArgs, basin_text, retention};
+use super::guarantees::Guarantees;
 use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::parse_basin;
 use crate::http::Request;
 use crate::mistakes::check_storage_class;
-use crate::output;
+use crate::output::{self, format_bytes};
 
 /// The arguments of `basin`.
 #[derive(Debug, clap::Args)]
@@ -27,7 +28,8 @@ enum BasinCommand {
         /// The name: 8 to 48 lowercase letters, digits and hyphens
         #[arg(value_parser = parse_basin)]
         basin: BasinName,
-        /// Succeed without a change if the basin exists
+        /// Succeed without a change if the basin exists, unless it has a shorter retention, a smaller size limit, a weaker
+        /// storage class or no cipher
         #[arg(long)]
         if_not_exists: bool,
         #[command(flatten)]
@@ -66,14 +68,14 @@ enum BasinCommand {
 
 pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
-    let path = |basin: &BasinName| format!("/v1/basins/{basin}");
     match args.command {
         BasinCommand::Create { basin, if_not_exists, config } => {
             let mut config = config.into_json();
             config.entry("create_stream_on_append").or_insert(true.into());
             let body = json!({ "basin": basin.as_str(), "config": config });
             let request = Request::post("/v1/basins").json(&body);
-            manager.create(&format!("basin {basin}"), &request, if_not_exists).await?;
+            let check = async |manager: &mut Manager| check_existing(manager, &basin, &body["config"]).await;
+            manager.ensure(&format!("basin {basin}"), &request, if_not_exists, check).await?;
             check_storage_class(&args.manager.connection, &body["config"]["default_stream_config"]).await;
             print_retention(&mut manager, &Request::get(path(&basin))).await
         }
@@ -82,13 +84,14 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
         }
         BasinCommand::Describe { basin } => {
             let config = manager.call(&format!("describe basin {basin}"), &Request::get(path(&basin))).await?;
+            check_storage_class(&args.manager.connection, &config["default_stream_config"]).await;
             manager.output.print(&config, || basin_text(&config))
         }
         BasinCommand::Configure { basin, config } => {
             let changes = json!(config.into_json());
             let request = Request::patch(path(&basin)).json(&changes);
             let config = manager.call(&format!("configure basin {basin}"), &request).await?;
-            check_storage_class(&args.manager.connection, &changes["default_stream_config"]).await;
+            check_storage_class(&args.manager.connection, &config["default_stream_config"]).await;
             manager.output.print(&config, || basin_text(&config))
         }
         BasinCommand::Delete { basin, confirm } => {
@@ -98,6 +101,26 @@ pub(crate) async fn run(args: BasinArgs) -> anyhow::Result<()> {
     }
 }
 
+fn path(basin: &BasinName) -> String {
+    format!("/v1/basins/{basin}")
+}
+
+/// Fails if an existing basin gives less than the configuration `named`.
+async fn check_existing(manager: &mut Manager, basin: &BasinName, named: &Value) -> anyhow::Result<()> {
+    let defaults = &named["default_stream_config"];
+    if !Guarantees::are_named(defaults, &named["stream_cipher"]) {
+        return Ok(());
+    }
+    let config = manager.call(&format!("check the existing basin {basin}"), &Request::get(path(basin))).await?;
+    let mut locations = Value::Null;
+    if !defaults["storage_class"].is_null() {
+        // Without this permission, the class that the basin names has to do.
+        locations = manager.call("list the storage classes", &Request::get("/v1/locations")).await.unwrap_or_default();
+    }
+    let guarantees = Guarantees::of_basin(&config, &locations[0]);
+    Ok(guarantees.check(&format!("basin {basin}"), defaults, &named["stream_cipher"])?)
+}
+
 /// Prints when records expire. Only the server knows its default, so `request` reads the configuration of the basin.
 async fn print_retention(manager: &mut Manager, request: &Request) -> anyhow::Result<()> {
     if manager.output.json {
@@ -105,9 +128,12 @@ async fn print_retention(manager: &mut Manager, request: &Request) -> anyhow::Re
     }
     // The basin exists, so the command has succeeded even if the client may not read the configuration.
     let Ok(config) = manager.call("read the retention", request).await else { return Ok(()) };
-    let retention = retention(&config["default_stream_config"]);
-    let note = if retention.0 == RetentionPolicy::Infinite { "" } else { " (older records are deleted)" };
-    output::print(&format!("retention of new streams: {retention}{note}"))
+    let defaults = &config["default_stream_config"];
+    let retention = retention(defaults);
+    let size = defaults["retention_bytes"].as_u64().map(|bytes| format!(", up to {}", format_bytes(bytes)));
+    let keeps_all = retention.0 == RetentionPolicy::Infinite && size.is_none();
+    let note = if keeps_all { "" } else { " (older records are deleted)" };
+    output::print(&format!("retention of new streams: {retention}{}{note}", size.unwrap_or_default()))
 }
 
 const LISTING: Listing = Listing {

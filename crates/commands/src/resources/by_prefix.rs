@@ -148,6 +148,8 @@ impl Change {
             Self::Configure(fields) => {
                 let risks = [
                     ("retention_policy", "A shorter retention deletes records. "),
+                    ("retention_bytes", "A smaller size limit deletes records. "),
+                    ("compaction", "Compaction deletes records. "),
                     ("delete_on_empty", "Streams that are already empty may be deleted at once. "),
                 ];
                 let warnings = risks.into_iter().filter(|(field, _)| fields.get(field).is_some());

@@ -3,6 +3,7 @@
 //! A request contains only the fields that the user has set, so the same flags create and reconfigure.
 
 use anyhow::anyhow;
+use api::json::size_limit::UNLIMITED;
 use model::RetentionPolicy;
 use serde_json::{Map, Value, json};
 
@@ -18,9 +19,9 @@ pub(super) struct StreamConfigArgs {
     /// Time for which records are kept, such as `12h` or `30d`, or `infinite`
     #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     retention: Option<Value>,
-    /// Size to which the oldest records are trimmed, such as `10GiB`
-    #[arg(long, value_name = "SIZE")]
-    retention_bytes: Option<ByteSize>,
+    /// Size to which the oldest records are trimmed, such as `10GiB`, or `unlimited`
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+    retention_bytes: Option<Value>,
     /// Storage class
     #[arg(long, value_name = "CLASS", value_parser = model::config::MeteredClass::NAMES)]
     storage_class: Option<String>,
@@ -40,7 +41,7 @@ impl StreamConfigArgs {
     pub(super) fn into_json(self) -> Map<String, Value> {
         let mut config = self.config.unwrap_or_default();
         set(&mut config, "retention_policy", self.retention);
-        set(&mut config, "retention_bytes", self.retention_bytes.map(|size| size.0.into()));
+        set(&mut config, "retention_bytes", self.retention_bytes);
         set(&mut config, "storage_class", self.storage_class.map(Value::from));
         set(&mut config, "timestamping", self.timestamping.map(|mode| json!({ "mode": mode })));
         set(&mut config, "delete_on_empty", self.delete_on_empty.map(|secs| json!({ "min_age_secs": secs })));
@@ -132,6 +133,15 @@ fn parse_retention(text: &str) -> anyhow::Result<Value> {
         RetentionPolicy::AgeSecs(secs) => json!({ "age": secs }),
         RetentionPolicy::Infinite => json!({ "infinite": {} }),
     })
+}
+
+fn parse_size_limit(text: &str) -> anyhow::Result<Value> {
+    if text == UNLIMITED {
+        return Ok(text.into());
+    }
+    let ByteSize(bytes) = text.parse().map_err(|error| anyhow!("{error}. For no limit, write `{UNLIMITED}`"))?;
+    anyhow::ensure!(bytes > 0, "a limit of 0 would delete every record. For no limit, write `{UNLIMITED}`");
+    Ok(bytes.into())
 }
 
 /// Parses a time in seconds, or `off`, for which the API uses 0.

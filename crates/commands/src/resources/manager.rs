@@ -48,10 +48,22 @@ impl Manager {
 
     /// Creates a resource. `label` is its kind and name, as in "basin logs-basin".
     pub(crate) async fn create(&mut self, label: &str, request: &Request, may_exist: bool) -> anyhow::Result<()> {
+        self.ensure(label, request, may_exist, async |_| Ok(())).await
+    }
+
+    /// Like [`Self::create`], but an existing resource must pass `check_existing`.
+    pub(crate) async fn ensure(
+        &mut self,
+        label: &str,
+        request: &Request,
+        may_exist: bool,
+        check_existing: impl AsyncFnOnce(&mut Self) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let exists = |error: &HttpError| error.code() == Some(Code::ResourceAlreadyExists);
         match self.call(&format!("create {label}"), request).await {
             Ok(created) => self.output.print(&created, || format!("created {label}")),
             Err(error) if may_exist && error.downcast_ref().is_some_and(exists) => {
+                check_existing(self).await?;
                 self.output.print(&Value::Null, || format!("{label} already exists"))
             }
             Err(error) => Err(error),

@@ -1,17 +1,19 @@
 //! `millrace stream`: manages streams.
 
+use api::Code;
 use model::BasinName;
 use serde_json::{Map, Value, json};
 
 use super::by_prefix::{self, Change, Selection};
 use super::config::{StreamConfigArgs, stream_text};
 use super::description;
+use super::guarantees::{Guarantees, describe_removal};
 use super::listing::{Listing, PageArgs, state};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::{StreamAddress, parse_basin_and_prefix};
-use crate::http::Request;
+use crate::http::{HttpError, Request};
 use crate::mistakes::check_storage_class;
-use crate::output::{CommandError, EXIT_USAGE};
+use crate::output::{self, CommandError, EXIT_USAGE};
 
 /// The arguments of `stream`.
 #[derive(Debug, clap::Args)]
@@ -29,7 +31,8 @@ enum StreamCommand {
         /// The stream to create
         #[arg(value_name = "BASIN/STREAM")]
         stream: StreamAddress,
-        /// Succeed without a change if the stream exists
+        /// Succeed without a change if the stream exists, unless it has a shorter retention, a smaller size limit or a
+        /// weaker storage class
         #[arg(long)]
         if_not_exists: bool,
         #[command(flatten)]
@@ -51,14 +54,15 @@ enum StreamCommand {
     },
     /// Change the configuration of a stream and print it, or change all streams under a prefix
     ///
-    /// Without options, the command only prints the configuration of the stream.
+    /// Without options, the command only prints the configuration of the stream. On a terminal, it prompts before a
+    /// change that can remove records which the stream has now.
     ///
     /// With --prefix, it counts the streams and prompts for confirmation. It skips streams that are created after the
     /// count. If the server rejects some streams, it continues with the others, and the exit status is 1.
     Configure {
         #[command(flatten)]
         target: TargetArgs,
-        /// With --prefix, do not prompt for confirmation. Required if standard input is not a terminal
+        /// Do not prompt for confirmation. Required with --prefix if standard input is not a terminal
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]
@@ -112,7 +116,8 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
         StreamCommand::Create { stream, if_not_exists, config } => {
             let body = json!({ "stream": stream.stream.as_str(), "config": config.into_json() });
             let request = Request::post("/v1/streams").basin(stream.basin.as_str()).json(&body);
-            manager.create(&format!("stream {stream}"), &request, if_not_exists).await?;
+            let check = async |manager: &mut Manager| check_existing(manager, &stream, &body["config"]).await;
+            manager.ensure(&format!("stream {stream}"), &request, if_not_exists, check).await?;
             check_storage_class(&args.manager.connection, &body["config"]).await;
             Ok(())
         }
@@ -123,11 +128,14 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
         StreamCommand::Describe { stream } => describe(&mut manager, &stream).await,
         StreamCommand::Configure { target, yes, config } => {
             let changes = config.into_json();
-            match target.into() {
-                Target::Stream(stream) => configure(&mut manager, &stream, changes.clone()).await?,
-                Target::Prefix(selection) => configure_all(&args.manager, &selection, changes.clone(), yes).await?,
-            }
-            check_storage_class(&args.manager.connection, &changes.into()).await;
+            let config = match target.into() {
+                Target::Stream(stream) => configure(&mut manager, &stream, changes, yes).await?,
+                Target::Prefix(selection) => {
+                    configure_all(&args.manager, &selection, changes.clone(), yes).await?;
+                    changes.into()
+                }
+            };
+            check_storage_class(&args.manager.connection, &config).await;
             Ok(())
         }
         StreamCommand::Delete { target, confirm } => match target.into() {
@@ -141,19 +149,53 @@ pub(crate) async fn run(args: StreamArgs) -> anyhow::Result<()> {
 }
 
 async fn describe(manager: &mut Manager, stream: &StreamAddress) -> anyhow::Result<()> {
-    let request = stream.request(Request::get, "/description");
-    let response = manager.call(&format!("describe stream {stream}"), &request).await?;
+    let response = fetch_description(manager, stream).await?;
     manager.output.print(&response, || description::text(&response))
 }
 
-async fn configure(manager: &mut Manager, stream: &StreamAddress, changes: Map<String, Value>) -> anyhow::Result<()> {
-    let request = if changes.is_empty() {
-        stream.request(Request::get, "")
-    } else {
-        stream.request(Request::patch, "").json(&changes.into())
-    };
+async fn fetch_description(manager: &mut Manager, stream: &StreamAddress) -> anyhow::Result<Value> {
+    manager.call(&format!("describe stream {stream}"), &stream.request(Request::get, "/description")).await
+}
+
+/// Fails if an existing stream gives less than the configuration `named`.
+async fn check_existing(manager: &mut Manager, stream: &StreamAddress, named: &Value) -> anyhow::Result<()> {
+    if !Guarantees::are_named(named, &Value::Null) {
+        return Ok(());
+    }
+    let guarantees = Guarantees::of_stream(&fetch_description(manager, stream).await?);
+    Ok(guarantees.check(&format!("stream {stream}"), named, &Value::Null)?)
+}
+
+/// Changes the configuration of a stream, and prints and returns the result.
+async fn configure(
+    manager: &mut Manager,
+    stream: &StreamAddress,
+    changes: Map<String, Value>,
+    yes: bool,
+) -> anyhow::Result<Value> {
+    let mut request = stream.request(Request::get, "");
+    if !changes.is_empty() {
+        let changes = changes.into();
+        if output::is_interactive(yes) {
+            confirm_removal(manager, stream, &changes).await?;
+        }
+        request = stream.request(Request::patch, "").json(&changes);
+    }
     let config = manager.call(&format!("configure stream {stream}"), &request).await?;
-    manager.output.print(&config, || stream_text(&config))
+    manager.output.print(&config, || stream_text(&config))?;
+    Ok(config)
+}
+
+async fn confirm_removal(manager: &mut Manager, stream: &StreamAddress, changes: &Value) -> anyhow::Result<()> {
+    let is_denied = |error: &HttpError| error.code() == Some(Code::PermissionDenied);
+    let warning = match fetch_description(manager, stream).await {
+        Ok(description) => describe_removal(&description, changes),
+        Err(error) if error.downcast_ref().is_some_and(is_denied) => {
+            Some("A stricter limit deletes records.".to_owned())
+        }
+        Err(error) => return Err(error),
+    };
+    warning.map_or(Ok(()), |warning| output::confirm(&format!("{warning} Configure {stream}?"), false))
 }
 
 async fn configure_all(

@@ -2,9 +2,11 @@
 
 use anyhow::Context as _;
 use cluster::finalization::FinalizationPlan;
+use cluster::finalization::expiring::Expiring;
 use cluster::operator::{Finalize, PlanFinalization};
 use commands::ConnectionArgs;
-use commands::output::{self, CommandError, OutputArgs, confirm, escape};
+use commands::duration::format_seconds;
+use commands::output::{self, CommandError, OutputArgs, Table, confirm, escape};
 use engine::driver::supported_level;
 use serde_json::json;
 
@@ -37,9 +39,30 @@ pub(super) async fn finalize(connection: &ConnectionArgs, yes: bool, output: Out
     let message = format!("the upgrade is finalized; the feature level is {level}");
     let result = json!({
         "message": message, "feature_level": level, "previous_feature_level": plan.current.active,
-        "warnings": finalized.delayed,
+        "warnings": finalized.delayed, "expiring": finalized.expiring,
     });
-    output.print(&result, || message.clone())
+    output.print(&result, || message.clone() + &describe_expiring(&finalized.expiring))
+}
+
+/// Returns a table of the basins and topics that expire records, and the commands that change that.
+fn describe_expiring(Expiring { listed, more_count }: &Expiring) -> String {
+    if listed.is_empty() {
+        return String::new();
+    }
+    let mut table = Table::new(&["BASIN", "TOPIC", "RETENTION"]);
+    for resource in listed {
+        let topic = resource.topic.as_deref().unwrap_or("-").to_owned();
+        table.row(vec![resource.basin.clone(), topic, format_seconds(resource.retention_secs)]);
+    }
+    let more = if *more_count > 0 { format!("\nand {more_count} more") } else { String::new() };
+    format!(
+        "\n\nThese basins and topics still delete their old records:\n\n{}{more}\n\n\
+         To keep the records of a basin's new streams, of its existing streams, and of a topic, run:\n\n  \
+         millrace basin configure BASIN --retention infinite\n  \
+         millrace stream configure --prefix 'BASIN/*' --retention infinite\n  \
+         millrace topic configure TOPIC --basin BASIN --set retention.ms=-1",
+        table.render().trim_end()
+    )
 }
 
 fn describe(FinalizationPlan { current, level, version, features }: &FinalizationPlan) -> String {

@@ -10,11 +10,13 @@ use engine::shard::ShardStats;
 pub(super) type Shards = BTreeMap<u16, ShardStats>;
 
 /// The usage level of a drive's log.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum UsageLevel {
     /// The log has enough free space.
     #[default]
     Normal,
+    /// The log has no tier, and is half full. That leaves time to order a disk, and is no health condition yet.
+    HalfFull,
     /// The log is nearly full.
     NearlyFull,
     /// At least one shard rejects appends.
@@ -24,14 +26,15 @@ enum UsageLevel {
 impl UsageLevel {
     /// Returns the current level, with hysteresis: after a warning, usage must fall below a lower threshold.
     fn from_stats(shards: &Shards, previous: Self) -> Self {
-        let threshold_percent = match previous {
-            Self::Normal => NEARLY_FULL_PERCENT,
-            Self::NearlyFull | Self::Full => NORMAL_PERCENT,
+        let has_reached = |level: Self, percent: u64| {
+            usage_percent(shards) + if previous >= level { HYSTERESIS_PERCENT } else { 0 } >= percent
         };
         if shards.values().any(|stats| stats.log_full > 0) {
             Self::Full
-        } else if usage_percent(shards) >= threshold_percent {
+        } else if has_reached(Self::NearlyFull, NEARLY_FULL_PERCENT) {
             Self::NearlyFull
+        } else if has_reached(Self::HalfFull, HALF_FULL_PERCENT) && !has_tier(shards) {
+            Self::HalfFull
         } else {
             Self::Normal
         }
@@ -42,7 +45,7 @@ impl UsageLevel {
 #[must_use]
 pub(crate) fn condition(shards: &Shards) -> Option<String> {
     match UsageLevel::from_stats(shards, UsageLevel::Normal) {
-        UsageLevel::Normal => None,
+        UsageLevel::Normal | UsageLevel::HalfFull => None,
         level @ (UsageLevel::NearlyFull | UsageLevel::Full) => Some(describe_level(shards, level)),
     }
 }
@@ -53,7 +56,7 @@ pub(crate) struct LogUsageMonitor {
     /// The level that was reported last.
     level: UsageLevel,
     /// Time at which each level was last reported, in seconds since the process started.
-    reported_at: [Option<u32>; 3],
+    reported_at: [Option<u32>; 4],
 }
 
 impl LogUsageMonitor {
@@ -68,15 +71,16 @@ impl LogUsageMonitor {
             return None;
         }
         *reported_at = Some(now);
-        self.level = level;
-        Some(describe_level(shards, level))
+        let has_shrunk = level < std::mem::replace(&mut self.level, level);
+        let has_recovered = has_shrunk && level == UsageLevel::HalfFull;
+        Some(describe_level(shards, if has_recovered { UsageLevel::Normal } else { level }))
     }
 }
 
 fn describe_level(shards: &Shards, level: UsageLevel) -> String {
     let percent = usage_percent(shards);
     let mib = capacity_bytes(shards) >> 20;
-    let has_tier = shards.values().any(|stats| stats.has_tier);
+    let has_tier = has_tier(shards);
     let full = shards.iter().filter(|(_, stats)| stats.log_full > 0);
     let full = full.map(|(shard, _)| shard.to_string()).collect::<Vec<_>>().join(", ");
     if let Some((shard, stats)) = shards.iter().find(|(_, it)| it.log_full > 0 && it.index_full > 0) {
@@ -101,16 +105,21 @@ fn describe_level(shards: &Shards, level: UsageLevel) -> String {
              until uploads free space; reads continue"
         ),
         UsageLevel::Normal => format!("the log has free space again; {percent} % of {mib} MiB is used"),
-        UsageLevel::NearlyFull => format!(
-            "{percent} % of the {mib} MiB log is used. When it is full, appends are rejected. Trim or delete \
-             streams, shorten their retention, or restart with a larger log-bytes-max"
+        UsageLevel::HalfFull | UsageLevel::NearlyFull => format!(
+            "{percent} % of the {mib} MiB log is used. When it is full, appends are rejected. Records stay until they \
+             expire or are trimmed: give streams a retention, add a tier, or restart with a larger disk or \
+             log-bytes-max"
         ),
         UsageLevel::Full => format!(
             "shard {full}: the log is full; {percent} % of its {mib} MiB is used or cannot be allocated. \
-             Appends are rejected; reads continue. Trim or delete streams of any shard, shorten their retention, \
-             free space on the file system, or restart with a larger log-bytes-max"
+             Appends are rejected; reads continue. Trim or delete streams of any shard, give them a shorter retention, \
+             add a tier, free space on the file system, or restart with a larger disk or log-bytes-max"
         ),
     }
+}
+
+fn has_tier(shards: &Shards) -> bool {
+    shards.values().any(|stats| stats.has_tier)
 }
 
 fn capacity_bytes(shards: &Shards) -> u64 {
@@ -125,8 +134,10 @@ fn usage_percent(shards: &Shards) -> u64 {
 
 /// Usage at which a log is reported as nearly full.
 const NEARLY_FULL_PERCENT: u64 = 80;
-/// Usage below which a log is reported as normal again.
-const NORMAL_PERCENT: u64 = 75;
+/// Usage at which a log without a tier causes a first warning.
+const HALF_FULL_PERCENT: u64 = 50;
+/// The amount by which usage must fall below a threshold before its warning ends.
+const HYSTERESIS_PERCENT: u64 = 5;
 /// Minimum time between two reports of the same level.
 const REPORT_INTERVAL_SECS: u32 = 10;
 
@@ -156,12 +167,14 @@ mod tests {
     fn each_threshold_crossing_is_reported_once() {
         let mut monitor = LogUsageMonitor::default();
         let mut poll = |now, used, full| monitor.poll(now, &stats(used, full)).unwrap_or_default();
+        assert_eq!(poll(0, 49, 0), "");
+        assert!(poll(0, 50, 0).contains("give streams a retention, add a tier, or restart with a larger disk"));
         assert_eq!(poll(0, 79, 0), "");
         assert!(poll(1, 80, 0).starts_with("80 % of the 100 MiB log is used."));
         assert_eq!(poll(2, 85, 0), "");
         assert!(poll(3, 93, 1).starts_with("shard 0: the log is full; 93 %"));
         assert_eq!(poll(4, 93, 1), "");
-        assert_eq!(poll(5, 74, 0), "the log has free space again; 74 % of 100 MiB is used");
+        assert_eq!(poll(15, 74, 0), "the log has free space again; 74 % of 100 MiB is used");
     }
 
     #[test]
@@ -171,7 +184,7 @@ mod tests {
             (0..60).filter_map(|now| monitor.poll(now, &stats(93, u64::from(now % 2 == 0)))).collect();
         assert!((4..=12).contains(&lines.len()), "{lines:?}");
         let mut monitor = LogUsageMonitor::default();
-        let lines = (0..60).filter_map(|now| monitor.poll(now, &stats(79 + u64::from(now % 2), 0))).count();
+        let lines = (0..60).filter_map(|now| monitor.poll(now, &stats(80 - u64::from(now % 2), 0))).count();
         assert_eq!(lines, 1, "usage must fall below the lower threshold first");
     }
 

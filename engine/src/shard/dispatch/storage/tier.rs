@@ -1,6 +1,7 @@
 //! Drives the tier: starts its work, and finds space in the log for the entries that record its chunks.
 
 use model::ResolvedStreamConfig;
+use model::omitted_limits::OmittedLimits;
 use model::planted_bugs::planted;
 use tiering::TierError;
 
@@ -67,7 +68,7 @@ impl Dispatcher {
         if planted!(step.cx.config.has_tier, ClaimNotUploaded => false) {
             self.tier.claim_notes.enqueue(step.now, claim, to, target, ready);
         } else {
-            self.ensure_stream(step, to, &target, ready);
+            self.ensure_stream(step, to, &target, ready, OmittedLimits::NONE);
         }
     }
 
