@@ -31,6 +31,7 @@ mod datadir;
 mod doorbell;
 mod drives;
 mod event_loop;
+mod eviction_log;
 mod failure_log;
 #[cfg(feature = "faults")]
 pub mod faults;

@@ -101,6 +101,7 @@ impl BenchShard {
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
                     | Effect::RaiseLevel(_)
+                    | Effect::LogEviction(_)
                     | Effect::PublishLeader { .. }
                     | Effect::PublishReplicas
                     | Effect::SetTimer { .. } => {}

@@ -7,8 +7,8 @@
 //! are volatile, and exist only for groups that have members. After a failover, a stable group continues without a
 //! rebalance, and its session timeouts start again.
 //!
-//! Membership (`classic`, `consumer`) and offsets (`offsets`, `transaction`, `expiry`) are separate, so a group keeps
-//! its offsets when it changes its protocol.
+//! Membership (`classic`, `consumer`) and offsets (`offsets`, `transaction`, `expiry`, `eviction`) are separate, so a
+//! group keeps its offsets when it changes its protocol.
 
 mod active;
 mod assignors;
@@ -16,6 +16,7 @@ mod classic;
 mod consumer;
 mod context;
 mod coordinator;
+mod eviction;
 mod expiry;
 mod forwarded;
 mod group;
@@ -41,6 +42,7 @@ pub use assignors::Assignor;
 pub use consumer::check_subscription_size;
 pub use context::GroupConfig;
 pub use coordinator::GroupCoordinator;
+pub use eviction::{Eviction, Unused};
 pub use key::{GroupKey, TopicPartition};
 pub use offsets::split_commit;
 pub use replica::read_replica;

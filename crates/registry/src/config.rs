@@ -1,5 +1,6 @@
 //! A topic's configuration: the settings that a client gave, their typed values, and the rules for changing them.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use model::kafka::Compression;
 use model::{ResolvedStreamConfig, StreamName};
 use serde::{Deserialize, Serialize};
 
+use super::default_retention::{DEFAULT_RETENTION, from_ms, to_ms};
 use super::refusal::{RefusalReason, RegistryRefusal};
 use super::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, list_items};
 
@@ -31,6 +33,8 @@ pub struct TopicConfig {
     pub timestamp_after_max_ms: i64,
     /// The existing stream that is the topic's only partition, if the topic exposes one.
     pub exposed_stream: Option<StreamName>,
+    /// The retention that applies unless `retention.ms` is set. It is fixed when the topic is created.
+    pub default_retention: RetentionPolicy,
     /// The settings that a client gave, in canonical form.
     pub(super) explicit: BTreeMap<String, String>,
 }
@@ -91,18 +95,43 @@ impl ConfigEdit {
 
 impl Default for TopicConfig {
     fn default() -> Self {
-        Self::from_explicit(BTreeMap::new())
+        Self::from_explicit(BTreeMap::new(), RetentionPolicy::DEFAULT)
     }
 }
 
 impl TopicConfig {
-    /// Returns the configuration of a new topic.
+    /// Returns the configuration of a new topic. The settings may include [`DEFAULT_RETENTION`].
     ///
     /// # Errors
     ///
     /// INVALID_CONFIG if a setting is unknown or a value is invalid, and INVALID_REQUEST if a setting is repeated.
     pub fn new(settings: &[ConfigEdit]) -> Result<Self, RegistryRefusal> {
-        Self::edited(BTreeMap::new(), settings)
+        let mut config = Self::default();
+        let mut explicit = settings.to_vec();
+        for edit in explicit.extract_if(.., |edit| edit.name == DEFAULT_RETENTION) {
+            let ms = edit.value.parse().map_err(|_| invalid(format!("{DEFAULT_RETENTION} must be an integer")))?;
+            config.default_retention = from_ms(ms);
+        }
+        config.edited(&explicit)
+    }
+
+    /// Returns the value that a setting has in this topic unless a client sets it.
+    #[must_use]
+    pub fn default_value(&self, setting: &Setting) -> Option<Cow<'static, str>> {
+        if setting.name == "retention.ms" {
+            return Some(to_ms(self.default_retention).to_string().into());
+        }
+        setting.default.map(Cow::Borrowed)
+    }
+
+    /// Returns the time for which the partitions that the topic creates keep their records.
+    #[must_use]
+    pub fn retention(&self) -> RetentionPolicy {
+        if !self.deletes {
+            return RetentionPolicy::Infinite;
+        }
+        let explicit_ms = self.explicit_value("retention.ms").and_then(|ms| ms.parse().ok());
+        explicit_ms.map_or(self.default_retention, from_ms)
     }
 
     /// Returns the value that a client gave for a setting.
@@ -138,17 +167,28 @@ impl TopicConfig {
             ("retention.ms", limit(stream.retention_age_secs.map(|secs| secs.saturating_mul(1000)))),
             ("retention.bytes", limit(stream.retention_bytes)),
         ];
-        let changed = values.into_iter().filter(|(name, actual)| value(&self.explicit, name) != Some(actual.as_str()));
+        let changed = values.into_iter().filter(|(name, actual)| self.value(name).as_deref() != Some(actual.as_str()));
         let mut explicit = self.explicit.clone();
         explicit.extend(changed.map(|(name, actual)| (name.to_owned(), actual)));
-        Self::from_explicit(explicit)
+        Self::from_explicit(explicit, self.default_retention)
     }
 
     /// Returns this configuration after a client's changes.
+    ///
+    /// With `resets_others`, the settings that `edits` omit return to their defaults, as in Kafka. Unlike there, a
+    /// setting keeps its value if its default would remove records sooner.
     pub(super) fn altered(&self, edits: &[ConfigEdit], resets_others: bool) -> Result<Self, RegistryRefusal> {
-        let mut kept = self.explicit.clone();
-        kept.retain(|name, _| !resets_others || Setting::find(name).is_some_and(Setting::is_fixed));
-        let altered = Self::edited(kept, edits)?;
+        let mut kept = self.clone();
+        if resets_others {
+            kept.explicit.retain(|name, _| self.survives_omission(name));
+        }
+        let mut altered = kept.edited(edits)?;
+        // The default policy is `delete`, which would bring the retention limits into force.
+        let omits_policy = !edits.iter().any(|edit| edit.name == "cleanup.policy");
+        if omits_policy && !self.deletes && altered.has_limits() {
+            kept.explicit.extend(self.explicit_value("cleanup.policy").map(|it| ("cleanup.policy".into(), it.into())));
+            altered = kept.edited(edits)?;
+        }
         let is_changed = |name: &&str| altered.explicit_value(name) != self.explicit_value(name);
         match [STORAGE_CLASS, EXPOSED_STREAM].into_iter().find(is_changed) {
             Some(name) => Err(invalid(format!("{name} cannot be changed after the topic is created"))),
@@ -173,14 +213,10 @@ impl TopicConfig {
         fn patch<T>(is_managed: bool, value: Option<T>) -> Patch<T> {
             if is_managed { value.map_or(Patch::Clear, Patch::Set) } else { Patch::Keep }
         }
-        // A negative limit does not parse as an unsigned number, and means no limit.
-        let limit = |name: &str| parse::<u64>(&self.explicit, name).filter(|_| self.deletes);
-        let age = |ms: u64| RetentionPolicy::AgeSecs(ms.div_ceil(1000).max(1));
-        let retention = limit("retention.ms").map_or(RetentionPolicy::Infinite, age);
         let mode = if self.is_log_append_time { TimestampingMode::Arrival } else { TimestampingMode::ClientPrefer };
         StreamReconfiguration {
-            retention: patch(managed & MANAGES_AGE != 0, Some(retention)),
-            retention_bytes: patch(managed & MANAGES_SIZE != 0, limit("retention.bytes")),
+            retention: patch(managed & MANAGES_AGE != 0, Some(self.retention())),
+            retention_bytes: patch(managed & MANAGES_SIZE != 0, self.retention_bytes()),
             compaction: patch(managed & MANAGES_COMPACTION != 0, self.compacts.then(|| Arc::new(self.compaction()))),
             timestamping_mode: patch(managed & MANAGES_TIMESTAMPS != 0, Some(mode)),
             ..StreamReconfiguration::default()
@@ -188,7 +224,7 @@ impl TopicConfig {
     }
 
     /// Derives the typed values. A stored setting that this version does not know is kept, but has no effect.
-    pub(super) fn from_explicit(explicit: BTreeMap<String, String>) -> Self {
+    pub(super) fn from_explicit(explicit: BTreeMap<String, String>, default_retention: RetentionPolicy) -> Self {
         let policy = value(&explicit, "cleanup.policy").unwrap_or_default();
         let [compacts, deletes] = ["compact", "delete"].map(|word| list_items(policy).any(|item| item == word));
         let timestamp_limit = |name: &str| {
@@ -211,11 +247,35 @@ impl TopicConfig {
             timestamp_before_max_ms: timestamp_limit("message.timestamp.before.max.ms"),
             timestamp_after_max_ms: timestamp_limit("message.timestamp.after.max.ms"),
             exposed_stream: value(&explicit, EXPOSED_STREAM).and_then(|name| StreamName::try_from(name).ok()),
+            default_retention,
             explicit,
         }
     }
 
-    fn edited(mut explicit: BTreeMap<String, String>, edits: &[ConfigEdit]) -> Result<Self, RegistryRefusal> {
+    /// Returns a setting's explicit value, or else its default in this topic.
+    fn value(&self, name: &str) -> Option<Cow<'_, str>> {
+        self.explicit_value(name).map(Cow::Borrowed).or_else(|| self.default_value(Setting::find(name)?))
+    }
+
+    /// Returns the size limit that is in force. A negative one does not parse, and means no limit.
+    fn retention_bytes(&self) -> Option<u64> {
+        parse(&self.explicit, "retention.bytes").filter(|_| self.deletes)
+    }
+
+    fn has_limits(&self) -> bool {
+        self.retention() != RetentionPolicy::Infinite || self.retention_bytes().is_some()
+    }
+
+    /// Returns true if a setting is fixed, or keeps records for longer than its default does.
+    fn survives_omission(&self, name: &str) -> bool {
+        let Some(setting) = Setting::find(name) else { return false };
+        let time_ms = |value: Option<Cow<'_, str>>| value.and_then(|ms| ms.parse().ok()).unwrap_or(u64::MAX);
+        let is_longer = || time_ms(self.value(name)) > time_ms(self.default_value(setting));
+        setting.is_fixed() || (RETENTION_TIMES.contains(&name) && is_longer())
+    }
+
+    fn edited(&self, edits: &[ConfigEdit]) -> Result<Self, RegistryRefusal> {
+        let mut explicit = self.explicit.clone();
         let mut seen = BTreeSet::new();
         for edit in edits {
             let setting = find_setting(&edit.name)?;
@@ -227,7 +287,7 @@ impl TopicConfig {
                 None => explicit.remove(setting.name),
             };
         }
-        let config = Self::from_explicit(explicit);
+        let config = Self::from_explicit(explicit, self.default_retention);
         let CompactionConfig { min_lag_ms, max_lag_ms, .. } = config.compaction();
         if max_lag_ms.is_some_and(|max_lag_ms| max_lag_ms < min_lag_ms) {
             return Err(invalid("min.compaction.lag.ms must not exceed max.compaction.lag.ms".to_owned()));
@@ -252,7 +312,7 @@ impl TopicConfig {
     }
 }
 
-/// Returns a setting's explicit value, or else its default.
+/// Returns a setting's explicit value, or else Kafka's default.
 fn value<'a>(explicit: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
     explicit.get(name).map(String::as_str).or_else(|| Setting::find(name)?.default)
 }
@@ -304,6 +364,8 @@ fn invalid(message: String) -> RegistryRefusal {
     RegistryRefusal::new(RefusalReason::InvalidConfig, message)
 }
 
+/// The settings that promise a time for which records are kept. A negative value means for ever.
+const RETENTION_TIMES: [&str; 3] = ["delete.retention.ms", "min.compaction.lag.ms", "retention.ms"];
 /// The maximum length of a setting's value, in bytes.
 const VALUE_BYTES_MAX: usize = 1024;
 // These bits are stored in topic rows.

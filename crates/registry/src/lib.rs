@@ -9,6 +9,7 @@
 
 mod config;
 mod consumers;
+mod default_retention;
 mod grants;
 mod limits;
 mod message;
@@ -35,6 +36,7 @@ pub use self::config::{ConfigEdit, EditKind, TopicConfig};
 pub use self::consumers::{
     CONSUMERS_MAX, Consumer, ConsumerChange, ConsumerOutcome, ConsumerState, CreationRefusal, NewConsumer,
 };
+pub use self::default_retention::{DEFAULT_RETENTION, retention_of_new_topics};
 pub use self::grants::{GrantsView, PrincipalGrants};
 pub use self::limits::{LIMITS_MAX, LimitSubject, StoredLimits};
 pub use self::message::{PolicyOutcome, RegistryRequest, RegistryResponse, TopicChange, TopicRequest};

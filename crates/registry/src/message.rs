@@ -139,7 +139,7 @@ pub enum TopicChange {
     Alter {
         /// The changes, at most one per setting.
         edits: Vec<ConfigEdit>,
-        /// If true, all other settings return to their defaults.
+        /// If true, the other settings return to their defaults, unless that would remove records sooner.
         resets_others: bool,
     },
     /// Adds partitions.

@@ -12,7 +12,8 @@ pub struct Setting {
     pub name: &'static str,
     /// The type and the valid values.
     pub kind: SettingKind,
-    /// The default. A setting without one is reported only if it is set.
+    /// Kafka's default. A setting without one is reported only if it is set. For `retention.ms`, each topic has its
+    /// own (see [`TopicConfig::default_value`](crate::TopicConfig::default_value)).
     pub default: Option<&'static str>,
     /// The name of the Kafka broker setting that supplies the default.
     pub synonym: Option<&'static str>,

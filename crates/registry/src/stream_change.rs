@@ -16,7 +16,7 @@ pub struct StreamChange {
     pub settings: StreamReconfiguration,
     /// When each of them last changed.
     pub revisions: SettingRevisions,
-    /// True if the retention by age is only Kafka's default, which must not shorten that of an adopted stream.
+    /// True if the retention by age is only the topic's default, which must not shorten that of an adopted stream.
     pub is_default_age: bool,
 }
 

@@ -3,6 +3,7 @@
 //! A topic *binds* one stream for each partition. It *adopts* a stream that already exists under the partition's name,
 //! and *exposes* the stream that its `millrace.stream` setting names.
 
+mod retention;
 mod stored_rows;
 
 use std::collections::BTreeMap;

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use model::claim::CLASS_SHARDS_MAX;
 use model::config::{MeteredClass, PartitionBinding};
 use model::kafka::{TopicId, TopicName};
-use model::{BasinId, GroupId, Holder, StreamName};
+use model::{BasinId, GroupId, Holder, RetentionPolicy, StreamName};
 use prost::Message;
 
 use super::config::TopicConfig;
+use super::default_retention::{from_ms, stored_ms};
 use super::message::{RegistryRequest, TopicChange, TopicRequest};
 use super::stream_change::{SettingRevisions, StreamChange};
 use crate::store::holder_of;
@@ -97,6 +98,9 @@ struct TopicRow {
     restore_id: Option<u64>,
     #[prost(bool, tag = "17")]
     is_restoring: bool,
+    /// Written from feature level 5.
+    #[prost(sint64, optional, tag = "18")]
+    default_retention_ms: Option<i64>,
 }
 
 impl Topic {
@@ -192,18 +196,20 @@ impl Topic {
             adoptable_count: self.adoptable_count,
             new_producer_id_min: self.new_producer_id_min,
             locations: self.locations,
+            default_retention_ms: stored_ms(self.config.default_retention),
         };
         row.encode_to_vec().into()
     }
 
     pub(super) fn decode(basin: BasinId, name: TopicName, value: &[u8]) -> Option<Self> {
         let row = TopicRow::decode(value).ok()?;
+        let default_retention = row.default_retention_ms.map_or(RetentionPolicy::DEFAULT, from_ms);
         Some(Self {
             basin,
             name,
             id: TopicId(u128::from_be_bytes(row.id.try_into().ok()?)),
             holder: holder_of(value),
-            config: TopicConfig::from_explicit(row.settings),
+            config: TopicConfig::from_explicit(row.settings, default_retention),
             partitions_count: row.partitions_count,
             ready_count: row.ready_count,
             replication_factor: row.replication_factor,

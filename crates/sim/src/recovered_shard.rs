@@ -86,6 +86,7 @@ impl RecoveredShard {
                     | Effect::PublishToken(_)
                     | Effect::PublishRows(_)
                     | Effect::RaiseLevel(_)
+                    | Effect::LogEviction(_)
                     | Effect::PublishLeader { .. }
                     | Effect::PublishReplicas
                     | Effect::WriteExtent { .. }

@@ -40,6 +40,7 @@ impl DiskJob {
             | Effect::PublishToken(_)
             | Effect::PublishRows(_)
             | Effect::RaiseLevel(_)
+            | Effect::LogEviction(_)
             | Effect::Pause
             | Effect::SetTimer { .. }
             | Effect::SendGroup { .. }

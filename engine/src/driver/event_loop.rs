@@ -18,6 +18,7 @@ use super::context::ShardContext;
 use super::corruption_log::{log_scrub_progress, publish_corrupt_ranges};
 use super::counter_log::CounterLog;
 use super::doorbell::IndexSet;
+use super::eviction_log::log_eviction;
 use super::failure_log::FailureLogLimiter;
 use super::heartbeats::{HeartbeatSender, carrying_worker};
 use super::housekeeper::{Housekeeper, HousekeeperJob};
@@ -554,6 +555,7 @@ impl<M: StateMachine, D: Device> EventLoop<M, D> {
             Effect::PublishToken(change) => self.context.shared.tokens.apply(change),
             Effect::PublishRows(changes) => self.context.shared.cluster.apply(&changes),
             Effect::RaiseLevel(level) => self.context.shared.cluster.learn_level(level),
+            Effect::LogEviction(eviction) => log_eviction(&self.context.shared.basins, &eviction),
             Effect::PublishReplicas => self.have_replicas_changed = true,
             Effect::WriteExtent { lsn, segment, offset, bytes } => {
                 let file = self.files.open.for_write(segment);

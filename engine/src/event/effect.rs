@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use coordinators::consumer_groups::Eviction;
 use model::{BasinChange, BasinId, FeatureLevel, GroupId, Halt, NodeId, ShardId, TokenChange};
 use table::TableId;
 
@@ -151,6 +152,8 @@ pub enum Effect {
     /// Store this feature level, which the deployment has reached before a rewind. [`Event::FeatureLevel`] follows once
     /// it is durable. The shard repeats the effect until then.
     RaiseLevel(FeatureLevel),
+    /// Log that a consumer group has lost its unused offsets, because their memory is needed.
+    LogEviction(Eviction),
     /// Publish the leader of a group to all workers.
     PublishLeader {
         /// The group.

@@ -388,6 +388,7 @@ impl Rig {
                 }
                 Effect::PublishBasin(_)
                 | Effect::PublishToken(_)
+                | Effect::LogEviction(_)
                 | Effect::PublishLeader { .. }
                 | Effect::PublishReplicas => {}
                 Effect::RaiseLevel(level) => self.level_to_store = Some(level),

@@ -23,6 +23,7 @@ mod forwarded;
 mod halt;
 mod hosting;
 mod identity;
+mod idle_consumer_groups;
 mod indivisible;
 mod keyed_rows;
 mod lease;

@@ -20,7 +20,7 @@ use commands::{ConnectionArgs, StreamAddress};
 use model::BasinName;
 use model::kafka::TopicName;
 use node::settings::kafka::KafkaBasin;
-use registry::{EXPOSED_STREAM, Topic};
+use registry::{ConfigEdit, EXPOSED_STREAM, Topic};
 use serde_json::json;
 
 use self::connection::Connection;
@@ -184,10 +184,14 @@ async fn restore_partitions(
 /// Returns the settings of the new topic. A topic that exposed a stream becomes an ordinary one, with that stream's
 /// retention and cleanup policy.
 async fn settings_of(backup: &SourceBackup, topic: &Topic) -> anyhow::Result<BTreeMap<String, String>> {
-    let Some(stream) = &topic.config.exposed_stream else { return Ok(topic.config.explicit_values().clone()) };
-    let group = backup.load_group_of(stream).await?;
-    let mut settings = topic.config.with_values_of(&group.stream(stream)?.row.config).explicit_values().clone();
+    let mut config = topic.config.clone();
+    if let Some(stream) = &topic.config.exposed_stream {
+        let group = backup.load_group_of(stream).await?;
+        config = config.with_values_of(&group.stream(stream)?.row.config);
+    }
+    let mut settings = config.explicit_values().clone();
     settings.remove(EXPOSED_STREAM);
+    settings.extend(ConfigEdit::default_retention(config.default_retention).map(|edit| (edit.name, edit.value)));
     Ok(settings)
 }
 

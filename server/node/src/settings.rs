@@ -226,9 +226,10 @@ settings! {
     /// faster
     kafka_consumer_heartbeat_interval: Period = Period::from_secs(5), "kafka-consumer-heartbeat-interval",
         "MILLRACE_KAFKA_CONSUMER_HEARTBEAT_INTERVAL";
-    /// Time for which the committed offsets of a consumer group without members are kept. Must be the same on all nodes
-    kafka_offsets_retention: Period = Period::from_days(7), "kafka-offsets-retention",
-        "MILLRACE_KAFKA_OFFSETS_RETENTION";
+    /// Time for which the committed offsets of a consumer group without members are kept. `auto` keeps them until
+    /// their memory is needed, and for at least 7d. Below feature level 5, it means 7d. Must be the same on all nodes
+    #[syntax(ZeroAs("auto"))]
+    kafka_offsets_retention: Period = Period::ZERO, "kafka-offsets-retention", "MILLRACE_KAFKA_OFFSETS_RETENTION";
     /// Longest transaction timeout that a Kafka producer may request. Must be the same on all nodes
     kafka_transaction_timeout_max: Period = Period::from_secs(900), "kafka-transaction-timeout-max",
         "MILLRACE_KAFKA_TRANSACTION_TIMEOUT_MAX";

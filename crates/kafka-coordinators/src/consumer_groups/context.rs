@@ -19,6 +19,10 @@ pub struct GroupConfig {
     pub consumer_heartbeat_interval_ms: u32,
     /// The time for which offsets that are no longer in use are kept, in milliseconds (KIP-211).
     pub offsets_retention_ms: u64,
+    /// If true, such offsets stay beyond that time, until the host evicts them because it needs their memory.
+    pub keeps_unused_offsets: bool,
+    /// True if the host has offsets to evict. A commit that finds no memory then gets an error that clients retry.
+    pub can_evict: bool,
     /// The maximum memory for the members of all groups, in bytes. A request that would exceed it gets
     /// `COORDINATOR_NOT_AVAILABLE`.
     pub members_bytes_max: usize,
@@ -32,8 +36,15 @@ impl GroupConfig {
         consumer_session_timeout_ms: 45_000,
         consumer_heartbeat_interval_ms: 5_000,
         offsets_retention_ms: 7 * 24 * 60 * 60 * 1_000,
+        keeps_unused_offsets: true,
+        can_evict: false,
         members_bytes_max: 16 << 20,
     };
+
+    /// Returns the error for an offset that finds no memory.
+    pub(super) const fn no_memory_error(&self) -> ErrorCode {
+        if self.can_evict { ErrorCode::CoordinatorLoadInProgress } else { ErrorCode::InvalidCommitOffsetSize }
+    }
 }
 
 impl Default for GroupConfig {

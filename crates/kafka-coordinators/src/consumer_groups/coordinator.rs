@@ -8,6 +8,7 @@ use registry::store::{RowKind, RowStore};
 
 use super::active::ActiveGroups;
 use super::context::{Context, GroupConfig};
+use super::eviction::{Candidates, Eviction, Unused};
 use super::group::AnyGroup;
 use super::key::GroupKey;
 use super::request::{GroupOp, GroupRequest};
@@ -31,6 +32,7 @@ pub struct GroupCoordinator<W> {
     config: GroupConfig,
     active: ActiveGroups<W>,
     scan: Scan,
+    candidates: Candidates,
     recent_markers: RecentMarkers,
     restore_sweep: RestoreSweep,
     /// The sum of `Context::work` since the last call of [`Self::take_work`].
@@ -45,6 +47,7 @@ impl<W: Copy> GroupCoordinator<W> {
             config: GroupConfig::DEFAULT,
             active: ActiveGroups::new(),
             scan: Scan::new(now.mono_ms),
+            candidates: Candidates::new(),
             recent_markers: RecentMarkers::new(),
             restore_sweep: RestoreSweep::new(),
             work: 0,
@@ -104,9 +107,35 @@ impl<W: Copy> GroupCoordinator<W> {
         } else if !self.restore_sweep.is_finished() {
             self.restore_sweep.step(cx.store, now.term);
         } else if self.scan.due_ms().is_some_and(|due_ms| due_ms <= now.mono_ms) {
-            self.scan.step(cx, &mut self.active);
+            self.scan.step(cx, &mut self.active, &mut self.candidates);
         }
         self.work += cx.work;
+    }
+
+    /// Returns the offsets that [`Self::evict`] would remove.
+    #[must_use]
+    pub fn next_eviction(&self) -> Option<Unused> {
+        self.candidates.first()
+    }
+
+    /// Returns true if the host must not evict anything yet. Either this coordinator may still find a group that has
+    /// been idle longer, or it is deleting a large group, which may free enough memory.
+    #[must_use]
+    pub fn delays_eviction(&self) -> bool {
+        !self.scan.has_finished_pass() || self.active.has_dead()
+    }
+
+    /// Removes the offsets that have been unused longest. Returns `None` if they have come into use again.
+    pub fn evict(
+        &mut self,
+        store: &mut dyn RowStore,
+        now: Time,
+        out: &mut Vec<(W, GroupResponse)>,
+    ) -> Option<Eviction> {
+        let cx = &mut Context { store, now, config: self.config, has_headroom: self.has_headroom(), out, work: 0 };
+        let eviction = self.candidates.evict(cx, &mut self.active);
+        self.work += cx.work;
+        eviction
     }
 
     /// Returns the number of members, topics and partitions that were processed in memory since the last call. The host
@@ -125,6 +154,7 @@ impl<W: Copy> GroupCoordinator<W> {
 
     /// Forgets the groups of a deleted basin, and fails their waiting requests. The host removes their rows.
     pub fn drop_basin(&mut self, basin: BasinId, out: &mut Vec<(W, GroupResponse)>) {
+        self.candidates.drop_basin(basin);
         let waiters = self.active.drop_basin(basin).into_iter();
         out.extend(waiters.map(|waiter| (waiter, GroupResponse::Failed(ErrorCode::NotCoordinator))));
     }
@@ -156,6 +186,7 @@ impl<W: Copy> GroupCoordinator<W> {
             return Err(ErrorCode::InvalidGroupId);
         }
         let may_change = changes_members || matches!(op, GroupOp::Delete);
+        let is_read = matches!(op, GroupOp::FetchOffsets(_) | GroupOp::FetchAllOffsets { .. } | GroupOp::Describe);
         let mut entry = self.active.take(cx, key)?;
         if matches!(op, GroupOp::Join(_) | GroupOp::Sync(_) | GroupOp::ConsumerHeartbeat(_)) {
             entry.holder = entry.holder.after_change_by(cx.store.holder());
@@ -166,6 +197,9 @@ impl<W: Copy> GroupCoordinator<W> {
             self.scan.schedule(cx);
         }
         let has_changed = entry.group.settle(cx);
+        if !is_read {
+            self.candidates.record_use(&entry.group);
+        }
         self.active.put_back(entry, may_change || has_changed);
         result
     }

@@ -50,7 +50,7 @@ pub(super) fn commit<W: Copy>(
         }
         let key = group.key().offset_row(&offset.partition);
         if cx.store.is_full() && !can_replace(cx.store.get(&key), &offset) {
-            return ErrorCode::InvalidCommitOffsetSize;
+            return cx.config.no_memory_error();
         }
         group.create(cx.store);
         let rank = pending::rank_after(&pending.rows(cx.store, &offset.partition));

@@ -3,6 +3,7 @@
 mod bounds;
 mod consumer_protocol;
 mod consumers;
+mod eviction;
 mod failover;
 mod harness;
 mod membership;

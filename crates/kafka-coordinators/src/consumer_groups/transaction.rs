@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use model::kafka::{ErrorCode, Marker, TransactionOutcome};
 use model::lineage::restores_between;
-use registry::Time;
 use registry::store::{RowStore, WRITE_BYTES_MAX, WRITE_ROWS_MAX, holder_of, with_holder};
 
 use super::context::Context;
@@ -44,7 +43,7 @@ pub(super) fn commit<W: Copy>(
     };
     group.admit_transactional_commit(&request.commit.member, &request.commit.offsets)?;
     let mut transaction = Transaction::new(&key, request.producer.id, row);
-    let add = |offset| transaction.add(cx.store, cx.now, offset).err().unwrap_or(ErrorCode::None);
+    let add = |offset| transaction.add(cx, offset).err().unwrap_or(ErrorCode::None);
     let results: Vec<_> = request.commit.offsets.into_iter().map(add).collect();
     if results.contains(&ErrorCode::None) {
         group.create(cx.store);
@@ -97,7 +96,8 @@ impl<'a> Transaction<'a> {
         Self { group, producer_id, partitions, row }
     }
 
-    fn add(&mut self, store: &mut dyn RowStore, now: Time, offset: CommittedOffset) -> Result<(), ErrorCode> {
+    fn add<W>(&mut self, cx: &mut Context<'_, W>, offset: CommittedOffset) -> Result<(), ErrorCode> {
+        let store = &mut *cx.store;
         if offset.metadata.len() > OFFSET_METADATA_BYTES_MAX {
             return Err(ErrorCode::OffsetMetadataTooLarge);
         }
@@ -107,7 +107,7 @@ impl<'a> Transaction<'a> {
         let own = others.extract_if(.., |(other, _)| *other == key).next();
         // At the bound of the rows, a partition that has an offset can still advance, by one transaction at a time.
         if store.is_full() && !(others.is_empty() && offsets::can_replace(committed.clone(), &offset)) {
-            return Err(ErrorCode::InvalidCommitOffsetSize);
+            return Err(cx.config.no_memory_error());
         }
         if others.len() >= PARTITION_TRANSACTIONS_MAX {
             return Err(ErrorCode::CoordinatorLoadInProgress);
@@ -116,8 +116,8 @@ impl<'a> Transaction<'a> {
         let released = own.map_or(0, |own| write_bytes(&key, &own.offset.metadata));
         self.reserve(&offset.partition, released, write_bytes(&key, &offset.metadata))?;
         let rank = pending::rank_after(&others).max(committed_rank(committed) + 1);
-        let offset = OffsetRow { rank, ..offsets::to_row(offset, now.wall_ms, None) };
-        store.put(key, rows::encode(&PendingOffsetRow { offset, term: now.term }));
+        let offset = OffsetRow { rank, ..offsets::to_row(offset, cx.now.wall_ms, None) };
+        store.put(key, rows::encode(&PendingOffsetRow { offset, term: cx.now.term }));
         Ok(())
     }
 

@@ -142,6 +142,7 @@ impl Cluster {
                 Err(Effect::PublishToken(change)) => self.publish_token(node, change),
                 Err(Effect::PublishRows(changes)) => self.publish_rows(node, changes)?,
                 Err(Effect::RaiseLevel(level)) => self.adopt_level(node, level)?,
+                Err(Effect::LogEviction(_)) => {}
                 Err(Effect::PublishReplicas) => self.publish_replicas(node, shard)?,
                 Err(Effect::PublishLeader { group, leader, term }) => {
                     self.process(node).worker.routing.leaders.set_leader(shard_id(shard), group, leader, term);

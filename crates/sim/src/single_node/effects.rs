@@ -192,7 +192,9 @@ impl SingleNodeSim {
             Effect::Reply { to, reply } => self.on_reply(node, shard, to, reply),
             Effect::PublishBasin(change) => self.publish(node, shard, change),
             // No client of this scenario uses a coordinator.
-            Effect::PublishRows(_) => violated(Rule::SentOnce, "keyed rows changed without a request"),
+            Effect::PublishRows(_) | Effect::LogEviction(_) => {
+                violated(Rule::SentOnce, "keyed rows changed without a request")
+            }
             Effect::RaiseLevel(_) => panic!("a server at the latest feature level has found a higher one"),
             Effect::PublishToken(change) => {
                 self.publish_token(node, shard, change, self.now_us.saturating_sub(NOTIFY_US_MAX))

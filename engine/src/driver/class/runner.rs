@@ -299,6 +299,7 @@ impl ClassRunner {
             | Effect::PublishToken(_)
             | Effect::PublishRows(_)
             | Effect::RaiseLevel(_)
+            | Effect::LogEviction(_)
             | Effect::SendPeer { .. }
             | Effect::SendHeartbeat { .. } => {
                 unreachable!("a storage-class shard has no metadata group and no peers")

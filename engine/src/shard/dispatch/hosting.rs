@@ -4,12 +4,12 @@
 use coordinators::consumer_groups::{self, GroupRequest};
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
-use model::{GroupId, Holder, Rejected, Unavailable};
+use model::{GroupId, Holder, Rejected, RetentionPolicy, Unavailable};
 use registry::store::RowStore;
-use registry::{RegistryRequest, Time, shortens_retention};
+use registry::{RegistryRequest, Time, retention_of_new_topics, shortens_retention};
 use replication::control::{ClusterRequest, ClusterResponse, Refusal};
 
-use crate::event::{Now, Reply, ReplyTo};
+use crate::event::{Effect, Now, Reply, ReplyTo};
 use crate::format::keyed_rows::encoded_bytes_max;
 use crate::keyed_rows::KeyedRows;
 use crate::keyed_rows::pending::{PendingRows, RowWriter};
@@ -48,9 +48,14 @@ impl Dispatcher {
         };
         let limits = step.groups.consumer_group_limits(step.cx, slot, holder, request.basin());
         let time = time_of(step.now, &step.groups[slot]);
+        let level = step.groups[slot].feature_level(step.cx);
         let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
-            CoordinatorRequest::Registry(request) => host.call_registry(applied, time, limits.writer, to, request),
+            CoordinatorRequest::Registry(mut request) => {
+                let of_basins = step.cx.config.default_retention.unwrap_or(RetentionPolicy::default_at(level));
+                request.set_default_retention(retention_of_new_topics(level, of_basins));
+                host.call_registry(applied, time, limits.writer, to, request)
+            }
             CoordinatorRequest::Groups(request) => {
                 host.call_consumer_groups(applied, time, limits, |groups, rows, out| {
                     groups.handle(rows, time, to, request, out)
@@ -63,6 +68,7 @@ impl Dispatcher {
         self.finish_coordinator_call(step, slot, work);
         let deadline_ms = step.groups[slot].coordinator_deadline_ms();
         step.groups.row_schedule.tick_by(deadline_ms);
+        step.groups.row_schedule.tick_by(limits.config.can_evict.then_some(time.mono_ms + EVICTION_CHECK_MS));
     }
 
     /// Passes a request to the controller.
@@ -219,6 +225,24 @@ impl Dispatcher {
             let deadline_ms = step.groups[slot].coordinator_deadline_ms();
             step.groups.row_schedule.tick_by(deadline_ms.map(|ms| ms.max(time.mono_ms + TICK_PAUSE_MS)));
         }
+        if step.groups.is_evicting_offsets(step.cx) {
+            self.evict_offsets(step);
+            step.groups.row_schedule.tick_by(Some(step.now.mono_us / 1000 + TICK_PAUSE_MS));
+        }
+    }
+
+    /// Evicts the offsets of one consumer group: those that have been unused longest in the groups that this shard
+    /// leads.
+    fn evict_offsets(&mut self, step: &mut Step<'_>) {
+        let Some(slot) = step.groups.group_to_evict_from() else { return };
+        let limits = step.groups.consumer_group_limits(step.cx, slot, Holder::ANONYMOUS, None);
+        let time = time_of(step.now, &step.groups[slot]);
+        let (host, applied) = host_of(&mut step.groups[slot]);
+        let (eviction, work) = host.evict_offsets(applied, time, limits);
+        if let Some(eviction) = eviction {
+            step.effects.push(Effect::LogEviction(eviction));
+        }
+        self.finish_coordinator_call(step, slot, work);
     }
 
     /// Ticks the coordinators of one group that are due. Returns the number of rows that they accessed.
@@ -332,6 +356,9 @@ const TICK_WORK_MAX: u64 = 2_048;
 
 /// The minimum pause between two ticks of a coordinator that still has work.
 const TICK_PAUSE_MS: u64 = 2;
+
+/// The time after a request at which a shard with unused offsets checks whether the request has filled their memory.
+const EVICTION_CHECK_MS: u64 = 20;
 
 /// This many changed rows count as one operation against the limit of an extent.
 const ROWS_PER_OP: usize = 2;

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use coordinators::CoordinatorResponse;
-use coordinators::consumer_groups::{GroupConfig, GroupCoordinator, GroupResponse};
+use coordinators::consumer_groups::{Eviction, GroupConfig, GroupCoordinator, GroupResponse, Unused};
 use coordinators::transactions::{TransactionConfig, TransactionCoordinator, TransactionResponse};
 use model::planted_bugs::planted;
 use model::pool::Usage;
@@ -37,6 +37,8 @@ pub(crate) struct CoordinatorHost {
     controller: Option<Box<Controller>>,
     /// The digest of the map whose removed nodes are known to have no broker rows.
     swept_digest: u64,
+    /// The number of the last write that has evicted offsets. Their memory is free once it is applied.
+    eviction_write: u64,
 }
 
 /// A response that waits for writes to be applied.
@@ -132,6 +134,35 @@ impl CoordinatorHost {
         let changes = rows.finish();
         self.finish_call(changes, responses, CoordinatorResponse::Groups);
         work
+    }
+
+    /// Evicts the offsets that have been unused longest. Returns them, and the work as [`Self::call_consumer_groups`].
+    pub(crate) fn evict_offsets(
+        &mut self,
+        applied: &KeyedRows,
+        now: Time,
+        limits: ConsumerGroupLimits,
+    ) -> (Option<Eviction>, u64) {
+        let mut eviction = None;
+        let work = self
+            .call_consumer_groups(applied, now, limits, |groups, rows, out| eviction = groups.evict(rows, now, out));
+        self.eviction_write = self.rows.last_write();
+        (eviction, work)
+    }
+
+    /// Returns the offsets that [`Self::evict_offsets`] would remove.
+    pub(crate) fn next_eviction(&self) -> Option<Unused> {
+        self.consumer_groups.as_ref()?.next_eviction()
+    }
+
+    /// Returns true until the last eviction has freed its memory.
+    pub(crate) const fn has_pending_eviction(&self) -> bool {
+        self.rows.last_applied() < self.eviction_write
+    }
+
+    /// Returns true if no group of the shard may evict offsets yet.
+    pub(crate) fn delays_eviction(&self) -> bool {
+        self.has_pending_eviction() || self.consumer_groups.as_ref().is_some_and(|groups| groups.delays_eviction())
     }
 
     /// Calls the transaction coordinator. Returns the number of rows that it accessed and responses that it produced.

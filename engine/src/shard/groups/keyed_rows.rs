@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coordinators::consumer_groups::GroupConfig;
 use model::planted_bugs::planted;
 use model::pool::{Occupancy, Usage};
-use model::{BasinId, FeatureLevel, GroupId, Holder, Pool, Rejected};
+use model::{BasinId, Feature, FeatureLevel, GroupId, Holder, Pool, Rejected};
 
 use crate::event::{Effect, Effects, RowChange};
 use crate::format::map_rows::MAP_PREFIX;
@@ -15,7 +15,7 @@ use crate::keyed_rows::pending::RowWriter;
 use crate::shard::context::Context;
 use crate::shard::group_slot::GroupSlot;
 use crate::shard::groups::Groups;
-use crate::shard::groups::coordinator_host::ConsumerGroupLimits;
+use crate::shard::groups::coordinator_host::{ConsumerGroupLimits, CoordinatorHost};
 use crate::shard::groups::group::{ApplyPoint, Group};
 use crate::shard::groups::lookup::PendingFailure;
 use crate::shard::step_budget::ROW_COST;
@@ -185,7 +185,34 @@ impl Groups {
         let room_bytes = Pool::GroupMembers.room(charged, Occupancy::of(parts, charged, config.members_bytes_max));
         let members_bytes_max = self.groups[slot].members_usage().map_or(0, Usage::total) + room_bytes;
         let writer = RowWriter { holder, room_bytes: self.rows_room_bytes(cx, slot, charged) };
-        ConsumerGroupLimits { config: GroupConfig { members_bytes_max, ..config }, writer }
+        let keeps_unused_offsets = config.keeps_unused_offsets && cx.feature_level.enables(Feature::RetentionForEver);
+        let can_evict = self.can_evict_offsets(cx);
+        let config = GroupConfig { keeps_unused_offsets, can_evict, members_bytes_max, ..config };
+        ConsumerGroupLimits { config, writer }
+    }
+
+    /// Returns true if the memory for the rows of data groups is full, and this shard has unused offsets to evict.
+    pub(crate) fn is_evicting_offsets(&self, cx: &Context) -> bool {
+        let data_groups = self.groups.values().filter(|group| group.id != GroupId::METADATA);
+        let used_bytes: usize = data_groups.map(|group| group.applied.keyed_rows.memory_bytes()).sum();
+        used_bytes > cx.data_rows_bytes_max / 100 * EVICTION_PERCENT && self.can_evict_offsets(cx)
+    }
+
+    fn can_evict_offsets(&self, cx: &Context) -> bool {
+        cx.halt.is_none() && self.hosts().any(|(_, host)| host.next_eviction().is_some() || host.has_pending_eviction())
+    }
+
+    /// Returns the group with the offsets that have been unused longest, unless the next eviction must wait.
+    pub(crate) fn group_to_evict_from(&self) -> Option<GroupSlot> {
+        if self.hosts().any(|(_, host)| host.delays_eviction()) {
+            return None;
+        }
+        self.hosts().filter_map(|(slot, host)| Some((host.next_eviction()?, slot))).min().map(|(_, slot)| slot)
+    }
+
+    /// Returns the coordinators of the groups that this node leads.
+    fn hosts(&self) -> impl Iterator<Item = (GroupSlot, &CoordinatorHost)> {
+        self.slots().filter_map(|slot| Some((slot, &self[slot].leader_state.as_ref()?.coordinators)))
     }
 
     /// Rejects a request for a deleted basin, because nothing would ever remove the rows that it writes.
@@ -218,6 +245,10 @@ pub(crate) fn publish_rows(group: &Group, changes: impl Iterator<Item = RowChang
         effects.push(Effect::PublishRows(changes));
     }
 }
+
+/// The use of the memory for rows above which unused offsets are evicted, in percent. No holder's share is used up
+/// below it, so the eviction starts before a request is refused.
+const EVICTION_PERCENT: usize = 90;
 
 /// The maximum number of rows freed per step.
 const FREED_ROWS_MAX: usize = 1024;

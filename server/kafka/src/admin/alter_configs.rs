@@ -1,4 +1,6 @@
 //! AlterConfigs, which replaces all settings of a topic, and IncrementalAlterConfigs, which changes some of them.
+//!
+//! Unlike in Kafka, a setting that AlterConfigs omits keeps its value if its default would remove records sooner.
 
 use kafka_protocol::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,

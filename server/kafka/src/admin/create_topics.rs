@@ -23,7 +23,7 @@ use uuid::Uuid;
 use super::changes::{
     Deadline, apply_changes, authorized_topic, check_not_repeated, parse_name, refresh_view, request_for,
 };
-use super::describe_configs::topic_entries;
+use super::describe_configs::{default_retention, topic_entries};
 use super::wire::{distinct, error_fields};
 use crate::brokers::Brokers;
 use crate::context::RequestContext;
@@ -53,7 +53,7 @@ pub(crate) async fn create_topics(cx: &RequestContext, request: CreateTopicsRequ
     let results = topics.zip(changes).zip(results).map(|((topic, change), result)| {
         let (code, message) = error_fields(&result);
         let response = match result.and(change) {
-            Ok(change) => describe_created(&change, &brokers),
+            Ok(change) => describe_created(cx, &change, &brokers),
             Err(_) => CreatableTopicResult::default(),
         };
         response.with_name(topic.name.clone()).with_error_code(code).with_error_message(message)
@@ -252,11 +252,14 @@ const fn tool_safe(id: TopicId) -> TopicId {
     TopicId(id.0 >> 1)
 }
 
-fn describe_created(change: &TopicRequest, brokers: &Brokers) -> CreatableTopicResult {
+fn describe_created(cx: &RequestContext, change: &TopicRequest, brokers: &Brokers) -> CreatableTopicResult {
     let TopicChange::Create { partitions_count, settings, replication_factor, .. } = &change.change else {
         unreachable!("not a creation")
     };
-    let config = TopicConfig::new(settings).unwrap_or_default();
+    let mut config = TopicConfig::new(settings).unwrap_or_default();
+    // The leader of the metadata group has chosen the default, unless the request was only validated.
+    let created = find_topic(cx, TopicKey::Id(change.id));
+    config.default_retention = created.map_or_else(|| default_retention(cx), |topic| topic.config.default_retention);
     let configs = topic_entries(&config).map(|entry| {
         let config = CreatableTopicConfigs::default().with_name(entry.name).with_value(entry.value);
         config.with_read_only(entry.read_only).with_config_source(entry.config_source)

@@ -1,5 +1,6 @@
 //! DescribeConfigs and ListConfigResources.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use kafka_protocol::messages::{
     DescribeConfigsRequest, DescribeConfigsResponse, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use model::Operation;
 use model::kafka::ErrorCode;
-use registry::{Broker, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig};
+use model::{Operation, RetentionPolicy};
+use registry::{Broker, Setting, SettingKind, TOPIC_SETTINGS, Topic, TopicConfig, retention_of_new_topics};
 
 use super::changes::{Deadline, TOPICS_MAX, authorized_topic, parse_name, refresh_view, too_many_topics};
 use super::wire::{BROKER_RESOURCE, TOPIC_RESOURCE, distinct, error_fields, text};
@@ -89,14 +90,27 @@ pub(super) fn topic_entries(config: &TopicConfig) -> impl Iterator<Item = Entry>
     TOPIC_SETTINGS.iter().filter_map(|setting| {
         let explicit =
             config.explicit_value(setting.name).map(|value| synonym(setting.name, text(value), TOPIC_SOURCE));
-        let default =
-            setting.synonym.zip(setting.default).map(|(name, value)| synonym(name, value.into(), DEFAULT_SOURCE));
+        let default = default_text(config, setting);
         let (value, source) = match &explicit {
             Some(explicit) => (explicit.value.clone(), TOPIC_SOURCE),
-            None => (Some(setting.default?.into()), DEFAULT_SOURCE),
+            None => (Some(default.clone()?), DEFAULT_SOURCE),
         };
+        let default = setting.synonym.zip(default).map(|(name, value)| synonym(name, value, DEFAULT_SOURCE));
         let entry = setting_entry(setting.name, setting).with_value(value).with_config_source(source);
         Some(entry.with_read_only(setting.is_fixed()).with_synonyms(explicit.into_iter().chain(default).collect()))
+    })
+}
+
+/// Returns the default retention that a topic would get now.
+pub(super) fn default_retention(cx: &RequestContext) -> RetentionPolicy {
+    let level = cx.services().router.cluster_directory().feature_level();
+    retention_of_new_topics(level, cx.kafka.settings.default_retention_at(level))
+}
+
+fn default_text(config: &TopicConfig, setting: &Setting) -> Option<StrBytes> {
+    config.default_value(setting).map(|value| match value {
+        Cow::Borrowed(value) => value.into(),
+        Cow::Owned(value) => StrBytes::from_string(value),
     })
 }
 
@@ -138,7 +152,7 @@ async fn effective_config(cx: &RequestContext, topic: &Topic, deadline: Deadline
     Ok(topic.config.with_values_of(&stream))
 }
 
-/// Returns the defaults of topic settings under their broker names, and the broker settings that tools look for.
+/// Returns the defaults of new topics under their broker names, and the broker settings that tools look for.
 fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Vec<Entry> {
     let settings = &cx.kafka.settings;
     let replicas = brokers.replicas_count().to_string();
@@ -158,9 +172,11 @@ fn broker_entries(cx: &RequestContext, broker: &Broker, brokers: &Brokers) -> Ve
         let entry = Entry::default().with_name(name.into()).with_config_type(kind).with_documentation(None);
         entry.with_value(value.map(StrBytes::from_string)).with_config_source(STATIC_BROKER_SOURCE)
     });
+    let mut new_topic = TopicConfig::default();
+    new_topic.default_retention = default_retention(cx);
     let defaults = TOPIC_SETTINGS.iter().filter_map(|setting| {
         let entry = setting_entry(setting.synonym?, setting);
-        Some(entry.with_value(Some(setting.default?.into())).with_config_source(DEFAULT_SOURCE))
+        Some(entry.with_value(Some(default_text(&new_topic, setting)?)).with_config_source(DEFAULT_SOURCE))
     });
     fixed.chain(defaults).map(|entry| entry.with_read_only(true)).collect()
 }

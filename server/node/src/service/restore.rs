@@ -17,11 +17,11 @@ use model::kafka::{TopicId, TopicName};
 use model::limits::STORAGE_CLASS_BYTES_MAX;
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
-use model::{ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
+use model::{Feature, ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
 use peers::identity::random;
 use registry::{
-    ConfigEdit, EditKind, RefusalReason, RegistryRefusal, RegistryRequest, RegistryResponse, Topic, TopicChange,
-    TopicRequest,
+    ConfigEdit, DEFAULT_RETENTION, RefusalReason, RegistryRefusal, RegistryRequest, RegistryResponse, Topic,
+    TopicChange, TopicRequest,
 };
 use serde_json::Value;
 
@@ -112,7 +112,10 @@ impl Restore<'_> {
     ) -> Result<TopicProgress, ApiError> {
         let name = self.authorize_topic(name)?;
         self.check_basin(None)?;
-        let edits = settings.iter().map(|(name, value)| ConfigEdit::new(name, EditKind::Set, value));
+        if settings.contains_key(DEFAULT_RETENTION) {
+            self.caller.services.require_feature(Feature::RetentionForEver).await?;
+        }
+        let edits = settings.iter().map(|(name, value)| ConfigEdit::of_restored_topic(name, value));
         let settings = ConfigEdit::collect(edits).map_err(refused)?;
         let id = random().map_err(|error| ApiError::new(Code::Other, format!("cannot choose a topic ID: {error}")))?;
         // Kafka's tools would take an ID that starts with `-` in Base64 for an option.

@@ -9,7 +9,7 @@ use commands::duration::Period;
 use coordinators::consumer_groups::GroupConfig;
 use coordinators::consumer_groups::limits::SESSION_TIMEOUT_MS_MAX;
 use coordinators::transactions::TransactionConfig;
-use model::BasinName;
+use model::{BasinName, Feature, FeatureLevel};
 use registry::PARTITIONS_MAX;
 use serde::Deserialize;
 
@@ -44,13 +44,30 @@ impl Settings {
     /// Returns the settings of the consumer groups of the whole node.
     pub fn consumer_groups(&self) -> GroupConfig {
         GroupConfig {
+            can_evict: false,
+            keeps_unused_offsets: self.kafka_offsets_retention == Period::ZERO,
             initial_rebalance_delay_ms: self.kafka_initial_rebalance_delay.as_millis(),
             session_timeout_ms_min: self.kafka_session_timeout_min.as_millis_u32(),
             consumer_session_timeout_ms: self.kafka_consumer_session_timeout.as_millis_u32(),
             consumer_heartbeat_interval_ms: self.kafka_consumer_heartbeat_interval.as_millis_u32(),
-            offsets_retention_ms: self.kafka_offsets_retention.as_millis(),
+            offsets_retention_ms: self.kafka_offsets_retention_min().as_millis(),
             members_bytes_max: self.kafka_state_bytes_max.as_usize() - self.kafka_rows_bytes_max(),
         }
+    }
+
+    /// Returns the value of `kafka-offsets-retention` that the nodes compare. Before the finalization, `auto` has the
+    /// meaning and the spelling of version 0.8.0.
+    pub(super) fn kafka_offsets_retention_at(&self, level: FeatureLevel) -> String {
+        if self.kafka_offsets_retention == Period::ZERO && level.enables(Feature::RetentionForEver) {
+            return "auto".to_owned();
+        }
+        self.kafka_offsets_retention_min().to_string()
+    }
+
+    /// Returns the time for which the offsets of an idle consumer group are certain to stay.
+    fn kafka_offsets_retention_min(&self) -> Period {
+        let default = Period::from_millis(GroupConfig::DEFAULT.offsets_retention_ms);
+        self.kafka_offsets_retention.nonzero().map_or(default, Period)
     }
 
     /// Returns the settings of the transaction coordinators.
@@ -82,7 +99,7 @@ impl Settings {
         if self.kafka_lag_interval != Period::ZERO {
             check_at_least("kafka-lag-interval", self.kafka_lag_interval, SECOND)?;
         }
-        check_at_least("kafka-offsets-retention", self.kafka_offsets_retention, SECOND)
+        check_at_least("kafka-offsets-retention", self.kafka_offsets_retention_min(), SECOND)
     }
 
     pub(super) fn check_kafka(&self) -> anyhow::Result<()> {
@@ -179,6 +196,18 @@ const HOST_BYTES_MAX: usize = 253;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_default_of_the_offsets_retention_changes_at_finalization() {
+        let explicit = Settings { kafka_offsets_retention: Period::from_days(7), ..Settings::default() };
+        for (settings, expected, keeps) in
+            [(Settings::default(), ["7d", "auto"], true), (explicit, ["7d", "7d"], false)]
+        {
+            let levels = [FeatureLevel::PREVIOUS, FeatureLevel::LATEST];
+            assert_eq!(levels.map(|level| settings.shared_values(level)["kafka-offsets-retention"].clone()), expected);
+            assert_eq!(settings.consumer_groups().keeps_unused_offsets, keeps);
+        }
+    }
 
     #[test]
     fn advertised_address_defaults_to_the_bound_one() {

@@ -29,7 +29,7 @@ impl Settings {
             ("kafka-auto-create-topics", text(&self.kafka_auto_create_topics)),
             ("kafka-basin", text(&self.kafka_basin)),
             ("kafka-default-partitions", text(&self.kafka_default_partitions)),
-            ("kafka-offsets-retention", text(&self.kafka_offsets_retention)),
+            ("kafka-offsets-retention", self.kafka_offsets_retention_at(level)),
             ("kafka-transaction-timeout-max", text(&self.kafka_transaction_timeout_max)),
             ("kafka-transactional-id-retention", text(&self.kafka_transactional_id_retention)),
             ("location", text(&self.location)),

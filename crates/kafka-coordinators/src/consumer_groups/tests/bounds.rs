@@ -24,7 +24,7 @@ fn coordinator_without_groups_needs_one_tick_and_writes_nothing() {
 #[test]
 #[ignore = "slow"]
 fn dormant_groups_use_no_memory_and_expire_in_small_steps() {
-    let mut host = Host::new();
+    let mut host = Host::with_config(GroupConfig { keeps_unused_offsets: false, ..GroupConfig::DEFAULT });
     for number in 0..100_000 {
         host.key = key(&number.to_string());
         host.commit(&Membership::NONE, vec![offset("t", 0, 1)]);

@@ -12,7 +12,11 @@ const RETENTION_MS: u64 = 3_600_000;
 const SCAN_INTERVAL_MS: u64 = 600_000;
 
 fn host_with_short_retention() -> Host {
-    Host::with_config(GroupConfig { offsets_retention_ms: RETENTION_MS, ..GroupConfig::DEFAULT })
+    Host::with_config(GroupConfig {
+        offsets_retention_ms: RETENTION_MS,
+        keeps_unused_offsets: false,
+        ..GroupConfig::DEFAULT
+    })
 }
 
 fn commit_many(host: &mut Host, count: u32) -> Vec<CommittedOffset> {

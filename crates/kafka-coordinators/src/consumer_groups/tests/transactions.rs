@@ -181,7 +181,11 @@ fn deleted_offsets_do_not_return_with_a_marker() {
 #[test]
 fn pending_offset_keeps_its_group_and_the_committed_offset_from_expiring() {
     for committed in [None, Some(1)] {
-        let mut host = Host::with_config(GroupConfig { offsets_retention_ms: 1_000, ..GroupConfig::DEFAULT });
+        let mut host = Host::with_config(GroupConfig {
+            offsets_retention_ms: 1_000,
+            keeps_unused_offsets: false,
+            ..GroupConfig::DEFAULT
+        });
         host.commit(&Membership::NONE, committed.map(at).unwrap_or_default());
         host.add(A, at(5));
         host.advance(10_000);
