@@ -25,7 +25,7 @@ const (
 type ConsumerStart int32
 
 const (
-	// The same as CONSUMER_START_NOW.
+	// A new consumer starts at the first retained record, and an existing one may have either start.
 	ConsumerStart_CONSUMER_START_UNSPECIFIED ConsumerStart = 0
 	// At the tail.
 	ConsumerStart_CONSUMER_START_NOW ConsumerStart = 1
@@ -466,7 +466,8 @@ func (*SubscribeResponse_Heartbeat) isSubscribeResponse_Event() {}
 // The delivery of one event to a member.
 type Delivery struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1, plus the number of times that the event's first record has failed. It starts again after a change of the leader.
+	// 1, plus the number of earlier deliveries of the event's first record that have not succeeded, for any reason. It
+	// starts again after a change of the leader.
 	Attempt uint32 `protobuf:"varint,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The amount by which the event raises `finished`. It is at least 1, and usually the number of records.
 	Weight uint32 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
@@ -485,7 +486,11 @@ type Delivery struct {
 	// first attempt. A client must accept values that it does not know.
 	RetryCause string `protobuf:"bytes,7,opt,name=retry_cause,json=retryCause,proto3" json:"retry_cause,omitempty"`
 	// True if the server accepts `MemberReport.busy` and `EventFailure.unstarted`.
-	MayReturn     bool `protobuf:"varint,8,opt,name=may_return,json=mayReturn,proto3" json:"may_return,omitempty"`
+	MayReturn bool `protobuf:"varint,8,opt,name=may_return,json=mayReturn,proto3" json:"may_return,omitempty"`
+	// The number of those deliveries in which the record itself has failed: it was alone in its event, and the member has
+	// reported a failure without `delay_ms`, or has crashed while the record was its only suspect. Use it to give up on a
+	// record. It starts again after a change of the leader, and is 0 below feature level 5.
+	Failures      uint32 `protobuf:"varint,9,opt,name=failures,proto3" json:"failures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -574,6 +579,13 @@ func (x *Delivery) GetMayReturn() bool {
 		return x.MayReturn
 	}
 	return false
+}
+
+func (x *Delivery) GetFailures() uint32 {
+	if x != nil {
+		return x.Failures
+	}
+	return 0
 }
 
 // A range of sequence numbers whose records no longer exist.
@@ -990,7 +1002,8 @@ type EventFailure struct {
 	// The event's cursor.
 	Cursor []byte `protobuf:"bytes,1,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// The delay before the next attempt in milliseconds, at most 3,600,000. If it is absent, the delay starts at 1 second,
-	// and doubles with each attempt up to 5 minutes.
+	// and doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise
+	// `Delivery.failures`.
 	DelayMs *uint32 `protobuf:"varint,2,opt,name=delay_ms,json=delayMs,proto3,oneof" json:"delay_ms,omitempty"`
 	// A description for operators. The server keeps its first 256 bytes, and replaces control characters.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -1409,7 +1422,7 @@ type CreateConsumerRequest struct {
 	// The prefix of the names of its streams. An empty prefix matches all streams. At most 64 consumers may match one
 	// stream name.
 	Prefix string `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Where it starts in existing streams.
+	// Where it starts in existing streams. The default is the first retained record.
 	Start         ConsumerStart `protobuf:"varint,4,opt,name=start,proto3,enum=millrace.v1.ConsumerStart" json:"start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2238,12 +2251,15 @@ type StreamFailure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The cause of the latest failure.
 	Cause FailureCause `protobuf:"varint,1,opt,name=cause,proto3,enum=millrace.v1.FailureCause" json:"cause,omitempty"`
-	// The number of times that the record at the position has failed.
+	// The number of deliveries of the record at the position that have not succeeded, including postponed ones.
 	Attempts uint32 `protobuf:"varint,2,opt,name=attempts,proto3" json:"attempts,omitempty"`
 	// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
 	RetryInMs uint32 `protobuf:"varint,3,opt,name=retry_in_ms,json=retryInMs,proto3" json:"retry_in_ms,omitempty"`
 	// The member's reason, or the error of the read. It is untrusted text of at most 256 bytes, and may be empty.
-	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	// True if the record at the position has failed, or was postponed, in an event of its own. Otherwise a later record
+	// may be the cause, and skipping this one could lose a good record.
+	Isolated      bool `protobuf:"varint,5,opt,name=isolated,proto3" json:"isolated,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2304,6 +2320,13 @@ func (x *StreamFailure) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *StreamFailure) GetIsolated() bool {
+	if x != nil {
+		return x.Isolated
+	}
+	return false
 }
 
 // The request of SeekConsumer.
@@ -2534,7 +2557,7 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x10omitted_commands\x18\t \x01(\rR\x0fomittedCommands\x121\n" +
 	"\bdelivery\x18\n" +
 	" \x01(\v2\x15.millrace.v1.DeliveryR\bdeliveryB\a\n" +
-	"\x05event\"\xff\x01\n" +
+	"\x05event\"\x9b\x02\n" +
 	"\bDelivery\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12!\n" +
@@ -2549,7 +2572,8 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\vretry_cause\x18\a \x01(\tR\n" +
 	"retryCause\x12\x1d\n" +
 	"\n" +
-	"may_return\x18\b \x01(\bR\tmayReturn\"M\n" +
+	"may_return\x18\b \x01(\bR\tmayReturn\x12\x1a\n" +
+	"\bfailures\x18\t \x01(\rR\bfailures\"M\n" +
 	"\aTrimmed\x12\"\n" +
 	"\rstart_seq_num\x18\x01 \x01(\x04R\vstartSeqNum\x12\x1e\n" +
 	"\vend_seq_num\x18\x02 \x01(\x04R\tendSeqNum\";\n" +
@@ -2660,12 +2684,13 @@ const file_millrace_v1_subscriptions_proto_rawDesc = "" +
 	"\x0erecords_behind\x18\x03 \x01(\x04R\rrecordsBehind\x12\x19\n" +
 	"\bage_secs\x18\x04 \x01(\rR\aageSecs\x12\x16\n" +
 	"\x06member\x18\x05 \x01(\tR\x06member\x124\n" +
-	"\afailure\x18\x06 \x01(\v2\x1a.millrace.v1.StreamFailureR\afailure\"\x94\x01\n" +
+	"\afailure\x18\x06 \x01(\v2\x1a.millrace.v1.StreamFailureR\afailure\"\xb0\x01\n" +
 	"\rStreamFailure\x12/\n" +
 	"\x05cause\x18\x01 \x01(\x0e2\x19.millrace.v1.FailureCauseR\x05cause\x12\x1a\n" +
 	"\battempts\x18\x02 \x01(\rR\battempts\x12\x1e\n" +
 	"\vretry_in_ms\x18\x03 \x01(\rR\tretryInMs\x12\x16\n" +
-	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xc6\x02\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x1a\n" +
+	"\bisolated\x18\x05 \x01(\bR\bisolated\"\xc6\x02\n" +
 	"\x13SeekConsumerRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x1b\n" +

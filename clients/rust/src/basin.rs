@@ -138,13 +138,27 @@ impl BasinClient {
         response.consumer.map(Consumer::from_proto).ok_or_else(missing_consumer)
     }
 
-    /// Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its settings.
+    /// Creates a consumer of the streams under `prefix`, unless one has this name. That one keeps its start.
     ///
     /// # Errors
     ///
-    /// Fails if the credentials lack the operation `manage-consumers`. If the consumer exists, `consume` is sufficient.
+    /// Fails with `resource_already_exists` if the consumer exists with another prefix. Fails if the credentials lack
+    /// the operation `manage-consumers`. If the consumer exists, `consume` is sufficient.
     pub async fn ensure_consumer(&self, name: &str, prefix: &str, start: ConsumerStart) -> Result<()> {
-        ensure(self.create_consumer(name, prefix, start).await, self.get_consumer(name)).await
+        let created = self.create_consumer(name, prefix, start).await;
+        if created.is_ok() {
+            return Ok(());
+        }
+        ensure(created, self.get_consumer(name)).await?;
+        let existing = Box::pin(self.get_consumer(name)).await?.prefix;
+        if existing == prefix {
+            return Ok(());
+        }
+        let message = format!(
+            "consumer {name:?} follows the prefix {existing:?}, not {prefix:?}; pass its prefix, choose another name, \
+             or delete it first"
+        );
+        Err(Error::from_code(crate::ErrorCode::ResourceAlreadyExists, crate::Outcome::NoEffect, message))
     }
 
     /// Returns a consumer and its lag.

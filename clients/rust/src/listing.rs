@@ -76,12 +76,13 @@ pub struct Consumer {
 }
 
 /// The start of a consumer in existing streams.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConsumerStart {
     /// At the tail.
     Now,
     /// At the first retained record.
+    #[default]
     Earliest,
 }
 

@@ -20,8 +20,8 @@ pub struct CreateConsumer {
     pub consumer: String,
     /// The prefix of the names of its streams.
     pub prefix: String,
-    /// The starting point in existing streams.
-    pub start: ConsumerStart,
+    /// The starting point in existing streams, if the client has named one.
+    pub start: Option<ConsumerStart>,
 }
 
 /// A named consumer, which stores how far each stream under a prefix has been processed.
@@ -101,8 +101,11 @@ pub struct ConsumerStream {
 pub struct FailureInfo {
     /// The cause of the latest failure.
     cause: CauseJson,
-    /// The number of times that the record at the position has failed.
+    /// The number of deliveries of the record at the position that have not succeeded, including postponed ones.
     attempts: u32,
+    /// True if that record has failed, or was postponed, in an event of its own. Otherwise a later record may be the
+    /// cause, and skipping this one could lose a good record.
+    isolated: bool,
     /// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
     retry_in_ms: u32,
     /// The member's reason, or the error of the read. It is untrusted text of at most 256 bytes, and may be empty.
@@ -110,14 +113,16 @@ pub struct FailureInfo {
 }
 
 impl From<StreamFailure> for FailureInfo {
-    fn from(StreamFailure { cause, attempts, retry_in_ms, reason }: StreamFailure) -> Self {
+    fn from(failure: StreamFailure) -> Self {
+        let isolated = failure.is_isolated();
+        let StreamFailure { cause, attempts, retry_in_ms, reason, .. } = failure;
         let cause = match cause {
             FailureCause::Reported => CauseJson::Reported,
             FailureCause::TimedOut => CauseJson::TimedOut,
             FailureCause::MemberLost => CauseJson::MemberLost,
             FailureCause::Unreadable => CauseJson::Unreadable,
         };
-        Self { cause, attempts, retry_in_ms, reason: reason.as_str().to_owned() }
+        Self { cause, attempts, isolated, retry_in_ms, reason: reason.as_str().to_owned() }
     }
 }
 
@@ -170,10 +175,10 @@ pub struct ListConsumersResponse {
 /// 400 `bad_json` if the body is malformed.
 pub fn parse_create(body: &[u8]) -> Result<CreateConsumer, ApiError> {
     let Object(CreateJson { consumer, prefix, start, .. }) = serde_json::from_slice(body).map_err(bad_json)?;
-    let start = match start {
-        None | Some(StartJson::Now) => ConsumerStart::Now,
-        Some(StartJson::Earliest) => ConsumerStart::Earliest,
-    };
+    let start = start.map(|start| match start {
+        StartJson::Now => ConsumerStart::Now,
+        StartJson::Earliest => ConsumerStart::Earliest,
+    });
     let prefix = prefix.unwrap_or_default();
     check_prefix(&prefix)?;
     Ok(CreateConsumer { consumer, prefix, start })
@@ -263,7 +268,8 @@ pub(crate) struct CreateJson {
     /// The prefix of the names of its streams. Empty, null or absent matches all streams. It must not end with `*`.
     #[schemars(regex(pattern = r"^[^\u0000]*$"), length(max = STREAM_NAME_BYTES_MAX))]
     prefix: Option<String>,
-    /// Where it starts in existing streams. Null or absent means `now`.
+    /// Where it starts in existing streams. Null or absent means `earliest`, and accepts the start of an existing
+    /// consumer.
     start: Option<StartJson>,
     #[serde(flatten)]
     _unknown: NoUnknownFields,

@@ -377,8 +377,17 @@ pub fn sse_ping(now_ms: u64, ids: Option<&SessionIds>) -> String {
 }
 
 fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
-    let Delivery { attempt, retry_cause, may_return, weight, report_after, is_at_position, is_urgent, generation } =
-        *delivery;
+    let Delivery {
+        attempt,
+        failures_count,
+        retry_cause,
+        may_return,
+        weight,
+        report_after,
+        is_at_position,
+        is_urgent,
+        generation,
+    } = *delivery;
     let values = [attempt, weight, report_after, is_at_position.into(), is_urgent.into(), generation];
     out.extend([(10 << 3) | LENGTH_DELIMITED, 0]);
     let start = out.len();
@@ -391,7 +400,10 @@ fn put_delivery(out: &mut Vec<u8>, delivery: &Delivery) {
     if may_return {
         put_number(out, 8, 1);
     }
-    out[start - 1] = u8::try_from(out.len() - start).expect("eight small fields need a length of one byte");
+    if failures_count > 0 {
+        put_number(out, 9, failures_count.into());
+    }
+    out[start - 1] = u8::try_from(out.len() - start).expect("nine small fields need a length of one byte");
 }
 
 fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
@@ -404,6 +416,9 @@ fn put_delivery_json(json: &mut JsonWriter, delivery: &Delivery) {
     }
     if delivery.is_urgent {
         json.raw(r#","commit_now":true"#);
+    }
+    if delivery.failures_count > 0 {
+        json.raw(r#","failures":"#).number(delivery.failures_count.into());
     }
     if let Some(cause) = delivery.retry_cause {
         json.raw(r#","retry_cause":"#).string(cause.label());

@@ -16,6 +16,7 @@ const ORIGIN: EventOrigin =
     EventOrigin { member: MemberId(8), session: 9, offset: 10, start_seq_num: 1, attempt: 2, is_probe: true };
 const DELIVERY: Delivery = Delivery {
     attempt: 2,
+    failures_count: 1,
     retry_cause: Some(model::consumer::RetryCause::MemberLost),
     may_return: true,
     weight: 300,
@@ -42,6 +43,7 @@ fn decoded(content: EventContent<'_>) -> Event {
     assert_eq!(Cursor::decode(&response.cursor), Some(CURSOR));
     let delivery = v1::Delivery {
         attempt: 2,
+        failures: 1,
         weight: 300,
         report_after: 4,
         at_position: true,
@@ -79,7 +81,7 @@ fn cursor_of_a_server_sent_event_can_be_committed() {
     let body = serde_json::json!({ "cursors": [data["cursor"]] }).to_string();
     assert_eq!(Commit::parse(body.as_bytes()).map(|commit| commit.cursors), Ok(vec![CURSOR]));
     let delivery = serde_json::json!({
-        "attempt": 2, "weight": 300, "report_after": 4, "generation": u32::MAX, "at_position": true,
+        "attempt": 2, "failures": 1, "weight": 300, "report_after": 4, "generation": u32::MAX, "at_position": true,
         "retry_cause": "member_lost", "may_return": true,
     });
     assert_eq!(data["delivery"], delivery);

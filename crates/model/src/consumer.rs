@@ -115,11 +115,14 @@ impl ConsumerKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConsumerStart {
     /// At the tail.
-    #[default]
     Now,
     /// At the first retained record.
+    #[default]
     Earliest,
 }
+
+/// From this attempt on, an event has only one record.
+pub const SINGLE_RECORD_ATTEMPT: u32 = 3;
 
 /// The secret with which a consumer's cursors are authenticated.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -158,8 +161,11 @@ impl StreamPosition {
 /// The delivery of one event, as its member sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Delivery {
-    /// 1, plus the number of times that the event's first record has failed.
+    /// 1, plus the number of earlier deliveries of the event's first record that have not succeeded.
     pub attempt: u32,
+    /// The number of those in which that record itself has failed. Postponements, timeouts, the failures of larger
+    /// events and the crashes that other records may have caused do not count.
+    pub failures_count: u32,
     /// The reason why the previous attempt has failed, if that is known.
     pub retry_cause: Option<RetryCause>,
     /// True if the member may return the event unstarted while it is busy.
@@ -273,12 +279,23 @@ pub struct StreamLag {
 pub struct StreamFailure {
     /// The cause of the latest failure.
     pub cause: FailureCause,
-    /// The number of times that the record at the position has failed.
+    /// The number of deliveries of the record at the position that have not succeeded.
     pub attempts: u32,
+    /// True if a member has failed or postponed an event that had only that record.
+    pub was_reported_alone: bool,
     /// The time until the next attempt in milliseconds. It is 0 if that attempt is due or running.
     pub retry_in_ms: u32,
     /// The member's reason, or the error of the read. It may be empty.
     pub reason: FailureReason,
+}
+
+impl StreamFailure {
+    /// Returns true if the record at the position has failed in an event of its own. Until then, the cause may be a
+    /// later record.
+    #[must_use]
+    pub const fn is_isolated(&self) -> bool {
+        self.was_reported_alone || self.attempts >= SINGLE_RECORD_ATTEMPT
+    }
 }
 
 /// The reason why the delivery of a stream has failed.

@@ -261,7 +261,8 @@ pub struct FailedEvent {
     pub start_seq_num: u64,
     /// The attempt with which it was delivered.
     pub attempt: u32,
-    /// The delay before the next attempt in milliseconds, if the member has chosen one.
+    /// The delay before the next attempt in milliseconds, if the member has chosen one. It has then *postponed* the
+    /// event, which is no fault of its records.
     pub delay_ms: Option<u32>,
     /// The member's reason.
     pub reason: FailureReason,
@@ -392,7 +393,9 @@ impl Lane {
 /// The rules for a turn that follow from the failures of its stream. The default is for a stream without any.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Retry {
-    /// The number of times that the turn's first record has failed.
+    /// The number of deliveries of the turn's first record that have not succeeded.
+    pub attempts_count: u32,
+    /// See [`Delivery::failures_count`](model::consumer::Delivery::failures_count).
     pub failures_count: u32,
     /// If present, the turn delivers at most one record, and covers no sequence number from this one on.
     pub single_below: Option<u64>,

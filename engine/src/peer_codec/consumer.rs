@@ -52,7 +52,6 @@ choices!(ConsumerReply {
 choices!(Availability { 0 Ready; 1 Stopping; 2 Busy; });
 choices!(ConsumerStart { 1 Now; 2 Earliest; });
 choices!(Expiry { 1 Replaced; 2 Silent; 3 Stuck; });
-choices!(FailureCause { 1 Reported; 2 TimedOut; 3 MemberLost; 4 Unreadable; });
 choices!(Lane { 1 Fast; 2 Slow; });
 choices!(TurnEnd { 1 At(seq_num); 2 Unreadable(reason); 3 Dropped; });
 choices!(InstallState { 1 Scanning; 2 Active; 3 Removing; });
@@ -85,7 +84,6 @@ fields!(LongJob { group, end, weight });
 fields!(MemberReport { session, finished, long_jobs, availability, committed_offset, probed_offset });
 fields!(ReturnedEvent { end, start_seq_num, term, session, offset });
 fields!(SessionNotice { number, recalled_below, report });
-fields!(StreamFailure { cause, attempts, retry_in_ms, reason });
 numbers!(ConsumerId(u64), MemberId(u64), AttachmentId(u64));
 
 impl Wire for FailureReason {
@@ -98,21 +96,48 @@ impl Wire for FailureReason {
     }
 }
 
-/// The last byte has the index in [`PROBES`] in its lower four bits, and that in [`CAUSES`] in the upper ones.
-impl Wire for Retry {
+/// The first byte has 1 plus the index in [`FAILURE_CAUSES`], and the flag [`REPORTED_ALONE`].
+impl Wire for StreamFailure {
     fn put(&self, out: &mut Encoder) {
-        self.failures_count.put(out);
-        self.single_below.put(out);
-        out.head.u8(tag_of(&PROBES, &self.probe) | tag_of(&CAUSES, &self.cause) << 4);
+        let flag = if self.was_reported_alone { REPORTED_ALONE } else { 0 };
+        out.head.u8((1 + tag_of(&FAILURE_CAUSES, &self.cause)) | flag);
+        self.attempts.put(out);
+        self.retry_in_ms.put(out);
+        self.reason.put(out);
     }
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let failures_count = Wire::get(from)?;
+        let tag = from.head.u8()?;
+        let index = (tag & !REPORTED_ALONE).checked_sub(1).ok_or(Malformed)?;
+        let cause = *FAILURE_CAUSES.get(usize::from(index)).ok_or(Malformed)?;
+        let attempts = Wire::get(from)?;
+        let retry_in_ms = Wire::get(from)?;
+        let reason = Wire::get(from)?;
+        Ok(Self { cause, attempts, was_reported_alone: tag & REPORTED_ALONE != 0, retry_in_ms, reason })
+    }
+}
+
+/// The byte after `single_below` has the index in [`PROBES`] in its lower three bits, the flag [`HAS_FAILURES`], and
+/// the index in [`CAUSES`] in its upper four bits.
+impl Wire for Retry {
+    fn put(&self, out: &mut Encoder) {
+        self.attempts_count.put(out);
+        self.single_below.put(out);
+        let flag = if self.failures_count > 0 { HAS_FAILURES } else { 0 };
+        out.head.u8(tag_of(&PROBES, &self.probe) | flag | tag_of(&CAUSES, &self.cause) << 4);
+        if self.failures_count > 0 {
+            self.failures_count.put(out);
+        }
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let attempts_count = Wire::get(from)?;
         let single_below = Wire::get(from)?;
-        let tags = usize::from(from.head.u8()?);
-        let probe = *PROBES.get(tags & 0xf).ok_or(Malformed)?;
-        let cause = *CAUSES.get(tags >> 4).ok_or(Malformed)?;
-        Ok(Self { failures_count, single_below, probe, cause })
+        let tags = from.head.u8()?;
+        let probe = *PROBES.get(usize::from(tags & 0x7)).ok_or(Malformed)?;
+        let cause = *CAUSES.get(usize::from(tags >> 4)).ok_or(Malformed)?;
+        let failures_count = if tags & HAS_FAILURES == 0 { 0 } else { Wire::get(from)? };
+        Ok(Self { attempts_count, failures_count, single_below, probe, cause })
     }
 }
 
@@ -120,6 +145,11 @@ fn tag_of<T: PartialEq>(values: &[T], value: &T) -> u8 {
     (0..).zip(values).find_map(|(tag, other)| (other == value).then_some(tag)).expect("every value has a tag")
 }
 
+/// Announces the field `failures_count`. Peer protocol 13 lacks both of these flags.
+const HAS_FAILURES: u8 = 0x08;
+const REPORTED_ALONE: u8 = 0x80;
+const FAILURE_CAUSES: [FailureCause; 4] =
+    [FailureCause::Reported, FailureCause::TimedOut, FailureCause::MemberLost, FailureCause::Unreadable];
 const PROBES: [Option<ProbeKind>; 3] = [None, Some(ProbeKind::Staggered), Some(ProbeKind::Exclusive)];
 const CAUSES: [Option<RetryCause>; 5] = [
     None,

@@ -247,13 +247,20 @@ async fn run(
 }
 
 async fn handle(batch: Batch, Script { record_time, gate }: Script) -> Result<(), HandlerError> {
+    if batch.missed > 0 {
+        println!("missed {} {} {}", batch.stream, batch.missed, batch.records.len());
+        if batch.stream == "fail" {
+            return Err(FAILURE_REASON.into());
+        }
+    }
     // Lines are collected for speed, but printed before anything that can end the handler.
     let mut output = String::new();
     for record in &batch.records {
         let command = Command::parse(record);
         if command.is_some() {
             let cause = batch.retry_cause.map_or("none", RetryCause::name);
-            output += &handler_line("start", &batch, record, &format!("{cause} {} ", batch.records.len()));
+            let details = format!("{cause} {} {} ", batch.records.len(), batch.failures);
+            output += &handler_line("start", &batch, record, &details);
         }
         if command.is_some() || !record_time.is_zero() {
             print!("{}", mem::take(&mut output));

@@ -26,8 +26,11 @@ pub struct Event {
     pub end_seq_num: u64,
     /// The number of command records that were left out of a batch.
     pub omitted_commands: u32,
-    /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
+    /// 1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1.
     pub attempt: u32,
+    /// How often this record has failed by itself. If that is not 0, it is the only record. A postponement, the failure
+    /// of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+    pub failures: u32,
     /// Why the previous attempt has failed.
     pub retry_cause: Option<RetryCause>,
     /// `None` if the event cannot be committed.
@@ -100,6 +103,7 @@ impl Event {
     pub(super) fn new(response: SubscribeResponse, receipt: Option<Receipt>) -> Option<Self> {
         let SubscribeResponse { stream, stream_id, event, end_seq_num, omitted_commands, delivery, .. } = response;
         let attempt = delivery.as_ref().map_or(1, |delivery| delivery.attempt);
+        let failures = delivery.as_ref().map_or(0, |delivery| delivery.failures);
         let retry_cause = delivery.as_ref().and_then(RetryCause::of);
         let kind = match event? {
             subscribe_response::Event::Batch(batch) => EventKind::Batch(ReadBatch::from_proto(batch)),
@@ -111,7 +115,7 @@ impl Event {
             )),
             subscribe_response::Event::Heartbeat(_) => return None,
         };
-        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, attempt, retry_cause, receipt })
+        Some(Self { stream, stream_id, kind, end_seq_num, omitted_commands, attempt, failures, retry_cause, receipt })
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::event::{EventKind, RetryCause};
+use super::event::{EventKind, Receipt, RetryCause};
 use super::jobs::Job;
 use super::pending::Retry;
 use super::shared_member::SharedMember;
@@ -24,19 +24,26 @@ pub struct Batch {
     pub stream: String,
     /// The stream's ID. A stream that is deleted and created again has a new ID, and starts at sequence number 0.
     pub stream_id: u64,
-    /// At least one record, in order. Their bodies share one buffer, so copy a body to keep it for a long time.
+    /// At least one record unless `missed` is set, in order. Their bodies share one buffer, so copy a body to keep it
+    /// for a long time.
     pub records: Vec<SequencedRecord>,
-    /// 1, plus the number of times that the first record has failed. It starts again when the stream's leader changes.
+    /// The number of records that were trimmed or expired before the consumer got them. Such a batch has no records.
+    /// The stream then continues, at the latest after that batch has failed three times.
+    pub missed: u64,
+    /// 1, plus the earlier deliveries of the first record, whatever has ended them. A new leader starts at 1.
     /// From attempt 3 on, a batch has one record.
     pub attempt: u32,
-    /// Why the previous attempt has failed. Do not give up on a record after [`RetryCause::MemberLost`].
+    /// How often this record has failed by itself. If that is not 0, it is the only record. A postponement, the failure
+    /// of a larger batch and the crashes of other jobs do not count. A new leader starts at 0.
+    pub failures: u32,
+    /// Why the previous attempt has failed.
     pub retry_cause: Option<RetryCause>,
 }
 
 impl Batch {
     /// Creates the batch of a first attempt with the stream ID 0, for example to test a handler.
     pub fn new(stream: impl Into<String>, records: Vec<SequencedRecord>) -> Self {
-        Self { stream: stream.into(), stream_id: 0, records, attempt: 1, retry_cause: None }
+        Self { stream: stream.into(), stream_id: 0, records, missed: 0, attempt: 1, failures: 0, retry_cause: None }
     }
 }
 
@@ -46,7 +53,8 @@ impl Batch {
 /// [`RetryLater`] to choose another.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
-/// An error of a handler that sets the delay before the next attempt. It may be the source of another error.
+/// An error of a handler that postpones its batch by a delay, and does not raise [`Batch::failures`]. It may be the
+/// source of another error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{reason}")]
 pub struct RetryLater {
@@ -69,13 +77,9 @@ where
 {
     let mut yielded_at = Instant::now();
     while let Some(Job { stream, kind, receipt, .. }) = member.next_job().await {
-        let stream_id = receipt.stream_id;
         let attempt = receipt.delivery.attempt;
-        let records = records_of(&stream, kind);
         let mut result = Ok(());
-        if !records.is_empty() {
-            let retry_cause = RetryCause::of(&receipt.delivery);
-            let batch = Batch { stream: stream.clone(), stream_id, records, attempt, retry_cause };
+        if let Some(batch) = batch_of(&stream, kind, &receipt) {
             result = call(&*handler, batch, job_time_max).await;
         }
         if let Err(retry) = &result {
@@ -90,14 +94,25 @@ where
     }
 }
 
-fn records_of(stream: &str, kind: EventKind) -> Vec<SequencedRecord> {
+/// Returns the argument of the handler, or `None` if the event is committed without it.
+fn batch_of(stream: &str, kind: EventKind, receipt: &Receipt) -> Option<Batch> {
+    let Receipt { stream_id, delivery, .. } = receipt;
+    let batch = |records, missed| Batch {
+        stream: stream.to_owned(),
+        stream_id: *stream_id,
+        records,
+        missed,
+        attempt: delivery.attempt,
+        failures: delivery.failures,
+        retry_cause: RetryCause::of(delivery),
+    };
     match kind {
-        EventKind::Batch(batch) => batch.records,
+        EventKind::Batch(read) => (!read.records.is_empty()).then(|| batch(read.records, 0)),
         EventKind::Trimmed(range) => {
             warn!(stream, start = range.start, end = range.end, "records were removed before they were handled");
-            Vec::new()
+            (delivery.failures < MISSED_FAILURES_MAX).then(|| batch(Vec::new(), range.end.saturating_sub(range.start)))
         }
-        EventKind::Unreadable(_) => Vec::new(),
+        EventKind::Unreadable(_) => None,
     }
 }
 
@@ -130,6 +145,8 @@ fn retry_for_panic(payload: &(dyn Any + Send)) -> Retry {
 }
 
 const YIELD_INTERVAL: Duration = Duration::from_millis(1);
+/// After this many failures, a batch that only reports missed records no longer holds up its stream.
+const MISSED_FAILURES_MAX: u32 = 3;
 
 #[cfg(test)]
 mod tests {

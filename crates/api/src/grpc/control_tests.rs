@@ -198,9 +198,15 @@ fn every_cause_of_a_failing_stream_has_an_enum_value() {
         (FailureCause::MemberLost, "member-lost"),
         (FailureCause::Unreadable, "unreadable"),
     ] {
-        let failure = StreamFailure { cause, attempts: 2, retry_in_ms: 30, reason: FailureReason::new("why") };
+        let failure = StreamFailure {
+            cause,
+            attempts: 2,
+            was_reported_alone: true,
+            retry_in_ms: 30,
+            reason: FailureReason::new("why"),
+        };
         let listing = json!({ "streams": [{ "failure": crate::consumer::FailureInfo::from(failure) }] });
-        let expected = json!({ "cause": name, "attempts": 2, "retry_in_ms": 30, "reason": "why" });
+        let expected = json!({ "cause": name, "attempts": 2, "isolated": true, "retry_in_ms": 30, "reason": "why" });
         assert_eq!(response("ListConsumerStreams", &listing, None)["streams"][0]["failure"], expected);
     }
 }

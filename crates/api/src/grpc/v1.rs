@@ -487,6 +487,8 @@ pub struct ReadRequest {
     pub until: ::core::option::Option<u64>,
     #[prost(uint32, optional, tag = "11")]
     pub wait_secs: ::core::option::Option<u32>,
+    #[prost(bool, tag = "12")]
+    pub fail_on_gap: bool,
     #[prost(oneof = "read_request::Start", tags = "4, 5, 6")]
     pub start: ::core::option::Option<read_request::Start>,
 }
@@ -766,6 +768,8 @@ pub struct Delivery {
     pub retry_cause: ::prost::alloc::string::String,
     #[prost(bool, tag = "8")]
     pub may_return: bool,
+    #[prost(uint32, tag = "9")]
+    pub failures: u32,
 }
 impl ::prost::Name for Delivery {
     const NAME: &'static str = "Delivery";
@@ -1270,6 +1274,8 @@ pub struct StreamFailure {
     pub retry_in_ms: u32,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub isolated: bool,
 }
 impl ::prost::Name for StreamFailure {
     const NAME: &'static str = "StreamFailure";

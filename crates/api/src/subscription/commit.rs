@@ -258,7 +258,8 @@ struct FailureJson {
     /// The event's cursor.
     cursor: String,
     /// The delay before the next attempt in milliseconds. If it is null or absent, the delay starts at 1 second, and
-    /// doubles with each attempt up to 5 minutes.
+    /// doubles with each attempt up to 5 minutes. With a delay, the event is postponed, which does not raise the
+    /// `failures` of its next delivery.
     #[schemars(range(max = 3_600_000))]
     delay_ms: Option<u64>,
     /// A description for operators. The server keeps its first 256 bytes, and replaces control characters.

@@ -21,7 +21,7 @@ use model::consumer::{
     ConsumerId, ConsumerKey, MEMBERS_PER_CONSUMER_MAX, MemberId, MemberStatus, StreamFailure, StreamPosition,
 };
 use model::pool::Usage;
-use model::{BasinId, Holder, Pool, StreamId, Unavailable};
+use model::{BasinId, Feature, Holder, Pool, StreamId, Unavailable};
 
 use self::attachment::WaitingPoll;
 use self::locate::WaitingSearch;
@@ -174,12 +174,14 @@ impl Subscriptions {
     /// Describes a stream for operators, if it is failing.
     pub(crate) fn failure_of(
         &self,
-        now_us: u64,
+        step: &Step<'_>,
         slot: GroupSlot,
         consumer: ConsumerKey,
-        stream: StreamId,
+        stream: &Stream,
     ) -> Option<StreamFailure> {
-        self.consumers.get(&(slot, consumer))?.failures().status_of(now_us, stream)
+        let mut failure = self.consumers.get(&(slot, consumer))?.failures().status_of(step.now.mono_us, stream)?;
+        failure.was_reported_alone &= step.cx.feature_level.enables(Feature::FailureCounts);
+        Some(failure)
     }
 
     /// Drops the members of a group that this node no longer leads.
@@ -371,6 +373,14 @@ impl Subscriptions {
         let group = &step.groups[slot];
         let visited_count = members.serve(group, step.now.mono_us, member.id, &mut notices);
         step.cx.work.add(1 + visited_count as u64 * POSITION_COST);
+        if !step.cx.feature_level.enables(Feature::FailureCounts) {
+            for (_, reply) in &mut notices.replies {
+                let ConsumerReply::Turns(turns) = reply else { continue };
+                for turn in turns {
+                    turn.retry.failures_count = 0;
+                }
+            }
+        }
         self.pass_on(slot, member.consumer, notices, step.effects);
     }
 

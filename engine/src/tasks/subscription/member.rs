@@ -221,9 +221,10 @@ impl MemberFlow {
     fn describe(&self, read: &TurnRead, event: &Event, start_seq_num: u64) -> (Delivery, EventOrigin) {
         // The failures of a turn are those of its first record.
         let is_first = start_seq_num == read.seq_num;
-        let attempt = if is_first { read.retry.failures_count.saturating_add(1) } else { 1 };
+        let attempt = if is_first { read.retry.attempts_count.saturating_add(1) } else { 1 };
         let delivery = Delivery {
             attempt,
+            failures_count: if is_first { read.retry.failures_count } else { 0 },
             retry_cause: read.retry.cause.filter(|_| is_first),
             may_return: true,
             weight: event.weight(),

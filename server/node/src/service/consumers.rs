@@ -38,7 +38,8 @@ use crate::auth::Access;
 use crate::shard_client::router::check_not_deleting;
 
 impl Caller<'_> {
-    /// Creates a consumer, and returns once every group tracks its streams. Idempotent for the same settings.
+    /// Creates a consumer, and returns once every group tracks its streams. Idempotent for the same settings. A
+    /// request without a start accepts that of an existing consumer.
     ///
     /// # Errors
     /// This and the following methods return the errors in docs/reference/errors.md.
@@ -49,9 +50,14 @@ impl Caller<'_> {
         let random = rand::generate::<[u8; 32]>(&SystemRandom::new())
             .map_err(|_| ApiError::new(Code::Other, "the system random number generator failed"))?;
         let cursor_key = CursorKey(random.expose());
-        let new = NewConsumer { name: name.to_string(), prefix: prefix.to_string(), start: request.start, cursor_key };
+        let start = request.start.unwrap_or_default();
+        let new = NewConsumer { name: name.to_string(), prefix: prefix.to_string(), start, cursor_key };
         let id = match self.services.change_consumer(&access, basin.id, ConsumerChange::Create(new)).await? {
             ConsumerOutcome::Created(id) | ConsumerOutcome::Exists(id) => id,
+            ConsumerOutcome::Refused(refusal @ CreationRefusal::NameTaken) if request.start.is_none() => {
+                let existing = self.existing_under(basin.id, &name, prefix.as_str()).await?;
+                existing.ok_or_else(|| creation_error(refusal, &name))?
+            }
             ConsumerOutcome::Refused(refusal) => return Err(creation_error(refusal, &name)),
             outcome @ (ConsumerOutcome::Done
             | ConsumerOutcome::NotFound
@@ -156,6 +162,19 @@ impl Caller<'_> {
         let access = self.access.require_any(operations, AccessTarget::consumer(&basin.name, name.as_str()))?;
         check_not_deleting(basin)?;
         Ok((access, name))
+    }
+
+    /// Returns the ID of the consumer with this name, if it follows `prefix`.
+    async fn existing_under(
+        &self,
+        basin: BasinId,
+        name: &ConsumerName,
+        prefix: &str,
+    ) -> Result<Option<ConsumerId>, ApiError> {
+        self.services.refresh_metadata(None).await?;
+        let view = self.services.router.registry_view();
+        let found = view.consumers(basin).find(|it| it.name == *name && it.prefix.as_str() == prefix);
+        Ok(found.map(|consumer| consumer.id))
     }
 
     /// Looks up a consumer. A deletion waits for all nodes, so only a miss needs fresher metadata.

@@ -74,7 +74,7 @@ impl Dispatcher {
         let mut found: Vec<&Stream> = behind.by_ref().take(SLICE_STREAMS_MAX).collect();
         let next = behind.next().map(|stream| slot_of(stream.id));
         step.cx.work.add(found.len() as u64 * POSITION_COST);
-        let failure_of = |stream: &Stream| self.subscriptions.failure_of(step.now.mono_us, slot, consumer, stream.id);
+        let failure_of = |stream: &Stream| self.subscriptions.failure_of(step, slot, consumer, stream);
         found.retain(|stream| records_behind(stream) >= slice.records_min || failure_of(stream).is_some());
         found.sort_by_cached_key(|stream| Reverse((failure_of(stream).is_some(), records_behind(stream))));
         let describe = |stream: &Stream| {

@@ -15,6 +15,9 @@
 //! A lost member usually holds many streams, and at most one of them has killed it. Their next turns are *probes*,
 //! which a session keeps apart, so that a further loss points to a single stream.
 //!
+//! Every delivery that does not succeed raises the *attempt* of its first record. Handlers give up on a record by the
+//! number of its own *failures* instead: the reports without a delay, and the losses of members, in which it was alone.
+//!
 //! A member sends a failure together with the cursor of the event before it, and the failure arrives first. The retry
 //! therefore also waits for that cursor. The same holds for an event that a busy member returns.
 //!
@@ -23,7 +26,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::StreamId;
-use model::consumer::{ConsumerId, FailureCause, FailureReason, RetryCause, StreamFailure, StreamPosition};
+use model::consumer::{
+    ConsumerId, FailureCause, FailureReason, RetryCause, SINGLE_RECORD_ATTEMPT, StreamFailure, StreamPosition,
+};
 use model::planted_bugs::planted;
 
 use crate::event::{FailedEvent, ProbeKind, Retry};
@@ -46,9 +51,13 @@ pub(super) struct Failures {
 struct Failure {
     /// The generation of the position. A seek ends the entry.
     generation: u32,
-    /// The record that has failed `attempts` times.
+    /// The record that was delivered `attempts` times without success.
     seq_num: u64,
     attempts: u32,
+    /// The number of these attempts in which the record itself has failed.
+    failures_count: u32,
+    /// The latest attempt that a member has failed or postponed while the record was alone in its event, or 0.
+    alone_attempt: u32,
     /// The cause of the latest of these attempts.
     cause: Option<RetryCause>,
     /// The number of consecutive reads that have failed.
@@ -97,13 +106,14 @@ impl Failures {
     }
 
     /// Describes a stream for operators, if it is failing.
-    pub(super) fn status_of(&self, now_us: u64, stream: StreamId) -> Option<StreamFailure> {
-        let failure = self.by_stream.get(&stream).filter(|failure| failure.is_failing())?;
+    pub(super) fn status_of(&self, now_us: u64, stream: &Stream) -> Option<StreamFailure> {
+        let failure = self.by_stream.get(&stream.id).filter(|failure| failure.is_failing())?;
         let delay_us = failure.resume_at_us().map_or(0, |at_us| at_us.saturating_sub(now_us));
         let cause = failure.cause.filter(|_| failure.failed_reads_count == 0);
         Some(StreamFailure {
             cause: cause.map_or(FailureCause::Unreadable, FailureCause::from),
             attempts: failure.attempts,
+            was_reported_alone: failure.alone_attempt > 0 && failure.seq_num == stream.committed_by(self.consumer),
             retry_in_ms: u32::try_from(delay_us.div_ceil(1000)).unwrap_or(u32::MAX),
             reason: failure.reason.clone().unwrap_or_default(),
         })
@@ -118,11 +128,17 @@ impl Failures {
         if awaits_commit || failure.resume_at_us().is_some() {
             return None;
         }
-        let failures_count = if seq_num == failure.seq_num { failure.attempts } else { 0 };
+        let own = (seq_num == failure.seq_num).then_some(failure);
+        let attempts_count = own.map_or(0, |failure| failure.attempts);
         // A handler that gives up after several attempts must not discard other records with the bad one.
-        let is_single = seq_num < failure.single_end || failures_count >= 2;
-        let single_below = is_single.then(|| failure.fence.unwrap_or(u64::MAX));
-        Some(Retry { failures_count, single_below, probe, cause: failure.cause.filter(|_| failures_count > 0) })
+        let is_single = seq_num < failure.single_end || attempts_count >= SINGLE_RECORD_ATTEMPT - 1;
+        Some(Retry {
+            attempts_count,
+            failures_count: own.map_or(0, |failure| failure.failures_count),
+            single_below: is_single.then(|| failure.fence.unwrap_or(u64::MAX)),
+            probe,
+            cause: failure.cause.filter(|_| attempts_count > 0),
+        })
     }
 
     /// Returns true if a commit of this position would skip a failed event.
@@ -140,6 +156,8 @@ impl Failures {
             if failure.was_retained && failure.seq_num < stream.first_seq_num() {
                 failure.was_retained = false;
                 failure.retry_at_us = None;
+                // The next event reports the trim, and has not failed yet.
+                failure.failures_count = 0;
             }
             self.put(stream.id, failure);
         }
@@ -154,12 +172,15 @@ impl Failures {
         let reason = self.share(&event.reason);
         let awaited_cursor = self.cursor_at(now_us, stream, event.start_seq_num);
         self.change(stream, |failure| {
-            let known_attempts = if failure.seq_num == event.start_seq_num { failure.attempts } else { 0 };
-            if failure.cause == Some(RetryCause::Reported) && event.attempt <= known_attempts {
+            failure.turn_to(event.start_seq_num);
+            if failure.cause == Some(RetryCause::Reported) && event.attempt <= failure.attempts {
                 return;
             }
-            failure.seq_num = event.start_seq_num;
-            failure.attempts = known_attempts.max(event.attempt);
+            if failure.had_one_record(event) && event.attempt > failure.alone_attempt {
+                failure.alone_attempt = event.attempt;
+                failure.failures_count = failure.failures_count.saturating_add(event.delay_ms.is_none().into());
+            }
+            failure.attempts = failure.attempts.max(event.attempt);
             failure.cause = Some(RetryCause::Reported);
             failure.awaited_cursor = awaited_cursor;
             failure.reason = reason;
@@ -193,6 +214,7 @@ impl Failures {
         self.change(stream, |failure| {
             let was_alone = failure.is_prime_suspect() && committed < failure.single_end;
             failure.add_attempt(committed, if was_alone { RetryCause::Crashed } else { RetryCause::MemberLost });
+            failure.failures_count = failure.failures_count.saturating_add(was_alone.into());
             failure.losses_count = failure.losses_count.saturating_add(1);
             failure.suspect_end = failure.suspect_end.max(end_seq_num);
             if failure.is_prime_suspect() {
@@ -324,9 +346,28 @@ impl Failure {
         has_failed || self.seq_num < self.single_end || self.awaited_cursor.is_some()
     }
 
+    /// Returns true if a failed event is known to have had a single record. Its range can be longer than that, because
+    /// of compaction and transaction markers.
+    const fn had_one_record(&self, event: &FailedEvent) -> bool {
+        let is_retry_of_report = event.attempt > 1 && event.start_seq_num < self.single_end;
+        event.end.seq_num.saturating_sub(event.start_seq_num) == 1
+            || event.attempt >= SINGLE_RECORD_ATTEMPT
+            || is_retry_of_report
+    }
+
+    /// Makes the counts those of the record `seq_num`.
+    const fn turn_to(&mut self, seq_num: u64) {
+        if self.seq_num != seq_num {
+            self.seq_num = seq_num;
+            self.attempts = 0;
+            self.failures_count = 0;
+            self.alone_attempt = 0;
+        }
+    }
+
     fn add_attempt(&mut self, seq_num: u64, cause: RetryCause) {
-        self.attempts = if self.seq_num == seq_num { self.attempts.saturating_add(1) } else { 1 };
-        self.seq_num = seq_num;
+        self.turn_to(seq_num);
+        self.attempts = self.attempts.saturating_add(1);
         self.cause = Some(cause);
         self.reason = None;
     }

@@ -36,7 +36,7 @@ impl Session {
 
     /// Returns the range and the attempt of each event that is delivered now.
     fn receive_all(&mut self, rig: &mut Rig) -> Vec<(Range<u64>, u32)> {
-        std::iter::from_fn(|| self.receive(rig)).map(|(range, retry)| (range, retry.failures_count + 1)).collect()
+        std::iter::from_fn(|| self.receive(rig)).map(|(range, retry)| (range, retry.attempts_count + 1)).collect()
     }
 
     /// Lets time pass until a turn arrives, and returns the number of seconds.
@@ -74,9 +74,13 @@ fn delivered() -> (Rig, Session) {
 }
 
 fn fail(rig: &mut Rig, member: u64, name: &str, event: Range<u64>, attempt: u32) {
+    report(rig, member, name, event, attempt, None);
+}
+
+fn report(rig: &mut Rig, member: u64, name: &str, event: Range<u64>, attempt: u32, delay_ms: Option<u32>) {
     let end = StreamPosition::new(row(rig, name).id, event.end);
     let reason = FailureReason::new("why");
-    let events = vec![FailedEvent { end, start_seq_num: event.start, attempt, delay_ms: None, reason }];
+    let events = vec![FailedEvent { end, start_seq_num: event.start, attempt, delay_ms, reason }];
     rig.request(op(ConsumerAction::Fail { member: session(member).key, events, term: 1 }));
 }
 
@@ -118,6 +122,59 @@ fn a_failed_event_returns_record_by_record_after_a_growing_delay() {
     assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(3..4, 1), (4..5, 1)], None));
     commit(&mut rig, "s", 5);
     assert_eq!(session.receive_all(&mut rig), [(5..7, 1)]);
+}
+
+/// Waits for the next delivery, and returns the attempts and the failures of its first record.
+fn next_counts(rig: &mut Rig, session: &mut Session) -> (u32, u32) {
+    session.wait_for_turn(rig);
+    let (_, retry) = session.receive(rig).expect("a turn");
+    session.receive_all(rig);
+    (retry.attempts_count, retry.failures_count)
+}
+
+#[test]
+fn only_the_errors_of_a_record_that_was_alone_count_as_its_failures() {
+    let (mut rig, mut session) = delivered();
+    fail(&mut rig, 1, "s", 0..5, 1);
+    assert_eq!(next_counts(&mut rig, &mut session), (1, 0), "a later record may have failed");
+    fail(&mut rig, 1, "s", 0..1, 2);
+    assert_eq!(next_counts(&mut rig, &mut session), (2, 1));
+    report(&mut rig, 1, "s", 0..1, 3, Some(500));
+    assert_eq!(next_counts(&mut rig, &mut session), (3, 1), "a postponement");
+    assert_eq!(next_counts(&mut rig, &mut session), (4, 1), "a timeout");
+    let mut session = session.crash(&mut rig);
+    assert_eq!(next_counts(&mut rig, &mut session), (5, 1), "another record may have caused the crash");
+    fail(&mut rig, 2, "s", 0..1, 2);
+    assert_eq!(next_counts(&mut rig, &mut session), (5, 1), "a repeated report");
+    fail(&mut rig, 2, "s", 0..1, 6);
+    assert_eq!(next_counts(&mut rig, &mut session), (6, 2));
+    commit(&mut rig, "s", 1);
+    assert_eq!(next_counts(&mut rig, &mut session), (0, 0));
+}
+
+#[test]
+fn a_record_is_isolated_only_by_a_report_of_its_own_event() {
+    let is_isolated = |rig: &mut Rig| failure(rig).expect("the stream is failing").is_isolated();
+    let (mut rig, session) = delivered();
+    session.crash(&mut rig).receive_all(&mut rig);
+    report(&mut rig, 2, "s", 0..5, 2, Some(60_000));
+    assert!(!is_isolated(&mut rig));
+    report(&mut rig, 2, "s", 3..4, 1, Some(60_000));
+    assert!(!is_isolated(&mut rig), "the position is still before the postponed record");
+    commit(&mut rig, "s", 3);
+    assert!(is_isolated(&mut rig));
+}
+
+#[test]
+fn the_previous_release_is_sent_no_count_of_failures() {
+    let mut rig = crate::shard::tests::tier::rig_at(model::FeatureLevel::PREVIOUS);
+    install(&mut rig, "", ConsumerStart::Now);
+    append(&mut rig, "s", 1);
+    let mut session = Session::join(&mut rig, 1);
+    session.receive_all(&mut rig);
+    fail(&mut rig, 1, "s", 0..1, 1);
+    assert_eq!(failure(&mut rig).map(|it| it.was_reported_alone), Some(false));
+    assert_eq!(next_counts(&mut rig, &mut session), (1, 0));
 }
 
 #[test]
@@ -206,7 +263,7 @@ fn a_trim_of_the_failed_record_ends_its_delay() {
     let (mut rig, mut session) = delivered();
     fail(&mut rig, 1, "s", 0..1, 9);
     appended(rig.request(Op::Append(append_op("s", command("trim", &1u64.to_be_bytes())))));
-    assert!(session.receive(&mut rig).is_some());
+    assert_eq!(session.receive(&mut rig).map(|(_, retry)| retry.failures_count), Some(0));
 }
 
 #[test]
@@ -229,7 +286,8 @@ fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
     assert_eq!((session.receive_all(&mut rig), failure(&mut rig)), (vec![(0..5, 2)], None));
     let mut session = session.crash(&mut rig);
     let probe = Retry {
-        failures_count: 2,
+        attempts_count: 2,
+        failures_count: 0,
         single_below: Some(u64::MAX),
         probe: Some(ProbeKind::Staggered),
         cause: Some(RetryCause::MemberLost),
@@ -240,11 +298,11 @@ fn a_stream_that_keeps_killing_members_is_probed_and_then_delayed() {
     let mut session = session.crash(&mut rig);
     assert_eq!(failure(&mut rig).map(|it| it.cause), Some(FailureCause::MemberLost));
     assert!((29..=31).contains(&session.wait_for_turn(&mut rig)));
-    let exclusive = Retry { failures_count: 1, probe: Some(ProbeKind::Exclusive), ..probe };
+    let exclusive = Retry { attempts_count: 1, probe: Some(ProbeKind::Exclusive), ..probe };
     assert_eq!([(); 2].map(|()| session.receive(&mut rig)), [Some((1..2, exclusive)), None]);
     let mut session = session.crash(&mut rig);
     session.wait_for_turn(&mut rig);
-    let guilty = Retry { failures_count: 2, cause: Some(RetryCause::Crashed), ..exclusive };
+    let guilty = Retry { attempts_count: 2, failures_count: 1, cause: Some(RetryCause::Crashed), ..exclusive };
     assert_eq!(session.receive(&mut rig), Some((1..2, guilty)));
 }
 

@@ -232,7 +232,7 @@ fn a_group_without_turns_does_not_learn_that_the_member_is_busy() {
 
 #[test]
 fn a_retry_covers_nothing_beyond_the_failed_event_even_if_that_is_trimmed() {
-    let retry = Retry { failures_count: 1, single_below: Some(15), ..Retry::default() };
+    let retry = Retry { attempts_count: 1, single_below: Some(15), ..Retry::default() };
     let mut member = Member::start(1, [Turn { retry, ..turn(0) }]);
     let read = member.session.reads().remove(0);
     let events = member.session.subscription.on_read(0, &read, records(&[30], 30, 31));

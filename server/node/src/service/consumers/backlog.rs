@@ -109,7 +109,13 @@ mod tests {
 
     fn failing(name: &str, records_behind: u64) -> StreamLag {
         let reason = FailureReason::default();
-        let failure = StreamFailure { cause: FailureCause::Reported, attempts: 1, retry_in_ms: 0, reason };
+        let failure = StreamFailure {
+            cause: FailureCause::Reported,
+            attempts: 1,
+            was_reported_alone: true,
+            retry_in_ms: 0,
+            reason,
+        };
         StreamLag { failure: Some(failure), ..behind(name, records_behind) }
     }
 

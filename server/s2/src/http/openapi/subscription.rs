@@ -20,9 +20,10 @@ pub(super) fn subscribe() -> OperationSpec {
     let events = "Server-sent events. `batch` has `stream`, `stream_id`, `records`, `end_seq_num`, `tail`, and \
          `omitted_commands` unless that is 0. `trimmed` has `stream`, `stream_id`, `start_seq_num` and `end_seq_num`. \
          For a consumer, both have a `cursor` and a `delivery`, with `attempt`, `weight`, `report_after`, \
-         `generation`, and the flags `at_position` and `commit_now` if they are set. `stream_error` has `stream`, \
-         `stream_id`, `code` and `message`. `ping` is sent at the start, with the `member_id` and `session_id` for a \
-         consumer, and after 2 seconds without another event. `error` ends the session.";
+         `generation`, `failures` unless that is 0, and the flags `at_position` and `commit_now` if they are set. \
+         `stream_error` has `stream`, `stream_id`, `code` and `message`. `ping` is sent at the start, with the \
+         `member_id` and `session_id` for a consumer, and after 2 seconds without another event. `error` ends the \
+         session.";
     let frames = "Frames, each with a `millrace.v1.SubscribeResponse`. The last frame has the status and error.";
     let session = json!({
         "description": "The subscription has started.",
