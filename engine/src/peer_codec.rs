@@ -257,6 +257,7 @@ choices!(Op {
     19 DeleteBasin { basin };
     20 IssueToken { token, issuer };
     21 RevokeToken { id, last_administrator };
+    190 RevokeTokenAlone { id, last_administrator };
     22 AppliedIndex { group };
     23 AwaitApplied { group, index };
     24 Leadership(order);
@@ -386,6 +387,7 @@ choices!(Reply {
     12 LeaseHeld(lease);
     13 LeaseLost;
     14 Done;
+    190 TokensRevoked(ids);
     15 Applied(index);
     16 Failed(failure);
     17 CreateToken(create_token);

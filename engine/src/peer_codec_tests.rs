@@ -50,6 +50,7 @@ fn token() -> Arc<AccessToken> {
         scram: None,
         network_policy: None,
         issuer: model::Holder(7),
+        issued_by: Some(vec![model::token::Issuer { id: "lead".try_into().expect("valid"), created_at_ms: 2 }]),
     })
 }
 
@@ -190,6 +191,7 @@ fn ops() -> Vec<Op> {
             },
         },
         Op::DeleteBasin { basin: basin() },
+        Op::RevokeTokenAlone { id: token().id.clone(), last_administrator: LastAdministrator::Protected },
         Op::IssueToken { token: token(), issuer: Some(token()) },
         Op::RevokeToken { id: token().id.clone(), last_administrator: LastAdministrator::Protected },
         Op::AppliedIndex { group: GroupId(0) },
@@ -361,6 +363,7 @@ fn replies() -> Vec<Reply> {
         Reply::Backup(backup_message(SnapshotMessage::Records(StreamId(1), 2), vec![Bytes::from_static(b"frames")])),
         Reply::CreateToken(CreateToken(8)),
         Reply::NotAppended { complete_for_us: 9 },
+        Reply::TokensRevoked(vec![token().id.clone()]),
         Reply::Cluster(Box::new(ClusterResponse::Joined(ClusterMap::initial(&[initial_member], 8)))),
         Reply::Coordinator(Box::new(CoordinatorResponse::Registry(RegistryResponse::ProducerId(7)))),
         Reply::Failed(

@@ -259,15 +259,28 @@ impl Client {
         Ok(self.caller.change_once(request, rpc).await?.access_token)
     }
 
-    /// Revokes an access token, and ends its sessions.
+    /// Revokes an access token, the tokens that it has issued and theirs, and ends their sessions.
     ///
     /// # Errors
     ///
     /// Fails with `access_token_not_found` if no token has this ID. An attempt with an unknown outcome is not repeated.
     pub async fn revoke_token(&self, id: &str) -> Result<()> {
+        self.revoke(RevokeAccessTokenRequest { id: id.to_owned(), keep_issued: false }).await
+    }
+
+    /// Like [`Self::revoke_token`], but keeps the tokens that it has issued, for a rotation.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Self::revoke_token`].
+    pub async fn revoke_token_keeping_issued(&self, id: &str) -> Result<()> {
+        self.revoke(RevokeAccessTokenRequest { id: id.to_owned(), keep_issued: true }).await
+    }
+
+    async fn revoke(&self, request: RevokeAccessTokenRequest) -> Result<()> {
         let rpc =
             |channel, request| async move { AccessTokenServiceClient::new(channel).revoke_access_token(request).await };
-        self.caller.change_once(RevokeAccessTokenRequest { id: id.to_owned() }, rpc).await.map(drop)
+        self.caller.change_once(request, rpc).await.map(drop)
     }
 
     /// Calls any unary method of [`proto`](crate::proto), with retries and failover. `rpc` makes one attempt.

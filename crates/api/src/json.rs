@@ -36,8 +36,8 @@ use serde_json::Value;
 pub use time::{parse_rfc3339, rfc3339};
 pub(crate) use token::parse_operations;
 pub use token::{
-    IssueAccessToken, SetJson, access_token_info, access_token_list, issued_access_token, parse_issue_access_token,
-    parse_scope,
+    IssueAccessToken, ListedToken, SetJson, access_token_info, access_token_list, issued_access_token,
+    parse_issue_access_token, parse_scope,
 };
 
 use crate::status::{ApiError, Code};

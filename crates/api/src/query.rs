@@ -266,6 +266,39 @@ impl ListQuery {
     }
 }
 
+/// The query of DELETE `/access-tokens/{id}`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RevokeQuery {
+    /// If true, the tokens that the token has issued stay valid.
+    pub keep_issued: bool,
+}
+
+impl RevokeQuery {
+    /// Parses a query string, without the leading `?`.
+    ///
+    /// # Errors
+    ///
+    /// 400 `bad_query` if a value is malformed or a parameter is unknown. A misspelling must not revoke more tokens.
+    pub fn parse(query: &str) -> Result<Self, ApiError> {
+        let mut keep_issued = None;
+        for pair in pairs(query) {
+            let (name, value) = pair?;
+            if name != "keep_issued" {
+                return Err(bad_query(&format!("unknown field `{name}`, expected `keep_issued`")));
+            }
+            set_once(&mut keep_issued, &name, &value)?;
+        }
+        Ok(Self { keep_issued: keep_issued.unwrap_or(false) })
+    }
+
+    /// Describes the parameters for OpenAPI.
+    #[must_use]
+    pub fn parameters() -> Vec<Parameter> {
+        let description = "Keep the tokens that the token has issued, for a rotation.";
+        vec![Parameter::optional("keep_issued", description, boolean("Default: false."))]
+    }
+}
+
 /// Parses a parameter into `slot`, and rejects a duplicate.
 pub(crate) fn set_once<T: FromStr<Err: fmt::Display>>(
     slot: &mut Option<T>,

@@ -31,6 +31,8 @@ pub enum Feature {
     LostRecords,
     /// The checksum of each piece of a checkpoint covers the kind of that piece.
     PieceKindChecksums,
+    /// An access token stores its issuers, and one operation removes a token with those that it has issued.
+    TokenIssuers,
     /// New basins and topics keep their records unless `default-retention` is set. A topic stores that default, and a
     /// forwarded PUT names the limits that its client has omitted.
     RetentionForEver,
@@ -85,13 +87,14 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
         Self::LostRecords,
         Self::LocalErasure,
         Self::PieceKindChecksums,
+        Self::TokenIssuers,
         Self::RetentionForEver,
         Self::FailureCounts,
     ];
@@ -103,7 +106,9 @@ impl Feature {
             Self::SkipTimes | Self::UploadPositions | Self::LocalErasure | Self::CatalogDeltas | Self::LostRecords => {
                 FeatureLevel(4)
             }
-            Self::PieceKindChecksums | Self::FailureCounts | Self::RetentionForEver => FeatureLevel(5),
+            Self::PieceKindChecksums | Self::TokenIssuers | Self::FailureCounts | Self::RetentionForEver => {
+                FeatureLevel(5)
+            }
         }
     }
 
@@ -120,6 +125,9 @@ impl Feature {
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
             Self::FailureCounts => "the count of a record's own failures, by which a consumer's handler gives up on it",
+            Self::TokenIssuers => {
+                "a record of each new token's issuer. Revoking a token then REVOKES THE TOKENS that it issued"
+            }
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "new basins and topics KEEP THEIR RECORDS FOR EVER instead of 7 days, unless default-retention is set"

@@ -165,6 +165,33 @@ pub struct AccessToken {
     /// The holder that issued the token. The token, and whatever it uses, count towards that share. It is anonymous if
     /// an administrator issued the token, which then has a share of its own.
     pub issuer: Holder,
+    /// The token that issued this one, the token that issued that, and so on: at most [`ISSUERS_MAX`]. Revoking any of
+    /// them revokes this token, even if those in between are gone. The root token is never among them. `None` if the
+    /// token predates [`Feature::TokenIssuers`](crate::Feature::TokenIssuers).
+    pub issued_by: Option<Vec<Issuer>>,
+}
+
+/// A token that has issued another one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Issuer {
+    /// Token ID.
+    pub id: TokenId,
+    /// Creation time in Unix milliseconds. It distinguishes the token from others that have had its ID.
+    pub created_at_ms: u64,
+}
+
+/// The ID of the root token.
+pub const ROOT_ID: &str = "root";
+/// Maximum length of [`AccessToken::issued_by`]. At the limit, a new token omits a revoked issuer. If there is none,
+/// issuing it fails with 422 `invalid`.
+pub const ISSUERS_MAX: usize = 8;
+
+impl Issuer {
+    /// Returns true if this is `token`.
+    #[must_use]
+    pub fn is(&self, token: &AccessToken) -> bool {
+        self.created_at_ms == token.created_at_ms && self.id == token.id
+    }
 }
 
 impl AccessToken {
@@ -182,7 +209,14 @@ impl AccessToken {
             scram: None,
             network_policy: None,
             issuer: Holder::ANONYMOUS,
+            issued_by: None,
         }
+    }
+
+    /// Returns true if `other` is known to have issued this token, directly or through further tokens.
+    #[must_use]
+    pub fn descends_from(&self, other: &Self) -> bool {
+        self.issued_by.iter().flatten().any(|issuer| issuer.is(other))
     }
 
     /// Returns everything that the token itself permits. Its principal may have stored grants in addition.
@@ -250,15 +284,27 @@ pub enum TokenChange {
     Put(Arc<AccessToken>),
     /// The token is no longer valid.
     Removed(TokenId),
+    /// These tokens are no longer valid: a revoked one, followed by those that descend from it.
+    RemovedAll(Arc<[TokenId]>),
 }
 
 impl TokenChange {
-    /// Returns the ID of the affected token.
+    /// Returns the IDs of the affected tokens.
     #[must_use]
-    pub fn id(&self) -> &TokenId {
+    pub fn ids(&self) -> &[TokenId] {
         match self {
-            Self::Put(token) => &token.id,
-            Self::Removed(id) => id,
+            Self::Put(token) => std::slice::from_ref(&token.id),
+            Self::Removed(id) => std::slice::from_ref(id),
+            Self::RemovedAll(ids) => ids,
+        }
+    }
+
+    /// Returns the token that becomes valid, if any.
+    #[must_use]
+    pub const fn added(&self) -> Option<&Arc<AccessToken>> {
+        match self {
+            Self::Put(token) => Some(token),
+            Self::Removed(_) | Self::RemovedAll(_) => None,
         }
     }
 }

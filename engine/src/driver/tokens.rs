@@ -216,30 +216,28 @@ impl TokenDirectory {
 
     /// Applies a committed change.
     pub(super) fn apply(&self, change: TokenChange) {
-        let (id, next) = match change {
-            TokenChange::Put(token) => (token.id.clone(), Some(token)),
-            TokenChange::Removed(id) => (id, None),
-        };
-        let is_revocation = {
+        let mut is_revocation = false;
+        {
             let mut tokens = self.tokens.write().unwrap_or_else(PoisonError::into_inner);
-            if next.is_some() && tokens.by_id.get(&id).map(|known| &known.token) == next.as_ref() {
+            if change.added().is_some_and(|next| tokens.by_id.get(&next.id).is_some_and(|known| known.token == *next)) {
                 // The same token was published again. Keep the existing entry, so that a later revocation reaches its
                 // holders.
                 return;
             }
-            let before = tokens.by_id.remove(&id);
-            if let Some(before) = &before {
-                tokens.by_secret.remove(&before.secret);
-                before.revoke();
+            for id in change.ids() {
+                if let Some(before) = tokens.by_id.remove(id) {
+                    tokens.by_secret.remove(&before.secret);
+                    before.revoke();
+                    is_revocation = true;
+                }
             }
-            if let Some(token) = next {
+            if let TokenChange::Put(token) = change {
                 let live = Arc::new(LiveToken { freshness: Arc::clone(&self.freshness), ..LiveToken::new(token) });
                 tokens.by_secret.insert(live.secret, Arc::clone(&live));
-                tokens.by_id.insert(id, live);
+                tokens.by_id.insert(live.id.clone(), live);
             }
             self.generation.fetch_add(1, Ordering::Release);
-            before.is_some()
-        };
+        }
         if is_revocation {
             self.announce_revocation();
         }

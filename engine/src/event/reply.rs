@@ -81,6 +81,8 @@ pub enum Reply {
     Consumer(ConsumerReply),
     /// The operation succeeded, and any change is durable.
     Done,
+    /// An access token is durably revoked, together with these tokens that descend from it.
+    TokensRevoked(Vec<model::TokenId>),
     /// The applied index of a group.
     Applied(u64),
     /// A create token, with which a stream name can be claimed.

@@ -237,13 +237,21 @@ pub enum Op {
     /// Issues an access token. Replies with `Reply::Done` once the token is durable and active. Token operations go to
     /// the metadata group.
     IssueToken {
-        /// The new token.
+        /// The new token. The shard sets its `issued_by`.
         token: Arc<AccessToken>,
         /// The requester's token. The operation fails if that token's revocation is ordered first. `None` for the
         /// server itself, and for a requester that needs no stored token.
         issuer: Option<Arc<AccessToken>>,
     },
-    /// Revokes an access token. Replies with `Reply::Done` once the revocation is durable and effective.
+    /// Like `RevokeToken`, but keeps the tokens that the token has issued. Needs `Feature::TokenIssuers`.
+    RevokeTokenAlone {
+        /// The ID of the token.
+        id: TokenId,
+        /// The policy to apply if this is the last administrator token.
+        last_administrator: LastAdministrator,
+    },
+    /// Revokes an access token, and those that descend from it. Replies once the revocation is durable and effective:
+    /// with `Reply::TokensRevoked` if there were such tokens, and otherwise with `Reply::Done`.
     RevokeToken {
         /// The ID of the token.
         id: TokenId,
@@ -418,7 +426,7 @@ macro_rules! target_of {
             | Op::ReconfigureBasin { .. }
             | Op::DeleteBasin { .. }
             | Op::IssueToken { .. }
-            | Op::RevokeToken { .. }
+            | Op::RevokeTokenAlone { .. } | Op::RevokeToken { .. }
             | Op::AppliedIndex { .. }
             | Op::Probe { .. }
             | Op::AwaitApplied { .. }
@@ -546,6 +554,7 @@ impl Op {
             | Self::ReconfigureBasin { .. }
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
+            | Self::RevokeTokenAlone { .. }
             | Self::RevokeToken { .. }
             | Self::Cluster(_) => Some(GroupId::METADATA),
             Self::AppliedIndex { group }
@@ -654,6 +663,7 @@ impl Op {
             | Self::ReconfigureBasin { .. }
             | Self::DeleteBasin { .. }
             | Self::IssueToken { .. }
+            | Self::RevokeTokenAlone { .. }
             | Self::RevokeToken { .. } => true,
         }
     }

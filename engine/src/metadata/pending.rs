@@ -142,11 +142,16 @@ impl PendingTokens {
         )
     }
 
-    /// Returns whether an unexpired administrator token other than `id` exists.
+    /// Returns whether an unexpired administrator token exists that does not satisfy `is_revoked`.
     #[must_use]
-    pub(crate) fn has_other_administrator(&self, applied_state: &AccessTokens, id: &TokenId, now_ms: u64) -> bool {
+    pub(crate) fn has_other_administrator(
+        &self,
+        applied_state: &AccessTokens,
+        is_revoked: impl Fn(&AccessToken) -> bool,
+        now_ms: u64,
+    ) -> bool {
         let is_other_administrator =
-            |token: &Arc<AccessToken>| token.id != *id && token.is_administrator() && !token.is_expired(now_ms);
+            |token: &Arc<AccessToken>| token.is_administrator() && !token.is_expired(now_ms) && !is_revoked(token);
         let applied_state = applied_state.administrators().filter(|token| !self.rows.contains_key(&token.id));
         self.rows.values().filter_map(|row| row.token.as_ref()).chain(applied_state).any(is_other_administrator)
     }
@@ -179,21 +184,22 @@ impl PendingTokens {
 
     /// Stages a change by entry `index`.
     pub(crate) fn stage(&mut self, applied_state: &AccessTokens, change: &TokenChange, index: u64) {
-        let (id, token) = match change {
-            TokenChange::Put(token) => (&token.id, Some(Arc::clone(token))),
-            TokenChange::Removed(id) => (id, None),
-        };
-        let existed = self.get(applied_state, id).0.is_some();
-        self.count_delta += isize::from(token.is_some()) - isize::from(existed);
-        self.rows.insert(id.clone(), PendingToken { token, last_index: index });
+        let token = change.added();
+        for id in change.ids() {
+            let existed = self.get(applied_state, id).0.is_some();
+            self.count_delta += isize::from(token.is_some()) - isize::from(existed);
+            self.rows.insert(id.clone(), PendingToken { token: token.cloned(), last_index: index });
+        }
         self.last_index = index;
     }
 
-    /// Records that entry `index` has been applied to this token, which changed the number of tokens by `count_delta`.
-    pub(crate) fn on_applied(&mut self, id: &TokenId, index: u64, count_delta: isize) {
+    /// Records that entry `index` has applied this change, which changed the number of tokens by `count_delta`.
+    pub(crate) fn on_applied(&mut self, change: &TokenChange, index: u64, count_delta: isize) {
         self.count_delta -= count_delta;
-        if self.rows.get(id).is_some_and(|row| row.last_index <= index) {
-            self.rows.remove(id);
+        for id in change.ids() {
+            if self.rows.get(id).is_some_and(|row| row.last_index <= index) {
+                self.rows.remove(id);
+            }
         }
     }
 
@@ -230,7 +236,7 @@ mod tests {
 
     fn apply(tokens: &mut AccessTokens, pending: &mut PendingTokens, change: &TokenChange, index: u64) {
         let count_delta = tokens.apply(change);
-        pending.on_applied(change.id(), index, count_delta);
+        pending.on_applied(change, index, count_delta);
         tokens.check();
         pending.check(tokens, index, u64::MAX);
     }

@@ -40,7 +40,7 @@ impl AccessTokens {
         self.administrators.iter().filter_map(|id| self.rows.get(id))
     }
 
-    /// Issues or revokes a token, and returns the change in the number of tokens.
+    /// Issues or revokes tokens, and returns the change in the number of tokens.
     pub(crate) fn apply(&mut self, change: &TokenChange) -> isize {
         match change {
             TokenChange::Put(token) => {
@@ -51,9 +51,13 @@ impl AccessTokens {
                 }
                 isize::from(self.rows.insert(token.id.clone(), Arc::clone(token)).is_none())
             }
-            TokenChange::Removed(id) => {
-                self.administrators.remove(id);
-                -isize::from(self.rows.remove(id).is_some())
+            TokenChange::Removed(_) | TokenChange::RemovedAll(_) => {
+                let mut count_delta = 0;
+                for id in change.ids() {
+                    self.administrators.remove(id);
+                    count_delta -= isize::from(self.rows.remove(id).is_some());
+                }
+                count_delta
             }
         }
     }

@@ -185,7 +185,7 @@ impl Group {
     fn change_token(&mut self, change: &TokenChange, index: u64) -> ApplyEffects {
         let grown = self.applied.tokens.apply(change);
         if let Some(leader_state) = &mut self.leader_state {
-            leader_state.pending.tokens.on_applied(change.id(), index, grown);
+            leader_state.pending.tokens.on_applied(change, index, grown);
         }
         ApplyEffects { published_token: Some(change.clone()), ..ApplyEffects::default() }
     }

@@ -97,6 +97,7 @@ impl StepKind {
                 | Op::Consumer(_)
                 | Op::Cluster(_)
                 | Op::Replica(_)
+                | Op::RevokeTokenAlone { .. }
                 | Op::RevokeToken { .. } => Self::Change,
             },
             Event::BurstEnd => Self::Seal,

@@ -21,7 +21,7 @@ use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_re
 use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
 use crate::stream::lost::{LostRange, get_lost, put_lost};
 use crate::stream::positions::ConsumerOp;
-use crate::stream::token_codec::{get_token, put_token};
+use crate::stream::token_codec::{get_token, get_token_ids, put_token, put_token_ids};
 
 /// An appended batch of one stream, as described by its frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -277,6 +277,7 @@ impl ControlOp {
             Self::ChangeToken(TokenChange::Removed(id)) => {
                 w.u8(11).bytes(id.as_str().as_bytes());
             }
+            Self::ChangeToken(TokenChange::RemovedAll(ids)) => put_token_ids(w.u8(90), ids),
             Self::ChangeChunks { put, up_to, removed } => {
                 w.u8(12).u64(*up_to).u8(u8::from(put.is_some()));
                 put.iter().for_each(|chunk| put_chunk(&mut w, chunk));
@@ -329,6 +330,7 @@ impl ControlOp {
             9 => Self::PutLease { id: StreamId(r.u64()?), held: get_lease_grant(&mut r)?, generation: r.u64()? },
             10 => Self::ChangeToken(TokenChange::Put(Arc::new(get_token(&mut r)?))),
             11 => Self::ChangeToken(TokenChange::Removed(TokenId::try_from(r.str()?).map_err(|_| Malformed)?)),
+            90 => Self::ChangeToken(TokenChange::RemovedAll(get_token_ids(&mut r)?)),
             12 => {
                 let up_to = r.u64()?;
                 let put = if r.u8()? == 0 { None } else { Some(get_chunk(&mut r)?) };
@@ -481,7 +483,7 @@ const HAS_DEFAULT_RETENTION: u8 = 0xa1;
 
 #[cfg(test)]
 mod tests {
-    use model::token::ResourceSet;
+    use model::token::{ISSUERS_MAX, Issuer, ResourceSet};
     use model::{AccessToken, Scope, SecretHash, TimestampingMode};
 
     use super::*;
@@ -571,6 +573,7 @@ mod tests {
                 AccessToken::new(largest_token().id, SecretHash([3; 32]), Scope::all(), 2).into(),
             )),
             ControlOp::ChangeToken(TokenChange::Removed(largest_token().id)),
+            ControlOp::ChangeToken(TokenChange::RemovedAll([largest_token().id, largest_token().id].into())),
             ControlOp::ChangeChunks { put: None, up_to: 7, removed: vec![] },
             ControlOp::ChangeChunks {
                 put: None,
@@ -634,6 +637,13 @@ mod tests {
             scram: Some(Box::new(model::token::ScramVerifier { sha256: [4; 64], sha512: [5; 128] })),
             network_policy: Some(format!("{}.{:016x}", "p".repeat(48), 7).parse().expect("valid")),
             issuer: Holder(6),
+            issued_by: Some(vec![
+                Issuer {
+                    id: TokenId::try_from("j".repeat(96).as_str()).expect("valid"),
+                    created_at_ms: 1
+                };
+                ISSUERS_MAX
+            ]),
         }
     }
 
@@ -642,7 +652,7 @@ mod tests {
         let changes = [TokenChange::Removed(largest_token().id), TokenChange::Put(largest_token().into())];
         let headers_bytes = 2 * crate::format::frame::FRAME_HEADER_BYTES;
         let bytes = changes.map(|change| ControlOp::ChangeToken(change).encode().len() + headers_bytes);
-        assert!(bytes[0] + bytes[1] <= 3 * crate::shard::CONTROL_BYTES_MAX, "{bytes:?}");
+        assert!(bytes[0] + bytes[1] <= 4 * crate::shard::CONTROL_BYTES_MAX, "{bytes:?}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::token::{OpGroups, Operations, ResourceSet, ScramVerifier};
+use model::token::{ISSUERS_MAX, Issuer, OpGroups, Operations, ResourceSet, ScramVerifier};
 use model::{AccessToken, Holder, Operation, Scope, SecretHash, TokenId};
 
 use crate::format::codec::{Malformed, Reader, Writer};
@@ -14,6 +14,7 @@ const HAS_POLICY: u8 = 4;
 /// Set if the token ends with the rest of the operations and three more sets. See [`from_short_form`].
 const IS_EXTENDED: u8 = 8;
 const HAS_ISSUER: u8 = 16;
+const HAS_ISSUED_BY: u8 = 32;
 
 /// Writes a token.
 pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
@@ -24,6 +25,7 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
         | flag(HAS_SCRAM, token.scram.is_some())
         | flag(HAS_POLICY, token.network_policy.is_some())
         | flag(HAS_ISSUER, token.issuer != Holder::ANONYMOUS)
+        | flag(HAS_ISSUED_BY, token.issued_by.is_some())
         | IS_EXTENDED);
     let ops = token.scope.ops.bits().to_le_bytes();
     w.u8(token.scope.op_groups.bits()).raw(&ops[..4]);
@@ -43,17 +45,24 @@ pub(crate) fn put_token(w: &mut Writer, token: &AccessToken) {
     if token.issuer != Holder::ANONYMOUS {
         w.u32(token.issuer.0);
     }
+    if let Some(issuers) = &token.issued_by {
+        let mut list = Writer::new();
+        for issuer in issuers {
+            list.bytes(issuer.id.as_str().as_bytes()).u64(issuer.created_at_ms);
+        }
+        w.bytes(&list.finish());
+    }
 }
 
 /// Decodes the output of [`put_token`].
 pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
-    let id = TokenId::try_from(r.str()?).map_err(|_| Malformed)?;
+    let id = get_token_id(r)?;
     let secret = SecretHash(get_array(r)?);
     let expires_at_ms = r.option_u64()?;
     let expires_sub_ns = r.u32()?;
     let created_at_ms = r.u64()?;
     let flags = r.u8()?;
-    if flags & !(AUTO_PREFIX | HAS_SCRAM | HAS_POLICY | IS_EXTENDED | HAS_ISSUER) != 0 {
+    if flags & !(AUTO_PREFIX | HAS_SCRAM | HAS_POLICY | IS_EXTENDED | HAS_ISSUER | HAS_ISSUED_BY) != 0 {
         return Err(Malformed);
     }
     let auto_prefix_streams = flags & AUTO_PREFIX != 0;
@@ -74,6 +83,7 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
     let (high_ops, groups, transactional_ids, consumers) =
         if is_short { (0, None, None, None) } else { (r.u32()?, get_set(r)?, get_set(r)?, get_set(r)?) };
     let issuer = if flags & HAS_ISSUER == 0 { Holder::ANONYMOUS } else { Holder(r.u32()?) };
+    let issued_by = if flags & HAS_ISSUED_BY == 0 { None } else { Some(get_issuers(r.bytes()?)?) };
     let ops = Operations::from_bits((u64::from(high_ops) << 32) | u64::from(low_ops)).ok_or(Malformed)?;
     let scope = Scope { basins, streams, access_tokens, groups, transactional_ids, consumers, op_groups, ops };
     let token = AccessToken {
@@ -87,8 +97,35 @@ pub(crate) fn get_token(r: &mut Reader<'_>) -> Result<AccessToken, Malformed> {
         scram,
         network_policy,
         issuer,
+        issued_by,
     };
     Ok(if is_short { from_short_form(token) } else { token })
+}
+
+/// Writes a list of token IDs.
+pub(crate) fn put_token_ids(w: &mut Writer, ids: &[TokenId]) {
+    w.u32(u32::try_from(ids.len()).expect("the number of tokens is limited"));
+    for id in ids {
+        w.bytes(id.as_str().as_bytes());
+    }
+}
+
+/// Decodes the output of [`put_token_ids`].
+pub(crate) fn get_token_ids(r: &mut Reader<'_>) -> Result<Arc<[TokenId]>, Malformed> {
+    (0..r.u32()?).map(|_| get_token_id(r)).collect()
+}
+
+fn get_token_id(r: &mut Reader<'_>) -> Result<TokenId, Malformed> {
+    TokenId::try_from(r.str()?).map_err(|_| Malformed)
+}
+
+fn get_issuers(bytes: &[u8]) -> Result<Vec<Issuer>, Malformed> {
+    let mut r = Reader::new(bytes);
+    let mut issuers = Vec::new();
+    while !r.is_empty() {
+        issuers.push(Issuer { id: get_token_id(&mut r)?, created_at_ms: r.u64()? });
+    }
+    if issuers.len() <= ISSUERS_MAX { Ok(issuers) } else { Err(Malformed) }
 }
 
 /// Completes a token that was stored without consumer groups and transactional IDs, as version 0.5.0 stores the root

@@ -172,7 +172,9 @@ const fn needs_node_key(request: &ClusterRequest) -> bool {
 }
 
 async fn fetch_status(peers: &Peers, node: NodeId) -> anyhow::Result<NodeStatus> {
-    Ok(fetch_member_status(&find_member(peers, node)?, Some(&peers.identity)).await?)
+    let status = fetch_member_status(&find_member(peers, node)?, Some(&peers.identity)).await?;
+    anyhow::ensure!(!status.is_restricted, "node {node} does not know this node as a member yet");
+    Ok(status)
 }
 
 async fn change_leadership(

@@ -13,6 +13,7 @@ pub mod certificate;
 pub mod jwt;
 pub(crate) mod list_filter;
 pub mod network;
+pub mod reach;
 pub(crate) mod root_setting;
 pub mod scram;
 pub mod secret;
@@ -27,6 +28,7 @@ use engine::driver::{LiveToken, TokenDirectory};
 use engine::event::LastAdministrator;
 use http::HeaderMap;
 use http::header::{AUTHORIZATION, ORIGIN};
+pub(crate) use model::token::ROOT_ID;
 use model::{AccessToken, Rejected, SecretHash, TokenId};
 use subtle::ConstantTimeEq as _;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -312,9 +314,6 @@ pub(crate) fn bearer(header: &[u8]) -> Option<&[u8]> {
 fn authn(reason: &str) -> ApiError {
     ApiError::new(Code::Authn, reason)
 }
-
-/// The ID of the root token. Clients cannot issue a token with this ID.
-pub(crate) const ROOT_ID: &str = "root";
 
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use api::admin::{ClusterEvent, DiskUsage, NodeDrive, TierBacklog};
 use engine::driver::supported_level;
 use engine::shard::LedGroupStatus;
-use model::{FeatureLevel, NodeId, NodeLevel};
+use model::{FeatureLevel, GroupId, NodeId, NodeLevel};
 use replication::control::{ClusterMap, ControllerStatus};
 use serde::{Deserialize, Serialize};
 use telemetry::version;
@@ -16,7 +16,7 @@ use super::identity::Fingerprint;
 use super::initial_cluster::InitialCluster;
 use super::restored_part::RestoredPart;
 
-/// The status that a node reports to any caller on its peer port.
+/// The status that a node reports on its peer port. Only members get all of it; see [`Self::restricted`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The node's ID.
@@ -73,7 +73,7 @@ pub struct NodeStatus {
     pub address_hints: Vec<(Fingerprint, AddressHint)>,
     /// The identity of the node's tier bucket. Empty if the node has no tier, and `None` while it is unknown.
     pub tier: Option<String>,
-    /// The settings that must be equal on all nodes, by name. Anyone can request them, so they contain no secret.
+    /// The settings that must be equal on all nodes, by name. They contain no secret.
     pub shared_settings: BTreeMap<String, String>,
     /// The groups that the node leads and serves.
     pub led_groups: Vec<LedGroup>,
@@ -102,7 +102,14 @@ pub struct NodeStatus {
     pub controller: Option<ControllerStatus>,
     /// Proof that the node knows the join secret.
     pub proof: Option<String>,
+    /// True if the node has withheld most of its status, because the caller is not a member.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_restricted: bool,
 }
+
+/// The reason for a [restricted](NodeStatus::restricted) status.
+pub const RESTRICTED_REASON: &str = "its peer port gives the status only to the members that it knows. Pass --endpoint and a \
+    token, or --data of a member to a command of version 0.9.0 or later";
 
 /// The wire form of [`LedGroupStatus`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -183,6 +190,30 @@ impl NodeStatus {
             events: Vec::new(),
             controller: None,
             proof: None,
+            is_restricted: false,
+        }
+    }
+
+    /// Returns what a member reveals to a caller without a credential. A new field is withheld unless it is named here.
+    ///
+    /// A joining node needs the member's identity, cluster and levels. A returning node needs the map, which may show
+    /// its removal. A recovery of group 0 must learn of a better copy or a leader, even from a member whose map is too
+    /// old to have the caller.
+    #[must_use]
+    pub fn restricted(self) -> Self {
+        Self {
+            address: self.address,
+            cluster: self.cluster,
+            map: self.map,
+            proof: self.proof,
+            required_level: self.required_level,
+            active_level: self.active_level,
+            metadata_position: self.metadata_position,
+            led_groups: self.led_groups.into_iter().filter(|led| led.group == GroupId::METADATA.0).collect(),
+            // A command of an earlier version ignores the flag, but prints the conditions.
+            conditions: vec![RESTRICTED_REASON.to_owned()],
+            is_restricted: true,
+            ..Self::new(self.id, self.key, self.groups_count)
         }
     }
 

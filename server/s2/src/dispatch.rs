@@ -14,7 +14,7 @@ use http::{HeaderValue, Method, StatusCode, Version};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use model::token::AccessTarget;
-use model::{BasinName, Failure, Holder, Operation, StreamName, Unavailable};
+use model::{BasinName, Failure, Holder, StreamName, Unavailable};
 use node::auth::Access;
 use node::connection::timeouts::{ClientConnection, OpenRequest};
 use node::health::caught_up::{CaughtUpCheck, CaughtUpScope};
@@ -519,7 +519,7 @@ async fn serve_system_route(
     })
 }
 
-/// Renders `/metrics`, without the series of the basins on which the client lacks `account-metrics`.
+/// Renders `/metrics`, without the series that are outside the client's scope.
 async fn metrics_page(
     dispatcher: &Dispatcher,
     connection: &ClientConnection,
@@ -539,11 +539,12 @@ async fn metrics_page(
         AccessTarget::default(),
     )?;
     let queue = JobQueue::Responses(access.holder());
-    let shows_basin = move |name: &str| {
-        BasinName::try_from(name)
-            .is_ok_and(|basin| access.permits(Operation::AccountMetrics, AccessTarget::basin(&basin)))
+    let build_view = services.metrics_view(access);
+    let render = move || {
+        let view = build_view();
+        exporter.render_filtered(move |labels| view.shows(labels))
     };
-    Ok(offload(queue, move || exporter.render_basins(shows_basin)).await)
+    Ok(offload(queue, render).await)
 }
 
 /// Returns true if an HTTP/2 client waits for `100 Continue` before it sends the body. That interim response is

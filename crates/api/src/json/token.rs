@@ -37,6 +37,17 @@ pub struct IssueAccessToken {
     pub allow_empty_scope: bool,
 }
 
+/// An entry of GET `/access-tokens`.
+#[derive(Debug, Clone)]
+pub struct ListedToken {
+    /// The token.
+    pub token: Arc<AccessToken>,
+    /// The tokens whose revocation also revokes this one, nearest first, as far as the client may list them.
+    pub issuers: Vec<TokenId>,
+    /// Like `issuers`, for those that were revoked without this token. Other tokens may have their IDs by now.
+    pub revoked_issuers: Vec<TokenId>,
+}
+
 /// Decodes POST `/access-tokens`.
 ///
 /// # Errors
@@ -214,13 +225,14 @@ pub fn issued_access_token(secret: &str) -> String {
 pub fn access_token_info(token: &AccessToken) -> String {
     let mut json = JsonWriter::new();
     put_token(&mut json, token);
+    json.raw("}");
     json.into_string()
 }
 
 /// Encodes `{"access_tokens":[…],"has_more":…}`.
 #[must_use]
-pub fn access_token_list(tokens: &[Arc<AccessToken>], has_more: bool) -> String {
-    list("access_tokens", tokens, |json, token| put_token(json, token), has_more)
+pub fn access_token_list(tokens: &[ListedToken], has_more: bool) -> String {
+    list("access_tokens", tokens, put_listed_token, has_more)
 }
 
 /// Returns the response schemas.
@@ -271,7 +283,20 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 3] {
         ],
     );
     let policy = text("The ID of the token's network policy. Absent if the token is not bound to one.");
-    let token = schema::with_optional(token, [("network_policy", policy)]);
+    let issuers = "In a listing: the token that issued this one, the token that issued that, and so on. Revoking any \
+        of them revokes this token. It omits the root token, and tokens that the client may not list. Absent if empty.";
+    let revoked = "Like `issuers`, for those that were revoked with `keep_issued`. Absent if empty.";
+    let unknown = "In a listing: true if the token predates feature level 5, so that it is never revoked together with \
+        its issuer. Otherwise absent.";
+    let token = schema::with_optional(
+        token,
+        [
+            ("network_policy", policy),
+            ("issuers", list_of(issuers, schema::token_id())),
+            ("revoked_issuers", list_of(revoked, schema::token_id())),
+            ("issuer_unknown", boolean(unknown)),
+        ],
+    );
     let issued = object(
         "A newly issued token. The secret cannot be retrieved again.",
         [("access_token", text("The secret, which clients send as `Authorization: Bearer …`."))],
@@ -283,6 +308,20 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 3] {
     ]
 }
 
+fn put_listed_token(json: &mut JsonWriter, listed: &ListedToken) {
+    put_token(json, &listed.token);
+    for (key, ids) in [("issuers", &listed.issuers), ("revoked_issuers", &listed.revoked_issuers)] {
+        if !ids.is_empty() {
+            put_strings(json, key, ids.iter().map(TokenId::as_str));
+        }
+    }
+    if listed.token.issued_by.is_none() {
+        json.raw(r#","issuer_unknown":true"#);
+    }
+    json.raw("}");
+}
+
+/// Writes a token without the closing brace.
 fn put_token(json: &mut JsonWriter, token: &AccessToken) {
     json.raw(r#"{"id":"#).string(token.id.as_str());
     json.raw(r#","expires_at":"#)
@@ -313,19 +352,19 @@ fn put_token(json: &mut JsonWriter, token: &AccessToken) {
     }
     json.raw("}");
     // The S2 SDKs decode `ops` as an enum, and fail on a name that they do not know.
-    put_operations(json, "ops", ops.without(Operations::EXTENSIONS));
+    put_strings(json, "ops", ops.without(Operations::EXTENSIONS).iter().map(Operation::as_str));
     let extended = ops.intersection(Operations::EXTENSIONS);
     if !extended.is_empty() {
-        put_operations(json, "extended_ops", extended);
+        put_strings(json, "extended_ops", extended.iter().map(Operation::as_str));
     }
-    json.raw("}}");
+    json.raw("}");
 }
 
-fn put_operations(json: &mut JsonWriter, key: &str, operations: Operations) {
+fn put_strings<'a>(json: &mut JsonWriter, key: &str, strings: impl Iterator<Item = &'a str>) {
     json.raw(",").string(key).raw(":[");
     let mut separator = "";
-    for operation in operations.iter() {
-        json.raw(separator).string(operation.as_str());
+    for string in strings {
+        json.raw(separator).string(string);
         separator = ",";
     }
     json.raw("]");
@@ -356,14 +395,17 @@ mod tests {
             scram: None,
             network_policy: None,
             issuer: model::Holder::ANONYMOUS,
+            issued_by: Some(Vec::new()),
         };
         let expected = concat!(
             r#"{"access_tokens":[{"id":"app","expires_at":"2030-01-31T12:00:00.500Z","auto_prefix_streams":true,"#,
             r#""scope":{"basins":{"exact":"my-basin"},"streams":{"prefix":"a/"},"access_tokens":null,"#,
             r#""op_groups":{"account":{"read":false,"write":false},"basin":{"read":false,"write":false},"#,
-            r#""stream":{"read":true,"write":false}},"ops":["list-basins","trim"]}}],"has_more":true}"#
+            r#""stream":{"read":true,"write":false}},"ops":["list-basins","trim"]},"issuers":["lead"]}],"has_more":true}"#
         );
-        assert_eq!(access_token_list(&[token.into()], true), expected);
+        let issuers = vec![TokenId::try_from("lead").expect("valid")];
+        let listed = ListedToken { token: token.into(), issuers, revoked_issuers: Vec::new() };
+        assert_eq!(access_token_list(&[listed], true), expected);
         assert_eq!(issued_access_token("mr_x"), r#"{"access_token":"mr_x"}"#);
         let minimal = parse_issue_access_token(br#"{"id":"a","scope":{}}"#).expect("valid");
         assert_eq!(

@@ -33,16 +33,28 @@ pub(crate) struct Listing {
 impl Listing {
     /// Prints the entries of all pages of `request`, as one table or as one JSON array.
     pub(crate) async fn print(&self, manager: &mut Manager, request: Request, args: PageArgs) -> anyhow::Result<()> {
-        let noun = self.entries.replace('_', " ");
+        let mut printer = Printer { table: Table::new(self.header), is_json: manager.output.json, is_empty: true };
+        self.for_each_page(manager, request, args, |entries| printer.print_page(entries, self.row)).await?;
+        printer.finish(&self.noun())
+    }
+
+    /// Passes the entries of each page of `request` to `visit`.
+    pub(crate) async fn for_each_page(
+        &self,
+        manager: &mut Manager,
+        request: Request,
+        args: PageArgs,
+        mut visit: impl FnMut(&[Value]) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let noun = self.noun();
         let mut start_after = args.start_after;
         let mut remaining = args.limit.unwrap_or(u64::MAX);
-        let mut printer = Printer { table: Table::new(self.header), is_json: manager.output.json, is_empty: true };
         while remaining > 0 {
             let limit = remaining.min(LIST_ITEMS_MAX as u64);
             let request = request.clone().query_opt("start_after", start_after.as_ref()).query("limit", limit);
             let page = manager.call(&format!("list the {noun}"), &request).await?;
             let entries = page[self.entries].as_array().with_context(|| format!("the response lists no {noun}"))?;
-            printer.print_page(entries, self.row)?;
+            visit(entries)?;
             if page["has_more"] != true {
                 break;
             }
@@ -51,7 +63,11 @@ impl Listing {
             start_after = last;
             remaining = remaining.saturating_sub(entries.len() as u64);
         }
-        printer.finish(&noun)
+        Ok(())
+    }
+
+    fn noun(&self) -> String {
+        self.entries.replace('_', " ")
     }
 
     /// Like [`Self::print`]. With `may_be_missing`, a missing basin has an empty listing.

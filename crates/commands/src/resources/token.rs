@@ -8,9 +8,10 @@ use model::{Operation, Operations};
 use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
-use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
+use super::manager::{Manager, ManagerArgs, cell};
+use super::revocation::{RevokeArgs, revoke};
 use super::role::{Permissions, Role};
-use crate::http::{HttpError, Request, encode};
+use crate::http::{HttpError, Request};
 use crate::mistakes;
 use crate::output::{self, CommandError, EXIT_USAGE, escape, format_timestamp};
 
@@ -34,13 +35,10 @@ enum TokenCommand {
         #[command(flatten)]
         page: PageArgs,
     },
-    /// Revoke an access token, and end the sessions that use it
-    Revoke {
-        /// The ID of the token
-        id: String,
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-    },
+    /// Revoke an access token, the tokens that it has issued and theirs, and end the sessions that use them
+    ///
+    /// The command first lists those tokens. Revoking `root` revokes no other token. Stored grants remain.
+    Revoke(RevokeArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -105,15 +103,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::List { prefix, page } => {
             LISTING.print(&mut manager, Request::get("/v1/access-tokens").query_opt("prefix", prefix), page).await
         }
-        TokenCommand::Revoke { id, confirm } => {
-            let request = Request::delete(format!("/v1/access-tokens/{}", encode(&id)));
-            let id = escape(&id);
-            confirm.ask(&format!("Revoke access token {id}?"))?;
-            manager.call(&format!("revoke access token {id}"), &request).await?;
-            manager.output.print(&json!({ "revoked": true }), || {
-                format!("revoked access token {id}; the tokens that it has issued remain valid")
-            })
-        }
+        TokenCommand::Revoke(args) => revoke(&mut manager, &args).await,
     }
 }
 
@@ -277,10 +267,10 @@ const GROUPS: [(&str, &str, &str); 6] = [
     ("stream-write", "stream", "write"),
 ];
 
-const LISTING: Listing = Listing {
+pub(super) const LISTING: Listing = Listing {
     entries: "access_tokens",
     key: "id",
-    header: &["ID", "EXPIRES", "BASINS", "STREAMS", "TOKENS", "NETWORK POLICY", "PERMISSIONS"],
+    header: &["ID", "EXPIRES", "BASINS", "STREAMS", "TOKENS", "NETWORK POLICY", "ISSUER", "PERMISSIONS"],
     row: |token| {
         let scope = &token["scope"];
         vec![
@@ -290,6 +280,7 @@ const LISTING: Listing = Listing {
             pattern(&scope["streams"]),
             pattern(&scope["access_tokens"]),
             cell(&token["network_policy"]),
+            if token["issuer_unknown"] == true { "unknown".to_owned() } else { cell(&token["issuers"][0]) },
             permissions(scope),
         ]
     },

@@ -172,7 +172,7 @@ impl Cluster {
         let published = &mut self.process(node).tokens;
         match change {
             TokenChange::Put(token) => drop(published.insert(token.id.clone())),
-            TokenChange::Removed(id) => drop(published.remove(&id)),
+            TokenChange::Removed(_) | TokenChange::RemovedAll(_) => published.retain(|id| !change.ids().contains(id)),
         }
     }
 }

@@ -26,10 +26,27 @@ pub(crate) struct TokenOracle {
 
 impl TokenOracle {
     pub(super) fn change(&mut self, change: &TokenChange, now_us: u64, wall_ms_max: u64) -> Result<(), Violation> {
-        let (id, next) = match change {
-            TokenChange::Put(token) => (&token.id, Some(token)),
-            TokenChange::Removed(id) => (id, None),
-        };
+        let revoked = change.ids().first().and_then(|id| self.by_id.get(id));
+        // Simulated clients never keep the tokens that a revoked one has issued.
+        if let Some(revoked) = revoked.filter(|_| change.added().is_none()) {
+            let mut others = self.by_id.values().filter(|other| other.id != revoked.id);
+            if let Some(other) = others.find(|other| other.descends_from(revoked) != change.ids().contains(&other.id)) {
+                return violated(
+                    Rule::Tokens,
+                    format!("revoking `{}` has the wrong effect on `{}`", revoked.id, other.id),
+                );
+            }
+        }
+        change.ids().iter().try_for_each(|id| self.replace(id, change.added(), now_us, wall_ms_max))
+    }
+
+    fn replace(
+        &mut self,
+        id: &TokenId,
+        next: Option<&Arc<AccessToken>>,
+        now_us: u64,
+        wall_ms_max: u64,
+    ) -> Result<(), Violation> {
         let before = self.by_id.remove(id);
         match (&before, next) {
             (None, None) => return violated(Rule::Tokens, format!("token `{id}` was revoked twice")),

@@ -134,6 +134,7 @@ impl SingleNodeSim {
             | Reply::Cluster(_)
             | Reply::Lineage(_)
             | Reply::NotAppended { .. }
+            | Reply::TokensRevoked(_)
             | Reply::Done => self.check_success(node, token, pending, reply),
         }
     }
@@ -240,7 +241,7 @@ impl SingleNodeSim {
                     violated(Rule::AckedIsDurable, "a token was acknowledged but is not durable")
                 }
             }
-            (ClientRequestKind::RevokeToken(id), Reply::Done) => {
+            (ClientRequestKind::RevokeToken(id), Reply::Done | Reply::TokensRevoked(_)) => {
                 if self.nodes[node].shards[0].oracle.basins.tokens.was_absent(id, pending.sent_us) {
                     Ok(())
                 } else {
@@ -674,7 +675,7 @@ const fn reply_label(reply: &Reply) -> &'static str {
         Reply::Lease(_) => "lease",
         Reply::LeaseHeld(_) => "lease held",
         Reply::LeaseLost => "lease lost",
-        Reply::Done => "done",
+        Reply::Done | Reply::TokensRevoked(_) => "done",
         Reply::Applied(_) => "applied",
         Reply::CreateToken(_) => "ticket",
         Reply::Restoring(_) => "restoring",
@@ -706,6 +707,7 @@ fn reply_details(token: u64, reply: &Reply) -> [u64; 3] {
         Reply::Watched(statuses) => [token, statuses.len() as u64, 0],
         Reply::Streams(streams, _) => [token, streams.len() as u64, 0],
         Reply::GroupStreams(streams, _) => [token, streams.len() as u64, 0],
+        Reply::TokensRevoked(ids) => [token, ids.len() as u64, 0],
         Reply::StorageUsage(stored) => [token, stored.len() as u64, 0],
         Reply::Lease(lease) => [token, lease.as_ref().map_or(0, |l| l.generation), 0],
         Reply::LeaseHeld(lease) => [token, lease.generation, 0],

@@ -69,11 +69,11 @@ impl SingleNodeSim {
                 }
                 self.nodes[node].tokens.insert(token.id.clone(), token);
             }
-            TokenChange::Removed(id) => {
-                if !oracle.was_absent(&id, since_us) {
+            TokenChange::Removed(_) | TokenChange::RemovedAll(_) => {
+                if let Some(id) = change.ids().iter().find(|id| !oracle.was_absent(id, since_us)) {
                     return violated(Rule::Tokens, format!("token `{id}` is published as removed but still exists"));
                 }
-                self.nodes[node].tokens.remove(&id);
+                self.nodes[node].tokens.retain(|id, _| !change.ids().contains(id));
             }
         }
         Ok(())

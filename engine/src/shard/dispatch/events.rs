@@ -7,6 +7,7 @@ use model::planted_bugs::planted;
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::resources::restore::restore_bytes_max;
+use crate::shard::dispatch::resources::tokens::{Descendants, REVOCATION_BYTES_MAX};
 use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
@@ -310,7 +311,12 @@ impl Dispatcher {
             Op::ReconfigureBasin { basin, change } => self.reconfigure_basin(step, to, &basin, change),
             Op::DeleteBasin { basin } => self.delete_basin(step, to, &basin),
             Op::IssueToken { token, issuer } => self.issue_token(step, to, token, issuer.as_deref()),
-            Op::RevokeToken { id, last_administrator } => self.revoke_token(step, to, &id, last_administrator),
+            Op::RevokeToken { id, last_administrator } => {
+                self.revoke_token(step, to, &id, last_administrator, Descendants::Revoke)
+            }
+            Op::RevokeTokenAlone { id, last_administrator } => {
+                self.revoke_token(step, to, &id, last_administrator, Descendants::Keep)
+            }
             Op::AppliedIndex { group } => step.groups.reply_applied_index(to, group, step.effects),
             Op::Probe { group, needs_all } => step.effects.reply(to, self.replicator.probe(step, group, needs_all)),
             Op::AwaitApplied { group, index } => step.groups.await_applied(step.now, to, group, index, step.effects),
@@ -401,9 +407,11 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::EnsureBasin { .. }
         | Op::ReconfigureBasin { .. }
         | Op::DeleteBasin { .. }
-        | Op::RevokeToken { .. } => CONTROL_BYTES_MAX,
-        // An expired token may have to be removed first. That takes little, and leaves space for a SCRAM verifier.
-        Op::IssueToken { .. } => 3 * CONTROL_BYTES_MAX,
+        | Op::RevokeTokenAlone { .. } => CONTROL_BYTES_MAX,
+        Op::RevokeToken { .. } => REVOCATION_BYTES_MAX,
+        // An expired token may have to be removed first. That takes little, and leaves space for a SCRAM verifier
+        // and the issuers.
+        Op::IssueToken { .. } => 4 * CONTROL_BYTES_MAX,
         Op::EndSession(_)
         | Op::Backup(_)
         | Op::StartScrub

@@ -6,4 +6,4 @@ mod lease;
 mod network_policies;
 mod partition;
 pub(super) mod restore;
-mod tokens;
+pub(super) mod tokens;

@@ -631,7 +631,7 @@ impl Replicator {
             SnapshotCursor::Tokens(after) => {
                 let last = if let Some(SnapshotCursor::Tokens(last)) = &install.next { last.as_ref() } else { None };
                 let local = applied.tokens.after(after.as_ref()).map(|token| &token.id);
-                let deleted = deleted_keys(local, last, page.tokens.iter().map(TokenChange::id));
+                let deleted = deleted_keys(local, last, page.tokens.iter().flat_map(TokenChange::ids));
                 ops.extend(deleted.into_iter().map(|id| ControlOp::ChangeToken(TokenChange::Removed(id))));
                 ops.extend(page.tokens.into_iter().map(ControlOp::ChangeToken));
             }

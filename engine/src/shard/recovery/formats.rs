@@ -6,6 +6,7 @@ use crate::format::checkpoint::{Piece, PieceChecksum, PieceKind};
 use crate::format::codec::{Malformed, Reader};
 use crate::shard::checkpoint::load::get_rows;
 use crate::stream::state::Stream;
+use crate::stream::token_codec::get_token;
 
 /// The formats in a part of a checkpoint, a snapshot or a catalog.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -39,6 +40,12 @@ impl FormatReport {
                 report.level = report.level.max(Feature::LocalErasure.level());
             } else if kind == PieceKind::Delta as u8 {
                 report.level = report.level.max(Feature::CatalogDeltas.level());
+            } else if kind == PieceKind::Tokens as u8 {
+                for _ in 0..p.u32()? {
+                    if get_token(&mut p)?.issued_by.is_some() {
+                        report.level = report.level.max(Feature::TokenIssuers.level());
+                    }
+                }
             } else if kind == PieceKind::Rows as u8 {
                 let mut rows = Vec::new();
                 get_rows(&mut p, &mut rows)?;
@@ -57,6 +64,7 @@ impl FormatReport {
             | Feature::CatalogDeltas
             | Feature::FailureCounts
             | Feature::PieceKindChecksums
+            | Feature::TokenIssuers
             | Feature::RetentionForEver => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);

@@ -183,7 +183,7 @@ fn exec_status(cluster: &Description, json: bool) -> anyhow::Error {
         return anyhow!("no node is running. Start one with `millrace cluster dev start 127.0.0.11`");
     };
     let mut status = own_program();
-    status.args(["cluster", "status", &node.peer.to_string()]).args(json.then_some("--json"));
+    status.args(["cluster", "status", &node.peer.to_string(), "--data"]).arg(&node.data).args(json.then_some("--json"));
     anyhow!("cannot run `millrace cluster status`: {}", status.exec())
 }
 

@@ -1,20 +1,23 @@
 //! `millrace cluster status`: gets the report from the admin API, or builds it from a survey of the peer ports.
 //!
-//! The survey needs neither a token nor a client listener, so it also works while the nodes wait for a quorum at
-//! start-up.
+//! The survey uses a member's key instead of a token, and needs no client listener. It therefore also works while the
+//! nodes wait for a quorum at start-up.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use api::admin::{CLUSTER_PATH, ClusterHealth, ClusterStatus};
 use clap::Args;
-use cluster::status::report::{QUERIED_NODES_MAX, report_from_address};
+use cluster::status::report::{KeyRequired, QUERIED_NODES_MAX, report_from_address};
 use commands::ConnectionArgs;
 use commands::duration::parse_duration;
 use commands::http::{HttpError, Request};
 use commands::output::{CommandError, OutputArgs, escape};
 use model::placement::Placement;
 use model::{BasinName, NodeId, Routes, Slot, StreamName};
+use peers::cluster_file::ClusterFile;
+use peers::identity::Identity;
 
 use crate::cluster::status_text::{render, render_events, render_groups};
 
@@ -22,9 +25,13 @@ use crate::cluster::status_text::{render, render_events, render_groups};
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Peer address (--peer-listen) of any node. With it, the command queries the peer ports instead of the HTTP API,
-    /// and needs no access token
+    /// and needs --data instead of an access token
     #[arg(value_name = "ADDRESS:PORT", conflicts_with = "endpoint")]
     node: Option<String>,
+    /// Data directory of any cluster member on this machine, whose key opens the peer ports. The default is
+    /// $MILLRACE_DATA. Nodes on loopback need no key if they have no join secret and authenticate no clients
+    #[arg(long, value_name = "DIRECTORY", requires = "node")]
+    data: Option<PathBuf>,
     /// Query and list every node. By default, a cluster of more than 32 nodes is judged by its heartbeats and by the
     /// nodes that may have a problem, and only the nodes that need attention are listed
     #[arg(long, requires = "node")]
@@ -75,14 +82,14 @@ async fn wait_for_health(args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
     let mut last_reason = String::new();
     loop {
         let result = match &args.node {
-            Some(address) => {
-                report_from_address(address, if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX }).await
-            }
+            Some(address) => survey(address, args).await,
             None => request_status(&args.connection).await,
         };
         let reason = match &result {
             Ok(status) if status.health == ClusterHealth::Healthy => return result,
             Ok(status) => status.conditions.first().map_or(&status.summary, |it| &it.message).clone(),
+            // A node that has only just started gets its key, or becomes a member, within the wait.
+            Err(error) if error.is::<KeyRequired>() && args.data_directory().is_none() => return result,
             Err(error) if args.node.is_some() || error.downcast_ref().is_some_and(HttpError::is_transient) => {
                 format!("{error:#}")
             }
@@ -99,11 +106,35 @@ async fn wait_for_health(args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
     }
 }
 
+impl StatusArgs {
+    /// The variable is not declared to clap, which would then demand an address wherever it is set.
+    fn data_directory(&self) -> Option<PathBuf> {
+        self.data.clone().or_else(|| std::env::var_os("MILLRACE_DATA").map(PathBuf::from))
+    }
+}
+
+/// Surveys the peer ports, with the key in the data directory if that belongs to a member.
+async fn survey(address: &str, args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
+    let identity = match args.data_directory() {
+        Some(data) if ClusterFile::load(&data)?.is_some() => Some(Identity::load_or_create(&data)?),
+        Some(_) | None => None,
+    };
+    let queried_max = if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX };
+    match report_from_address(address, queried_max, identity.as_deref()).await {
+        Err(error) if error.is::<KeyRequired>() => Err(error.context(CommandError::new("cannot get the cluster status").hint(
+            "on a member's machine, run the command as the server's user, and pass that member's --data. Or replace \
+             the address with --endpoint, and set S2_ACCESS_TOKEN",
+        ))),
+        result => result,
+    }
+}
+
 pub(super) async fn request_status(connection: &ConnectionArgs) -> anyhow::Result<ClusterStatus> {
     let response = connection.client()?.json(&Request::get(CLUSTER_PATH)).await;
     response.context(CommandError::new("cannot get the cluster status").hint(
         "check --endpoint, and that the access token permits `account-metrics`. To see the status without a quorum \
-         or a token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT`",
+         or a token, pass the --peer-listen address of a running node: \
+         `millrace cluster status ADDRESS:PORT --data DIRECTORY`",
     ))
 }
 

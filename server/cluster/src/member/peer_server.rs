@@ -81,7 +81,7 @@ impl PeerServer {
             PeerRequest::Handshake(request) => {
                 return self.connect(connection_id, request, caller, source, stream).await;
             }
-            PeerRequest::GetStatus(call) if is_member => self.status_response(&call),
+            PeerRequest::GetStatus(call) if is_member => call.reply(Ok(self.requested_status(&call))),
             PeerRequest::GetStatus(call) => self.paced_status_response(&call).await,
             PeerRequest::Admit(call) => call.reply(self.admit(connection_id, &call, caller, source).await),
             PeerRequest::Join(_) => rejection("the node already belongs to a cluster").into(),
@@ -184,9 +184,9 @@ impl PeerServer {
         member_status(&self.peers, &self.worker.health, &self.worker.services.router)
     }
 
-    fn status_response(&self, call: &GetStatus) -> EncodedResponse {
+    fn requested_status(&self, call: &GetStatus) -> NodeStatus {
         let map = Some(self.peers.map()).filter(|map| call.map_digest.is_some_and(|digest| digest != map.digest()));
-        call.reply(Ok(NodeStatus { map, ..self.status() }))
+        NodeStatus { map, ..self.status() }
     }
 
     /// Builds the status for a caller who is not a member. A status grows with the cluster, so all such callers
@@ -195,7 +195,8 @@ impl PeerServer {
         let mut turn = self.anonymous_turn.lock().await;
         tokio::time::sleep_until(*turn).await;
         let started = Instant::now();
-        let response = self.status_response(call);
+        let status = self.requested_status(call);
+        let response = call.reply(Ok(if self.join_policy.is_open() { status } else { status.restricted() }));
         // The next caller serves the pause, because this one can have its task aborted by opening more connections.
         *turn = Instant::now() + (started.elapsed() * STATUS_PAUSE_FACTOR).min(STATUS_PAUSE_MAX);
         drop(turn);

@@ -23,17 +23,8 @@ pub enum StatusError {
     CertificateRejected(String),
 }
 
-/// Fetches the status of the node at `address`, without authenticating. The status of a member has a map.
-///
-/// # Errors
-///
-/// If no node responds there, or certificate verification fails.
-pub async fn fetch_status(address: &str) -> Result<NodeStatus, StatusError> {
-    fetch_status_of(address, None, None, Some(0)).await
-}
-
 /// Fetches the status of a member without its map, and verifies its ID and key. With `me`, the caller authenticates
-/// as a member, whose requests are not paced.
+/// as a member, whose requests are not paced. Any other caller may get a [restricted](NodeStatus::restricted) status.
 ///
 /// # Errors
 ///

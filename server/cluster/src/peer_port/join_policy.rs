@@ -32,6 +32,11 @@ impl JoinPolicy {
         self.is_open &= is_loopback(address);
     }
 
+    /// Returns true if any program that reaches the node may join its cluster, and so needs no credential at all.
+    pub(crate) const fn is_open(&self) -> bool {
+        self.is_open
+    }
+
     /// Returns the node's proof of the join secret, if it has one.
     pub(crate) fn proof(&self, key: Fingerprint) -> Option<String> {
         self.secret.as_ref().map(|secret| secret.proof(key))

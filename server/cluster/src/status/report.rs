@@ -12,7 +12,7 @@ use engine::driver::supported_level;
 use model::{GroupId, NodeId};
 use node::health::Health;
 use node::shard_client::router::Router;
-use peers::identity::Fingerprint;
+use peers::identity::{Fingerprint, Identity};
 use peers::node_status::NodeStatus;
 use peers::{Peers, address_hints};
 use replication::control::{ClusterMap, Group, InitialMember, Node};
@@ -20,13 +20,18 @@ use replication::membership::Role;
 use telemetry::clock::now_ms;
 
 use self::groups::{describe_groups, describe_placement};
-use crate::peer_port::client::fetch_status;
+use crate::peer_port::client::fetch_status_of;
 use crate::status::diagnosis::Findings;
 use crate::status::node_status::{member_status, standalone_status};
 use crate::status::survey::{Contact, Survey};
 
 /// The number of nodes that a report queries, unless the cluster has no controller.
 pub const QUERIED_NODES_MAX: usize = 32;
+
+/// The error if a node has withheld its status.
+#[derive(Debug, thiserror::Error)]
+#[error("the peer port gives the status only to a caller with the key of a cluster member")]
+pub struct KeyRequired;
 
 /// Surveys this node's cluster, and returns the report.
 pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -> ClusterStatus {
@@ -35,13 +40,22 @@ pub async fn report_as_member(peers: &Peers, health: &Health, router: &Router) -
     build(&survey)
 }
 
-/// Surveys the cluster of the node whose peer port is at `address`, without any credentials.
+/// Surveys the cluster of the node whose peer port is at `address`. `me` is the key of a member, which only a
+/// cluster that is open to every local program does not require.
 ///
 /// # Errors
 ///
-/// A message for the operator, if that node is unreachable or is not a cluster member.
-pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::Result<ClusterStatus> {
-    let mut reporter = fetch_status(address).await?;
+/// A message for the operator, if that node is unreachable or is not a cluster member. [`KeyRequired`] if it
+/// withholds its status.
+pub async fn report_from_address(
+    address: &str,
+    queried_max: usize,
+    me: Option<&Identity>,
+) -> anyhow::Result<ClusterStatus> {
+    let mut reporter = fetch_status_of(address, None, me, Some(0)).await?;
+    if reporter.is_restricted {
+        return Err(KeyRequired.into());
+    }
     let Some(map) = reporter.map.take() else {
         bail!("node {address} has not joined a cluster yet. Check its --join and its log");
     };
@@ -52,7 +66,7 @@ pub async fn report_from_address(address: &str, queried_max: usize) -> anyhow::R
         }
     }
     let mut survey = Survey::new(reporter, map);
-    survey.query_nodes(queried_max, None).await;
+    survey.query_nodes(queried_max, me).await;
     Ok(build(&survey))
 }
 

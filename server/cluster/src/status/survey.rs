@@ -12,7 +12,7 @@ use futures_util::{StreamExt as _, stream};
 use model::{GroupId, NodeId, NodeLevel};
 use peers::identity::Identity;
 use peers::initial_cluster::ClusterId;
-use peers::node_status::NodeStatus;
+use peers::node_status::{NodeStatus, RESTRICTED_REASON};
 use replication::control::{ClusterMap, ControllerStatus, Node, NodeFacts, NodeUsage};
 
 use crate::peer_port::client::{StatusError, fetch_member_status};
@@ -35,7 +35,7 @@ pub(crate) struct Survey {
 pub(crate) enum Contact {
     Responded(Box<NodeStatus>),
     Unreachable,
-    /// See [`StatusError::CertificateRejected`].
+    /// See [`StatusError::CertificateRejected`]. Also a node that does not accept the caller's key.
     CertificateRejected(String),
     /// The node responded as a member of another cluster.
     Foreign,
@@ -82,6 +82,7 @@ impl Survey {
     pub(crate) fn record(&mut self, node: NodeId, result: Result<NodeStatus, StatusError>) {
         let contact = match result {
             Ok(NodeStatus { cluster: Some(other), .. }) if Some(other.cluster) != self.cluster => Contact::Foreign,
+            Ok(NodeStatus { is_restricted: true, .. }) => Contact::CertificateRejected(RESTRICTED_REASON.to_owned()),
             Ok(mut status) => {
                 if let Some(controller) = status.controller.take() {
                     self.heartbeats = controller.nodes.iter().map(|usage| (usage.node, *usage)).collect();

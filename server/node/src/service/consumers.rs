@@ -8,6 +8,7 @@ pub mod health;
 mod reconciler;
 mod seek;
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use model::consumer::{
     CONSUMERS_PER_BASIN_MAX, CONSUMERS_PER_STREAM_MAX, ConsumerId, ConsumerKey, ConsumerLag, ConsumerName, CursorKey,
     MemberId, MemberStatus,
 };
-use model::grant::AccessTarget;
+use model::grant::{AccessTarget, ResourceKind};
 use model::{BasinId, GroupId, Operation};
 pub use registry::Consumer;
 use registry::{
@@ -35,6 +36,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Caller, Services};
 use crate::auth::Access;
+use crate::auth::reach::Reach;
 use crate::shard_client::router::check_not_deleting;
 
 impl Caller<'_> {
@@ -82,7 +84,7 @@ impl Caller<'_> {
     /// Returns a consumer with its current lag and members.
     pub async fn get_consumer(&self, basin: &BasinInfo, name: &str) -> Result<ConsumerInfo, ApiError> {
         let (_, name) = self.authorize_consumer(&VIEW, basin, name)?;
-        let consumer = self.find_consumer(basin.id, &name).await?;
+        let consumer = self.find_consumer(basin, &name).await?;
         // A seek at another node may have changed the revision. A stale one only makes the client's next seek fail.
         let refreshed = timeout(BRIEF_WAIT_MAX, self.services.refresh_metadata(None));
         let (_, (lag, members)) = join(refreshed, self.describe_consumer(consumer.key())).await;
@@ -99,10 +101,12 @@ impl Caller<'_> {
         self.services.refresh_metadata(None).await?;
         let mut found: Vec<_> = self.services.router.registry_view().consumers(basin.id).cloned().collect();
         let is_in_page = |name: &str| name.starts_with(page.prefix.as_str()) && name > page.start_after.as_str();
+        let reach = OnceCell::new();
         found.retain(|consumer| {
             let on = AccessTarget::consumer(&basin.name, consumer.name.as_str());
             self.relative_names(consumer).is_some_and(|(name, _)| is_in_page(name))
                 && VIEW.into_iter().any(|operation| self.access.permits(operation, on))
+                && self.sees_streams_of(basin, consumer, &reach)
         });
         found.sort_by(|a, b| a.name.cmp(&b.name));
         let has_more = found.len() > page.limit;
@@ -116,7 +120,7 @@ impl Caller<'_> {
     /// Deletes a consumer. Its name is free at once, and the groups drop its positions in the background.
     pub async fn delete_consumer(&self, basin: &BasinInfo, name: &str) -> Result<(), ApiError> {
         let (access, name) = self.authorize_consumer(&[Operation::ManageConsumers], basin, name)?;
-        let key = self.find_consumer(basin.id, &name).await?.key();
+        let key = self.find_consumer(basin, &name).await?.key();
         let change = ConsumerChange::Delete { id: key.id, name: name.to_string() };
         if self.services.change_consumer(&access, basin.id, change).await? == ConsumerOutcome::NotFound {
             return Err(not_found(&name));
@@ -142,7 +146,7 @@ impl Caller<'_> {
         name: &str,
     ) -> Result<(Access, Arc<Consumer>), ApiError> {
         let (access, name) = self.authorize_consumer(operations, basin, name)?;
-        let key = self.find_consumer(basin.id, &name).await?.key();
+        let key = self.find_consumer(basin, &name).await?.key();
         let consumer = self.services.await_active(key, BRIEF_WAIT_MAX).await.ok_or_else(|| {
             ApiError::new(Code::HotServer, format!("consumer `{name}` is still being created; retry later"))
         })?;
@@ -178,16 +182,33 @@ impl Caller<'_> {
     }
 
     /// Looks up a consumer. A deletion waits for all nodes, so only a miss needs fresher metadata.
-    async fn find_consumer(&self, basin: BasinId, name: &ConsumerName) -> Result<Arc<Consumer>, ApiError> {
+    async fn find_consumer(&self, basin: &BasinInfo, name: &ConsumerName) -> Result<Arc<Consumer>, ApiError> {
         let find = || {
-            let found = self.services.router.registry_view().consumers(basin).find(|it| it.name == *name).cloned();
+            let found = self.services.router.registry_view().consumers(basin.id).find(|it| it.name == *name).cloned();
             found.filter(|consumer| self.relative_names(consumer).is_some())
         };
-        if let Some(consumer) = find() {
-            return Ok(consumer);
+        let consumer = if let Some(consumer) = find() {
+            consumer
+        } else {
+            self.services.refresh_metadata(None).await?;
+            find().ok_or_else(|| not_found(name))?
+        };
+        if !self.sees_streams_of(basin, &consumer, &OnceCell::new()) {
+            let reason = format!(
+                "consumer `{name}` follows streams outside this client's scope; the client needs `list-streams` on the \
+                 consumer's whole prefix"
+            );
+            return Err(self.access.deny_because(Operation::ListStreams, AccessTarget::basin(&basin.name), reason));
         }
-        self.services.refresh_metadata(None).await?;
-        find().ok_or_else(|| not_found(name))
+        Ok(consumer)
+    }
+
+    /// Returns false if the client is limited to other streams than those of a consumer. `reach` is a cache, which a
+    /// member never needs, because it may list the streams.
+    fn sees_streams_of(&self, basin: &BasinInfo, consumer: &Consumer, reach: &OnceCell<Reach>) -> bool {
+        let prefix = consumer.prefix.as_str();
+        self.access.permits(Operation::ListStreams, AccessTarget::prefix(&basin.name, ResourceKind::Stream, prefix))
+            || reach.get_or_init(|| Reach::of(self.access, &VIEW)).covers(&basin.name, prefix)
     }
 
     /// Returns a consumer's name and prefix as the client sees them, unless one is outside the token's prefix.

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use api::json::IssueAccessToken;
-use api::query::ListQuery;
+use api::json::{IssueAccessToken, ListedToken};
+use api::query::{ListQuery, RevokeQuery};
 use api::{ApiError, Code};
 use engine::event::Op;
 use model::grant::{AccessTarget, ResourceKind, ResourceSet};
 use model::token::ScramVerifier;
-use model::{AccessToken, Grant, Holder, NamePrefix, Operation, Principal, Rejected, Scope, TokenId};
+use model::{AccessToken, Feature, Grant, Holder, NamePrefix, Operation, Principal, Rejected, Scope, TokenId};
 use telemetry::clock::now_ms;
 use zeroize::Zeroizing;
 
@@ -19,18 +19,18 @@ use crate::time_slice::pace;
 
 impl Caller<'_> {
     /// Returns a page of the tokens that the client may list, and true if there are more.
-    pub async fn list_tokens(&self, page: &ListQuery) -> (Vec<Arc<AccessToken>>, bool) {
+    pub async fn list_tokens(&self, page: &ListQuery) -> (Vec<ListedToken>, bool) {
         let directory = self.services.authenticator.tokens();
         let mut start_after = page.start_after.clone();
         let mut listed = Vec::new();
         loop {
             let (candidates, has_more) = directory.list(&page.prefix, &start_after, TOKENS_PER_LOOKUP, |_| true);
             for token in &candidates {
-                if self.access.permits(Operation::ListAccessTokens, AccessTarget::principal(token.id.as_str())) {
+                if self.may_list(&token.id) {
                     if listed.len() == page.limit {
                         return (listed, true);
                     }
-                    listed.push(Arc::clone(token));
+                    listed.push(self.with_issuers(token));
                 }
                 // A client can make each check slow, with prefixes of many lengths.
                 pace().await;
@@ -77,15 +77,37 @@ impl Caller<'_> {
         Ok(secret)
     }
 
-    /// Revokes a token.
+    /// Revokes a token. That includes the tokens that descend from it, even those outside the client's scope.
     ///
     /// # Errors
     /// The errors that the S2 API defines.
-    pub async fn revoke_token(&self, id: TokenId) -> Result<(), ApiError> {
+    pub async fn revoke_token(&self, id: TokenId, query: RevokeQuery) -> Result<(), ApiError> {
         self.access.authorize(Operation::RevokeAccessToken, AccessTarget::principal(id.as_str()))?;
         let last_administrator = self.services.authenticator.last_administrator_policy();
-        self.shard_client().request(Op::RevokeToken { id, last_administrator }).await?;
+        // At a lower level no token has a known issuer, so every revocation keeps the other tokens.
+        let has_issuers = self.services.router.cluster_directory().feature_level().enables(Feature::TokenIssuers);
+        let op = if query.keep_issued && has_issuers {
+            Op::RevokeTokenAlone { id, last_administrator }
+        } else {
+            Op::RevokeToken { id, last_administrator }
+        };
+        self.shard_client().request(op).await?;
         Ok(self.services.propagate_metadata().await?)
+    }
+
+    fn may_list(&self, id: &TokenId) -> bool {
+        self.access.permits(Operation::ListAccessTokens, AccessTarget::principal(id.as_str()))
+    }
+
+    fn with_issuers(&self, token: &Arc<AccessToken>) -> ListedToken {
+        let directory = self.services.authenticator.tokens();
+        let mut listed = ListedToken { token: Arc::clone(token), issuers: Vec::new(), revoked_issuers: Vec::new() };
+        for issuer in token.issued_by.iter().flatten().filter(|issuer| self.may_list(&issuer.id)) {
+            let exists = directory.get_by_id(&issuer.id).is_some_and(|stored| issuer.is(&stored));
+            let ids = if exists { &mut listed.issuers } else { &mut listed.revoked_issuers };
+            ids.push(issuer.id.clone());
+        }
+        listed
     }
 
     /// Checks that each set of a scope is within that of one of the client's grants. S2 requires this even of a set

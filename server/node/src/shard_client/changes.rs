@@ -32,7 +32,7 @@ impl AuthorizedClient<'_> {
         let Some(change) = change else { return Ok(None) };
         let change = change.by(self.access.principal().map(Principal::as_str), self.access.source());
         // A revocation must be able to stop a token that uses up its issuer's rate. Each token has at most one.
-        let is_free = matches!(op, Op::RevokeToken { .. });
+        let is_free = matches!(op, Op::RevokeToken { .. } | Op::RevokeTokenAlone { .. });
         Ok(Some(Box::new(if is_free { change } else { change.admit(self.access.holder())? })))
     }
 }
@@ -67,9 +67,16 @@ pub(super) fn finish(change: Change, result: Result<&Reply, &Failure>) {
         Ok(Reply::Cluster(response)) => change.finish(!matches!(**response, ClusterResponse::Refused(_))),
         Ok(Reply::Coordinator(response)) => change.finish(!is_refusal(response)),
         Ok(Reply::CipherMismatch(..)) => change.finish(false),
+        Ok(Reply::TokensRevoked(ids)) => {
+            let named: Vec<_> = ids.iter().take(NAMED_TOKENS_MAX).map(model::TokenId::as_str).collect();
+            change.with_details(&json!({ "also_revoked": named, "also_revoked_count": ids.len() })).finish(true);
+        }
         Ok(_) => change.finish(true),
     }
 }
+
+/// The number of further tokens that the record of a revocation names. It only counts the rest.
+const NAMED_TOKENS_MAX: usize = 1_000;
 
 fn is_refusal(response: &CoordinatorResponse) -> bool {
     if let CoordinatorResponse::Groups(GroupResponse::PerItem(codes)) = response {
@@ -137,6 +144,9 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         // This is the token's entry in a listing, which has neither its secret nor anything derived from that.
         Op::IssueToken { token, .. } => {
             ("issue-access-token", json!({ "token": token.id.as_str(), "details": parsed(&access_token_info(token)) }))
+        }
+        Op::RevokeTokenAlone { id, .. } => {
+            ("revoke-access-token", json!({ "token": id.as_str(), "details": { "keep_issued": true } }))
         }
         Op::RevokeToken { id, .. } => ("revoke-access-token", json!({ "token": id.as_str() })),
         Op::Cluster(request) => return cluster_change(router, request),

@@ -1,6 +1,6 @@
 //! REST handlers for access tokens: issue, list and revoke.
 
-use api::query::ListQuery;
+use api::query::{ListQuery, RevokeQuery};
 use api::{ApiError, Code, json};
 use http::StatusCode;
 use model::TokenId;
@@ -28,7 +28,7 @@ impl ControlRequest<'_> {
     /// Handles DELETE `/access-tokens/{id}`.
     pub(crate) async fn revoke_token(&self, segment: &str) -> Result<HttpResponse, ApiError> {
         let id = TokenId::try_from(&*decode_segment(segment)?).map_err(|e| ApiError::new(Code::BadPath, e.0))?;
-        self.caller().revoke_token(id).await?;
+        self.caller().revoke_token(id, RevokeQuery::parse(self.query())?).await?;
         Ok(response::empty(StatusCode::NO_CONTENT))
     }
 }

@@ -20,7 +20,7 @@ pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; cha
 pub struct Exporter(Arc<Collect>);
 
 type Collect = dyn Fn(&mut MetricsPage<'_>) -> fmt::Result + Send + Sync;
-type ShowsBasin = dyn Fn(&str) -> bool + Send + Sync;
+type ShowsSeries = dyn Fn(&[(&str, String)]) -> bool + Send + Sync;
 
 impl Exporter {
     /// Creates an exporter that calls `collect` on each scrape.
@@ -30,14 +30,16 @@ impl Exporter {
 
     /// Returns the page with the current values.
     pub fn render(&self) -> String {
-        self.render_basins(|_| true)
+        self.render_filtered(|_| true)
     }
 
-    /// Like [`Self::render`], but omits each series whose label `basin` does not satisfy `shows_basin`.
-    pub fn render_basins(&self, shows_basin: impl Fn(&str) -> bool + Send + Sync + 'static) -> String {
+    /// Like [`Self::render`], but omits each series whose labels, as pairs of name and value, fail `shows_series`.
+    pub fn render_filtered(&self, shows_series: impl Fn(&[(&str, String)]) -> bool + Send + Sync + 'static) -> String {
         let mut registry = Registry::default();
-        registry
-            .register_collector(Box::new(Scrape { collect: Arc::clone(&self.0), shows_basin: Arc::new(shows_basin) }));
+        registry.register_collector(Box::new(Scrape {
+            collect: Arc::clone(&self.0),
+            shows_series: Arc::new(shows_series),
+        }));
         let mut page = String::new();
         text::encode(&mut page, &registry).expect("writing to a String cannot fail");
         page
@@ -47,7 +49,7 @@ impl Exporter {
 /// The page of a scrape in progress. Each metric may be written once.
 pub struct MetricsPage<'a> {
     encoder: DescriptorEncoder<'a>,
-    shows_basin: Arc<ShowsBasin>,
+    shows_series: Arc<ShowsSeries>,
 }
 
 impl MetricsPage<'_> {
@@ -58,17 +60,18 @@ impl MetricsPage<'_> {
 
     /// Writes a metric with one series for each item, which consists of the label values and the sample.
     ///
-    /// A series that names anything in a basin must have the label `basin`, which decides who may see it.
+    /// A series that names anything in a basin must have the label `basin`. That label, and `stream`, `consumer`
+    /// and `consumer_group`, decide who may see it.
     pub fn family<const N: usize>(
         &mut self,
         metric: &Metric<N>,
         series: impl IntoIterator<Item = ([impl ToString; N], impl Into<Sample>)>,
     ) -> fmt::Result {
-        let shows_basin = Arc::clone(&self.shows_basin);
+        let shows_series = Arc::clone(&self.shows_series);
         let mut encoder = self.describe(metric)?;
         for (values, sample) in series {
             let labels: Vec<_> = metric.labels.into_iter().zip(values.map(|value| value.to_string())).collect();
-            if labels.iter().all(|(label, value)| *label != "basin" || shows_basin(value)) {
+            if shows_series(&labels) {
                 sample.into().encode(metric.kind, &mut encoder.encode_family(&labels)?)?;
             }
         }
@@ -162,12 +165,12 @@ pub(super) fn seconds(us: u64) -> f64 {
 /// The collector of one scrape.
 struct Scrape {
     collect: Arc<Collect>,
-    shows_basin: Arc<ShowsBasin>,
+    shows_series: Arc<ShowsSeries>,
 }
 
 impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        (self.collect)(&mut MetricsPage { encoder, shows_basin: Arc::clone(&self.shows_basin) })
+        (self.collect)(&mut MetricsPage { encoder, shows_series: Arc::clone(&self.shows_series) })
     }
 }
 

@@ -2,26 +2,40 @@
 //!
 //! The worker that authenticated the request has already checked that the issuer may grant the new token's scope. See
 //! `docs/reference/s2-compatibility.md`.
+//!
+//! Each token stores its whole chain of issuers. A revocation therefore finds all descendants in one scan, and removes
+//! them with one operation. A revocation that keeps them need not rewrite any.
 
 use std::sync::Arc;
 
-use model::limits::TOKENS_MAX;
+use model::limits::{TOKEN_ID_BYTES_MAX, TOKENS_MAX};
 use model::planted_bugs::planted;
-use model::{AccessToken, GroupId, Rejected, TokenId, Unavailable};
+use model::token::{ISSUERS_MAX, Issuer, ROOT_ID};
+use model::{AccessToken, Feature, GroupId, Rejected, TokenId, Unavailable};
 
 use crate::event::{LastAdministrator, Reply, ReplyTo, TokenChange};
+use crate::shard::CONTROL_BYTES_MAX;
 use crate::shard::Dispatcher;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::step::Step;
-
 use crate::shard::log::space::WritePurpose;
+
+/// What a revocation does with the tokens that descend from the revoked one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Descendants {
+    Revoke,
+    Keep,
+}
+
+/// The size of a revocation of all tokens in bytes: each ID with its length.
+pub(crate) const REVOCATION_BYTES_MAX: usize = CONTROL_BYTES_MAX + TOKENS_MAX * (4 + TOKEN_ID_BYTES_MAX);
 
 impl Dispatcher {
     pub(crate) fn issue_token(
         &mut self,
         step: &mut Step<'_>,
         to: ReplyTo,
-        token: Arc<AccessToken>,
+        mut token: Arc<AccessToken>,
         issuer: Option<&AccessToken>,
     ) {
         if step.cx.is_draining {
@@ -35,6 +49,12 @@ impl Dispatcher {
                 known.is_some_and(|known| known.secret == issuer.secret && !known.is_expired(step.now.wall_ms));
             if !is_valid {
                 return step.fail(to, (Rejected::TokenNoLongerValid.into(), step.groups.metadata_apply_point(index)));
+            }
+        }
+        if step.groups.metadata().feature_level(step.cx).enables(Feature::TokenIssuers) {
+            match issuers_of_new_token(step, issuer) {
+                Ok(issuers) => Arc::make_mut(&mut token).issued_by = Some(issuers),
+                Err(rejected) => return step.fail(to, (rejected.into(), ApplyPoint::Immediate)),
             }
         }
         if let Err(failure) = self.check_token_policy(step, &token, issuer) {
@@ -75,35 +95,64 @@ impl Dispatcher {
         to: ReplyTo,
         id: &TokenId,
         last_administrator: LastAdministrator,
+        descendants: Descendants,
     ) {
         if step.cx.is_draining {
             return step.fail(to, (Unavailable::Draining.into(), ApplyPoint::Immediate));
         }
+        let now_ms = step.now.wall_ms;
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
-        match pending.tokens.get(&applied.tokens, id) {
-            (None, index) => {
-                step.fail(to, (Rejected::TokenNotFound(id.clone()).into(), step.groups.metadata_apply_point(index)))
-            }
-            (Some(token), _)
-                if last_administrator == LastAdministrator::Protected
-                    && token.is_administrator()
-                    && !token.is_expired(step.now.wall_ms)
-                    && !pending.tokens.has_other_administrator(&applied.tokens, id, step.now.wall_ms) =>
-            {
-                // The other administrator's revocation may be pending, so the rejection waits until that is durable.
-                let (_, index) = pending.tokens.count(&applied.tokens);
-                step.fail(
-                    to,
-                    (Rejected::LastAdministrator(id.clone()).into(), step.groups.metadata_apply_point(index)),
-                );
-            }
-            (Some(_), _) => {
-                if self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
-                    step.stage_token(TokenChange::Removed(id.clone()), Some((to, Reply::Done)));
-                }
-            }
+        let (token, index) = pending.tokens.get(&applied.tokens, id);
+        let Some(token) = token else {
+            return step
+                .fail(to, (Rejected::TokenNotFound(id.clone()).into(), step.groups.metadata_apply_point(index)));
+        };
+        // The pending tokens count too. One that is issued later finds its issuer revoked.
+        let is_revoked =
+            |other: &AccessToken| other.id == *id || (descendants == Descendants::Revoke && other.descends_from(token));
+        let revoked: Vec<_> = pending.tokens.all(&applied.tokens).filter(|other| is_revoked(other)).collect();
+        let (count, index) = pending.tokens.count(&applied.tokens);
+        step.cx.work.add(count as u64);
+        if last_administrator == LastAdministrator::Protected
+            && revoked.iter().any(|token| token.is_administrator() && !token.is_expired(now_ms))
+            && !pending.tokens.has_other_administrator(&applied.tokens, is_revoked, now_ms)
+        {
+            // The other administrator's revocation may be pending, so the rejection waits until that is durable.
+            let apply_point = step.groups.metadata_apply_point(index);
+            return step.fail(to, (Rejected::LastAdministrator(id.clone()).into(), apply_point));
+        }
+        let others: Vec<_> = revoked.iter().map(|other| &other.id).filter(|other| *other != id).cloned().collect();
+        if !self.may_use_space(step, GroupId::METADATA, WritePurpose::Reclaim, to) {
+            return;
+        }
+        if others.is_empty() {
+            step.stage_token(TokenChange::Removed(id.clone()), Some((to, Reply::Done)));
+        } else {
+            // A token has issuers only at a feature level that also has this operation and this reply.
+            let ids = std::iter::once(id).chain(&others).cloned().collect();
+            step.stage_token(TokenChange::RemovedAll(ids), Some((to, Reply::TokensRevoked(others))));
         }
     }
+}
+
+/// Returns [`AccessToken::issued_by`] for a token that `issuer` issues.
+fn issuers_of_new_token(step: &mut Step<'_>, issuer: Option<&AccessToken>) -> Result<Vec<Issuer>, Rejected> {
+    // Replacing the root token must not revoke all others.
+    let Some(issuer) = issuer.filter(|issuer| issuer.id.as_str() != ROOT_ID) else { return Ok(Vec::new()) };
+    let mut issuers = vec![Issuer { id: issuer.id.clone(), created_at_ms: issuer.created_at_ms }];
+    issuers.extend(issuer.issued_by.iter().flatten().cloned());
+    if issuers.len() > ISSUERS_MAX {
+        let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
+        let exists = |it: &Issuer| pending.tokens.get(&applied.tokens, &it.id).0.is_some_and(|token| it.is(token));
+        let revoked = issuers.iter().position(|it| !exists(it)).ok_or_else(|| {
+            Rejected::Invalid(format!(
+                "the issuing token descends from {ISSUERS_MAX} others, which is the limit; issue the new token with \
+                 one of those, or revoke one of them with `--keep-issued`"
+            ))
+        })?;
+        issuers.remove(revoked);
+    }
+    Ok(issuers)
 }
 
 #[cfg(test)]

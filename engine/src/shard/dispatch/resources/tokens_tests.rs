@@ -167,3 +167,97 @@ fn last_administrator_token_cannot_be_revoked() {
     assert!(matches!(rig.request(revoke(id("b"))), Reply::Done));
     assert!(ids(&rig).is_empty());
 }
+
+fn stored(rig: &Rig, name: &str) -> Arc<AccessToken> {
+    Arc::clone(rig.shard.groups.metadata().applied.tokens.get(&id(name)).expect("the token exists"))
+}
+
+fn issue_by(rig: &Rig, issuer: &str, name: &str) -> Op {
+    Op::IssueToken { token: token(name, None), issuer: Some(stored(rig, issuer)) }
+}
+
+/// Returns a shard with the latest formats, in which each of these tokens has issued the next.
+fn rig_with_chain(names: &[&str]) -> Rig {
+    let mut rig = Rig::new();
+    rig.step(crate::event::Event::FeatureLevel(model::FeatureLevel::LATEST));
+    rig.request(issue(token(names[0], None)));
+    for pair in names.windows(2) {
+        assert!(matches!(rig.request(issue_by(&rig, pair[0], pair[1])), Reply::Done));
+    }
+    rig
+}
+
+fn revoke_alone(name: &str) -> Op {
+    Op::RevokeTokenAlone { id: id(name), last_administrator: LastAdministrator::Revocable }
+}
+
+#[test]
+fn a_revocation_includes_descendants_that_are_still_being_issued() {
+    let mut rig = rig_with_chain(&["a", "b", "c"]);
+    let early = rig.send(issue_by(&rig, "c", "early"));
+    let late = issue_by(&rig, "c", "late");
+    let revoked = rig.send(revoke(id("b")));
+    let late = rig.send(late);
+    rig.settle();
+    assert!(matches!(rig.replies[&early], Reply::Done));
+    assert!(matches!(&rig.replies[&revoked], Reply::TokensRevoked(ids) if *ids == [id("early"), id("c")]));
+    assert_eq!(rejected(rig.replies.remove(&late).expect("the request has a reply")), Rejected::TokenNoLongerValid);
+    let (rig, _) = Rig::recover(rig.disk).expect("intact");
+    assert_eq!(ids(&rig), ["a"]);
+}
+
+#[test]
+fn a_kept_token_belongs_to_its_remaining_issuers_and_not_to_a_namesake() {
+    let mut rig = rig_with_chain(&["a", "b", "c"]);
+    rig.request(revoke_alone("b"));
+    rig.request(issue(AccessToken { created_at_ms: 6, ..AccessToken::clone(&token("b", None)) }.into()));
+    assert!(matches!(rig.request(revoke(id("b"))), Reply::Done));
+    assert_eq!(ids(&rig), ["a", "c"]);
+    rig.request(revoke(id("a")));
+    assert!(ids(&rig).is_empty());
+}
+
+#[test]
+fn revoking_the_root_token_revokes_no_other() {
+    let mut rig = rig_with_chain(&["root", "a"]);
+    rig.request(revoke(id("root")));
+    assert_eq!(ids(&rig), ["a"]);
+}
+
+#[test]
+fn a_revocation_must_leave_an_administrator_that_does_not_descend_from_the_token() {
+    let mut rig = rig_with_chain(&["a", "b"]);
+    let last_administrator = LastAdministrator::Protected;
+    let reply = rig.request(Op::RevokeToken { id: id("a"), last_administrator });
+    assert_eq!(rejected(reply), Rejected::LastAdministrator(id("a")));
+    rig.request(Op::RevokeTokenAlone { id: id("a"), last_administrator });
+    assert_eq!(ids(&rig), ["b"]);
+}
+
+#[test]
+fn only_valid_issuers_count_towards_the_length_of_a_chain() {
+    let mut rig = rig_with_chain(&["0", "1", "2", "3", "4", "5", "6", "7", "8"]);
+    assert!(matches!(rejected(rig.request(issue_by(&rig, "8", "9"))), Rejected::Invalid(_)));
+    rig.request(revoke_alone("4"));
+    assert!(matches!(rig.request(issue_by(&rig, "8", "9")), Reply::Done));
+    rig.request(revoke(id("0")));
+    assert!(ids(&rig).is_empty());
+}
+
+#[test]
+#[ignore = "slow"]
+fn one_revocation_removes_the_largest_number_of_tokens() {
+    let mut rig = rig_with_chain(&["issuer"]);
+    rig.no_invariant_checks = true;
+    for n in 1..TOKENS_MAX {
+        rig.send(issue_by(&rig, "issuer", &format!("{n:096}")));
+        if n.is_multiple_of(100) {
+            rig.settle();
+        }
+    }
+    rig.settle();
+    rig.no_invariant_checks = false;
+    assert!(matches!(rig.request(revoke(id("issuer"))), Reply::TokensRevoked(ids) if ids.len() == TOKENS_MAX - 1));
+    let (rig, _) = Rig::recover(rig.disk).expect("intact");
+    assert!(ids(&rig).is_empty());
+}

@@ -10,7 +10,6 @@
 use model::Backoff;
 use tiering::catalogs::CatalogObject;
 
-use crate::event::TokenChange;
 use crate::stream::op::ControlOp;
 use crate::stream::positions::ConsumerOp;
 
@@ -86,7 +85,7 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::PurgeBasin { .. }
         | ControlOp::DropRows { .. } => true,
         ControlOp::ChangeRows(changes) => changes.iter().any(|(_, value)| value.is_none()),
-        ControlOp::ChangeToken(change) => matches!(change, TokenChange::Removed(_)),
+        ControlOp::ChangeToken(change) => change.added().is_none(),
         ControlOp::ChangeConsumer(_, change) => matches!(change, ConsumerOp::Update(None)),
         ControlOp::CreateStream { .. }
         | ControlOp::ConfigureStream { .. }

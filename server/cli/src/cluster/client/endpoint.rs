@@ -22,7 +22,7 @@ use super::retry::{retry_while, retry_while_unavailable};
 
 /// The advice for a command that has failed because the cluster is unavailable.
 pub(super) const NO_QUORUM_HINT: &str = "the cluster may have no quorum. To see its status without a quorum or a \
-    token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT`";
+    token, pass the --peer-listen address of a running node: `millrace cluster status ADDRESS:PORT --data DIRECTORY`";
 
 /// A client of the admin API.
 pub(crate) struct EndpointClient {

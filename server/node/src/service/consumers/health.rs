@@ -8,10 +8,10 @@ use std::sync::Arc;
 use api::admin::{UnhealthyConsumer, UnhealthyConsumers};
 use model::Operation;
 use model::consumer::ConsumerLag;
-use model::grant::AccessTarget;
 use registry::{Consumer, ConsumerState};
 
 use crate::auth::Access;
+use crate::auth::reach::Reach;
 use crate::service::{Caller, Services};
 
 /// The active consumers of all basins, with their lag.
@@ -29,16 +29,17 @@ impl Services {
 }
 
 impl Caller<'_> {
-    /// Returns the unhealthy consumers in the basins whose metrics the client may see.
+    /// Returns the unhealthy consumers of the streams whose metrics the client may see.
     #[must_use]
     pub fn unhealthy_consumers(&self, survey: &ConsumerSurvey) -> UnhealthyConsumers {
         let mut consumers = Vec::new();
         let mut partial = false;
+        let reach = Reach::of(self.access, &[Operation::AccountMetrics]);
         for (consumer, lag) in &survey.0 {
             let basin = self.services.router.basins().get_by_id(consumer.basin);
             let Some(basin) = basin.filter(|basin| basin.deleted_at_ms.is_none()) else { continue };
             let Some((name, _)) = self.relative_names(consumer) else { continue };
-            if !self.access.permits(Operation::AccountMetrics, AccessTarget::basin(&basin.name)) {
+            if !reach.covers(&basin.name, consumer.prefix.as_str()) {
                 continue;
             }
             partial |= lag.is_partial;

@@ -176,10 +176,12 @@ pub(super) fn access_tokens(method: &Method) -> OperationSpec {
 }
 
 pub(super) fn access_token() -> OperationSpec {
-    let description = "Takes effect immediately: the token can make no further request, and its open sessions end.";
+    let description = "Takes effect immediately: the token can make no further request, and its open sessions end. \
+        The same holds for the tokens that it has issued, and for theirs.";
     OperationSpec::new(TOKENS, "revoke_access_token", "Revoke an access token", description)
+        .query(api::query::RevokeQuery::parameters())
         .empty_response(204, "The token is revoked.")
-        .errors(&[BadPath, AccessTokenNotFound])
+        .errors(&[BadPath, BadQuery, AccessTokenNotFound, Invalid])
 }
 
 pub(super) fn grants(method: &Method) -> OperationSpec {
