@@ -23,7 +23,6 @@ mod registry;
 mod repair;
 pub mod restore;
 mod storage_class;
-mod storage_class;
 pub(crate) mod streams;
 pub mod token_activity;
 pub(crate) mod tokens;
@@ -70,8 +69,6 @@ pub struct Services {
     pub location: Arc<str>,
     /// The available storage classes, with the default first.
     pub storage_classes: Arc<[&'static str]>,
-    /// True if a request may name a storage class that is not available, whose streams are then stored as Native.
-    pub allows_native_fallback: bool,
     /// True if a request may name a storage class that is not available, whose streams are then stored as Native.
     pub allows_native_fallback: bool,
     /// True if this node serves the Kafka API.
