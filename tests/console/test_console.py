@@ -82,7 +82,9 @@ def run_in_chromium(suite, folder, driver, arguments=(), environment=None):
         run_suite(suite, targets | (environment or {}))
 
 
-@pytest.mark.parametrize("suite", ["injection", *(pytest.param(name, marks=pytest.mark.full) for name in FULL_SUITES)])
+@pytest.mark.parametrize(
+    "suite", ["injection", "forms", *(pytest.param(name, marks=pytest.mark.full) for name in FULL_SUITES)]
+)
 def test_in_chromium(suite, tmp_path, driver):
     run_in_chromium(suite, tmp_path, driver)
 

@@ -120,6 +120,8 @@ browserTest("a shorter retention needs confirmation, and a partition's page cann
   await page.open("/topics/retained?tab=settings");
   await page.field("retention.ms").fill("30d");
   await page.button("Save").click();
+  await page.sees("retention.ms changes from forever to 30d");
+  await confirm(page, "retained");
   await eventually(() => page.field("retention.ms").getAttribute("placeholder"), "Default");
   await page.field("retention.ms").fill("1h");
   await page.button("Save").click();

@@ -8,7 +8,7 @@ import { build } from "esbuild";
 import avro from "../../../server/console/node_modules/avsc/lib/index.js";
 
 const MODULES = ["lib/bytes", "lib/format", "lib/json", "lib/shell", "lib/units", "records/buffer", "records/record"];
-MODULES.push("avro/decode", "kafka/config");
+MODULES.push("avro/decode", "kafka/config", "streams/config");
 const contents = MODULES.map((name) => `export * from "./${name}";`).join("");
 const resolveDir = join(import.meta.dirname, "../../../server/console/src");
 const { outputFiles } = await build({ stdin: { contents, resolveDir }, bundle: true, format: "esm", write: false });
@@ -118,4 +118,43 @@ test("exactly the topic changes that may delete records need confirmation", () =
   assert.equal(lossesCount({ "retention.ms": "-1" }, {}, ["retention.ms"]), 1);
   assert.equal(lossesCount({ "cleanup.policy": "compact" }, {}, ["cleanup.policy"]), 1);
   assert.equal(lossesCount({ "cleanup.policy": "compact" }, { "retention.ms": "1" }), 0);
+});
+
+test("a configured duration is never rounded", () => {
+  const shown = [255_600, 604_800, 150, "18446744073709551615"].map((seconds) => lib.formatPeriod(seconds));
+  assert.deepEqual(shown, ["71 hours", "7 days", "150 seconds", "18,446,744,073,709,551,615 seconds"]);
+  assert.equal(lib.formatPeriod(1500, "millisecond"), "1,500 milliseconds");
+});
+
+/** Returns the values of a stream's form after the user has typed `edits`. */
+function valuesAfter(form, edits) {
+  const texts = { ...form.texts, ...edits };
+  return Object.assign((name) => texts[name] ?? "", { all: (name) => [texts[name]] });
+}
+
+test("a stream's form sends only the fields that were edited", () => {
+  const compaction = { key_header: "a\nb", min_lag_ms: "18446744073709551615" };
+  const form = lib.streamForm({ retention_bytes: 0, compaction, storage_class: "express" });
+  const sent = (edits) => lib.toJson(lib.streamChanges(form, valuesAfter(form, edits)));
+  assert.deepEqual([form.texts.age, form.texts.bytes, form.texts.key_header], ["7d", "0B", "ab"]);
+  assert.equal(sent({}), "{}");
+  assert.equal(sent({ uncapped: "true" }), '{"timestamping":{"uncapped":true}}');
+  assert.equal(sent({ bytes: "" }), '{"retention_bytes":"unlimited"}');
+  assert.equal(sent({ key_header: "c" }), '{"compaction":{"min_lag_ms":18446744073709551615,"key_header":"c"}}');
+});
+
+test("exactly the stream changes that may delete data need confirmation", () => {
+  const lossesCount = (config, edits, more) => {
+    const form = { ...lib.streamForm({ retention_policy: { infinite: {} }, ...config }), ...more };
+    return lib.streamLosses(form, valuesAfter(form, edits)).length;
+  };
+  const limited = { retention_policy: { age: 60 }, retention_bytes: 1024, delete_on_empty: { min_age_secs: 60 } };
+  assert.equal(lossesCount(limited, { age: "", bytes: "", empty: "" }), 0);
+  assert.equal(lossesCount(limited, { age: "61s", bytes: "1025B", empty: "61s" }), 0);
+  assert.equal(lossesCount(limited, { age: "59s", bytes: "1023B", empty: "59s" }), 3);
+  assert.equal(lossesCount({}, { age: "9999d", bytes: "1TiB", empty: "1d", key_header: "id" }), 4);
+  assert.equal(lossesCount({ retention_bytes: 0 }, { bytes: "1B" }), 0);
+  const compacted = { compaction: { key_header: "id" } };
+  assert.equal(lossesCount(compacted, { key_header: "" }), 0);
+  assert.equal(lossesCount(compacted, { key_header: "" }, { basinCompacts: undefined }), 1);
 });

@@ -10,7 +10,7 @@ browserTest("a new user creates a basin and a stream, and sees a record", async 
   await page.field("Name").fill("my-first-basin");
   await page.submit();
   await page.sees("millrace stream create my-first-basin/greetings");
-  await page.sees("New streams keep their records for 7 days.");
+  await page.sees("New streams keep their records forever.");
   assert.equal((await api("GET", "/basins/my-first-basin")).create_stream_on_append, true);
 
   await page.button("Create stream").click();
@@ -78,14 +78,14 @@ browserTest("saving a configuration changes only the edited fields", async (page
 
   await page.open(`/basins/${stream.basin}?tab=settings`);
   await page.field("Create a stream on its first read").check();
-  await page.field("Retention time").fill("forever");
+  await page.field("Retention time").fill("71h");
   await page.button("Save").click();
   await page.sees("Saved the configuration");
-  await page.sees("New streams keep their records forever.");
+  await page.sees("New streams keep their records for 71 hours.");
   const basin = await api("GET", `/basins/${stream.basin}`);
   assert.deepEqual(
     [basin.create_stream_on_read, basin.default_stream_config.retention_policy],
-    [true, { infinite: {} }],
+    [true, { age: 255_600 }],
   );
 });
 

@@ -1,6 +1,6 @@
 // Topic settings: the parsing of what users type, and the changes that delete records.
 
-import { BYTES, SECONDS, parseQuantity, quantityText } from "../lib/units";
+import { BYTES, SECONDS, isForever, isUnlimited, parseQuantity, quantityText } from "../lib/units";
 
 export interface Setting {
   name: string;
@@ -19,7 +19,8 @@ export interface Changes {
 /** Returns the value for the API. Unlike Kafka, this also accepts units, such as `7d`, `10GiB` and `forever`. */
 export function parseSetting(name: string, typed: string): string {
   const text = typed.trim();
-  if (name === "retention.ms" && text.toLowerCase() === "forever") return "-1";
+  if (name === "retention.ms" && isForever(text)) return "-1";
+  if (name === "retention.bytes" && isUnlimited(text)) return "-1";
   if (!/^\d.*[a-z]$/i.test(text)) return text;
   if (name.endsWith(".ms")) return String(parseQuantity(text, SECONDS, name) * 1000n);
   return name.endsWith(".bytes") ? String(parseQuantity(text, BYTES, name)) : text;
@@ -28,18 +29,24 @@ export function parseSetting(name: string, typed: string): string {
 /** Returns the text that `parseSetting` turns into the value, with a unit if possible. */
 export function settingText({ name, value }: Pick<Setting, "name" | "value">): string {
   if (name === "retention.ms" && value === "-1") return "forever";
+  if (name === "retention.bytes" && value === "-1") return "unlimited";
   if (!value || !/^[1-9]\d*$/.test(value)) return value ?? "";
   if (name.endsWith(".ms") && value.endsWith("000")) return quantityText(value.slice(0, -3), SECONDS);
   return name.endsWith(".bytes") && BigInt(value) % 1024n === 0n ? quantityText(value, BYTES) : value;
 }
 
-/** Returns the differences between the settings and the texts of their fields. An empty field selects the default. */
+/** Returns the text with which the field of a setting starts. A text field drops line breaks. */
+export function initialText(setting: Setting): string {
+  return setting.is_default ? "" : settingText(setting).replace(/[\r\n]/g, "");
+}
+
+/** Returns the settings whose fields the user has changed. An emptied field selects the default. */
 export function changesOf(settings: Setting[], text: (name: string) => string): Changes {
   const changes: Changes = { set: {}, reset: [] };
-  for (const { name, value, is_default: isDefault } of settings) {
+  for (const { name, is_default: isDefault } of settings.filter((it) => text(it.name) !== initialText(it))) {
     const wanted = parseSetting(name, text(name));
-    if (wanted === "" && !isDefault) changes.reset.push(name);
-    if (wanted !== "" && (isDefault || wanted !== value)) changes.set[name] = wanted;
+    if (wanted !== "") changes.set[name] = wanted;
+    else if (!isDefault) changes.reset.push(name);
   }
   return changes;
 }
@@ -69,7 +76,8 @@ export function lossesOf(settings: Setting[], { set, reset }: Changes): string[]
     ...added.map(([, effect]) => effect),
     ...lowered.map(([name]) => {
       const [from, to] = [before(name), set[name]].map((value) => value && settingText({ name, value }));
-      return `${name} changes from ${from} to ${to ?? "its default"}. Records beyond the new limit will be deleted.`;
+      if (to === undefined) return `${name} changes from ${from} to its default. If that is lower, it deletes records.`;
+      return `${name} changes from ${from} to ${to}. Records beyond the new limit will be deleted.`;
     }),
   ];
 }

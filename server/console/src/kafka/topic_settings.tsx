@@ -12,7 +12,7 @@ import { Card } from "../ui/layout";
 import { toast } from "../ui/toast";
 import { topicRequest, type TopicRef } from "./api";
 import { kafkaLink, topicTarget } from "./common";
-import { changesOf, lossesOf, settingText, type Setting } from "./config";
+import { changesOf, initialText, lossesOf, settingText, type Setting } from "./config";
 
 const COMMON_SETTINGS = ["retention.ms", "retention.bytes", "cleanup.policy", "compression.type"];
 
@@ -83,12 +83,18 @@ function Fields({ settings }: { settings: Setting[] }) {
         <TextField
           label={setting.name}
           name={setting.name}
-          initial={setting.is_default ? "" : settingText(setting)}
-          placeholder={setting.is_default ? settingText(setting) || "Not set" : "Default"}
+          initial={initialText(setting)}
+          placeholder={placeholderOf(setting)}
           disabled={setting.is_read_only}
           hint={setting.description?.replaceAll("`", "") ?? "This setting has no effect."}
         />
       ))}
     </div>
   );
+}
+
+/** Returns what the field of a setting means while it is empty. */
+function placeholderOf(setting: Setting): string {
+  if (setting.is_default) return settingText(setting) || "Not set";
+  return setting.value ? "Default" : "Empty";
 }

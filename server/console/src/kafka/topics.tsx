@@ -66,6 +66,8 @@ function CreateDialog({ basin, close }: { basin: string; close: () => void }) {
   const request = (values: FormValues): ApiRequest => {
     const named = ["cleanup.policy", "retention.ms", "retention.bytes"].map((name) => [name, values(name)] as const);
     const settings = [...named.filter(([, text]) => text.trim()), ...parseLines(values("other"))];
+    const repeated = settings.find(([name], index) => settings.findIndex(([other]) => other === name) < index);
+    if (repeated) throw new Error(`The setting ${repeated[0]} is given twice.`);
     const body = {
       name: values("name"),
       partitions_count: values("count") ? parseInteger(values("count"), "The number of partitions") : undefined,
@@ -81,7 +83,12 @@ function CreateDialog({ basin, close }: { basin: string; close: () => void }) {
       <div class="columns">
         <TextField label="Partitions" name="count" placeholder="Default" hint="They can be added, but not removed." />
         <SelectField label="Cleanup policy" name="cleanup.policy" options={POLICIES} />
-        <TextField label="Retention time" name="retention.ms" placeholder="7d" hint="Such as 12h, 30d or forever." />
+        <TextField
+          label="Retention time"
+          name="retention.ms"
+          placeholder="Server’s default"
+          hint="Such as 12h, 30d or forever."
+        />
         <TextField label="Retention size" name="retention.bytes" placeholder="No limit" hint="For each partition." />
       </div>
       <MoreFields title="Other settings">

@@ -2,7 +2,7 @@
 
 import { GitCommitHorizontal } from "lucide-preact";
 import { usePermissions } from "../api/identity";
-import { MISSING, formatAge, formatDuration, formatNumber, formatTime, type U64 } from "../lib/format";
+import { MISSING, formatAge, formatNumber, formatPeriod, formatTime, type U64 } from "../lib/format";
 import { Empty, NotPermitted } from "../ui/feedback";
 import { Badge, Name } from "../ui/layout";
 import { Listing } from "../ui/listing";
@@ -40,7 +40,10 @@ export function TransactionsPage() {
     { title: "Transactional ID", cell: (transaction) => <Producer {...transaction} /> },
     { title: "State", cell: ({ state }) => <Badge>{state}</Badge> },
     { title: "Started", cell: (transaction) => <Started {...transaction} /> },
-    { title: "Timeout", cell: ({ timeout_ms }) => <span class="nowrap">{formatDuration(timeout_ms / 1000)}</span> },
+    {
+      title: "Timeout",
+      cell: ({ timeout_ms }) => <span class="nowrap">{formatPeriod(timeout_ms, "millisecond")}</span>,
+    },
     { title: "Topics", cell: ({ topics }) => links("topics", topics) },
     { title: "Consumer groups", cell: ({ groups }) => links("groups", groups) },
     { title: "Partitions", kind: "number", cell: (transaction) => formatNumber(transaction.partitions_count) },

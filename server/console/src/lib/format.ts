@@ -36,7 +36,15 @@ export function formatMicroseconds(us: number): string {
   return us < 1e6 ? `${threeDigits.format(us / 1e3)} ms` : `${threeDigits.format(us / 1e6)} s`;
 }
 
-/** Returns a duration in its largest whole unit, such as "3 hours". */
+/** Returns a configured duration without rounding, such as "71 hours". */
+export function formatPeriod(count: U64, unit: "second" | "millisecond" = "second"): string {
+  const sizes = { day: 86_400_000n, hour: 3_600_000n, minute: 60_000n, second: 1000n, millisecond: 1n };
+  const ms = BigInt(count) * sizes[unit];
+  const [noun, size] = Object.entries(sizes).find(([, size]) => ms % size === 0n)!;
+  return formatCount(ms / size, noun);
+}
+
+/** Returns a measured duration, rounded down to its largest whole unit, such as "3 hours". */
 export function formatDuration(seconds: U64): string {
   const value = Math.max(0, Number(seconds));
   const units = { day: 86_400, hour: 3600, minute: 60 };

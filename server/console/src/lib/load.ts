@@ -10,6 +10,11 @@ export interface Loaded<T> {
   reload(): void;
 }
 
+/** Returns true until the first attempt has succeeded or failed. */
+export function isLoading({ data, error }: Loaded<unknown>): boolean {
+  return data === undefined && !error;
+}
+
 /**
  * Calls `load` whenever `key` changes, and then every `intervalMs` while the tab is visible.
  * Loads nothing if `load` is false. The result for another key is never returned.

@@ -14,6 +14,16 @@ export const BYTES: Units = {
   example: "500MiB or 10GiB",
 };
 
+/** Returns true for a word that means a retention without a time limit. `infinite` is that of the commands. */
+export function isForever(text: string): boolean {
+  return /^\s*(infinite|forever)\s*$/i.test(text);
+}
+
+/** Returns true for the word that means no size limit. */
+export function isUnlimited(text: string): boolean {
+  return /^\s*unlimited\s*$/i.test(text);
+}
+
 /** Parses an unsigned 64-bit integer, which may contain thousands separators. */
 export function parseInteger(text: string, label: string): bigint {
   const digits = text.trim().replaceAll(",", "");

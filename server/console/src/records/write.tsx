@@ -78,7 +78,9 @@ export function FenceDialog({ source, close }: WriteProps) {
   const finish = (_: unknown, values: FormValues) => toast(`${values("token") ? "Set" : "Cleared"} the fencing token`);
   return (
     <RequestDialog title="Fence the stream" submit="Fence" request={request} close={close} onDone={finish}>
-      <p>Appends that send another fencing token will fail. Appends that send none still succeed.</p>
+      <p>
+        Appends that send another fencing token will fail. Appends that send none still succeed, unless a lease is held.
+      </p>
       <TextField label="New fencing token" name="token" maxLength={36} hint="Leave it empty to clear the token." />
     </RequestDialog>
   );

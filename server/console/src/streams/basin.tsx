@@ -13,12 +13,13 @@ import { Consumers, CreateConsumer } from "../subscriptions/consumers";
 import { LiveView, useFollowablePrefix } from "../subscriptions/live";
 import { Action } from "../ui/button";
 import { RequestDialog } from "../ui/dialog";
-import { Empty } from "../ui/feedback";
+import { Await, Empty } from "../ui/feedback";
 import { MoreFields, TextField, type FormValues } from "../ui/fields";
 import { Age, Badge, Name, Page, Tabs } from "../ui/layout";
 import { Listing, useListPage } from "../ui/listing";
 import type { Column } from "../ui/table";
-import { BasinFields, StreamFields, basinChanges, streamChanges, type BasinConfig } from "./config";
+import { basinChanges, newStreamForm, streamChanges, streamForm, type BasinConfig } from "./config";
+import { BasinFields, StreamFields, useBasinConfig } from "./config_fields";
 import { OpenByName } from "./open_by_name";
 import { useBasinRetention } from "./retention";
 import { Settings } from "./settings";
@@ -31,11 +32,12 @@ interface Stream {
 }
 
 export function BasinPage({ basin }: { basin: string }) {
+  const formOf = (config: BasinConfig) => streamForm(config.default_stream_config ?? {});
   const fields = (config: BasinConfig) => (
     <>
       <BasinFields config={config} />
       <h3>Defaults for new streams</h3>
-      <StreamFields config={config.default_stream_config ?? {}} />
+      <StreamFields form={formOf(config)} />
     </>
   );
   const parent = link(["basins"]);
@@ -45,7 +47,7 @@ export function BasinPage({ basin }: { basin: string }) {
     <Settings
       noun="basin"
       target={{ basin }}
-      changes={basinChanges}
+      changes={(config: BasinConfig, values) => basinChanges(config, formOf(config), values)}
       onSaved={retention.reload}
       {...{ resource, fields, parent }}
     />
@@ -119,24 +121,30 @@ function useTails(basin: string, streams: Stream[]): Map<string, Position> | und
 }
 
 function CreateStream({ basin }: { basin: string }) {
-  const request = (values: FormValues): ApiRequest => ({
-    method: "POST",
-    path: ["streams"],
-    basin,
-    body: { stream: values("name"), config: streamChanges({}, values) },
-  });
-  const onDone = ({ name }: Stream) => navigate(streamLink(basin, name));
-  const dialog = (close: () => void) => (
-    <RequestDialog title="Create a stream" submit="Create" request={request} close={close} onDone={onDone}>
-      <TextField label="Name" name="name" required hint="Use slashes to organise streams, as in orders/eu." />
-      <MoreFields title="Override the basin’s defaults">
-        <StreamFields config={{}} />
-      </MoreFields>
-    </RequestDialog>
-  );
+  const dialog = (close: () => void) => <CreateStreamDialog basin={basin} close={close} />;
   return (
     <Action kind="primary" icon={Plus} operation="create-stream" target={{ basin }} dialog={dialog}>
       Create stream
     </Action>
+  );
+}
+
+function CreateStreamDialog({ basin, close }: { basin: string; close: () => void }) {
+  const defaults = useBasinConfig(basin);
+  const form = newStreamForm(defaults.data ?? undefined);
+  const request = (values: FormValues): ApiRequest => ({
+    method: "POST",
+    path: ["streams"],
+    basin,
+    body: { stream: values("name"), config: streamChanges(form, values) },
+  });
+  const onDone = ({ name }: Stream) => navigate(streamLink(basin, name));
+  return (
+    <RequestDialog title="Create a stream" submit="Create" request={request} close={close} onDone={onDone}>
+      <TextField label="Name" name="name" required hint="Use slashes to organise streams, as in orders/eu." />
+      <MoreFields title="Override the basin’s defaults">
+        <Await loaded={defaults}>{() => <StreamFields form={form} />}</Await>
+      </MoreFields>
+    </RequestDialog>
   );
 }

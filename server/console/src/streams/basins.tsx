@@ -12,7 +12,8 @@ import { MoreFields, TextField, type FormValues } from "../ui/fields";
 import { Age, Badge, Name, Page } from "../ui/layout";
 import { Listing, useListPage } from "../ui/listing";
 import type { Column } from "../ui/table";
-import { BasinFields, StreamFields, basinChanges } from "./config";
+import { basinChanges, newBasinForm } from "./config";
+import { BasinFields, StreamFields } from "./config_fields";
 import { OpenByName } from "./open_by_name";
 
 interface Basin {
@@ -56,10 +57,11 @@ export function BasinsPage() {
 }
 
 export function CreateBasin() {
+  const form = newBasinForm();
   const request = (values: FormValues): ApiRequest => ({
     method: "POST",
     path: ["basins"],
-    body: { basin: values("name"), config: basinChanges({}, values) },
+    body: { basin: values("name"), config: basinChanges({}, form, values) },
   });
   const onDone = ({ name }: Basin) => navigate(basinLink(name));
   const rule = "8 to 48 lowercase letters, digits and hyphens.";
@@ -75,7 +77,7 @@ export function CreateBasin() {
       />
       <BasinFields config={{ create_stream_on_append: true }} />
       <MoreFields title="Defaults for new streams">
-        <StreamFields config={{}} />
+        <StreamFields form={form} />
       </MoreFields>
     </RequestDialog>
   );

@@ -3,7 +3,7 @@
 import { send } from "../api/http";
 import { usePermissions } from "../api/identity";
 import type { Position } from "../api/records";
-import { formatBytes, formatDuration, formatNumber, printable, type U64 } from "../lib/format";
+import { formatBytes, formatNumber, formatPeriod, printable, type U64 } from "../lib/format";
 import { useLoad } from "../lib/load";
 import { Await, NotPermitted } from "../ui/feedback";
 import { Age, Badge, Card, Facts, Name, Stat } from "../ui/layout";
@@ -48,11 +48,17 @@ const REPLICA_COLUMNS: Column<Replica>[] = [
   { title: "Lag in entries", kind: "number", cell: (replica) => formatNumber(replica.lag_entries) },
 ];
 
-export function Description({ basin, stream }: { basin: string; stream: string }) {
+/** Loads the description of a stream, unless the user lacks the operation `missing`. */
+export function useDescription(basin: string, stream: string, intervalMs?: number) {
   const can = usePermissions();
   const missing = ["get-stream-config", "check-tail"].find((operation) => !can(operation, { basin, stream }));
   const request = { path: ["streams", stream, "description"], basin };
-  const loaded = useLoad(!missing && ((signal) => send<StreamDescription>(request, signal)), [request], REFRESH_MS);
+  const loaded = useLoad(!missing && ((signal) => send<StreamDescription>(request, signal)), [request], intervalMs);
+  return { missing, loaded };
+}
+
+export function Description({ basin, stream }: { basin: string; stream: string }) {
+  const { missing, loaded } = useDescription(basin, stream, REFRESH_MS);
   if (missing) return <NotPermitted operation={missing} />;
   return (
     <Await loaded={loaded}>
@@ -72,7 +78,10 @@ export function Description({ basin, stream }: { basin: string; stream: string }
 }
 
 function Summary({ first_seq_num, tail, stored_bytes, retention, ...description }: StreamDescription) {
-  const limits = [retention.bytes && `At most ${formatBytes(retention.bytes)}`, retention.compacted && "Compacted"];
+  const limits = [
+    retention.bytes !== null && `At most ${formatBytes(retention.bytes)}`,
+    retention.compacted && "Compacted",
+  ];
   return (
     <div class="stats">
       <Stat label="Tail" note={`The stream starts at ${formatNumber(first_seq_num)}`}>
@@ -82,7 +91,7 @@ function Summary({ first_seq_num, tail, stored_bytes, retention, ...description 
         {formatBytes(stored_bytes)}
       </Stat>
       <Stat label="Retention" note={limits.filter(Boolean).join(" · ") || "No size limit"}>
-        {retention.age_secs === null ? "Forever" : formatDuration(retention.age_secs)}
+        {retention.age_secs === null ? "Forever" : formatPeriod(retention.age_secs)}
       </Stat>
       <Stat label="Storage class" note={["Created ", <Age at={description.created_at} />]}>
         {printable(description.storage_class)}

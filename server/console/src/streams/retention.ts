@@ -2,12 +2,9 @@
 
 import { send } from "../api/http";
 import { usePermissions } from "../api/identity";
-import { formatDuration } from "../lib/format";
+import { formatPeriod } from "../lib/format";
 import { useLoad, type Loaded } from "../lib/load";
-import type { BasinConfig, StreamConfig } from "./config";
-
-/** The retention of a configuration that sets none: seven days. */
-const DEFAULT_POLICY = { age: 604_800 };
+import { retentionOf, type BasinConfig, type StreamConfig } from "./config";
 
 export function useBasinRetention(basin: string): Loaded<string> {
   const load = async (signal: AbortSignal) => {
@@ -25,9 +22,10 @@ export function useStreamRetention(basin: string, stream: string, exists: boolea
   return useLoad(usePermissions()("get-stream-config", { basin, stream }) && exists && load, [basin, stream]);
 }
 
-function period({ retention_policy, retention_bytes, compaction }: StreamConfig): string {
-  const policy = retention_policy ?? DEFAULT_POLICY;
-  const time = "age" in policy ? `for ${formatDuration(policy.age)}` : "forever";
-  const limits = [retention_bytes && "the size limit", compaction && "compaction"].filter(Boolean);
+function period(config: StreamConfig): string {
+  const { retention_bytes, compaction } = config;
+  const policy = retentionOf(config);
+  const time = "age" in policy ? `for ${formatPeriod(policy.age)}` : "forever";
+  const limits = [retention_bytes !== undefined && "the size limit", compaction && "compaction"].filter(Boolean);
   return limits.length > 0 ? `${time}, unless ${limits.join(" or ")} removes them` : time;
 }

@@ -7,7 +7,7 @@ import { usePermissions } from "../api/identity";
 import type { StreamRef } from "../api/records";
 import { describeTopic } from "../kafka/api";
 import { kafkaLink } from "../kafka/common";
-import { useLoad } from "../lib/load";
+import { isLoading, useLoad } from "../lib/load";
 import { link } from "../lib/router";
 import { millrace } from "../lib/shell";
 import { StreamRecords } from "../records/stream_records";
@@ -17,8 +17,9 @@ import { Dialog } from "../ui/dialog";
 import { Empty, NotPermitted, Notice, Spinner } from "../ui/feedback";
 import { TextField, valuesOf } from "../ui/fields";
 import { Page, Tabs } from "../ui/layout";
-import { StreamFields, streamChanges, streamLosses, type StreamConfig } from "./config";
-import { Description } from "./description";
+import { compacts, streamChanges, streamForm, streamLosses, type StreamConfig } from "./config";
+import { StreamFields, useBasinConfig } from "./config_fields";
+import { Description, useDescription } from "./description";
 import { useStreamRetention } from "./retention";
 import { Settings } from "./settings";
 
@@ -60,7 +61,15 @@ export function StreamPage({ basin, stream }: { basin: string; stream: string })
 
 function StreamSettings({ basin, stream, onSaved }: StreamRef & { onSaved: () => void }) {
   const topic = useOwningTopic({ basin, stream });
-  if (topic === undefined) return <Spinner />;
+  const defaults = useBasinConfig(basin);
+  // The configuration has the requested class, which the server may have replaced with Native.
+  const { missing, loaded: description } = useDescription(basin, stream);
+  if (topic === undefined || isLoading(defaults) || (!missing && isLoading(description))) return <Spinner />;
+  const formOf = (config: StreamConfig) => ({
+    ...streamForm(config),
+    basinCompacts: compacts(defaults.data ?? undefined),
+  });
+  const fixedClass = description.data?.storage_class ?? "Unknown";
   const fields = (config: StreamConfig) => (
     <>
       {topic && (
@@ -71,7 +80,7 @@ function StreamSettings({ basin, stream, onSaved }: StreamRef & { onSaved: () =>
           </span>
         </Notice>
       )}
-      <StreamFields config={config} isPartition={topic !== null} />
+      <StreamFields form={formOf(config)} isPartition={topic !== null} fixedClass={fixedClass} />
     </>
   );
   return (
@@ -80,8 +89,8 @@ function StreamSettings({ basin, stream, onSaved }: StreamRef & { onSaved: () =>
       target={{ basin, stream }}
       resource={{ path: ["streams", stream], basin }}
       fields={fields}
-      changes={streamChanges}
-      losses={streamLosses}
+      changes={(config, values) => streamChanges(formOf(config), values)}
+      losses={(config, values) => streamLosses(formOf(config), values)}
       onSaved={onSaved}
       parent={topic ? undefined : link(["basins", basin])}
     />
