@@ -8,6 +8,7 @@ mod input;
 mod json_lines;
 mod outage;
 pub(crate) mod peek;
+mod pipe_acks;
 mod printer;
 pub(crate) mod read;
 pub(crate) mod subscribe;

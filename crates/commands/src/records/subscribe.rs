@@ -1,8 +1,8 @@
 //! `millrace subscribe`: prints the records of all streams under a prefix (docs/concepts/subscriptions.md).
 //!
-//! An event is acknowledged only after its lines have been flushed to standard output. A consumer may therefore print a
-//! record again after a failure, but never skips one. The next event is requested only after that, so a slow reader
-//! of the output shrinks the member's window.
+//! An event is acknowledged only after its lines have been flushed to standard output, and later if that is a pipe. A
+//! consumer may therefore print a record again after a failure, but never skips one. The next event is requested only
+//! after the flush, so a slow reader of the output shrinks the member's window.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use super::flags::{GapArgs, KeyArgs};
 use super::outage::Outage;
+use super::pipe_acks::PipeAcks;
 use super::printer::{PrintArgs, warn_of_removal};
 use crate::address::parse_basin_and_prefix;
 use crate::connection::ConnectionArgs;
@@ -54,7 +55,11 @@ pub(crate) async fn subscribe(args: SubscribeArgs) -> anyhow::Result<()> {
     let mut subscription = opened.with_context(|| format!("cannot subscribe to {label}"))?;
     let mut signals = StopSignals::listen()?;
     output::note(&format!("subscribed to {label}"));
-    let printed = print_events(&args, &mut subscription, &mut signals, &outage).await;
+    let pipe_acks = args.consumer.as_ref().and_then(|_| PipeAcks::start(subscription.committer()));
+    let mut printed = print_events(&args, &mut subscription, pipe_acks.as_ref(), &mut signals, &outage).await;
+    if let Some(pipe_acks) = pipe_acks {
+        printed = printed.and(pipe_acks.finish().await);
+    }
     let committed = tokio::select! {
         closed = timeout(COMMIT_TIME_MAX, subscription.close()) => match closed {
             Ok(closed) => closed.context(commit_error("")),
@@ -116,6 +121,7 @@ async fn open(args: &SubscribeArgs, options: SubscribeOptions, outage: &Outage) 
 async fn print_events(
     args: &SubscribeArgs,
     subscription: &mut Subscription,
+    pipe_acks: Option<&PipeAcks>,
     signals: &mut StopSignals,
     outage: &Outage,
 ) -> anyhow::Result<()> {
@@ -146,7 +152,10 @@ async fn print_events(
             }
         };
         written??;
-        subscription.ack(&event);
+        match pipe_acks {
+            Some(pipe_acks) => pipe_acks.add(event),
+            None => subscription.ack(&event),
+        }
     }
     Ok(())
 }

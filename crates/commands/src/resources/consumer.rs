@@ -4,14 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use api::Code;
 use model::{BasinName, InvalidName};
 use serde_json::{Value, json};
 
 use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, ManagerArgs, cell};
 use crate::address::{parse_basin_and_prefix, plain_prefix, split};
-use crate::http::{Request, encode};
-use crate::output::{self, Table, escape, fields, format_count, format_timestamp};
+use crate::http::{HttpError, Request, encode};
+use crate::output::{self, CommandError, Table, escape, fields, format_count, format_timestamp};
 use crate::records::peek::PeekArgs;
 use crate::time::parse_time;
 
@@ -27,17 +28,7 @@ pub struct ConsumerArgs {
 #[derive(Debug, clap::Subcommand)]
 enum ConsumerCommand {
     /// Create a consumer of all streams under a prefix. It succeeds without a change if an identical one exists
-    Create {
-        /// The consumer to create
-        #[arg(value_name = "BASIN/CONSUMER")]
-        consumer: ConsumerAddress,
-        /// The prefix of the names of its streams, such as `rooms/` or `rooms/*`. The default is all streams
-        #[arg(long)]
-        prefix: Option<String>,
-        /// Start existing streams at their tail, or at their first retained record
-        #[arg(long, default_value = "now", value_parser = ["now", "earliest"])]
-        start: String,
-    },
+    Create(CreateArgs),
     /// List the consumers of a basin, with their lag
     List {
         /// The basin, and optionally a prefix of the names to list
@@ -82,6 +73,23 @@ enum ConsumerCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+}
+
+/// The settings of a new consumer.
+#[derive(Debug, clap::Args)]
+struct CreateArgs {
+    /// The consumer to create
+    #[arg(value_name = "BASIN/CONSUMER")]
+    consumer: ConsumerAddress,
+    /// The prefix of the names of its streams, such as `rooms/` or `rooms/*`. The default is all streams
+    #[arg(long)]
+    prefix: Option<String>,
+    /// Start existing streams at their first retained record, which is the default, or skip their records with `now`
+    #[arg(long, value_parser = ["now", "earliest"])]
+    start: Option<String>,
+    /// Succeed if the consumer exists, unless `--prefix` names another prefix than it has
+    #[arg(long)]
+    if_not_exists: bool,
 }
 
 /// Selects a consumer's failing streams, and then those on which it is furthest behind.
@@ -131,12 +139,7 @@ struct ConsumerAddress {
 pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
     let mut manager = Manager::new(&args.manager)?;
     match args.command {
-        ConsumerCommand::Create { consumer, prefix, start } => {
-            let prefix = plain_prefix(prefix.as_deref().unwrap_or_default());
-            let body = json!({ "consumer": consumer.name, "prefix": prefix, "start": start });
-            let request = Request::post(PATH).basin(consumer.basin.as_str()).json(&body);
-            manager.create(&format!("consumer {consumer}"), &request, false).await
-        }
+        ConsumerCommand::Create(args) => create(&mut manager, args).await,
         ConsumerCommand::List { selection: (basin, prefix), page } => {
             LISTING.print(&mut manager, Request::get(PATH).basin(basin.as_str()).query("prefix", prefix), page).await
         }
@@ -160,6 +163,29 @@ pub(crate) async fn run(args: ConsumerArgs) -> anyhow::Result<()> {
             manager.delete(&format!("consumer {consumer}"), " with its positions", &request, confirm).await
         }
     }
+}
+
+async fn create(manager: &mut Manager, args: CreateArgs) -> anyhow::Result<()> {
+    let CreateArgs { consumer, prefix, start, if_not_exists } = args;
+    let is_any_prefix_accepted = if_not_exists && prefix.is_none();
+    let prefix = plain_prefix(prefix.as_deref().unwrap_or_default());
+    // The start is always named, because the default of a node of version 0.8.0 is `now`.
+    let body = json!({ "consumer": consumer.name, "prefix": prefix, "start": start.as_deref().unwrap_or("earliest") });
+    let request = Request::post(PATH).basin(consumer.basin.as_str()).json(&body);
+    let error = match manager.call(&format!("create consumer {consumer}"), &request).await {
+        Ok(created) => return manager.output.print(&created, || format!("created consumer {consumer}")),
+        Err(error) => error,
+    };
+    let exists = error.downcast_ref().is_some_and(|it: &HttpError| it.code() == Some(Code::ResourceAlreadyExists));
+    if !exists || (start.is_some() && !if_not_exists) {
+        return Err(error);
+    }
+    let existing = consumer.describe(manager).await?;
+    if is_any_prefix_accepted || existing["prefix"] == body["prefix"] {
+        return manager.output.print(&existing, || format!("consumer {consumer} already exists"));
+    }
+    let difference = CommandError::new(format!("consumer {consumer} follows {}", escape(&streams(&existing))));
+    Err(error.context(difference.hint("pass that prefix, choose another name, or delete the consumer first")))
 }
 
 async fn describe(manager: &mut Manager, consumer: ConsumerAddress) -> anyhow::Result<()> {
@@ -297,7 +323,7 @@ fn text(consumer: &Value, backlog: &[Value]) -> String {
         rows.push(("Lost records", behind(lag, "deleted_records") + ", deleted with their streams before a commit"));
     }
     if lag["trimmed_records"] != 0 {
-        rows.push(("Lost records", behind(lag, "trimmed_records") + ", trimmed or expired before their delivery"));
+        rows.push(("Missed records", behind(lag, "trimmed_records") + ", trimmed or expired before their delivery"));
     }
     if lag["partial"] == true {
         rows.push(("Warning", "some streams are unavailable, or have not been counted yet".to_owned()));
@@ -353,8 +379,8 @@ fn failures_text(streams: &[Value], members: &[Value]) -> Option<String> {
 /// Prints the command that skips the record which blocks the first failing stream.
 fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
     // The cause of an unreadable stream is usually a key or an outage, and a skip would lose a good record.
-    let blocked = streams.iter().find(|stream| stream["failure"]["cause"] != "unreadable" && has_failed_alone(stream));
-    let Some(stream) = blocked else { return };
+    let is_blocked = |failure: &Value| failure["cause"] != "unreadable" && failure["isolated"] == true;
+    let Some(stream) = streams.iter().find(|stream| is_blocked(&stream["failure"])) else { return };
     let position = stream["position"].as_u64().unwrap_or(0);
     let name = cell(&stream["name"]);
     let address = format!("{}/{}", consumer.basin, consumer.name);
@@ -366,14 +392,6 @@ fn explain_skip(consumer: &ConsumerAddress, streams: &[Value]) {
         shell_word(&name, "NAME"),
         position.saturating_add(1),
     ));
-}
-
-/// Returns true if the record at a stream's position has failed in an event of its own. Until then, the cause may be
-/// a later record.
-fn has_failed_alone(stream: &Value) -> bool {
-    let failure = &stream["failure"];
-    let attempts_min = if failure["cause"] == "reported" { 2 } else { 3 };
-    failure["attempts"].as_u64().is_some_and(|attempts| attempts >= attempts_min)
 }
 
 /// Returns an untrusted name if it is safe to paste into a shell, and otherwise a placeholder.
