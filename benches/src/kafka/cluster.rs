@@ -55,8 +55,11 @@ impl Cluster {
         let replication_factor = -1;
         let assignments_count = 0;
         let validate_only = 0;
-        let mut request = request.int16(replication_factor).array(assignments_count).array(self.topic_config.len());
-        for (name, value) in &self.topic_config {
+        // The records expire after a day, in case the benchmark is killed before it deletes the topic.
+        let mut config = BTreeMap::from([("retention.ms", "86400000")]);
+        config.extend(self.topic_config.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        let mut request = request.int16(replication_factor).array(assignments_count).array(config.len());
+        for (name, value) in config {
             request = request.string(name).string(value);
         }
         let response = connection.call(request.int32(REQUEST_TIMEOUT_MS).int8(validate_only)).await?;

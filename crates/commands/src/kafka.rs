@@ -7,6 +7,7 @@ mod consume;
 mod description;
 pub(crate) mod group;
 mod json_record;
+mod limits;
 mod partition_reader;
 mod partitioner;
 mod produce;

@@ -8,7 +8,7 @@ mod config;
 pub(crate) mod consumer;
 mod description;
 pub(crate) mod grant;
-mod guarantees;
+pub(crate) mod guarantees;
 pub(crate) mod lease;
 pub(crate) mod limit;
 pub(crate) mod listing;

@@ -4,6 +4,7 @@ use anyhow::{Context, ensure};
 use api::Code;
 use api::admin::{
     ConsumerGroupDescription, IDENTITY_PATH, OffsetReset, ResetOffsetsRequest, ResetOffsetsResponse, TopicDescription,
+    TopicSettings,
 };
 use client::Client;
 use model::BasinName;
@@ -96,6 +97,12 @@ impl Session {
             topic.has_more = page.has_more;
         }
         Ok(topic)
+    }
+
+    /// Returns all settings of a topic, including its defaults.
+    pub(super) async fn settings(&mut self, name: &str) -> anyhow::Result<TopicSettings> {
+        let request = self.topic_request(Request::get, name, "/config");
+        self.call(&format!("get the settings of {}", topic_label(name)), &request).await
     }
 
     /// Describes a group with all partitions that the client may see.

@@ -1,12 +1,13 @@
 //! `millrace topic`: manages Kafka topics.
 
 use api::Code;
-use api::admin::{CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, TopicPartition, TopicSettings};
+use api::admin::{CLUSTER_PATH, ClusterStatus, ConsumerGroup, ConsumerGroupList, TopicPartition};
 use model::Operation;
 use serde_json::{Value, json};
 
 use super::consume::{self, ConsumeArgs};
 use super::description;
+use super::limits::{self, Values};
 use super::produce::{self, ProduceArgs};
 use super::session::{Session, SessionArgs, has_code, topic_label};
 use crate::http::Request;
@@ -48,11 +49,14 @@ enum TopicCommand {
         /// A topic setting, such as `retention.ms=86400000`. May be repeated
         #[arg(short = 'c', long, value_name = "NAME=VALUE", value_parser = parse_setting)]
         set: Vec<(String, String)>,
-        /// Succeed without a change if the topic exists
+        /// Succeed without a change if the topic exists, unless it has a shorter retention, a smaller size limit or a
+        /// weaker storage class than --set names
         #[arg(long)]
         if_not_exists: bool,
     },
     /// Change settings of a topic. Without options, print all its settings
+    ///
+    /// On a terminal, it prompts before a change that can remove records which the topic has now.
     Configure {
         /// The topic to configure
         topic: String,
@@ -62,6 +66,9 @@ enum TopicCommand {
         /// A setting that returns to its default. May be repeated
         #[arg(long, value_name = "NAME")]
         reset: Vec<String>,
+        /// Do not prompt for confirmation
+        #[arg(short, long)]
+        yes: bool,
     },
     /// Add partitions to a topic. Keys then map to other partitions, and partitions cannot be removed
     AddPartitions {
@@ -98,16 +105,18 @@ pub(crate) async fn run(args: TopicArgs) -> anyhow::Result<()> {
         }
         TopicCommand::Describe { topic } => describe(session, &topic).await,
         TopicCommand::Create { topic, partitions, set, if_not_exists } => {
-            let body = json!({ "name": topic, "partitions_count": partitions, "config": Value::from_iter(set) });
-            let request = session.request(Request::post, "topics").json(&body);
-            session.manager.create(&topic_label(&topic), &request, if_not_exists).await
+            create(session, &topic, partitions, &values(&set), if_not_exists).await
         }
-        TopicCommand::Configure { topic, set, reset } if set.is_empty() && reset.is_empty() => {
-            let settings = settings(session, &topic).await?;
+        TopicCommand::Configure { topic, set, reset, .. } if set.is_empty() && reset.is_empty() => {
+            let settings = session.settings(&topic).await?;
             session.manager.output.print(&settings, || description::settings(&settings))
         }
-        TopicCommand::Configure { topic, set, reset } => {
-            let body = json!({ "set": Value::from_iter(set), "reset": reset });
+        TopicCommand::Configure { topic, set, reset, yes } => {
+            let set = values(&set);
+            if output::is_interactive(yes) {
+                limits::confirm_change(session, &topic, &set, &reset).await?;
+            }
+            let body = json!({ "set": set, "reset": reset });
             let label = topic_label(&topic);
             let request = session.topic_request(Request::patch, &topic, "/config");
             session.manager.call(&format!("configure {label}"), &request.json(&body)).await?;
@@ -120,6 +129,26 @@ pub(crate) async fn run(args: TopicArgs) -> anyhow::Result<()> {
         }
         TopicCommand::Produce(args) => produce::produce(session, &args).await,
         TopicCommand::Consume(args) => consume::consume(session, &args).await,
+    }
+}
+
+async fn create(
+    session: &mut Session,
+    name: &str,
+    partitions_count: Option<u32>,
+    settings: &Values<'_>,
+    may_exist: bool,
+) -> anyhow::Result<()> {
+    let label = topic_label(name);
+    let body = json!({ "name": name, "partitions_count": partitions_count, "config": settings });
+    let request = session.request(Request::post, "topics").json(&body);
+    match session.manager.call(&format!("create {label}"), &request).await {
+        Ok(created) => session.manager.output.print(&created, || format!("created {label}")),
+        Err(error) if may_exist && has_code(&error, Code::ResourceAlreadyExists) => {
+            limits::check_existing(session, name, settings).await?;
+            session.manager.output.print(&Value::Null, || format!("{label} already exists"))
+        }
+        Err(error) => Err(error),
     }
 }
 
@@ -139,7 +168,7 @@ async fn describe(session: &mut Session, name: &str) -> anyhow::Result<()> {
         identity["operations"].as_array().into_iter().flatten().any(|name| name == operation.as_str())
     };
     let sees_groups = [Operation::DescribeGroup, Operation::ConsumeGroup, Operation::DeleteGroup].into_iter().any(has);
-    let settings = unless_denied(has(Operation::GetStreamConfig), settings(session, name), "settings").await?;
+    let settings = unless_denied(has(Operation::GetStreamConfig), session.settings(name), "settings").await?;
     let consumers = unless_denied(sees_groups, consumers(session, name), "consumers").await?;
     let mut json = serde_json::to_value(&topic)?;
     json["settings"] = serde_json::to_value(settings.as_ref().map(|it| &it.settings))?;
@@ -158,11 +187,6 @@ async fn name_nodes(session: &mut Session, partitions: &mut [TopicPartition]) {
     for node in partitions.iter_mut().flat_map(|partition| partition.leader.iter_mut().chain(&mut partition.replicas)) {
         *node = names.of(node);
     }
-}
-
-async fn settings(session: &mut Session, name: &str) -> anyhow::Result<TopicSettings> {
-    let request = session.topic_request(Request::get, name, "/config");
-    session.call(&format!("get the settings of {}", topic_label(name)), &request).await
 }
 
 async fn consumers(session: &mut Session, name: &str) -> anyhow::Result<Vec<ConsumerGroup>> {
@@ -194,6 +218,10 @@ async fn unless_denied<T>(
     }
     output::warn(&format!("the client may not see the {noun} of this topic"));
     Ok(None)
+}
+
+fn values(settings: &[(String, String)]) -> Values<'_> {
+    settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
 fn parse_setting(text: &str) -> Result<(String, String), &'static str> {

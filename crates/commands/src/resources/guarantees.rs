@@ -10,7 +10,7 @@ use crate::retention::Retention;
 
 /// What an existing stream provides, or what a basin gives to its new streams.
 #[derive(Debug)]
-pub(super) struct Guarantees {
+pub(crate) struct Guarantees {
     retention: Retention,
     size_limit_bytes: Option<u64>,
     is_compacted: bool,
@@ -21,7 +21,7 @@ pub(super) struct Guarantees {
 
 impl Guarantees {
     /// Reads the description of a stream, which has its real storage class.
-    pub(super) fn of_stream(description: &Value) -> Self {
+    pub(crate) fn of_stream(description: &Value) -> Self {
         let limits = &description["retention"];
         Self {
             retention: Retention(
@@ -50,13 +50,13 @@ impl Guarantees {
     }
 
     /// Returns true if [`Self::check`] can fail for these arguments.
-    pub(super) fn are_named(config: &Value, cipher: &Value) -> bool {
+    pub(crate) fn are_named(config: &Value, cipher: &Value) -> bool {
         let fields = [&config["retention_policy"], &config["retention_bytes"], &config["storage_class"], cipher];
         fields.into_iter().any(|field| !field.is_null())
     }
 
     /// Fails if the resource `label` gives less than a stream configuration and a cipher name.
-    pub(super) fn check(&self, label: &str, config: &Value, cipher: &Value) -> Result<(), CommandError> {
+    pub(crate) fn check(&self, label: &str, config: &Value, cipher: &Value) -> Result<(), CommandError> {
         let mut shortfalls = Vec::new();
         if !config["retention_policy"].is_null() && self.retention.0 < retention(config).0 {
             shortfalls.push(format!("a retention of {} instead of {}", self.retention, retention(config)));
@@ -82,9 +82,20 @@ impl Guarantees {
 
 /// Returns a warning if `changes` can remove records that the stream with this description has now.
 pub(super) fn describe_removal(description: &Value, changes: &Value) -> Option<String> {
-    let current = Guarantees::of_stream(description);
     let span = description["tail"]["seq_num"].as_u64()?.saturating_sub(description["first_seq_num"].as_u64()?);
     let is_reset = |field: &str| changes.get(field).is_some_and(Value::is_null);
+    let mut effects = removals(description, changes);
+    if ["retention_policy", "retention_bytes", "compaction"].into_iter().any(is_reset) {
+        effects.push("The basin's defaults may delete records.".to_owned());
+    }
+    let size = format_bytes(description["stored_bytes"].as_u64().unwrap_or(0));
+    let warning = format!("The stream has up to {} ({size}). {}", format_count(span, "record"), effects.join(" "));
+    (span > 0 && !effects.is_empty()).then_some(warning)
+}
+
+/// Returns a sentence for each limit in `changes` that is stricter than that of the stream with this description.
+pub(crate) fn removals(description: &Value, changes: &Value) -> Vec<String> {
+    let current = Guarantees::of_stream(description);
     let mut effects = Vec::new();
     if !changes["retention_policy"].is_null() && retention(changes).0 < current.retention.0 {
         effects.push(format!("Records older than {} are deleted.", retention(changes)));
@@ -95,12 +106,7 @@ pub(super) fn describe_removal(description: &Value, changes: &Value) -> Option<S
     if !changes["compaction"].is_null() && !current.is_compacted {
         effects.push("All records but the newest of each key are deleted.".to_owned());
     }
-    if ["retention_policy", "retention_bytes", "compaction"].into_iter().any(is_reset) {
-        effects.push("The basin's defaults may delete records.".to_owned());
-    }
-    let size = format_bytes(description["stored_bytes"].as_u64().unwrap_or(0));
-    let warning = format!("The stream has up to {} ({size}). {}", format_count(span, "record"), effects.join(" "));
-    (span > 0 && !effects.is_empty()).then_some(warning)
+    effects
 }
 
 /// Returns the size limit that a configuration names, in bytes.
