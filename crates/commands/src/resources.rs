@@ -14,6 +14,7 @@ pub(crate) mod limit;
 pub(crate) mod listing;
 pub(crate) mod manager;
 pub(crate) mod network_policy;
+mod revocation;
 mod role;
 pub(crate) mod stream;
 pub(crate) mod token;
