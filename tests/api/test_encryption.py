@@ -164,7 +164,50 @@ def test_malformed_key_is_a_bad_header(encrypted_stream, key):
     assert encrypted_stream.tail()["seq_num"] == 1
 
 
-def test_wrong_key_can_append_but_reads_only_its_own_records(encrypted_stream):
+@pytest.mark.millrace_only
+def test_every_append_path_refuses_another_key_than_that_of_the_first_record(account, encrypted_stream):
+    stream, wrong = encrypted_stream, with_key(OTHER_KEY)
+    assert stream.append_records([raw_http.command("fence", "")], wrong).status == 200, "a command sets no key"
+    assert stream.append("first", headers=with_key()).status == 200
+    error = stream.append("unary", headers=wrong)
+    assert (error.status, error.code) == (400, "decryption_failed") and "allow_multiple_keys" in error.json()["message"]
+    identity = {"stream_id": stream.send("POST", "/locate").json()["stream_id"]}
+    identity["writer"] = {"id": "1", "batch_num": 0, "known_tail": 0}
+    assert stream.send("POST", "/records", {"records": [{}], **identity}, wrong).code == "decryption_failed"
+    entry = {"id": 0, "basin": stream.basin.name, "stream": stream.name, "append": {"records": [{}]}}
+    many = account.send("POST", "/appends", {"entries": [entry | {"encryption_key": OTHER_KEY}]})
+    assert b"decryption_failed" in many.body, many
+    with Session.append(stream, wrong) as session:
+        session.send_frame(append_input([b"session"]))
+        assert session.read_head() == 200
+        assert session.read_terminal()[1]["code"] == "decryption_failed"
+    assert stream.append("second", headers=with_key()).status == 200
+    assert bodies(stream.read(with_key(), seq_num=1)) == ["first", "second"]
+    assert stream.basin.create_stream().append("own key", headers=wrong).status == 200
+
+
+@pytest.mark.millrace_only
+def test_the_option_for_several_keys_changes_only_if_it_is_named_and_only_for_new_streams(account):
+    def accepts_two_keys(stream):
+        assert stream.append("first", headers=with_key()).status == 200
+        return stream.append("second", headers=with_key(OTHER_KEY)).status == 200
+
+    def change(method, value):
+        assert account.send(method, f"/basins/{basin.name}", value).status == 200
+        return account.send("GET", f"/basins/{basin.name}").json().get("allow_multiple_keys")
+
+    basin = account.create_basin({"stream_cipher": "aegis-256"})
+    before = basin.create_stream()
+    assert change("PATCH", {"allow_multiple_keys": True}) is True
+    assert change("PATCH", {"create_stream_on_read": True}) is change("PUT", {"config": {}}) is True
+    during = basin.create_stream()
+    assert change("PUT", {"config": {"allow_multiple_keys": False}}) is None
+    assert [accepts_two_keys(it) for it in (before, during, basin.create_stream())] == [False, True, False]
+
+
+@pytest.mark.millrace_only
+def test_each_of_several_keys_reads_only_its_own_records(account, cipher):
+    encrypted_stream = account.create_basin({"stream_cipher": cipher, "allow_multiple_keys": True}).create_stream()
     encrypted_stream.append("first", headers=with_key())
     assert encrypted_stream.append("second", headers=with_key(OTHER_KEY)).status == 200
     for accept in ["application/json", "application/protobuf"]:
@@ -366,6 +409,7 @@ def test_disk_and_log_contain_no_secret_and_records_survive_a_restart(tmp_path, 
             assert secret not in stored
         server.start()
         stream = raw_http.Basin(server.target, basin.name).stream(stream.name)
+        assert stream.append("wrong", headers=with_key(OTHER_KEY)).code == "decryption_failed"
         assert stream.append("after", headers=with_key(), fencing_token="clear-token").status == 200
         read = stream.read(with_key(), seq_num=0).json()["records"]
         assert read[0]["headers"] == record["headers"] and read[0]["body"] == SECRET and read[2]["body"] == "after"

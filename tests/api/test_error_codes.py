@@ -42,6 +42,7 @@ STATUSES = {
     "grant_not_found": 404,
     "hot_server": 502,
     "invalid": 422,
+    "lease_held": 409,
     "member_not_found": 404,
     "network_policy_denied": 403,
     "network_policy_in_use": 409,
@@ -129,6 +130,12 @@ def decryption_failed(account):
     stream = account.create_basin({"stream_cipher": "aegis-256"}).create_stream()
     assert stream.append("x", headers={"s2-encryption-key": KEY}).status == 200
     return stream.read({"s2-encryption-key": OTHER_KEY}, seq_num=0)
+
+
+def lease_held(account):
+    stream = account.create_basin().create_stream()
+    assert stream.send("POST", "/lease", {"holder": "another", "duration_ms": 60_000}).status == 200
+    return stream.append("x")
 
 
 def invalid(account):
@@ -258,6 +265,7 @@ TRIGGERS = [
     consumer_not_found,
     grant_not_found,
     invalid,
+    lease_held,
     network_policy_denied,
     network_policy_in_use,
     network_policy_not_found,

@@ -311,6 +311,8 @@ def test_records_are_encrypted_with_the_key_in_the_metadata(api, account, cipher
         assert "missing encryption key" in error.details()
     wrong = api.in_basin(basin.name, ("s2-encryption-key", base64.b64encode(b"\xff" * 32).decode()))
     for error in (
+        expect_error(Code.INVALID_ARGUMENT, wrong.Append, stream=stream, records=records("x")),
+        expect_session_error(Code.INVALID_ARGUMENT, wrong.AppendSession(one_request(api, stream, "x"))),
         expect_error(Code.INVALID_ARGUMENT, wrong.Read, stream=stream, seq_num=0),
         expect_session_error(Code.INVALID_ARGUMENT, wrong.ReadSession(stream=stream, seq_num=0)),
     ):
@@ -350,6 +352,12 @@ def test_leases(api, client, stream):
     response = client.AcquireLease(stream=stream, holder="one", duration_ms=60_000)
     assert response.lease.holder == "one" and 0 < response.lease.expires_in_ms <= 60_000
     append(client, stream, "x", fencing_token=response.token)
+    for error in (
+        expect_error(Code.FAILED_PRECONDITION, client.Append, stream=stream, records=records("x")),
+        expect_session_error(Code.FAILED_PRECONDITION, client.AppendSession(one_request(api, stream, "x"))),
+    ):
+        refusal = detail(error, api)
+        assert (refusal.code, refusal.no_effect, refusal.retryable) == ("lease_held", True, False)
     error = expect_error(Code.FAILED_PRECONDITION, client.AcquireLease, stream=stream, holder="two", duration_ms=5000)
     assert detail(error, api).code == "lease_held" and detail(error, api).lease.holder == "one"
     assert client.RenewLease(stream=stream, token=response.token, duration_ms=600_000).lease.expires_in_ms > 60_000

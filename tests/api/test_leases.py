@@ -69,9 +69,36 @@ def test_acquiring_appends_an_ordinary_fence_record(stream):
     assert stream.tail()["seq_num"] == 2
 
 
+def test_every_append_path_needs_the_token_while_a_lease_is_held(account, stream):
+    writer = {"stream_id": stream.send("POST", "/locate").json()["stream_id"], "records": [{"body": "x"}]}
+    first, second = ({**writer, "writer": {"id": "1", "batch_num": n, "known_tail": 0}} for n in range(2))
+    stored = stream.send("POST", "/records", first).json()
+    token = must_acquire(stream, "worker-1", 60_000)["token"]
+
+    error = stream.append("x")
+    assert (error.status, error.code) == (409, "lease_held")
+    assert "worker-1" in error.json()["message"] and token not in error.body.decode()
+    assert stream.append_records([raw_http.command("fence", "mine"), {"body": "x"}]).code == "lease_held"
+    assert stream.send("POST", "/records", first).json()["start"] == stored["start"], "a retry learns its outcome"
+    assert stream.send("POST", "/records", second).code == "lease_held"
+    entry = {"id": 0, "basin": stream.basin.name, "stream": stream.name, "append": {"records": [{}]}}
+    assert b"lease_held" in account.send("POST", "/appends", {"entries": [entry]}).body
+    with raw_http.Session.append(stream) as session:
+        session.send_frame(raw_http.append_input([b"x"]))
+        assert session.read_head() == 200
+        assert session.read_terminal()[1]["code"] == "lease_held"
+    assert stream.tail()["seq_num"] == 2
+
+    assert stream.trim(1).status == 200, "commands pass"
+    assert release(stream, token).status == 204
+    assert stream.send("POST", "/records", second).status == 200
+    assert stream.fence("plain").status == stream.append("x").status == 200, "a plain token keeps the rule of S2"
+
+
 def test_expired_lease_can_be_taken_and_the_old_holder_is_fenced(stream):
     old = must_acquire(stream, "old", 1000)
     wait_until(lambda: inspect(stream) is None, "the lease expires")
+    assert stream.append("without a token").status == 200
     # The lease has expired but has no new holder, so the old fencing token is still valid.
     assert stream.append("x", fencing_token=old["token"]).status == 200
     new = must_acquire(stream, "new")
@@ -197,6 +224,8 @@ def test_lease_survives_a_restart_and_its_timer_resets(tmp_path, stop_method):
         lease = must_acquire(stream, "w", 60_000)
         released = must_acquire(other, "w", 60_000)
         assert release(other, released["token"]).status == 204
+        expired = must_acquire(free, "w", 1000)
+        wait_until(lambda: free.append("x").status == 200, "the short lease expires")
         wait_until(lambda: inspect(stream)["expires_in_ms"] < 59_000, "a second of the lease has passed")
         getattr(server, stop_method)()
         restarted_at = time.monotonic()
@@ -206,7 +235,8 @@ def test_lease_survives_a_restart_and_its_timer_resets(tmp_path, stop_method):
         assert current["holder"] == "w" and current["generation"] == 1
         assert current["expires_in_ms"] >= 60_000 - (time.monotonic() - restarted_at) * 1000
         assert inspect(other) is None and inspect(free) is None
-        assert acquire(stream, "new").status == 409
+        assert renew(free, expired["token"]).code == "lease_lost" and free.append("x").status == 200
+        assert acquire(stream, "new").code == stream.append("x").code == "lease_held"
         assert stream.append("x", fencing_token=lease["token"]).status == 200
         assert renew(stream, lease["token"], duration_ms=1000).status == 200
         new = must_acquire(stream, "new", 5000, wait_ms=10_000)

@@ -129,7 +129,7 @@ def test_a_restore_continues_after_kill_9_and_nobody_can_use_the_stream_meanwhil
 @pytest.mark.parametrize("cipher", ["aegis-256", "aes-256-gcm"])
 def test_encrypted_records_are_restored_with_their_keys(server, tmp_path, cipher):
     account = raw_http.Account(server.target)
-    basin = account.create_basin({"stream_cipher": cipher})
+    basin = account.create_basin({"stream_cipher": cipher, "allow_multiple_keys": True})
     source, copy, plain = basin.create_stream(), basin.stream("copy"), account.create_basin().create_stream()
     for number, key in enumerate(KEYS):
         (tmp_path / f"key-{number}").write_text(key + "\n")
@@ -148,6 +148,42 @@ def test_encrypted_records_are_restored_with_their_keys(server, tmp_path, cipher
         original, restored = (it.read({"s2-encryption-key": key}, seq_num=seq_num, count=1) for it in (source, copy))
         assert restored.status == 200 and restored.json()["records"] == original.json()["records"]
     assert "encrypts its streams" in restore_stream(plain, basin.stream("plain"), tmp_path / "backups").stderr
+
+
+def test_a_copy_accepts_only_the_key_of_its_source(server, tmp_path):
+    account = raw_http.Account(server.target)
+    source = account.create_basin({"stream_cipher": "aegis-256"}).create_stream()
+    copy = account.create_basin({"stream_cipher": "aegis-256", "allow_multiple_keys": True}).stream("copy")
+    assert source.append("secret", headers={"s2-encryption-key": KEYS[0]}).status == 200
+    back_up(server, tmp_path / "backups")
+    wrong, right = (
+        restore_stream(source, copy, tmp_path / "backups", environment={"S2_ENCRYPTION_KEY": key}) for key in KEYS[1::-1]
+    )
+    assert "no key decrypts" in wrong.stderr
+    succeeded(right)
+    assert [copy.append("x", headers={"s2-encryption-key": key}).status for key in KEYS[1::-1]] == [400, 200]
+
+
+def test_a_restore_fences_the_holder_of_the_lease_and_repeats_no_generation(server, tmp_path):
+    def acquire(stream):
+        return stream.send("POST", "/lease", {"holder": "writer", "duration_ms": 600_000})
+
+    basin = raw_http.Account(server.target).create_basin()
+    source, copy = basin.create_stream(), basin.stream("copy")
+    saved = acquire(source).json()
+    back_up(server, tmp_path / "backups")
+    assert source.fence("").status == 200
+    lost = acquire(source).json()
+    assert source.send("DELETE").status == 202
+    wait_until(lambda: source.send("GET").status == 404, "the name is free")
+
+    for stream in (copy, source):
+        succeeded(restore_stream(source, stream, tmp_path / "backups"))
+        for lease in (saved, lost):
+            assert stream.append("x", fencing_token=lease["token"]).status == 412
+            assert stream.send("PUT", "/lease", {"token": lease["token"]}).code == "lease_lost"
+    assert acquire(copy).json()["generation"] > lost["generation"]
+    assert acquire(source).code == source.append("x").code == "lease_held", "the holder does not know of the restore"
 
 
 def test_a_compacted_stream_keeps_its_gaps_and_is_compacted_further(server, tmp_path):

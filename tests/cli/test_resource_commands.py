@@ -198,11 +198,20 @@ def test_all_permissions_stay_within_the_given_names(cli, target):
     assert "--role" in cli.error("token", "issue", "a", "--allow", "account-write", "--streams", "a.*", status=2)
 
 
+def test_a_basin_can_allow_several_keys(cli):
+    basin = raw_http.unique("basin")
+    cli.run("basin", "create", basin, "--cipher", "aegis-256", "--allow-multiple-keys", "true")
+    assert "several keys" in cli.text("basin", "describe", basin)
+    cli.run("basin", "configure", basin, "--allow-multiple-keys", "false")
+    assert "several keys" not in cli.text("basin", "describe", basin)
+
+
 def test_lease_token_fences_appends(cli, stream):
     name = address(stream)
     token = cli.text("lease", "acquire", name, "--holder", "first", "--duration", "10m").strip()
     assert "first" in cli.error("lease", "acquire", name, "--holder", "second")
     cli.run("append", name, "--fencing-token", token, data=b"a\n")
+    assert "--fencing-token" in cli.error("append", name, data=b"no token\n")
     assert cli.json("lease", "renew", name, token, "--duration", "1h")["duration_ms"] == 3_600_000
     assert cli.json("lease", "describe", name)["holder"] == "first"
     cli.run("lease", "release", name, token)

@@ -219,13 +219,13 @@ def test_rejection_of_a_repeat_has_an_unknown_outcome(stack, program, language, 
 def test_other_calls_on_the_connection_continue_when_a_reader_leaves(stack, program, relays, account):
     """The others are an unnamed subscription and a waiting request for a lease. Neither could be repeated."""
     stream = account.create_basin().create_stream()
-    assert stream.send("POST", "/lease", {"holder": "test", "duration_ms": 600_000}).status == 200
+    token = stream.send("POST", "/lease", {"holder": "test", "duration_ms": 600_000}).json()["token"]
     client = start(stack, program, "mixed", relays, stream)
     wait_for_body(client, "ready")
-    stream.append("first")
+    stream.append("first", fencing_token=token)
     wait_for_body(client, "first", 2)
     with relays[0].stalled():
-        stream.append("second")
+        stream.append("second", fencing_token=token)
         wait_for_body(client, "second")
     wait_for_body(client, "second", 2)
     stream.fence("")

@@ -12,6 +12,7 @@ from harness.servers.millrace_process import wait_until
 BASE64 = {"s2-format": "base64"}
 # The topics keep their records, although the timestamps are from 1970.
 KEEP = {"retention.ms": -1}
+POLICY_VIOLATION = 44
 
 
 def produce(broker, topic, records, codec="none"):
@@ -47,6 +48,18 @@ def over_sse(stream, **query):
     events = stream.read({"accept": "text/event-stream"}, wait=0, **query).body.decode().split("\n\n")
     data = [event.partition("data: ")[2] for event in events if "event: batch" in event]
     return [record["seq_num"] for batch in data for record in json.loads(batch)["records"]]
+
+
+def test_a_producer_gets_a_final_error_while_the_partition_has_a_lease(node):
+    topic = node.create_topic()
+    stream = node.stream(topic)
+    produce(node, topic, [b"before"])
+    token = stream.send("POST", "/lease", {"holder": "writer", "duration_ms": 600_000}).json()["token"]
+    refused = node.connect_to_leader(topic).produce(topic, record_batch([b"refused"]))
+    assert refused.error_code == POLICY_VIOLATION and "lease" in refused.error_message
+    assert stream.send("DELETE", f"/lease?token={token}").status == 204
+    produce(node, topic, [b"after"])
+    assert [each.value() for each in node.consume(topic)] == [b"before", b"after"]
 
 
 @pytest.fixture(scope="module")
