@@ -83,7 +83,7 @@ func ExampleProducer() {
 }
 
 func ExampleClient_Run() {
-	check(client.CreateConsumer(ctx, basin, "mailer", "outbox/", false))
+	check(client.CreateConsumer(ctx, basin, "mailer", "outbox/", true))
 	outbox := client.Stream(basin, "outbox/ada")
 	check(outbox.Ensure(ctx))
 	_, err := outbox.Append(ctx, millrace.Record{Body: []byte("welcome")})
@@ -106,7 +106,7 @@ func ExampleClient_Run() {
 }
 
 func ExampleClient_SeekConsumer() {
-	check(client.CreateConsumer(ctx, basin, "biller", "invoices/", false))
+	check(client.CreateConsumer(ctx, basin, "biller", "invoices/", true))
 	name := "invoices/ada"
 	invoices := client.Stream(basin, name)
 	check(invoices.Ensure(ctx))

@@ -55,9 +55,9 @@ def await_lag(client, name, streams, records):
 
 def test_a_consumer_is_behind_on_the_records_under_its_prefix_since_its_start(root):
     root.stream("rooms/old").append("a", "b")
-    created = create(root, "now", prefix="rooms/")
+    created = create(root, "now", prefix="rooms/", start="now")
     assert created.status == 201 and set(created.json()) == {"name", "prefix", "start", "created_at", "revision"}
-    assert create(root, "earliest", prefix="rooms/", start="earliest").status == 201
+    assert create(root, "earliest", prefix="rooms/").json()["start"] == "earliest"
     root.stream("rooms/new").append("c")
     root.stream("other").append("d")
     await_lag(root, "now", 1, 1)
@@ -73,17 +73,17 @@ def test_a_consumer_is_behind_on_the_records_under_its_prefix_since_its_start(ro
 
 
 def test_a_repeated_creation_keeps_the_positions_and_a_deletion_drops_them(root):
-    first = create(root, "c")
+    first = create(root, "c", start="now")
     root.stream("s").append("a")
-    again = create(root, "c", prefix="", start="now")
-    assert (again.status, again.json()) == (201, first.json())
+    for again in (create(root, "c", prefix="", start="now"), create(root, "c")):
+        assert (again.status, again.json()) == (201, first.json())
     assert_error(create(root, "c", prefix="s"), 409, "resource_already_exists")
     assert_error(create(root, "c", start="earliest"), 409, "resource_already_exists")
     await_lag(root, "c", 1, 1)
     assert delete(root, "c").status == 204
     assert_error(get(root, "c"), 404, "consumer_not_found")
     assert_error(delete(root, "c"), 404, "consumer_not_found")
-    assert create(root, "c").status == 201
+    assert create(root, "c", start="now").status == 201
     await_lag(root, "c", 0, 0)
 
 
@@ -226,7 +226,7 @@ def test_the_audit_log_has_each_creation_seek_and_deletion_once(server, root):
     assert seek(root, **skip).status == 200
     delete(root, "c")
     created, moved, deleted = wait_until(changes, "the deletion is recorded")
-    assert (created["operation"], created["details"]) == ("create-consumer", {"prefix": "a/", "start": "now"})
+    assert (created["operation"], created["details"]) == ("create-consumer", {"prefix": "a/", "start": "earliest"})
     assert (moved["operation"], moved["details"]) == ("seek-consumer", skip)
     assert (deleted["consumer"], deleted["principal"]) == ("c", "root")
 

@@ -107,6 +107,24 @@ def test_a_failing_stream_is_listed_first_and_delays_no_other(basin, session):
     assert lag(basin)["failing_streams"] == 1
 
 
+def test_only_the_errors_of_a_single_record_are_its_failures(basin, session):
+    event = deliver(session, "s", "x")
+    counts = []
+    for delay in ({"delay_ms": 0}, {}, {"delay_ms": 0}):
+        assert session.fail(event, **delay).status == 200
+        event = session.next()
+        counts.append((attempt_of(event), event["delivery"].get("failures", 0)))
+    assert counts == [(2, 0), (3, 1), (4, 1)]
+
+
+def test_a_postponed_batch_isolates_no_record(basin, session):
+    for name, bodies in {"batch": ["good", "busy"], "single": ["busy"]}.items():
+        event = deliver(session, name, *bodies)
+        assert bodies_of(event) == bodies
+        assert session.fail(event, delay_ms=DELAY_MS_MAX).status == 200
+    assert [failure_of(basin, name)["isolated"] for name in ("batch", "single")] == [False, True]
+
+
 def test_the_attempt_and_the_default_delay_grow_with_each_failure(basin, session):
     event = deliver(session, "s", "x")
     for attempt in range(2, 10):

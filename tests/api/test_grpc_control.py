@@ -266,7 +266,7 @@ def test_streams(api, get, refusal):
 
 def test_consumers(server, api, get, refusal):
     name = unique("consumer/")
-    created = api.CreateConsumer(consumer=name, prefix="rooms/", start="CONSUMER_START_EARLIEST").consumer
+    created = api.CreateConsumer(consumer=name, prefix="rooms/").consumer
     assert from_message(created) == {
         "name": name,
         "prefix": "rooms/",

@@ -7,6 +7,7 @@ import os
 import re
 import select
 import signal
+import subprocess
 
 import pytest
 
@@ -75,7 +76,7 @@ def test_json_has_the_fields_of_read_and_the_stream(cli, basin, stream):
 
 def test_consumer_resumes_after_the_printed_records(cli, basin, stream):
     stream.append("a")
-    arguments = create_consumer(cli, basin, "--start", "earliest")
+    arguments = create_consumer(cli, basin)
     with subscribed(cli, *arguments) as process:
         assert read_line(process.stdout).decode() == f"{stream.name}\ta\n"
         process.send_signal(signal.SIGINT)
@@ -117,6 +118,18 @@ def test_member_with_a_full_pipe_holds_only_a_few_records(cli, basin, stream):
             assert line, "the command has exited"
             skipped_count += 1
     assert 1 <= skipped_count <= 8
+
+
+def test_records_that_head_discards_are_not_committed(cli, basin, stream):
+    arguments = create_consumer(cli, basin)
+    with (
+        subprocess.Popen(["head", "-n", "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as head,
+        subscribed(cli, *arguments, stdout=head.stdin) as process,
+    ):
+        stream.append("a", "b", "c")
+        assert process.wait(SECONDS_MAX) == 141
+        assert head.stdout.read().decode() == f"{stream.name}\ta\n"
+    assert lag(cli, basin)["records_behind"] == 3
 
 
 def test_closed_pipe_ends_an_idle_subscription_quietly(cli, basin):
@@ -179,10 +192,29 @@ def test_consumer_is_listed_described_and_deleted(cli, basin):
     assert "millrace consumer list" in cli.error("subscribe", *arguments)
 
 
+def test_existing_consumer_is_accepted_unless_it_has_another_prefix(cli, basin):
+    create = ("consumer", "create", f"{basin.name}/indexer")
+    cli.run(*create, "--prefix", "rooms/", "--start", "now")
+    for flags in ("--prefix rooms/", "--if-not-exists", "--if-not-exists --prefix rooms/* --start earliest"):
+        assert cli.json(*create, *flags.split())["start"] == "now"
+    for flags in ("", "--if-not-exists --prefix other/"):
+        assert "follows rooms/*" in cli.error(*create, *flags.split())
+    assert "resource_already_exists" in cli.error(*create, "--prefix", "rooms/", "--start", "earliest")
+
+
+def test_no_skip_is_suggested_while_a_later_record_may_be_the_cause(cli, basin, stream):
+    create_consumer(cli, basin)
+    stream.append("good", "busy")
+    with Subscription(basin, consumer="indexer", concurrency=20) as member:
+        assert member.fail(member.next(), delay_ms=3_600_000).status == 200
+        done = cli.run("consumer", "lag", f"{basin.name}/indexer")
+    assert b"FAILING STREAM" in done.stdout and b"consumer seek" not in done.stderr
+
+
 def test_lag_and_peek_leave_the_positions_and_seek_moves_them(cli, basin, stream):
     name = f"{basin.name}/indexer"
     stream.append("old")
-    create_consumer(cli, basin)
+    create_consumer(cli, basin, "--start", "now")
     stream.fence("owner")
     stream.append("a")
     assert cli.text("consumer", "peek", name) == f"{stream.name}\ta\n"

@@ -112,6 +112,46 @@ def test_failed_record_returns_with_growing_attempts(start, basin, body):
     assert lines_of(member, "record") == [("s", 0, 3), ("s", 1, 1)]
 
 
+@pytest.mark.rule("Own failures")
+def test_postponements_are_not_failures(start, basin):
+    for name, body in {"failed": "fail:1", "postponed": "retry:3:0"}.items():
+        basin.create_stream(name=name).append(body)
+    member = start()
+    wait_for_count(member, "record", 2)
+    failures = {line[1]: int(line[7]) for line in member.lines if line[0] == "start"}
+    assert failures == {"failed": 1, "postponed": 0}
+
+
+def expire_records(basin, name):
+    """Creates a stream whose three records expire before the consumer gets them."""
+    stream = basin.create_stream({"retention_policy": {"age": 1}}, name)
+    stream.append("a", "b", "c")
+    wait_until(lambda: lag(basin)["trimmed_records"] == 3, "the records expire")
+    assert stream.send("PATCH", "", {"retention_policy": {"infinite": {}}}).status == 200
+    return stream
+
+
+@pytest.mark.rule("Missed records")
+def test_handler_learns_of_missed_records_although_no_record_follows(start, basin):
+    stream = expire_records(basin, "s")
+    member = start()
+    wait_for_count(member, "missed", 1)
+    stream.append("later")
+    wait_for_count(member, "record", 1)
+    assert [list(line[1:]) for line in member.lines if line[0] == "missed"] == [["s", "3", "0"]]
+    assert lines_of(member, "record") == [("s", 3, 1)]
+
+
+@pytest.mark.full
+@pytest.mark.rule("Missed records")
+def test_stream_continues_if_the_handler_keeps_failing_for_missed_records(start, basin):
+    expire_records(basin, "fail").append("later")
+    member = start()
+    wait_for_count(member, "record", 1)
+    # The first attempt covers several sequence numbers, so it is not known to have failed alone.
+    assert sum(line[0] == "missed" for line in member.lines) == 4
+
+
 @pytest.mark.rule("Failures")
 @pytest.mark.parametrize(
     ("mode", "body", "reason"),

@@ -269,7 +269,8 @@ def test_seek_moves_one_stream_or_all(connect, basin):
     for name in ("jobs/a", "jobs/b"):
         stream = basin.create_stream({"timestamping": {"uncapped": True}}, name)
         stream.append_records([{"timestamp": 4_000_000_000_000 + number} for number in range(5)])
-    assert run("ensure-consumer c jobs/") == run("ensure-consumer c other/") == "ok"
+    assert run("ensure-consumer c jobs/") == run("ensure-consumer c jobs/") == "ok"
+    assert run("ensure-consumer c other/") == "failed no_effect resource_already_exists"
 
     def wait_for_lag(streams, records):
         wait_until(lambda: run("describe-consumer c") == f"ok jobs/ {streams} {records}", "the lag has changed")
@@ -328,6 +329,7 @@ def test_ensure_finds_what_the_token_may_not_create(connect, secured, ops):
     run = connect(secured, "--token", issue(secured, *ops.split()))
     assert [run(f"ensure-basin {secured.name}"), run("ensure s"), run("ensure-consumer c ")] == ["ok"] * 3
     assert [run("ensure-basin absent-basin"), run("ensure absent"), run("ensure-consumer absent ")] == [DENIED] * 3
+    assert run("ensure-consumer c other/") == "failed no_effect resource_already_exists"
 
 
 @pytest.mark.rule("Ensure")

@@ -84,7 +84,8 @@ async def test_ensure_leaves_what_exists_unchanged(account):
         basin = client.basin(existing.name)
         await basin.ensure()
         await basin.stream(stream.name).ensure({"retention_policy": {"age": 1}})
-        for prefix in ("first/", "second/"):
+        await basin.consumer("c").ensure(prefix="first/", start="now")
+        for prefix in ("first/", None):
             await basin.consumer("c").ensure(prefix=prefix)
     assert account.send("GET", f"/basins/{existing.name}").json()["create_stream_on_append"]
     assert stream.send("GET").json()["retention_policy"] == {"infinite": {}}

@@ -19,7 +19,8 @@ def retry_through(node, name):
     create_consumer(basin)
     assert basin.stream(name).append("job").status == 200
     with Subscription(basin, consumer="c") as session:
-        assert session.fail(session.next(), delay_ms=0).status == 200
+        # Without a delay, a new leader counts a failure, which it must not send to an old node.
+        assert session.fail(session.next()).status == 200
         while (delivery := session.next()["delivery"])["attempt"] == 1:
             pass
         return delivery
@@ -33,3 +34,4 @@ def test_retries_cross_versions_with_their_cause(deployment):
         situations.take_leadership(deployment, leader)
         delivery = retry_through(gateway, "mixed")
         assert delivery["retry_cause"] == "reported" and delivery["may_return"], delivery
+        assert "failures" not in delivery

@@ -163,7 +163,9 @@ test("ensure leaves what exists unchanged", async () => {
   const basin = await newBasin();
   await basin.ensure({ createStreamOnAppend: false });
   for (const age of [1000, 1]) await basin.stream("s").ensure({ retentionMs: 1000 * age });
-  for (const prefix of ["first", "second"]) await basin.consumer("c").ensure({ prefix });
+  for (const config of [{ prefix: "first", start: "now" }, { prefix: "first" }, {}]) {
+    await basin.consumer("c").ensure(config);
+  }
   await basin.stream("new").append("creates its stream");
   assert.equal((await (await raw(basin, "GET", "/streams/s")).json()).retention_policy.age, 1000);
   assert.match(await (await raw(basin, "GET", "/consumers/c")).text(), /"first"/);

@@ -76,7 +76,6 @@ browserTest("a consumer is created, shows its lag and its member, and is deleted
   await page.button("Create consumer").click();
   await page.field("Name").fill("search/indexer");
   await page.field("Stream prefix").fill("rooms/*");
-  await page.field("Start").selectOption("earliest");
   await page.submit();
   await page.sees(`millrace consumer peek ${basin}/search/indexer`);
   await page.locator(".sidebar").getByRole("link", { name: "Consumers", exact: true }).click();
@@ -105,11 +104,11 @@ browserTest("a consumer is created, shows its lag and its member, and is deleted
 });
 
 /** Creates a consumer `indexer`, whose member fails the stream `bad`. The stream `busy` is further behind. */
-async function newFailingConsumer(reason) {
+async function newFailingConsumer(reason, batch = [{ body: "poison" }]) {
   const { basin, append } = await newStream({ name: "bad" });
   const call = (method, path, body) => api(method, `/consumers${path}`, body, { "s2-basin": basin });
-  await call("POST", "", { consumer: "indexer" });
-  await append([{ body: "poison" }]);
+  await call("POST", "", { consumer: "indexer", start: "now" });
+  await append(batch);
   const headers = { authorization: `Bearer ${rootToken}`, "s2-basin": basin };
   const session = await fetch(`${target}/v1/subscription?consumer=indexer&member_name=pod-1`, { headers });
   const reader = session.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -158,6 +157,14 @@ browserTest("a failing stream comes first, and its record is skipped after a con
   await close();
 });
 
+browserTest("a record cannot be skipped while a later one of its batch may be the cause", async (page) => {
+  const { view, close } = await newFailingConsumer("busy", [{ body: "good" }, { body: "postponed" }]);
+  await page.open(view);
+  await page.sees("A later record may be the cause");
+  assert.ok(await page.button("Skip record").isDisabled());
+  await close();
+});
+
 browserTest("a skip does nothing if the stream has moved since the dialog was opened", async (page) => {
   const { call, position, view, close } = await newFailingConsumer("");
   await page.open(view);
@@ -197,7 +204,7 @@ browserTest(
 browserTest("the overview lists consumers that have failing streams, or are behind without members", async (page) => {
   const { basin, call, close } = await newFailingConsumer("the reason");
   await call("POST", "", { consumer: "abandoned", start: "earliest" });
-  await call("POST", "", { consumer: "caught-up" });
+  await call("POST", "", { consumer: "caught-up", start: "now" });
   // The consumers of other tests would push these out of the first rows.
   await page.route("**/admin/unhealthy-consumers", async (route) => {
     const json = await api("GET", "/admin/unhealthy-consumers");
