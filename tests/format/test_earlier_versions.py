@@ -203,6 +203,15 @@ def test_a_backup_is_restored(tmp_path, driver, version, kind):
         check_single_server(server, expected)
 
 
+def test_the_backups_of_earlier_versions_are_told_apart_by_deployment(tmp_path):
+    fixtures = [unpack(version, "backups", tmp_path) for version in ("0.5.0", "0.6.0", "0.7.0", "0.8.0")]
+    labels = {backup["name"]: backup["deployment"] for backup in backups.list_backups(tmp_path / "backups")}
+    assert all(labels[each["full"]["name"]] == labels[each["incremental"]["name"]] for each in fixtures)
+    assert len(set(labels.values())) == len(fixtures)
+    refused = backups.restore(tmp_path / "backups", tmp_path / "data", "--yes")
+    assert refused.returncode == 2 and "several deployments" in refused.stderr, refused
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_streams_and_topics_of_a_backup_are_restored_into_a_new_server(tmp_path, driver, version):
     state = unpack(version, "backups", tmp_path)["incremental"]["state"]
