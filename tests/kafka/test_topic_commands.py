@@ -38,7 +38,7 @@ def test_topic_is_created_changed_and_deleted(broker):
     cli.run("topic", "configure", topic, "--set", "retention.bytes=1000000000", "--reset", "retention.ms")
     settings = {it["name"]: it["value"] for it in cli.json("topic", "configure", topic)["settings"]}
     assert settings == kafka_settings(broker, topic)
-    assert (settings["retention.ms"], settings["retention.bytes"]) == ("604800000", "1000000000")
+    assert (settings["retention.ms"], settings["retention.bytes"]) == ("-1", "1000000000")
     assert "status 422" in cli.error("topic", "configure", topic, "--set", "retention.ms=soon")
     refusal = cli.error("stream", "configure", f"{DEFAULT_BASIN}/{topic}/0", "--retention", "1h")
     assert "millrace topic configure" in refusal

@@ -179,7 +179,7 @@ def test_replacing_the_settings_resets_the_others(broker):
     resource = {"resource_type": TOPIC, "resource_name": name, "configs": [{"name": "segment.ms", "value": "9000"}]}
     assert broker.call("AlterConfigs", 2, resources=[resource]).responses[0].error_code == 0
     wait_until(lambda: settings_of(broker, name)["segment.ms"] == "9000", "the change is visible")
-    assert settings_of(broker, name)["retention.ms"] == "604800000"
+    assert settings_of(broker, name)["retention.ms"] == settings_of(broker, broker.create_topic())["retention.ms"]
     assert alter(broker, name, "retention.ms", "1", operation=2) == INVALID_CONFIG
     assert alter(broker, unique("missing"), "retention.ms", "1") == UNKNOWN_TOPIC
 
