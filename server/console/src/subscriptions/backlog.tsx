@@ -27,6 +27,8 @@ interface StreamLag {
 interface Failure {
   cause: keyof typeof CAUSES;
   attempts: number;
+  /** True if the record at the position has failed in a batch of its own. */
+  isolated?: boolean;
   retry_in_ms: number;
   /** Untrusted text. */
   reason: string;
@@ -43,8 +45,7 @@ interface BacklogProps {
 }
 
 const SHOWN_ROWS = 10;
-/** From this attempt on, an event has only one record. */
-const SINGLE_RECORD_ATTEMPT = 3;
+const NOT_ISOLATED = "A later record may be the cause. The retries will deliver one record at a time.";
 
 const CAUSES = {
   reported: "Reported by a member",
@@ -81,12 +82,15 @@ export function Backlog({ basin, consumer, prefix, revision, members }: BacklogP
       kind: "number",
       cell: (row) => [formatNumber(row.position), <small>{formatNumber(row.records_behind)} behind</small>],
     },
-    { title: "Failure", cell: ({ failure }) => <FailureText {...failure} /> },
+    {
+      title: "Failure",
+      cell: ({ failure }) => [<FailureText {...failure} />, !maySkip(failure) && <small>{NOT_ISOLATED}</small>],
+    },
     {
       title: "Actions",
       kind: "actions",
       cell: (row) => (
-        <Button icon={SkipForward} {...denial} onClick={() => setSkipped(row)}>
+        <Button icon={SkipForward} disabled={!maySkip(row.failure)} {...denial} onClick={() => setSkipped(row)}>
           Skip record
         </Button>
       ),
@@ -131,6 +135,11 @@ export function Backlog({ basin, consumer, prefix, revision, members }: BacklogP
   );
 }
 
+/** Returns false while the record at the position may be a good one, whose batch has failed because of a later one. */
+function maySkip({ cause, isolated = false }: Failure): boolean {
+  return isolated || cause === "unreadable";
+}
+
 type SkipProps = Pick<BacklogProps, "basin" | "consumer" | "revision"> & { stream: FailingStream; close: () => void };
 
 /** Moves a stream past the record at its position, unless the position has changed. */
@@ -172,14 +181,8 @@ function SkipDialog({ basin, consumer, revision, stream, close }: SkipProps) {
       <div>
         <FailureText {...stream.failure} />
       </div>
-      {stream.failure.cause === "unreadable" ? (
+      {stream.failure.cause === "unreadable" && (
         <Notice tone="warning">The stream cannot be read, so the record itself is probably not at fault.</Notice>
-      ) : (
-        stream.failure.attempts < SINGLE_RECORD_ATTEMPT && (
-          <Notice tone="warning">
-            The first attempts can include several records, so a later one may be at fault.
-          </Notice>
-        )
       )}
     </RequestDialog>
   );

@@ -51,7 +51,7 @@ interface Member {
 
 const SHOWN_ROWS = 10;
 
-const STARTS = { now: "At the tail of existing streams", earliest: "At the oldest record of existing streams" };
+const STARTS = { earliest: "At the oldest record of existing streams", now: "At the tail of existing streams" };
 
 /** The page of the sidebar's entry. Consumers belong to a basin, so it lists the basins. */
 export function ConsumersPage() {
@@ -120,7 +120,7 @@ export function CreateConsumer({ basin }: { basin: string }) {
         label="Start"
         name="start"
         options={Object.entries(STARTS)}
-        hint="Streams that are created later are always read from their start."
+        hint="The tail skips the existing records. Later streams are always read from their start."
       />
     </RequestDialog>
   );
