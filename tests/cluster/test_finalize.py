@@ -10,6 +10,7 @@ import subprocess
 import pytest
 from harness.checks.acknowledged_records import Acknowledged
 from harness.commands.backups import back_up, finish, restore, spawn, spawn_backup, succeeded
+from harness.protocols import raw_http
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
 from harness.servers.millrace_drives import DriveServer, fingerprint
 from harness.servers.millrace_process import Millrace, faults_binary, wait_until
@@ -97,6 +98,29 @@ def test_a_single_server_keeps_its_level_until_it_is_finalized(tmp_path, driver)
             data = tmp_path / f"{kind}-{expects_mark}"
             succeeded(restore(tmp_path / "backups", data, "--backup", backup["name"], *flags, shards=1))
             assert is_marked(data) == expects_mark
+
+
+def test_leases_and_keys_keep_other_writers_out_only_after_finalization(tmp_path, driver):
+    def accepts_two_keys(stream):
+        statuses = [stream.append("x", headers={"s2-encryption-key": letter * 42 + "A="}).status for letter in "AB"]
+        return statuses == [200, 200]
+
+    with install(Millrace(tmp_path / "data", driver, ARGUMENTS), EARLIER) as server:
+        account = raw_http.Account(server.target)
+        basin = account.create_basin({"stream_cipher": "aegis-256", "allow_multiple_keys": False})
+        refused = account.send("PATCH", f"/basins/{basin.name}", {"allow_multiple_keys": True})
+        assert "run `millrace cluster finalize`" in refused.json()["message"]
+        old, leased = basin.create_stream(), account.create_basin().create_stream()
+        assert leased.send("POST", "/lease", {"holder": "writer", "duration_ms": 600_000}).status == 200
+        assert leased.append("x").status == 200
+        assert server.terminate() == 0
+        install(server, THIS).start()
+
+        succeeded(finalize(server, "--yes"))
+        leased = raw_http.Basin(server.target, leased.basin.name).stream(leased.name)
+        wait_until(lambda: leased.append("x").status == 409, "the shard has the level")
+        basin = raw_http.Basin(server.target, basin.name)
+        assert accepts_two_keys(basin.stream(old.name)) and not accepts_two_keys(basin.create_stream())
 
 
 def test_a_cluster_is_finalized_only_once_every_node_supports_the_level(tmp_path, driver):
