@@ -58,8 +58,18 @@ func (c *Client) IssueToken(ctx context.Context, id string, scope Scope, options
 	return response.AccessToken, err
 }
 
-// RevokeToken revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated.
+// RevokeToken revokes an access token, the tokens that it has issued and theirs, and ends their sessions. An attempt
+// with an unknown outcome is not repeated.
 func (c *Client) RevokeToken(ctx context.Context, id string) error {
-	return c.route.changeOnce(ctx, millracepb.AccessTokenService_RevokeAccessToken_FullMethodName,
-		&millracepb.RevokeAccessTokenRequest{Id: id}, &millracepb.RevokeAccessTokenResponse{})
+	return c.revoke(ctx, &millracepb.RevokeAccessTokenRequest{Id: id})
+}
+
+// RevokeTokenKeepingIssued is like [Client.RevokeToken], but keeps the tokens that it has issued, for a rotation.
+func (c *Client) RevokeTokenKeepingIssued(ctx context.Context, id string) error {
+	return c.revoke(ctx, &millracepb.RevokeAccessTokenRequest{Id: id, KeepIssued: true})
+}
+
+func (c *Client) revoke(ctx context.Context, request *millracepb.RevokeAccessTokenRequest) error {
+	return c.route.changeOnce(ctx, millracepb.AccessTokenService_RevokeAccessToken_FullMethodName, request,
+		&millracepb.RevokeAccessTokenResponse{})
 }

@@ -511,6 +511,31 @@ def test_a_revocation_ends_idle_sessions(root):
         session.socket.close()
 
 
+def test_a_revocation_ends_the_tokens_that_descend_from_the_token_and_their_sessions(root):
+    stream, scope = root.create_stream().name, {"op_groups": ALL_GROUPS}
+    first, second, third = (raw_http.unique("chain") for _ in range(3))
+    parent = new_client(root, first, scope=scope)
+    child = new_client(parent, second, scope=scope)
+    grandchild, unrelated = new_client(child, third, scope=scope), new_client(root, scope=scope)
+    listed = lambda client: client.send("GET", f"/access-tokens?prefix={third}").json()["access_tokens"][0]
+    assert listed(root)["issuers"] == [second, first]
+    lister = new_client(root, scope={"ops": ["list-access-tokens"], "access_tokens": {"exact": third}})
+    assert "issuers" not in listed(lister)
+
+    sessions = open_sessions(grandchild.stream(stream), grandchild.headers)
+    assert_error(root.send("DELETE", f"/access-tokens/{second}?keepIssued=true"), 400, "bad_query", "keep_issued")
+    assert root.send("DELETE", f"/access-tokens/{second}?keep_issued=true").status == 204
+    assert [client.send("GET", "/streams").status for client in (parent, child, grandchild)] == [200, 401, 200]
+    assert (listed(root)["issuers"], listed(root)["revoked_issuers"]) == ([first], [second])
+
+    revoker = new_client(root, scope={"ops": ["revoke-access-token"], "access_tokens": {"exact": first}})
+    assert revoker.send("DELETE", f"/access-tokens/{first}").status == 204
+    assert [client.send("GET", "/streams").status for client in (parent, grandchild, unrelated)] == [401, 401, 200]
+    assert_ended(*sessions)
+    for session in sessions:
+        session.socket.close()
+
+
 def test_an_expiry_ends_requests_and_sessions(root):
     stream = root.create_stream().name
     token_id = raw_http.unique("expires")

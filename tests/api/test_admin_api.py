@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 
 import pytest
@@ -100,6 +101,38 @@ def test_unhealthy_consumers_are_listed_for_the_basins_in_the_scope(secured):
             return b'millrace_consumer_failing_streams{basin="second-basin",consumer="failing"} 1\n' in page
 
         wait_until(has_metric, "the metrics count the failing stream", 60, 0.5)
+
+
+def test_a_token_for_one_prefix_does_not_see_the_consumers_of_another(secured):
+    root = TokenClient(secured.target, "shared-basin", ROOT)
+    assert root.send("PUT", f"/basins/{root.name}").status == 201
+    for team in "ab":
+        assert root.send("PUT", f"/streams/{team}.s").status == 201
+        assert root.stream(f"{team}.s").append("a").status == 200
+    for name, prefix in {"a.own": "a.", "a.misnamed": "b.", "b.other": "b.", "everything": ""}.items():
+        create_consumer(root, name, start="earliest", prefix=prefix)
+    scope = {"basins": {"exact": root.name}, "ops": ["account-metrics", "manage-consumers"]}
+    team = issue(secured, streams={"prefix": "a."}, consumers={"prefix": ""}, **scope)
+    monitor = issue(secured, basins=scope["basins"], ops=["account-metrics"])
+
+    client = TokenClient(secured.target, root.name, team)
+    assert [it["name"] for it in client.send("GET", "/consumers").json()["consumers"]] == ["a.own"]
+    assert client.send("GET", "/consumers/a.own").status == 200
+    for method in ("GET", "DELETE"):
+        response = client.send(method, "/consumers/a.misnamed")
+        assert response.status == 403 and b"b." not in response.body, response
+
+    def unhealthy(token):
+        return {it["name"] for it in get(secured, "unhealthy-consumers", token).json()["consumers"]}
+
+    def in_metrics(token):
+        page = raw_http.request(secured.target, "GET", "/metrics", {"authorization": f"Bearer {token}"}).body
+        return set(re.findall(r'consumer="([^"]+)"', page.decode()))
+
+    for seen_by in (unhealthy, in_metrics):
+        wait_until(lambda seen_by=seen_by: len(seen_by(monitor)) == 4, "a monitor sees all consumers", 60, 0.5)
+        assert seen_by(team) == {"a.own"}
+    assert root.send("DELETE", f"/basins/{root.name}").status == 202
 
 
 def test_settings_have_their_sources_and_no_secret(secured):

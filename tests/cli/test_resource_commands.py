@@ -97,12 +97,29 @@ def test_token_permits_only_its_scope_until_it_is_revoked(cli, target, basin, st
     name, other = raw_http.unique("token/reader"), basin.create_stream(name="other")
     scope = ["--allow", "stream-read,fence", "--basins", basin.name, "--streams", "stream*", "--expires", "1h"]
     reader = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, *scope).strip())
-    assert cli.text("token", "list", name).split()[-5:] == [basin.name, "stream*", "-", "-", "stream-read,fence"]
+    assert cli.text("token", "list", name).split()[-6:] == [basin.name, "stream*", *"---", "stream-read,fence"]
     reader.run("read", address(stream))
     assert "permission_denied" in reader.error("read", address(other))
     assert "permission_denied" in reader.error("append", address(stream), data=b"a\n")
     cli.run("token", "revoke", name, "--yes")
     assert "S2_ACCESS_TOKEN" in reader.error("read", address(stream))
+
+
+def test_revocation_shows_the_issued_tokens_first_and_keeps_them_only_on_request(cli, target):
+    def issue(issuer, name):
+        return Cli(target, S2_ACCESS_TOKEN=issuer.text("token", "issue", name, "--allow", "all").strip())
+
+    lead, kept, lost = (raw_http.unique(name) for name in ("lead", "kept", "lost"))
+    survivor = issue(issue(cli, lead), kept)
+    assert cli.text("token", "list", kept).split()[-2] == lead
+    assert f"also revoking 1 token issued by {lead} or by its tokens: {kept}" in cli.error("token", "revoke", lead, status=2)
+    assert b"keeping 1 token" in cli.run("token", "revoke", lead, "--keep-issued", "--yes").stderr
+
+    victim = issue(issue(cli, lead), lost)
+    notes = cli.run("token", "revoke", lead, "--yes").stderr.decode()
+    assert f"by its tokens: {lost}\n" in notes and f"kept from an earlier token {lead}: {kept}\n" in notes
+    assert "authn" in victim.error("basin", "list")
+    survivor.run("basin", "list")
 
 
 def test_grant_gives_a_token_without_a_scope_its_permissions(cli, target, basin, stream):

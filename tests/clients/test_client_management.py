@@ -320,6 +320,14 @@ def test_issued_token_has_its_scope_until_it_is_revoked(connect, secured):
     assert user.stream("s").append("again").code == "authn"
     assert run(f"revoke {token_id}") == "failed no_effect access_token_not_found"
 
+    scope = {"ops": ["issue-access-token", "list-access-tokens"], "access_tokens": {"prefix": ""}}
+    for command, status in (("revoke", 401), ("revoke-alone", 200)):
+        user.token = secured.send("POST", "/access-tokens", {"id": token_id, "scope": scope}).json()["access_token"]
+        child = {"id": raw_http.unique("child"), "scope": scope}
+        user.token = user.send("POST", "/access-tokens", child).json()["access_token"]
+        assert run(f"{command} {token_id}") == "ok"
+        assert user.send("GET", "/access-tokens?limit=1").status == status
+
 
 @pytest.mark.rule("Ensure")
 @pytest.mark.parametrize("ops", ["append get-basin-config consume", "read list-streams consume"])

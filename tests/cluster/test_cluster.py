@@ -550,7 +550,7 @@ def test_an_unknown_call_can_neither_forge_nor_flood_the_log(cluster):
 
 
 def test_peer_port_rejects_unauthenticated_clients(cluster):
-    """Unauthenticated clients learn no more than `cluster status` shows, and do not delay other requests."""
+    """Unauthenticated clients cannot make the requests of members, and do not delay other requests."""
     basin_client = basins(cluster)[0]
     basin_client.create_basin(name=basin_client.name)
     stream = basin_client.create_stream(name="s")

@@ -103,7 +103,7 @@ def test_without_a_quorum_a_command_waits_and_then_explains_how_to_see_the_statu
 
     started = time.monotonic()
     result = cluster.command("balance", "pause", *flags)
-    assert result.returncode == 2 and "`millrace cluster status ADDRESS:PORT`" in result.stderr, result
+    assert result.returncode == 2 and "`millrace cluster status ADDRESS:PORT --data" in result.stderr, result
     assert time.monotonic() - started >= 30
 
 

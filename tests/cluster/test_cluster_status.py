@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from harness.protocols import raw_http
+from harness.commands.client_command import Cli
+from harness.protocols import raw_http, raw_peer
 from harness.servers.millrace_cluster import Cluster
 from harness.servers.millrace_process import wait_until
 
@@ -25,6 +26,19 @@ def wait_for_report(node, condition, what, token="ignored"):
     return wait_until(lambda: condition(report := get(node, "cluster", token)) and report, what, 60, 0.2)
 
 
+def check_that_the_peer_port_needs_a_key(node):
+    status = raw_peer.exchange(node.peer, raw_peer.request("get-status"))["Ok"]
+    assert status["is_restricted"] and status["cluster"] and status["proof"]
+    withheld = ("events", "drives", "disk", "shared_settings", "tier", "streams_count", "controller", "not_ready")
+    assert not any(status[field] for field in withheld), status
+    (condition,) = status["conditions"]
+    assert "only to the members" in condition
+
+    cli = Cli(node.target)
+    assert "pass that member's --data" in cli.error("cluster", "status", node.peer, "--wait", "1h", status=2)
+    assert cli.json("cluster", "status", node.peer, "--data", node.data, "--wait", "1m")["events"]
+
+
 def test_status_follows_a_cluster_until_it_has_lost_its_quorum(tmp_path, driver):
     with Cluster(tmp_path, driver, [*ARGUMENTS, "--root-token", ROOT]) as cluster:
         survivor, second, third = cluster.nodes
@@ -33,6 +47,7 @@ def test_status_follows_a_cluster_until_it_has_lost_its_quorum(tmp_path, driver)
         assert [node["address"] for node in report["nodes"]] == [node.peer for node in cluster.nodes]
         assert all(node["disk"]["capacity_bytes"] > 0 for node in report["nodes"])
         assert {event["node"] for event in report["events"]} == set(ids)
+        check_that_the_peer_port_needs_a_key(survivor)
 
         undrained = json.loads(cluster.command("drain", "--undo", "--json", *cluster.through(survivor), ids[1]).stdout)
         assert (undrained["cluster"], [node["id"] for node in undrained["nodes"]]) == (report["cluster"], ids)

@@ -67,7 +67,7 @@ class Host(Machine):
 
     def wait_until_healthy(self, nodes_count):
         summary = f"HEALTHY: all {nodes_count} nodes are up and in sync\n"
-        self.repeat_until(f"millrace cluster status {self.host}:7070", summary)
+        self.repeat_until("millrace cluster status", summary)
 
     def write_record(self):
         create = ["millrace basin create logs-basin", "millrace stream create logs-basin/app"]

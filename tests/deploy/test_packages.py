@@ -198,7 +198,7 @@ def test_cluster_guide_works_as_written(network, packages, certificate):
         machine.type(configure.replace('"10.0.1.5:7070"', f'"{machine.host}:7070"').replace('"a"', f'"{zone}"'))
     machines[0].type("millrace health --check caught-up --wait 60s")
     machines[0].repeat_until(show_status, "HEALTHY")
-    status = json.loads(machines[0].type("millrace cluster status --json 10.0.1.5:7070 || true"))
+    status = json.loads(machines[0].type(f"{show_status.strip()} --json || true"))
     assert sorted(node["zone"] for node in status["nodes"]) == ["a", "b", "c"]
 
     for machine in machines:

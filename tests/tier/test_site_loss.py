@@ -174,8 +174,8 @@ def test_clients_continue_in_another_site_and_the_old_site_halts(guide, tmp_path
     old, new = (Site(tmp_path / name, driver, authority, s3, ports) for name in ("old", "new"))
     examples = {
         "s3://my-bucket/millrace": TIER,
+        "10.1.1.5:7070 --data /var/lib/millrace": f"{new.nodes[0].peer} --data {new.nodes[0].data}",
         "/var/lib/millrace": f"{new.nodes[0].data} --shards 1",
-        "10.1.1.5:7070": new.nodes[0].peer,
     }
     follow = lambda script: guides.shell(script, tmp_path, examples, s3.environment)
     restore, status, confirm = guide.blocks("Switch to the other site")

@@ -145,7 +145,7 @@ class Deployment(Cluster):
     def status(self, *arguments):
         """Returns the status as the new version's command reports it."""
         node = self.running[0]
-        source = [node.peer] if self.is_cluster else ["--endpoint", node.target]
+        source = [node.peer, "--data", node.data] if self.is_cluster else ["--endpoint", node.target]
         request = ["cluster", "status", "--json", *arguments, *source]
         return json.loads(eventually(lambda: NEW.attempt(*request).stdout, f"{node} reports the status"))
 

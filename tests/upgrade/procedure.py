@@ -132,7 +132,6 @@ def follow(deployment, node, heading, kill=False):
         "/etc/millrace/millrace.toml": node.config,
         "/mnt/backups": deployment.backups,
         " :8080": f" {node.host}:{node.port}",
-        "10.0.1.5:7070": node.peer or "",
         "cluster finalize": "cluster finalize --yes",
     }.items():
         script = script.replace(example, str(actual))
@@ -145,8 +144,8 @@ def follow(deployment, node, heading, kill=False):
                 node.install(PACKAGES[package])
             case ["sudo", "systemctl", "restart", "millrace"]:
                 restart_service(deployment, node, kill)
-            case ["millrace", "cluster", "status", *address]:
-                output += healthy_status(node, address or ["--endpoint", node.target])
+            case ["millrace", "cluster", "status"]:
+                output += healthy_status(node, ["--endpoint", node.target])
             case ["millrace", *arguments]:
                 output += node.run(*arguments)
             case _:

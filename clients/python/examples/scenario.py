@@ -204,6 +204,8 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
             return [await client.issue_token(name, scope, expires_at=expires_at, auto_prefix_streams=True)]
         case ["revoke", name]:
             await client.revoke_token(name)
+        case ["revoke-alone", name]:
+            await client.revoke_token(name, keep_issued=True)
         case ["ensure-basin", name]:
             config = millrace.BasinConfig(
                 default_stream_config=millrace.StreamConfig(retention=4000),

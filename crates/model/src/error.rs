@@ -248,8 +248,8 @@ impl fmt::Display for Rejected {
             Self::GrantRemoved => f.write_str("the grant that permitted this request has been removed"),
             Self::LastAdministrator(id) => write!(
                 f,
-                "access token `{id}` is the last token with full permissions; issue another one first, or \
-                 configure a root token in the server settings"
+                "access token `{id}` or a token that it has issued is the last one with full permissions; issue \
+                 another one first, and revoke with `--keep-issued` (`keep_issued=true`), or configure a root token in the server settings"
             ),
             Self::PolicyNotFound(policy) => write!(f, "network policy `{policy}` not found"),
             Self::PolicyInUse(policy) => write!(

@@ -4,6 +4,7 @@ import collections
 import contextlib
 import functools
 import json
+import os
 import pathlib
 import re
 import signal
@@ -177,9 +178,11 @@ class Cluster:
         return successor
 
     def command(self, *arguments):
-        """Runs `millrace cluster` with the binary of the first node."""
+        """Runs `millrace cluster` with the binary of the first node. `status` gets the key of the node that it names."""
+        named = [node for node in self.nodes + self.created if arguments[0] == "status" and node.peer in arguments]
         return subprocess.run(
             [self.nodes[0].binary or millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],
+            env=os.environ | {"MILLRACE_DATA": str(named[0].data)} if named else None,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

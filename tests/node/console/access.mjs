@@ -160,3 +160,27 @@ browserTest("a token for some streams does not get write access to the account",
   await page.submit();
   await page.sees("Token issued");
 });
+
+browserTest("a revocation shows the issued tokens, and keeps them only on request", async (page) => {
+  const scope = { ops: ["issue-access-token"], access_tokens: { prefix: "" } };
+  for (const [id, keeps] of [
+    ["dismissed", false],
+    ["rotated", true],
+  ]) {
+    const { access_token } = await api("POST", "/access-tokens", { id, scope });
+    const issued = await fetch(`${target}/v1/access-tokens`, {
+      method: "POST",
+      headers: { authorization: `Bearer ${access_token}`, "content-type": "application/json" },
+      body: JSON.stringify({ id: `laptop-of-${id}`, scope }),
+    });
+    assert.equal(issued.status, 201);
+    await page.open("/tokens");
+    await page.button(`Revoke ${id}`).click();
+    await page.getByText(`(1 token): laptop-of-${id}`).waitFor();
+    await page.field("Keep the issued tokens, for a rotation").setChecked(keeps);
+    await page.field("Type its name to confirm").fill(id);
+    await page.submit();
+    await page.sees(`Revoked the token ${id}`);
+    assert.equal((await api("GET", `/access-tokens?prefix=laptop-of-${id}`)).access_tokens.length, Number(keeps));
+  }
+});

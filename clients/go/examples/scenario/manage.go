@@ -90,6 +90,8 @@ func runChange(ctx context.Context, client *millrace.Client, verb, name string, 
 	switch verb {
 	case "revoke":
 		err = client.RevokeToken(ctx, name)
+	case "revoke-alone":
+		err = client.RevokeTokenKeepingIssued(ctx, name)
 	case "ensure-basin":
 		err = client.EnsureBasinWith(ctx, name, basinConfig.Proto())
 	case "delete-basin":

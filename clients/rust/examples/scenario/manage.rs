@@ -36,6 +36,7 @@ async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> An
         ["seek", name, target, ref rest @ ..] => return seek(basin, name, target, rest).await,
         ["issue", id, prefix, expires_at] => return issue(client, basin, id, prefix, expires_at.parse()?).await,
         ["revoke", id] => client.revoke_token(id).await?,
+        ["revoke-alone", id] => client.revoke_token_keeping_issued(id).await?,
         ["ensure-basin", name] => drop(client.ensure_basin(name, basin_config()).await?),
         ["delete-basin", name] => client.delete_basin(name).await?,
         ["ensure", name] => drop(basin.ensure_stream(name, StreamConfig::default()).await?),

@@ -116,7 +116,9 @@ impl StatusArgs {
 /// Surveys the peer ports, with the key in the data directory if that belongs to a member.
 async fn survey(address: &str, args: &StatusArgs) -> anyhow::Result<ClusterStatus> {
     let identity = match args.data_directory() {
-        Some(data) if ClusterFile::load(&data)?.is_some() => Some(Identity::load_or_create(&data)?),
+        Some(data) if ClusterFile::load(&data)?.is_some_and(|file| !file.is_clearing) => {
+            Some(Identity::load_or_create(&data)?)
+        }
         Some(_) | None => None,
     };
     let queried_max = if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX };

@@ -5,20 +5,27 @@ import { LEVELS, useIdentity, usePermissions, type TokenInfo } from "../api/iden
 import { printable } from "../lib/format";
 import { millrace } from "../lib/shell";
 import { Action } from "../ui/button";
-import { DeleteDialog } from "../ui/dialog";
 import { Empty, NotPermitted, Notice } from "../ui/feedback";
 import { Age, Badge, Name, Page } from "../ui/layout";
 import { Listing, useListPage } from "../ui/listing";
 import type { Column } from "../ui/table";
 import { IssueDialog } from "./issue";
 import { Names } from "./name_sets";
+import { RevokeDialog } from "./revoke";
 
 export function TokensPage() {
   const identity = useIdentity();
   const canList = usePermissions()("list-access-tokens");
   const page = useListPage<TokenInfo>(canList && { path: ["access-tokens"] }, "access_tokens");
   const columns: Column<TokenInfo>[] = [
-    { title: "ID", cell: ({ id }) => [<Name name={id} />, id === identity.token?.id && <small>Your token</small>] },
+    {
+      title: "ID",
+      cell: ({ id, issuers }) => [
+        <Name name={id} />,
+        id === identity.token?.id && <small>Your token</small>,
+        issuers?.[0] !== undefined && <small>Issued by {printable(issuers[0])}</small>,
+      ],
+    },
     { title: "Permissions", cell: (token) => <Permissions {...token.scope} /> },
     { title: "Basins", cell: ({ scope }) => <Names set={scope.basins} /> },
     {
@@ -105,13 +112,7 @@ function Expiry({ at }: { at: string | null }) {
 }
 
 function Revoke({ id, onDone }: { id: string; onDone: () => void }) {
-  const isOwn = id === useIdentity().token?.id;
-  const request = { path: ["access-tokens", id] };
-  const dialog = (close: () => void) => (
-    <DeleteDialog verb="Revoke" noun="token" name={id} request={request} close={close} onDone={onDone}>
-      Every client that uses this token loses access at once{isOwn && ", including this console"}.
-    </DeleteDialog>
-  );
+  const dialog = (close: () => void) => <RevokeDialog id={id} close={close} onDone={onDone} />;
   const label = `Revoke ${printable(id)}`;
   return (
     <Action

@@ -13,6 +13,12 @@ export interface TokenInfo {
   expires_at: string | null;
   auto_prefix_streams: boolean;
   network_policy?: string;
+  /** In a listing: the tokens whose revocation also revokes this one, nearest first. */
+  issuers?: string[];
+  /** In a listing: former issuers, which were revoked without this token. */
+  revoked_issuers?: string[];
+  /** In a listing: true if the token predates feature level 5. */
+  issuer_unknown?: boolean;
   scope: {
     basins: NameSet;
     streams: NameSet;

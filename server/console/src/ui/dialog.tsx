@@ -149,7 +149,6 @@ function ConfirmDialog<T>({ name, request, losses, ...dialog }: Unconfirmed<T> &
 }
 
 interface DeleteProps {
-  verb?: "Delete" | "Revoke";
   noun: string;
   name: string;
   request: ApiRequest;
@@ -160,12 +159,12 @@ interface DeleteProps {
 }
 
 /** Deletes a resource after the user has typed its name. */
-export function DeleteDialog({ verb = "Delete", noun, name, request, close, onDone, children }: DeleteProps) {
+export function DeleteDialog({ noun, name, request, close, onDone, children }: DeleteProps) {
   const finish = () => {
-    toast(`${verb}d the ${noun} ${printable(name)}`);
+    toast(`Deleted the ${noun} ${printable(name)}`);
     onDone();
   };
-  const title = `${verb} ${noun}`;
+  const title = `Delete ${noun}`;
   const confirmed = ifNamed(name, { ...request, method: "DELETE" });
   return (
     <RequestDialog title={title} submit={title} isDestructive request={confirmed} close={close} onDone={finish}>
@@ -191,13 +190,13 @@ export function DeleteCard(props: Omit<DeleteProps, "close"> & { operation: stri
   );
 }
 
-function NameField({ name }: { name: string }) {
+export function NameField({ name }: { name: string }) {
   const hint = <code class="exact">{printable(name)}</code>;
   return <TextField label="Type its name to confirm" name="confirmation" hint={hint} />;
 }
 
 /** Returns a builder that gives `request` only if the `NameField` contains `name`. */
-function ifNamed(name: string, request: ApiRequest) {
+export function ifNamed(name: string, request: ApiRequest) {
   return (values: FormValues): ApiRequest => {
     if (values("confirmation").trim() !== printable(name).trim()) throw new Error("The name does not match.");
     return request;
