@@ -166,14 +166,16 @@ def target(pytestconfig, driver, shared_arguments, tmp_path_factory):
     if named:
         yield named.rstrip("/")
         return
+    # S2's suites name its storage classes.
+    like_s2 = ["--storage-class-fallback"]
     with tempfile.TemporaryDirectory(dir=tmp_path_factory.getbasetemp()) as folder:
         if not pytestconfig.getoption("without_replicas"):
-            server = millrace_process.Millrace(pathlib.Path(folder) / "data", driver, shared_arguments)
+            server = millrace_process.Millrace(pathlib.Path(folder) / "data", driver, [*shared_arguments, *like_s2])
             server.segment_bytes = None
             with server:
                 yield server.target
             return
-        with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB"]) as cluster:
+        with Cluster(folder, driver, ["--segment-bytes", "16MiB", "--log-bytes-max", "2GiB", *like_s2]) as cluster:
             # Some tests reach the shared server by the name `localhost`.
             gateway = cluster.add_node_without_replicas("127.0.0.1")
             yield gateway.target

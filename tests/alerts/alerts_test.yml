@@ -114,14 +114,14 @@ tests:
             exp_annotations:
               summary: "The log in /data on filling is 85% full"
               description: >-
-                Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
-                restart with a larger log-bytes-max.
+                Appends are rejected when the log is full. Trim or delete streams, give them a retention, add a tier,
+                or plan a restart with a larger disk or log-bytes-max.
           - exp_labels: {severity: warning, job: millrace, instance: backlog, drive: /data}
             exp_annotations:
               summary: "The log in /data on backlog is 95% full"
               description: >-
-                Appends are rejected when the log is full. Trim or delete streams, shorten their retention, or plan a
-                restart with a larger log-bytes-max.
+                Appends are rejected when the log is full. Trim or delete streams, give them a retention, add a tier,
+                or plan a restart with a larger disk or log-bytes-max.
 
   - name: each faulty drive raises its own alert, and the other drives of its node neither hide nor share it
     interval: 1m

@@ -177,7 +177,8 @@ def test_row_13_put_replaces_the_config_and_patch_merges_it(stream):
     assert (config["timestamping"] or {}).get("mode", "client-prefer") == "client-prefer"
     assert stream.send("PUT", "", {"timestamping": {"uncapped": True}}).status == 200
     config = stream.send("GET").json()
-    assert config["retention_policy"] == {"age": 604800}, "PUT resets omitted fields to their defaults"
+    default = stream.basin.create_stream().send("GET").json()["retention_policy"]
+    assert config["retention_policy"] == default, "PUT resets omitted fields to their defaults"
     assert config["timestamping"]["uncapped"] is True
 
 

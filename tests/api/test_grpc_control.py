@@ -257,6 +257,11 @@ def test_streams(api, get, refusal):
     assert not changed.timestamping.uncapped and not changed.delete_on_empty.min_age_secs
     assert_same(changed, get(path))
 
+    unlimited = api.ReconfigureStream(stream=name, config={"retention_bytes": 2**64 - 1}).config
+    assert not unlimited.HasField("retention_bytes")
+    with pytest.raises(grpc.RpcError, match="would delete every record"):
+        api.ReconfigureStream(stream=name, config={"retention_bytes": 0})
+
     assert from_message(api.EnsureStream(stream=name))["result"] == "updated"
     assert not api.GetStream(stream=name).config.HasField("compaction")
     api.DeleteStream(stream=name)

@@ -33,7 +33,7 @@ SPEC = {
 def server(tmp_path):
     server = millrace_process.Millrace(tmp_path / "data", os.environ.get("MILLRACE_DRIVER", "auto"))
     server.spec = tmp_path / "resources.json"
-    server.arguments = ["--init-file", str(server.spec), "--segment-bytes", "16MiB"]
+    server.arguments = ["--init-file", str(server.spec), "--segment-bytes", "16MiB", "--storage-class-fallback"]
     yield server
     if server.process is not None:
         server.kill()

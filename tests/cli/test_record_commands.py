@@ -22,7 +22,7 @@ def numbered(count):
 
 def test_new_basin_takes_a_record_without_further_setup(cli):
     basin = raw_http.unique("logs")
-    retention = "retention of new streams: 7d (older records are deleted)"
+    retention = "retention of new streams: infinite"
     assert cli.text("basin", "create", basin) == f"created basin {basin}\n{retention}\n"
     done = cli.run("append", f"{basin}/app", data=b"hi\n")
     assert (done.stdout.decode(), done.stderr) == (f"appended 1 record to {basin}/app (sequence number 0)\n", b"")

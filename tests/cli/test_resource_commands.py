@@ -38,10 +38,10 @@ def test_basin_is_created_configured_and_deleted(cli):
 
 
 def test_basin_commands_show_the_effective_retention(cli, basin):
-    assert "Retention: 7d" in " ".join(cli.text("basin", "describe", basin.name).split())
-    assert "7d" in cli.text("basin", "create", basin.name, "--if-not-exists", "--retention", "infinite")
-    name = raw_http.unique("forever")
-    assert cli.text("basin", "create", name, "--retention", "infinite").endswith("new streams: infinite\n")
+    assert "Retention: infinite" in " ".join(cli.text("basin", "describe", basin.name).split())
+    assert "infinite" in cli.text("basin", "create", basin.name, "--if-not-exists", "--retention", "7d")
+    created = cli.text("basin", "create", raw_http.unique("limited"), "--retention", "7d", "--retention-bytes", "1KiB")
+    assert created.endswith("new streams: 7d, up to 1.0 KiB (older records are deleted)\n")
 
 
 def test_stream_configuration_changes_only_the_given_fields(cli, basin):
@@ -66,7 +66,8 @@ def test_delete_on_empty_can_be_turned_off(cli, stream):
 def test_stream_description_shows_the_records_and_the_leader(cli, stream):
     stream.append("a", "b")
     lines = [" ".join(line.split()) for line in cli.text("stream", "describe", address(stream)).splitlines()]
-    assert {"Records: 0 to 1", "On disk: 0 to 1", "In the tier: none", "Retention: 7d", "Leader: local"} <= set(lines)
+    assert {"Records: 0 to 1", "On disk: 0 to 1", "In the tier: none", "Leader: local"} <= set(lines)
+    assert "Retention: infinite" in lines
     assert cli.json("stream", "describe", address(stream))["tail"]["seq_num"] == 2
 
 
@@ -112,7 +113,9 @@ def test_revocation_shows_the_issued_tokens_first_and_keeps_them_only_on_request
     lead, kept, lost = (raw_http.unique(name) for name in ("lead", "kept", "lost"))
     survivor = issue(issue(cli, lead), kept)
     assert cli.text("token", "list", kept).split()[-2] == lead
-    assert f"also revoking 1 token issued by {lead} or by its tokens: {kept}" in cli.error("token", "revoke", lead, status=2)
+    assert f"also revoking 1 token issued by {lead} or by its tokens: {kept}" in cli.error(
+        "token", "revoke", lead, status=2
+    )
     assert b"keeping 1 token" in cli.run("token", "revoke", lead, "--keep-issued", "--yes").stderr
 
     victim = issue(issue(cli, lead), lost)
@@ -277,7 +280,8 @@ def test_a_storage_class_without_buckets_causes_warnings_at_once(tmp_path, drive
     def warns(*command):
         return "no buckets for the class" in cli.error(*command, status=0)
 
-    with Millrace(tmp_path / "data", driver, ["--shards", "1", "--tier", f"file:{tmp_path}/tier"]) as server:
+    arguments = ["--shards", "1", "--tier", f"file:{tmp_path}/tier", "--storage-class-fallback"]
+    with Millrace(tmp_path / "data", driver, arguments) as server:
         cli = Cli(server.target)
         assert warns("basin", "create", "class-basin", "--storage-class", "express")
         for name in ("native", "standard"):

@@ -104,16 +104,16 @@ class TestRust:
 
     @pytest.mark.millrace_only
     def test_published_suite_with_the_standard_class(self, published_suite, tmp_path, driver):
-        server = Millrace(tmp_path / "data", driver)
+        server = Millrace(tmp_path / "data", driver, ["--storage-class-fallback"])
         with server:
             published_suite(server.target)
             server.terminate()
-        server.arguments = ["--tier", f"file:{tmp_path}/tier", "--storage-class", "standard"]
+        server.arguments += ["--tier", f"file:{tmp_path}/tier", "--storage-class", "standard"]
         with server:
             # A stream cannot leave a storage class that has its own shard.
             published_suite(server.target, "reconfigure_stream_storage_class_express")
 
     @pytest.mark.millrace_only
     def test_published_suite_through_a_node_without_replicas(self, published_suite, tmp_path, driver):
-        with Cluster(tmp_path, driver, ["--segment-bytes", "16MiB"]) as cluster:
+        with Cluster(tmp_path, driver, ["--segment-bytes", "16MiB", "--storage-class-fallback"]) as cluster:
             published_suite(cluster.add_node_without_replicas().target)

@@ -121,7 +121,7 @@ def test_the_python_programs_of_the_manual_and_the_clients_readme_print_their_re
     asynchronous, blocking, member, manager = python_commands("../clients/python/README.md")
     assert terminal.run(asynchronous) == "stored from 0\n1001 998\n1002 999\n"
     assert terminal.run(blocking) == "0 ['hello']\n"
-    assert terminal.run(manager) == "604800\n"
+    assert terminal.run(manager) == "inf\n"
     terminal.start(member, until="runs/2 0 hello")
 
 

@@ -86,13 +86,13 @@ func TestStreamsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	name := s2.StreamName("dir 0/é0")
 	arrival := s2.TimestampingModeArrival
 	got := must(basin.Streams.Reconfigure(ctx, s2.ReconfigureStreamArgs{Stream: name, Config: s2.StreamReconfiguration{
-		RetentionPolicy: &s2.RetentionPolicy{Infinite: &s2.InfiniteRetention{}},
+		RetentionPolicy: &s2.RetentionPolicy{Age: new(uint64(3600))},
 		Timestamping:    &s2.TimestampingReconfiguration{Mode: &arrival, Uncapped: new(true)},
 		DeleteOnEmpty:   &s2.DeleteOnEmptyReconfiguration{MinAgeSecs: new(uint64(9))},
 	}}))(t)
 	equal(t, *got.Timestamping.Mode, arrival)
 	got = must(basin.Streams.GetConfig(ctx, name))(t)
-	if got.RetentionPolicy.Infinite == nil || got.RetentionPolicy.Age != nil {
+	if got.RetentionPolicy.Infinite != nil || *got.RetentionPolicy.Age != 3600 {
 		t.Fatalf("got %+v", got.RetentionPolicy)
 	}
 	equal(t, *got.Timestamping.Uncapped, true)
@@ -100,7 +100,7 @@ func TestStreamsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	got = must(basin.Streams.Reconfigure(ctx, s2.ReconfigureStreamArgs{Stream: name, Config: s2.StreamReconfiguration{
 		ClearRetentionPolicy: true, Timestamping: &s2.TimestampingReconfiguration{ClearMode: true},
 	}}))(t)
-	equal(t, *got.RetentionPolicy.Age, 604800)
+	equal(t, got.RetentionPolicy.Infinite != nil, true)
 	equal(t, *got.Timestamping.Mode, s2.TimestampingModeClientPrefer)
 	equal(t, *got.Timestamping.Uncapped, true)
 
