@@ -161,8 +161,11 @@ impl CoordinatorHost {
     }
 
     /// Returns true if no group of the shard may evict offsets yet.
-    pub(crate) fn delays_eviction(&self) -> bool {
-        self.has_pending_eviction() || self.consumer_groups.as_ref().is_some_and(|groups| groups.delays_eviction())
+    pub(crate) fn delays_eviction(&self, applied: &KeyedRows) -> bool {
+        match &self.consumer_groups {
+            Some(coordinator) => coordinator.delays_eviction() || self.has_pending_eviction(),
+            None => applied.has_kind(RowKind::ConsumerGroup),
+        }
     }
 
     /// Calls the transaction coordinator. Returns the number of rows that it accessed and responses that it produced.

@@ -204,7 +204,7 @@ impl Groups {
 
     /// Returns the group with the offsets that have been unused longest, unless the next eviction must wait.
     pub(crate) fn group_to_evict_from(&self) -> Option<GroupSlot> {
-        if self.hosts().any(|(_, host)| host.delays_eviction()) {
+        if self.hosts().any(|(slot, host)| host.delays_eviction(&self[slot].applied.keyed_rows)) {
             return None;
         }
         self.hosts().filter_map(|(slot, host)| Some((host.next_eviction()?, slot))).min().map(|(_, slot)| slot)
