@@ -44,7 +44,7 @@ const (
 	ErrFencingTokenMismatch Code = "fencing_token_mismatch"
 	// ErrSeqNumMismatch means that the stream's next sequence number is not the expected one.
 	ErrSeqNumMismatch Code = "seq_num_mismatch"
-	// ErrLeaseHeld means that another process holds the lease.
+	// ErrLeaseHeld means that another process holds the lease, or that an append lacks the lease's fencing token.
 	ErrLeaseHeld Code = "lease_held"
 	// ErrLeaseLost means that the lease has expired or has a new holder.
 	ErrLeaseLost Code = "lease_lost"

@@ -43,7 +43,7 @@ pub use self::request::{
     Op, ReplyTo, Request, UsageScope,
 };
 pub use self::restore::{RestoreAction, RestoreProgress, RestoreRequest};
-pub use self::target::{StreamSpec, Target};
+pub use self::target::{CipherSpec, StreamSpec, Target};
 pub use crate::format::health::{Condition, Conditions, HealthReport};
 pub use crate::format::heartbeat::ShardHeartbeat;
 pub use crate::format::keyed_rows::RowChange;

@@ -10,6 +10,7 @@
 mod append;
 mod config;
 mod delta;
+mod encryption;
 mod read;
 
 use std::sync::Arc;
@@ -18,18 +19,13 @@ use bytes::Bytes;
 use coordinators::producers::{AbortedList, AbortedPage, AbortedRange, Guard, ProducerStatus};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
 use model::claim::{Claim, CreateToken, Redirect};
-use model::config::{
-    BasinConfig, BasinReconfiguration, Cipher, MeteredClass, PartitionBinding, Patch, ResolvedStreamConfig,
-    StreamCipher,
-};
-use model::forwarded::RecordLocation;
+use model::config::{Cipher, MeteredClass, PartitionBinding, Patch, ResolvedStreamConfig};
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TransactionOutcome};
 use model::lease::{LeaseDuration, LeaseHolder};
-use model::limits::BATCH_RECORDS_MAX;
 use model::network_policy::PolicyRef;
 use model::{
-    AccessToken, BasinId, BasinInfo, BasinName, Batch, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder,
-    LeaseInfo, NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
+    AccessToken, BasinId, BasinInfo, BasinName, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder, LeaseInfo,
+    NamePrefix, NodeId, Position, Rejected, RetentionPolicy, StreamConfig, StreamId, StreamInfo, StreamName,
     TimestampingMode, TokenId, Unavailable,
 };
 use registry::{PartitionAction, SettingRevisions, StreamChange};
@@ -47,7 +43,8 @@ use crate::event::{
 use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::peer::SnapshotMessage;
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
-use crate::stream::op::{get_basin, get_cipher, get_original_id, put_basin, put_cipher, put_original_id};
+use crate::stream::lease::Lease;
+use crate::stream::op::{get_basin, get_cipher, put_basin, put_cipher};
 use crate::stream::token_codec::{get_token, put_token};
 
 /// One message on a peer connection.
@@ -328,6 +325,7 @@ choices!(RestoreAction {
     1 Begin(spec);
     2 Append { stream, is_encrypted, frames };
     3 Finish { stream, first_seq_num, end_seq_num, config };
+    4 Protect { stream, key_rule, lease };
 });
 fields!(RestoreProgress { stream, tail, is_complete });
 fields!(Origin { node, number, group, term });
@@ -436,6 +434,8 @@ choices!(Rejected {
     21 GrantRemoved;
     30 OutcomeUnknown;
     31 WriterConflict(reason);
+    60 LeaseHeld(lease);
+    61 WrongKey;
 });
 choices!(Unavailable {
     1 Busy { retry_after_ms };
@@ -462,8 +462,6 @@ choices!(Halt {
 numbers!(Holder(u32), FeatureLevel(u32));
 
 fields!(Position { seq_num, timestamp });
-fields!(BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });
-fields!(BasinReconfiguration { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read });
 choices!(PartitionAction { 1 Bind { binding, change, create, may_adopt }; 2 Unbind(topic_id); 3 Delete(topic_id); });
 fields!(PartitionBinding { topic_id, revision, new_producer_id_min, is_adopted });
 fields!(StreamChange { settings, revisions, is_default_age });
@@ -565,17 +563,6 @@ impl<T: Wire> Wire for Option<T> {
     }
 }
 
-impl Wire for StreamCipher {
-    fn put(&self, out: &mut Encoder) {
-        put_original_id(&mut out.head, self.original_id);
-        self.cipher.put(out);
-    }
-
-    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        Ok(Self { original_id: get_original_id(&mut from.head)?, cipher: Cipher::get(from)? })
-    }
-}
-
 impl<T: Wire> Wire for Box<T> {
     fn put(&self, out: &mut Encoder) {
         T::put(self, out);
@@ -648,6 +635,7 @@ plain! {
     LeaseDuration: |value, w| w.u32(value.as_ms()), |r| {
         LeaseDuration::try_from(u64::from(r.u32()?)).map_err(|_| Malformed)
     };
+    Lease: |value, w| value.encode(w), |r| Lease::decode(r);
     Cipher: |value, w| put_cipher(w, Some(*value)), |r| get_cipher(r)?.ok_or(Malformed);
     StreamConfig: |value, w| put_stream_config(w, value), |r| get_stream_config(r);
     Arc<ResolvedStreamConfig>: |value, w| put_resolved_config(w, value), |r| get_resolved_config(r).map(Arc::new);
@@ -743,40 +731,6 @@ impl Wire for ShardHeartbeat {
 
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         Self::decode(&mut from.head)
-    }
-}
-
-impl Wire for RecordLocation {
-    fn put(&self, out: &mut Encoder) {
-        let Self { timestamp, headers, body, is_encrypted } = self;
-        timestamp.put(out);
-        headers.put(out);
-        body.put(out);
-        is_encrypted.put(out);
-    }
-
-    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let timestamp = Wire::get(from)?;
-        let headers = Wire::get(from)?;
-        let body = Wire::get(from)?;
-        let is_encrypted = Wire::get(from)?;
-        Ok(Self { timestamp, headers, body, is_encrypted })
-    }
-}
-
-impl Wire for Batch {
-    fn put(&self, out: &mut Encoder) {
-        self.cipher().put(out);
-        self.record_locations().collect::<Vec<_>>().put(out);
-        self.raw().put(out);
-    }
-
-    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
-        let (cipher, parts) = <(_, Vec<_>)>::get(from)?;
-        if parts.len() > BATCH_RECORDS_MAX {
-            return Err(Malformed);
-        }
-        Self::from_locations(Bytes::get(from)?, cipher, &parts).map_err(|_| Malformed)
     }
 }
 

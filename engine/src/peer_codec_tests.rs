@@ -55,7 +55,7 @@ fn token() -> Arc<AccessToken> {
 }
 
 fn spec() -> StreamSpec {
-    StreamSpec { config: Arc::default(), cipher: Some(Cipher::Aegis256) }
+    StreamSpec { config: Arc::default(), cipher: Some(Cipher::Aegis256.into()) }
 }
 
 fn batch() -> Batch {
@@ -186,6 +186,7 @@ fn ops() -> Vec<Op> {
             change: BasinReconfiguration {
                 default_stream_config: Patch::Set(reconfiguration),
                 stream_cipher: Patch::Set(Cipher::Aes256Gcm),
+                allow_multiple_keys: Some(false),
                 create_stream_on_append: Some(false),
                 create_stream_on_read: None,
             },
@@ -278,6 +279,7 @@ fn replies() -> Vec<Reply> {
         Rejected::PolicyNotFound("office".parse().expect("valid")),
         Rejected::OutcomeUnknown,
         Rejected::WriterConflict("why".into()),
+        Rejected::WrongKey,
         Rejected::PolicyInUse("office.0000000000000007".parse().expect("valid")),
         Rejected::TooManyBasins { basins_max: 5 },
         Rejected::TooManyStreams,

@@ -8,6 +8,7 @@ pub mod base;
 pub(crate) mod checkpoint_row;
 pub(crate) mod config_codec;
 pub(crate) mod deleted_basins;
+pub mod encryption;
 pub mod index;
 pub mod lease;
 pub mod lost;

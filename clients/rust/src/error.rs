@@ -92,7 +92,7 @@ pub enum ErrorDetail {
     NextSeqNum(u64),
     /// For [`ErrorCode::Unwritten`]: the stream's tail.
     Tail(Position),
-    /// For [`ErrorCode::LeaseHeld`]: the current lease.
+    /// For an acquisition that fails with [`ErrorCode::LeaseHeld`]: the current lease.
     #[non_exhaustive]
     Lease {
         /// The name that the holder gave itself.

@@ -66,7 +66,7 @@ codes! {
     HotServer = "hot_server";
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid";
-    /// Another process holds the lease.
+    /// Another process holds the lease, or an append lacks the lease's fencing token.
     LeaseHeld = "lease_held";
     /// The lease has expired, or another process has acquired it.
     LeaseLost = "lease_lost";

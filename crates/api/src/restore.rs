@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use model::config::Cipher;
+use model::encrypted::KeyRule;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -66,6 +67,20 @@ pub enum RestoreStep {
         /// True if the data records are encrypted.
         is_encrypted: bool,
     },
+    /// Gives a stream the state that keeps wrong writers out. It needs [`StreamProgress::can_protect`]. The response is
+    /// empty.
+    Protect {
+        /// The new stream.
+        destination: Destination,
+        /// See [`StreamProgress::stream_id`].
+        stream_id: u64,
+        /// The keys with which the stream accepts records.
+        key_rule: KeyRule,
+        /// A number that the generations of the stream's later leases exceed.
+        lease_generation: u64,
+        /// The holder and the duration in milliseconds of a lease whose expiry the next holder must await.
+        lease: Option<(String, u64)>,
+    },
     /// Makes a stream available. The response is empty.
     Finish {
         /// The new stream.
@@ -115,6 +130,9 @@ pub struct StreamProgress {
     pub timestamp: u64,
     /// True if the restore has finished.
     pub is_complete: bool,
+    /// True if the server has [`RestoreStep::Protect`], which needs feature level 5.
+    #[serde(default)]
+    pub can_protect: bool,
 }
 
 impl RestoreRequest {

@@ -59,7 +59,7 @@ codes! {
     ConsumerGroupNotFound = "consumer_group_not_found", 404;
     /// The consumer does not exist in this basin, or was deleted.
     ConsumerNotFound = "consumer_not_found", 404;
-    /// A record was encrypted with a different key.
+    /// The stream's records were encrypted with a different key.
     DecryptionFailed = "decryption_failed", 400;
     /// No grant has this ID.
     GrantNotFound = "grant_not_found", 404;
@@ -67,6 +67,8 @@ codes! {
     HotServer = "hot_server", 502;
     /// The request is well-formed but invalid. The message gives the reason.
     Invalid = "invalid", 422;
+    /// Another client holds the stream's lease. An append needs the fencing token of that lease.
+    LeaseHeld = "lease_held", 409;
     /// The member ID was not issued for this consumer and principal. Subscribe without one.
     MemberNotFound = "member_not_found", 404;
     /// The access token's network policy does not allow the client's address.
@@ -286,6 +288,8 @@ impl From<Rejected> for ApiError {
             Rejected::TooManyTokens | Rejected::TooManyBasins { .. } | Rejected::TooManyStreams => Code::QuotaExhausted,
             Rejected::TokenNoLongerValid => Code::Authn,
             Rejected::GrantRemoved => Code::PermissionDenied,
+            Rejected::LeaseHeld(_) => Code::LeaseHeld,
+            Rejected::WrongKey => Code::DecryptionFailed,
             Rejected::OutcomeUnknown => Code::OutcomeUnknown,
             Rejected::WriterConflict(_) => Code::WriterConflict,
             Rejected::BasinDeleting(_) => Code::BasinDeletionPending,

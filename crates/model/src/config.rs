@@ -83,11 +83,13 @@ pub struct StreamCipher {
     pub cipher: Cipher,
     /// The ID in the associated data of the records, if a backup has given the stream another one.
     pub original_id: Option<StreamId>,
+    /// True if the stream accepts only one key, so that a batch must carry the check value of its key.
+    pub checks_key: bool,
 }
 
 impl From<Cipher> for StreamCipher {
     fn from(cipher: Cipher) -> Self {
-        Self { cipher, original_id: None }
+        Self { cipher, original_id: None, checks_key: false }
     }
 }
 
@@ -366,6 +368,9 @@ pub struct BasinConfig {
     pub default_stream_config: Option<StreamConfig>,
     /// Copied to streams when they are created.
     pub stream_cipher: Option<Cipher>,
+    /// Lets new encrypted streams accept other keys than their first. A basin stores `None` for false. In a request,
+    /// `None` keeps the current value.
+    pub allow_multiple_keys: Option<bool>,
     /// A missing stream is created by an append.
     pub create_stream_on_append: bool,
     /// A missing stream is created by a read or check-tail.
@@ -393,6 +398,8 @@ pub struct BasinReconfiguration {
     pub default_stream_config: Patch<StreamReconfiguration>,
     /// New cipher. It applies only to streams created afterwards.
     pub stream_cipher: Patch<Cipher>,
+    /// New value, or `None` to keep the current one. It applies only to streams created afterwards.
+    pub allow_multiple_keys: Option<bool>,
     /// New value, or `None` to keep the current one.
     pub create_stream_on_append: Option<bool>,
     /// New value, or `None` to keep the current one.
@@ -415,6 +422,7 @@ impl BasinReconfiguration {
         }
         config.default_stream_config = config.default_stream_config.take().and_then(StreamConfig::non_empty);
         self.stream_cipher.apply(&mut config.stream_cipher);
+        config.allow_multiple_keys = self.allow_multiple_keys.or(config.allow_multiple_keys);
         config.create_stream_on_append = self.create_stream_on_append.unwrap_or(config.create_stream_on_append);
         config.create_stream_on_read = self.create_stream_on_read.unwrap_or(config.create_stream_on_read);
     }

@@ -13,6 +13,7 @@
 //! creates this field; clients cannot.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use crate::config::Cipher;
 pub use crate::fields::encrypted_metered_bytes as metered_bytes;
@@ -20,6 +21,39 @@ use crate::fields::{self, BODY, HEADER, NAME, RECORD, SEQ_NUM, TIMESTAMP, VALUE}
 use crate::record::{Batch, RecordSpan, Span};
 use crate::stored::StoredRecords;
 use crate::varint;
+
+/// A key check value: a truncated hash of a key, salted with the identity of one stream.
+///
+/// It detects mistakes, and is no credential. Its 40 bits fit in the padding of a [`Batch`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyCheck(pub [u8; 5]);
+
+/// The keys with which a stream accepts records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeyRule {
+    /// Every key.
+    #[default]
+    Any,
+    /// The key of the next record, which then becomes the only one.
+    First,
+    /// The key with this check value.
+    Only(KeyCheck),
+}
+
+impl Batch {
+    /// Returns the check value of the key that has encrypted the records, if the stream needs one.
+    #[must_use]
+    pub const fn key_check(&self) -> Option<KeyCheck> {
+        self.key_check
+    }
+
+    /// Sets [`Self::key_check`].
+    #[must_use]
+    pub fn with_key_check(self, key_check: Option<KeyCheck>) -> Self {
+        Self { key_check, ..self }
+    }
+}
 
 /// Returns a copy of `batch` with all non-command records encrypted under `cipher`.
 ///
@@ -74,6 +108,7 @@ pub fn encrypt<E>(
         stored_bytes_max: u32::try_from(stored_bytes_max).expect("metered size bounds it to a few MiB"),
         has_commands: batch.has_commands,
         cipher: Some(cipher),
+        key_check: None,
     })
 }
 

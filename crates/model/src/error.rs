@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::claim::Redirect;
 use crate::kafka::ErrorCode;
+use crate::lease::LeaseInfo;
 use crate::limits::TOKENS_MAX;
 use crate::name::{BasinName, FencingToken, StreamName};
 use crate::network_policy::PolicyRef;
@@ -65,6 +66,10 @@ pub enum Rejected {
     PolicyInUse(PolicyRef),
     /// 412, with the stream's current fencing token.
     FencingTokenMismatch(FencingToken),
+    /// 409 `lease_held`: the batch has records but no fencing token, and the stream's lease is held.
+    LeaseHeld(Box<LeaseInfo>),
+    /// 400 `decryption_failed`: the stream accepts only the key of its first record, and the batch has another.
+    WrongKey,
     /// 412, with the next sequence number.
     SeqNumMismatch(u64),
     /// 409 `outcome_unknown`: the stream has forgotten whether an earlier attempt stored this batch of a writer.
@@ -257,6 +262,17 @@ impl fmt::Display for Rejected {
                 "access tokens are bound to network policy `{policy}`; revoke them first, including expired ones"
             ),
             Self::FencingTokenMismatch(token) => write!(f, "fencing token mismatch: the stream's token is `{token}`"),
+            Self::LeaseHeld(lease) => write!(
+                f,
+                "`{}` holds the stream's lease for another {} ms, and the append has no fencing token; pass the token \
+                 of the lease, or append after the lease has ended",
+                lease.holder.as_str(),
+                lease.expires_in_ms
+            ),
+            Self::WrongKey => f.write_str(
+                "the encryption key differs from that of the stream's first record; use that key, or a new stream in a \
+                 basin that has `allow_multiple_keys`",
+            ),
             Self::SeqNumMismatch(next) => write!(f, "sequence number mismatch: the next sequence number is {next}"),
             Self::OutcomeUnknown => f.write_str(
                 "the stream no longer knows whether an earlier attempt stored this batch, and this attempt stored \

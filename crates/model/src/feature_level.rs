@@ -31,6 +31,10 @@ pub enum Feature {
     LostRecords,
     /// The checksum of each piece of a checkpoint covers the kind of that piece.
     PieceKindChecksums,
+    /// The log records the expiry of a lease. Until then, the stream refuses records without a fencing token.
+    ExclusiveLeases,
+    /// A new encrypted stream stores a check value of its first key, unless its basin allows several keys.
+    KeyChecks,
     /// An access token stores its issuers, and one operation removes a token with those that it has issued.
     TokenIssuers,
     /// New basins and topics keep their records unless `default-retention` is set. A topic stores that default, and a
@@ -87,13 +91,15 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
         Self::LostRecords,
         Self::LocalErasure,
         Self::PieceKindChecksums,
+        Self::ExclusiveLeases,
+        Self::KeyChecks,
         Self::TokenIssuers,
         Self::RetentionForEver,
         Self::FailureCounts,
@@ -106,9 +112,12 @@ impl Feature {
             Self::SkipTimes | Self::UploadPositions | Self::LocalErasure | Self::CatalogDeltas | Self::LostRecords => {
                 FeatureLevel(4)
             }
-            Self::PieceKindChecksums | Self::TokenIssuers | Self::FailureCounts | Self::RetentionForEver => {
-                FeatureLevel(5)
-            }
+            Self::PieceKindChecksums
+            | Self::ExclusiveLeases
+            | Self::KeyChecks
+            | Self::TokenIssuers
+            | Self::FailureCounts
+            | Self::RetentionForEver => FeatureLevel(5),
         }
     }
 
@@ -128,6 +137,8 @@ impl Feature {
             Self::TokenIssuers => {
                 "a record of each new token's issuer. Revoking a token then REVOKES THE TOKENS that it issued"
             }
+            Self::ExclusiveLeases => "the refusal of appends without a fencing token while a lease is held",
+            Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
                 "new basins and topics KEEP THEIR RECORDS FOR EVER instead of 7 days, unless default-retention is set"

@@ -53,6 +53,7 @@ impl BasinInfo {
         }
         defaults.retention_bytes.take_if(|bytes| *bytes == StreamConfig::UNLIMITED_BYTES);
         config.default_stream_config = defaults.non_empty();
+        config.allow_multiple_keys.take_if(|is_allowed| !*is_allowed);
         Self { config, ..self.clone() }
     }
 
@@ -60,6 +61,8 @@ impl BasinInfo {
     #[must_use]
     pub fn with_replaced_config(&self, mut config: BasinConfig) -> Self {
         config.stream_cipher = config.stream_cipher.or(self.config.stream_cipher);
+        // A stream that is created without this option refuses a second key for good.
+        config.allow_multiple_keys = config.allow_multiple_keys.or(self.config.allow_multiple_keys);
         let retention = self.config.default_stream_config.as_ref().and_then(|defaults| defaults.retention);
         if let Some(longer) = retention.filter(|retention| *retention > self.default_retention) {
             config.default_stream_config.get_or_insert_default().retention.get_or_insert(longer);

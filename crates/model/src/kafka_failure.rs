@@ -77,6 +77,7 @@ impl ErrorCode {
             Rejected::GrantRemoved => unauthorized,
             Rejected::TokenNoLongerValid => retriable,
             Rejected::Unwritten(_) => Self::OffsetOutOfRange,
+            Rejected::LeaseHeld(_) => Self::PolicyViolation,
             Rejected::TooManyBasins { .. } | Rejected::TooManyStreams | Rejected::TooManyTokens => {
                 Self::PolicyViolation
             }
@@ -90,6 +91,7 @@ impl ErrorCode {
             | Rejected::PolicyInUse(_)
             | Rejected::OutcomeUnknown
             | Rejected::WriterConflict(_)
+            | Rejected::WrongKey
             | Rejected::FencingTokenMismatch(_)
             | Rejected::SeqNumMismatch(_) => Self::InvalidRequest,
         }

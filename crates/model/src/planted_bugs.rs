@@ -399,6 +399,8 @@ mutations! {
     LeaseHeldEarly, "lease-held-early", "engine/src/shard/dispatch/resources/lease.rs", "A lease request is rejected because of another lease that is not yet durable";
     LeaseWithoutItsFence, "lease-without-its-fence", "engine/src/shard/dispatch/resources/lease.rs", "A lease is granted without a fence, so the previous holder's token stays valid";
     LeaseGrantedTwice, "lease-granted-twice", "engine/src/shard/dispatch/resources/lease.rs", "A lease is granted while another client holds it";
+    LeaseIgnoredByAppend, "lease-ignored-by-append", "engine/src/shard/groups/leases.rs", "An append without a fencing token is accepted while a lease is held";
+    SecondKeyAccepted, "second-key-accepted", "engine/src/stream/pending.rs", "A batch with another key is accepted while the first key of a stream is not yet durable";
     LeaseNeverExpires, "lease-never-expires", "engine/src/stream/lease.rs", "Lease expiry is not checked";
     LeaseNotExtended, "lease-not-extended", "engine/src/stream/lease.rs", "A renewal does not extend the expiry time of the lease";
     LeaseExpiresOnRestart, "lease-expires-on-restart", "engine/src/stream/lease.rs", "Leases are treated as expired after a restart";

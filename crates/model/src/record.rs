@@ -8,6 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::config::Cipher;
+use crate::encrypted::KeyCheck;
 use crate::fields::{self, field_bytes};
 use crate::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_METERED_BYTES_MAX, RECORD_STORED_BYTES_MAX};
 use crate::name::FencingToken;
@@ -143,6 +144,7 @@ pub struct Batch {
     pub(crate) stored_bytes_max: u32,
     pub(crate) has_commands: bool,
     pub(crate) cipher: Option<Cipher>,
+    pub(crate) key_check: Option<KeyCheck>,
 }
 
 impl Batch {
@@ -156,6 +158,12 @@ impl Batch {
     #[must_use]
     pub fn records(&self) -> &[RecordSpan] {
         &self.records
+    }
+
+    /// Returns true if any record is not a command.
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        !self.has_commands || self.records.iter().any(|record| !record.is_command)
     }
 
     /// Returns the cipher of the non-command records, or `None` if they are plaintext.
@@ -305,6 +313,7 @@ impl BatchBuilder {
             stored_bytes_max: u32::try_from(self.stored_bytes_max).expect("metered size bounds it to a few MiB"),
             has_commands: self.has_commands,
             cipher: None,
+            key_check: None,
         })
     }
 }

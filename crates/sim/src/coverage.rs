@@ -131,6 +131,7 @@ named! {
         LeaseOvertaken, "an expired lease is acquired by another client";
         LeaseFenced, "a fence by another client ends a lease";
         LeaseFencedOut, "an append of a former holder is rejected";
+        LeaseRefusedAppend, "an append without a token is rejected because a lease is held";
         LeaseAppended, "an append of a holder is acknowledged";
         LeaseRenewedAfterRestart, "a lease is renewed after a restart reset its timer";
         LeaseOvertakenAfterRestart, "a lease expires after a restart reset its timer and is acquired by another client";
@@ -139,6 +140,7 @@ named! {
         BasinsFull, "a basin is rejected because of the basin limit";
         TokenTaken, "an access token is rejected because its ID is taken";
         OtherCipher, "a batch encrypted with another cipher is returned";
+        OtherKey, "an append is rejected because the stream has another key";
         EncryptedAck, "an encrypted batch is acknowledged";
         EncryptedRead, "encrypted records are read";
     }

@@ -3,12 +3,18 @@
 
 use bytes::Bytes;
 use model::config::Cipher;
+use model::encrypted::KeyCheck;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecord;
 use model::{Batch, encrypted};
 
 /// Identifies one append attempt. It is unique within a run.
 pub(crate) type Attempt = u64;
+
+/// Returns the check value of the key with which an attempt is sent to an encrypted stream. A few have a second key.
+pub(crate) fn key_check(attempt: Attempt) -> KeyCheck {
+    KeyCheck([u8::from(attempt.is_multiple_of(13)); 5])
+}
 
 /// Minimum size of a body, in bytes.
 pub(crate) const BODY_BYTES_MIN: usize = 16;

@@ -4,10 +4,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::encrypted::KeyRule;
 use model::{Position, ResolvedStreamConfig, StreamId};
 
 use crate::event::target::{StreamSpec, Target};
 use crate::format::frame::FrameHeader;
+use crate::stream::lease::Lease;
 
 /// One step of a stream's restore. Every step is idempotent.
 #[derive(Debug, Clone)]
@@ -35,6 +37,15 @@ pub enum RestoreAction {
         is_encrypted: bool,
         /// Consecutive sparse frames that have passed `stream_restore::ReceivedFrames`.
         frames: Vec<(FrameHeader, Bytes)>,
+    },
+    /// Gives the stream the state that keeps wrong writers out. Replies with `Reply::Done`. It needs feature level 5.
+    Protect {
+        /// The ID from the reply to `Begin`.
+        stream: StreamId,
+        /// The keys with which the stream accepts records.
+        key_rule: KeyRule,
+        /// The lease, which has no token.
+        lease: Lease,
     },
     /// Makes the stream available to clients. Replies with `Reply::Done`.
     Finish {

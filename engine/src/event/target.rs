@@ -42,5 +42,20 @@ pub struct StreamSpec {
     /// The configuration, resolved against the basin's defaults.
     pub config: Arc<ResolvedStreamConfig>,
     /// The basin's cipher.
-    pub cipher: Option<Cipher>,
+    pub cipher: Option<CipherSpec>,
+}
+
+/// The encryption of a new stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CipherSpec {
+    /// The algorithm.
+    pub cipher: Cipher,
+    /// If false, the stream accepts only the key of its first record, provided that the feature level enables this.
+    pub allows_multiple_keys: bool,
+}
+
+impl From<Cipher> for CipherSpec {
+    fn from(cipher: Cipher) -> Self {
+        Self { cipher, allows_multiple_keys: false }
+    }
 }

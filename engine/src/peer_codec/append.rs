@@ -2,8 +2,13 @@
 //!
 //! It ends with a byte of flags, which announce the origin and the writer.
 
+use bytes::Bytes;
+use model::Batch;
+use model::forwarded::RecordLocation;
+use model::limits::BATCH_RECORDS_MAX;
 use model::writer::{AppendWriter, WRITER_TAG_BYTES, WriterTag};
 
+use super::encryption::{get_prefix, put_prefix};
 use super::read::{get_flags, put_flags};
 use super::{Decoder, Encoder, Wire};
 use crate::event::Append;
@@ -45,5 +50,42 @@ impl Wire for AppendWriter {
     fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
         let tag = WriterTag::decode(from.head.take(WRITER_TAG_BYTES)?).ok_or(Malformed)?;
         Ok(Self { tag, known_tail: from.head.u64()? })
+    }
+}
+
+impl Wire for Batch {
+    fn put(&self, out: &mut Encoder) {
+        put_prefix(self.key_check(), out);
+        self.cipher().put(out);
+        self.record_locations().collect::<Vec<_>>().put(out);
+        self.raw().put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let key_check = get_prefix(from)?;
+        let (cipher, parts) = <(_, Vec<_>)>::get(from)?;
+        if parts.len() > BATCH_RECORDS_MAX {
+            return Err(Malformed);
+        }
+        let batch = Self::from_locations(Bytes::get(from)?, cipher, &parts).map_err(|_| Malformed)?;
+        Ok(batch.with_key_check(key_check))
+    }
+}
+
+impl Wire for RecordLocation {
+    fn put(&self, out: &mut Encoder) {
+        let Self { timestamp, headers, body, is_encrypted } = self;
+        timestamp.put(out);
+        headers.put(out);
+        body.put(out);
+        is_encrypted.put(out);
+    }
+
+    fn get(from: &mut Decoder<'_>) -> Result<Self, Malformed> {
+        let timestamp = Wire::get(from)?;
+        let headers = Wire::get(from)?;
+        let body = Wire::get(from)?;
+        let is_encrypted = Wire::get(from)?;
+        Ok(Self { timestamp, headers, body, is_encrypted })
     }
 }

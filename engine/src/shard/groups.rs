@@ -13,6 +13,7 @@ pub(crate) mod coordinator_host;
 mod early_ack;
 pub(crate) mod group;
 pub(crate) mod keyed_rows;
+mod leases;
 mod lineage;
 pub(crate) mod lineage_work;
 pub(crate) mod lookup;
@@ -62,7 +63,6 @@ use crate::shard::log::Log;
 use crate::shard::log::stage::StagedOp;
 use crate::stream::base::NewBase;
 use crate::stream::index::{IndexEntry, TrimmedEntries};
-use crate::stream::lease::Lease;
 use crate::stream::op::{BatchOp, ControlOp};
 use crate::stream::state::{Lifecycle, Stream, seconds};
 
@@ -225,12 +225,9 @@ impl Group {
             ControlOp::TrimStream { up_to, .. } => self.trim_with(id, &mut change, |stream| stream.trim(*up_to)),
             ControlOp::MarkLost { ranges, .. } => change.lost = self.mark_lost(id, ranges),
             ControlOp::SwitchBase { link, .. } => self.trim_with(id, &mut change, |stream| stream.switch_base(link)),
-            ControlOp::PutLease { held, generation, .. } => {
-                if let Some(stream) = streams.get_mut(id) {
-                    let lease = Lease { generation: *generation, held: Some(held.clone()) };
-                    stream.lease = Some(Box::new(lease));
-                }
-            }
+            ControlOp::PutLease { held, generation, .. } => self.grant_lease(id, held, *generation),
+            ControlOp::SetLease { lease, .. } => self.set_lease(id, lease.clone()),
+            ControlOp::SetKeyRule { rule, .. } => streams.set_key_rule(id, *rule),
             ControlOp::PurgeStream { .. } => self.remove_stream(id, &mut change),
             ControlOp::DropBasin { .. }
             | ControlOp::PutBasin { .. }
@@ -603,6 +600,8 @@ impl Groups {
             | ControlOp::MarkLost { id, .. }
             | ControlOp::CreateBase(NewBase { id, .. })
             | ControlOp::SwitchBase { id, .. }
+            | ControlOp::SetLease { id, .. }
+            | ControlOp::SetKeyRule { id, .. }
             | ControlOp::PutLease { id, .. } => self.groups[slot].apply_to_stream(*id, op, index),
             ControlOp::DropBasin { basin } => {
                 if self.groups[slot].drop_basin(*basin, index) {

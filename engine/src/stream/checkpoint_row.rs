@@ -5,14 +5,16 @@
 //!        | tail seq_num u64 | tail timestamp u64 | trim point u64 | fencing token bytes (empty: none) | written_s u32
 //!        | [c8 count u8 | (start u64 | end u64 | skipped u64)*] | [d0 skip times bytes] | [d8 lost ranges]
 //!        | [c0 count u16 | (consumer u64 | position u64 | generation u32 | since_s u32)*]
-//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [a0 original id u64]
-//!        | [b8 holder u32] | cipher u8 | config | entries u32 | entry* | has cold u8 (0 or 1) | [cold]
+//!        | [90 or 98 base link] | [88 producers bytes] | [80 lease] | [a8 writers] | [e0 key rule]
+//!        | [a0 original id u64] | [b8 holder u32] | cipher u8 | config | entries u32 | entry*
+//!        | has cold u8 (0 or 1) | [cold]
 //! entry  first_seq_num u64 | first_timestamp u64 | lsn u64 | span_bytes u32 | last_arrived_s u32 | metered_bytes u32
 //!        | frames_bytes u32 | frames u32
 //! cold   first segment u64 | last segment u64 | metered_bytes u64 | arrived_s u32
 //! ```
 
 use coordinators::producers::Producers;
+use model::encrypted::KeyRule;
 use model::planted_bugs::planted;
 use model::{BasinId, Feature, FeatureLevel, FencingToken, Position, StreamId, StreamName};
 
@@ -20,6 +22,7 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::{Lsn, SegmentNo};
 use crate::stream::base::BaseLink;
 use crate::stream::config_codec::{get_resolved_config, put_resolved_config};
+use crate::stream::encryption::{Encryption, get_key_rule, put_key_rule};
 use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
 use crate::stream::lease::Lease;
 use crate::stream::lost::{LostRanges, get_lost, put_lost};
@@ -67,6 +70,9 @@ fn put_row_with(w: &mut Writer, stream: &Stream, index: &StreamIndex, level: Fea
     }
     if let Some(writers) = &stream.writers {
         writers.encode(w.u8(HAS_WRITERS));
+    }
+    if stream.key_rule() != KeyRule::Any {
+        put_key_rule(w.u8(HAS_KEY_RULE), stream.key_rule());
     }
     put_original_id(w, stream.stream_cipher().and_then(|cipher| cipher.original_id));
     put_holder(w, stream.holder);
@@ -127,6 +133,11 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
         r.u8()?;
         writers = Some(Box::new(Writers::decode(r)?));
     }
+    let mut key_rule = KeyRule::Any;
+    if r.rest().first() == Some(&HAS_KEY_RULE) {
+        r.u8()?;
+        key_rule = get_key_rule(r)?;
+    }
     let original_id = get_original_id(r)?;
     let holder = get_holder(r)?;
     let cipher = get_cipher(r)?;
@@ -165,7 +176,7 @@ pub(crate) fn get_row(r: &mut Reader<'_>) -> Result<Stream, Malformed> {
     stream.written_s = written_s;
     stream.positions = positions;
     stream.lease = lease;
-    stream.original_id = original_id.unwrap_or(id);
+    stream.set_encryption(Encryption { original_id, key_rule });
     stream.producers = producers;
     stream.base = base;
     stream.writers = writers;
@@ -226,6 +237,8 @@ const HAS_PRODUCERS: u8 = 0x88;
 const HAS_LEASE: u8 = 0x80;
 /// The marker byte that precedes the writers, at the position of the cipher.
 const HAS_WRITERS: u8 = 0xa8;
+/// The marker byte that precedes the key rule, at the position of the cipher. Only level 5 creates any.
+const HAS_KEY_RULE: u8 = 0xe0;
 
 /// Encodes and decodes a stream's row.
 #[cfg(test)]

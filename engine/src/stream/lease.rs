@@ -8,7 +8,8 @@
 //! (docs/contributors/design/recovery.md#rewinds).
 //!
 //! Log entries record only the duration. The deadline is known only to the leader that granted or renewed the lease
-//! (`LeaseDeadlines`). After a leader change or a restart, the full duration starts again.
+//! (`LeaseDeadlines`). After a leader change or a restart, the full duration starts again. From feature level 5, the
+//! leader therefore logs the expiry, and only then accepts records without a token (`shard::groups::leases`).
 
 use std::collections::BTreeMap;
 
@@ -35,6 +36,8 @@ pub struct Lease {
     pub generation: u64,
     /// The current grant, unless it was ended explicitly. It may have expired.
     pub held: Option<LeaseGrant>,
+    /// True if the log records the expiry of `held`. The stream still has its token, which a rewind must remove.
+    pub has_expired: bool,
 }
 
 /// The deadlines of the leases that this leader has granted or renewed, on the clock of `Now::mono_us`.
@@ -61,14 +64,14 @@ impl LeaseDeadlines {
         );
     }
 
-    /// Forgets the lease of a deleted stream.
+    /// Forgets a lease that has expired, or whose stream is deleted.
     pub(crate) fn forget(&mut self, id: StreamId) {
         self.deadlines.remove(&id);
     }
 
     /// Returns the lease if it is active at `now_us`.
     pub(crate) fn active_lease(&self, id: StreamId, lease: &Lease, now_us: u64) -> Option<LeaseInfo> {
-        let held = lease.held.as_ref()?;
+        let held = lease.held.as_ref().filter(|_| !lease.has_expired)?;
         let restarted_duration_us = us(held.duration) + planted!(GRACE_US, LeaseWithoutGrace => 0);
         let known = self.deadlines.get(&id).filter(|end| end.0 == lease.generation);
         let restarted_deadline_us = self.since_us + planted!(restarted_duration_us, LeaseExpiresOnRestart => 0);
@@ -85,6 +88,23 @@ impl LeaseDeadlines {
 }
 
 impl Lease {
+    /// Returns the state after a grant or a renewal.
+    #[must_use]
+    pub const fn granted(held: LeaseGrant, generation: u64) -> Self {
+        Self { generation, held: Some(held), has_expired: false }
+    }
+
+    /// Returns the state after a fence record with another token.
+    pub(crate) const fn ended(&self) -> Self {
+        Self { generation: self.generation, held: None, has_expired: false }
+    }
+
+    /// Returns true if the log has a grant, but neither its end nor its expiry.
+    #[must_use]
+    pub const fn is_running(&self) -> bool {
+        self.held.is_some() && !self.has_expired
+    }
+
     /// Returns the generation of a grant whose fence record gets the sequence number `fence_seq_num`.
     ///
     /// It is above that number, so it inherits the skip of every rewind, and never repeats a lost generation.
@@ -96,7 +116,7 @@ impl Lease {
     /// Encodes the lease.
     pub(crate) fn encode(&self, w: &mut Writer) {
         w.u64(self.generation);
-        w.u8(u8::from(self.held.is_some()));
+        w.u8(if self.has_expired { EXPIRED } else { u8::from(self.held.is_some()) });
         if let Some(held) = &self.held {
             put_lease_grant(w, held);
         }
@@ -105,12 +125,13 @@ impl Lease {
     /// Decodes the output of [`Lease::encode`].
     pub(crate) fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
         let generation = r.u64()?;
-        let held = match r.u8()? {
+        let state = r.u8()?;
+        let held = match state {
             0 => None,
-            1 => Some(get_lease_grant(r)?),
+            1 | EXPIRED => Some(get_lease_grant(r)?),
             _ => return Err(Malformed),
         };
-        Ok(Self { generation, held })
+        Ok(Self { generation, held, has_expired: state == EXPIRED })
     }
 }
 
@@ -133,3 +154,5 @@ fn us(duration: LeaseDuration) -> u64 {
 
 /// Extra time for a lease that a new leader inherits. It allows for a holder's slow clock and for message delays.
 const GRACE_US: u64 = 1_000_000;
+/// The encoded state of a lease whose expiry is logged. The others are 0 without a grant, and 1 with one.
+const EXPIRED: u8 = 2;

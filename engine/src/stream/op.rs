@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coordinators::producers::ProducerEvent;
 use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
 use model::consumer::ConsumerKey;
+use model::encrypted::KeyRule;
 use model::writer::WriterTag;
 use model::{BasinId, BasinName, Command, Holder, NodeId, Position, StreamId, StreamName, TokenId};
 use replication::membership::Configuration;
@@ -18,7 +19,8 @@ use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
 use crate::format::lineage::LineageOp;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
-use crate::stream::lease::{LeaseGrant, get_lease_grant, put_lease_grant};
+use crate::stream::encryption::{get_key_rule, put_key_rule};
+use crate::stream::lease::{Lease, LeaseGrant, get_lease_grant, put_lease_grant};
 use crate::stream::lost::{LostRange, get_lost, put_lost};
 use crate::stream::positions::ConsumerOp;
 use crate::stream::token_codec::{get_token, get_token_ids, put_token, put_token_ids};
@@ -128,6 +130,20 @@ pub enum ControlOp {
         /// The generation of the grant.
         generation: u64,
     },
+    /// Replaces the state of a lease, to record its expiry or to restore it. It leaves the fencing token unchanged.
+    SetLease {
+        /// The stream.
+        id: StreamId,
+        /// The new state.
+        lease: Lease,
+    },
+    /// Restricts the keys with which an encrypted stream accepts records.
+    SetKeyRule {
+        /// The stream.
+        id: StreamId,
+        /// The new rule.
+        rule: KeyRule,
+    },
     /// Metadata group: creates a basin, or changes its configuration or state.
     PutBasin {
         /// The new state of the basin.
@@ -187,6 +203,8 @@ impl ControlOp {
             | Self::MarkLost { id, .. }
             | Self::CreateBase(NewBase { id, .. })
             | Self::SwitchBase { id, .. }
+            | Self::SetLease { id, .. }
+            | Self::SetKeyRule { id, .. }
             | Self::PutLease { id, .. } => Some(*id),
             Self::DropBasin { .. }
             | Self::PutBasin { .. }
@@ -219,6 +237,8 @@ impl ControlOp {
             | Self::MarkLost { .. }
             | Self::CreateBase(_)
             | Self::PutLease { .. }
+            | Self::SetLease { .. }
+            | Self::SetKeyRule { .. }
             | Self::PutBasin { .. }
             | Self::ChangeToken(_)
             | Self::ChangeChunks { .. }
@@ -284,6 +304,8 @@ impl ControlOp {
                 put_chunk_ids(&mut w, removed);
             }
             Self::ChangeLineage(change) => change.encode(w.u8(60)),
+            Self::SetLease { id, lease } => lease.encode(w.u8(80).u64(id.0)),
+            Self::SetKeyRule { id, rule } => put_key_rule(w.u8(81).u64(id.0), *rule),
             Self::MarkLost { id, ranges } => put_lost(w.u8(70).u64(id.0), ranges),
             Self::CreateBase(new) => new.encode(w.u8(30)),
             Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
@@ -346,6 +368,8 @@ impl ControlOp {
             50 => ConsumerOp::decode(&mut r).map(|(consumer, change)| Self::ChangeConsumer(consumer, change))?,
             40 => Self::Reconfigure(Configuration::decode(r.bytes()?).map_err(|_| Malformed)?),
             60 => Self::ChangeLineage(LineageOp::decode(&mut r)?),
+            80 => Self::SetLease { id: StreamId(r.u64()?), lease: Lease::decode(&mut r)? },
+            81 => Self::SetKeyRule { id: StreamId(r.u64()?), rule: get_key_rule(&mut r)? },
             70 => Self::MarkLost { id: StreamId(r.u64()?), ranges: get_lost(&mut r)? },
             _ => return Err(Malformed),
         };
@@ -418,6 +442,9 @@ pub(crate) fn put_basin(w: &mut Writer, info: &BasinInfo) {
     w.u64(info.id.0).bytes(info.name.as_str().as_bytes()).u64(info.created_at_ms).option_u64(info.deleted_at_ms);
     w.u8(u8::from(info.config.create_stream_on_append)).u8(u8::from(info.config.create_stream_on_read));
     put_default_retention(w, info.default_retention);
+    if info.config.allow_multiple_keys == Some(true) {
+        w.u8(ALLOWS_MULTIPLE_KEYS);
+    }
     put_holder(w, info.holder);
     put_cipher(w, info.config.stream_cipher);
     w.u8(u8::from(info.config.default_stream_config.is_some()));
@@ -450,12 +477,23 @@ pub(crate) fn get_basin(r: &mut Reader<'_>) -> Result<BasinInfo, Malformed> {
     let create_stream_on_append = r.u8()? != 0;
     let create_stream_on_read = r.u8()? != 0;
     let default_retention = get_default_retention(r)?;
+    let mut allow_multiple_keys = None;
+    if r.rest().first() == Some(&ALLOWS_MULTIPLE_KEYS) {
+        r.u8()?;
+        allow_multiple_keys = Some(true);
+    }
     let holder = get_holder(r)?;
     let stream_cipher = get_cipher(r)?;
     let has_default = r.u8()? != 0;
     let default = get_stream_config(r)?;
     let default_stream_config = has_default.then_some(default);
-    let config = BasinConfig { default_stream_config, stream_cipher, create_stream_on_append, create_stream_on_read };
+    let config = BasinConfig {
+        default_stream_config,
+        stream_cipher,
+        allow_multiple_keys,
+        create_stream_on_append,
+        create_stream_on_read,
+    };
     Ok(BasinInfo { id, name, config, default_retention, created_at_ms, deleted_at_ms, holder })
 }
 
@@ -480,9 +518,12 @@ fn get_default_retention(r: &mut Reader<'_>) -> Result<RetentionPolicy, Malforme
 
 /// The marker byte that precedes a basin's default retention. No cipher has this value.
 const HAS_DEFAULT_RETENTION: u8 = 0xa1;
+/// The marker byte of a basin that allows several keys. It needs feature level 5. No cipher has this value.
+const ALLOWS_MULTIPLE_KEYS: u8 = 0xe0;
 
 #[cfg(test)]
 mod tests {
+    use model::encrypted::KeyCheck;
     use model::token::{ISSUERS_MAX, Issuer, ResourceSet};
     use model::{AccessToken, Scope, SecretHash, TimestampingMode};
 
@@ -505,7 +546,11 @@ mod tests {
         let info = BasinInfo {
             id: BasinId(5),
             name: BasinName::try_from("basin-name").expect("valid"),
-            config: BasinConfig { default_stream_config: Some(config), ..BasinConfig::default() },
+            config: BasinConfig {
+                default_stream_config: Some(config),
+                allow_multiple_keys: Some(true),
+                ..BasinConfig::default()
+            },
             default_retention: RetentionPolicy::Infinite,
             created_at_ms: 1,
             deleted_at_ms: Some(2),
@@ -564,6 +609,9 @@ mod tests {
                 },
                 generation: 3,
             },
+            ControlOp::SetLease { id, lease: Lease { generation: 3, ..Lease::default() } },
+            ControlOp::SetKeyRule { id, rule: KeyRule::First },
+            ControlOp::SetKeyRule { id, rule: KeyRule::Only(KeyCheck([7; 5])) },
             ControlOp::DropBasin { basin: BasinId(5) },
             ControlOp::PutBasin { info: Arc::new(info), request_key: None },
             ControlOp::PutBasin { info: Arc::new(bare), request_key: Some(4) },
@@ -669,6 +717,27 @@ mod tests {
         };
         let bytes = op.encode().len();
         assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 2 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
+    }
+
+    #[test]
+    fn the_largest_encrypted_stream_fits_in_a_control_frame_with_its_key_rules() {
+        let id = StreamId(1);
+        let mut config = largest_config();
+        config.compaction = None;
+        config.partition = None;
+        let create = ControlOp::CreateStream {
+            id,
+            basin: BasinId(1),
+            name: StreamName::try_from("n".repeat(model::limits::STREAM_NAME_BYTES_MAX).as_str()).expect("valid"),
+            config: config.into(),
+            cipher: Some(Cipher::Aegis256),
+            created_ms: 1,
+            request_key: Some(1),
+            holder: Holder(6),
+        };
+        let rules = [KeyRule::First, KeyRule::Only(KeyCheck([7; 5]))].map(|rule| ControlOp::SetKeyRule { id, rule });
+        let bytes: usize = rules.iter().chain([&create]).map(|op| op.encode().len()).sum();
+        assert!(bytes <= crate::shard::CONTROL_BYTES_MAX - 4 * crate::format::frame::FRAME_HEADER_BYTES, "{bytes}");
     }
 
     #[test]

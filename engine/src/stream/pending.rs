@@ -15,10 +15,11 @@ use std::sync::Arc;
 use coordinators::producers::ProducerEvent;
 use hashbrown::HashMap;
 use model::config::ResolvedStreamConfig;
+use model::encrypted::KeyRule;
 use model::planted_bugs::planted;
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 
-use crate::stream::lease::{Lease, LeaseGrant};
+use crate::stream::lease::Lease;
 use crate::stream::op::BatchOp;
 use crate::stream::state::{Lifecycle, Stream, seconds};
 use crate::stream::table::{StreamTable, slot_of, stream_id};
@@ -51,6 +52,7 @@ pub(crate) struct PendingStream {
     token: Option<Option<FencingToken>>,
     config: Option<Arc<ResolvedStreamConfig>>,
     lease: Option<Box<Lease>>,
+    key_rule: Option<KeyRule>,
     /// The staged batches of idempotent producers and markers, in order. The first ones may already be applied.
     events: VecDeque<ProducerEvent>,
     /// The same for the batches of idempotent writers.
@@ -69,6 +71,7 @@ impl PendingStream {
             token: None,
             config: None,
             lease: None,
+            key_rule: None,
             events: VecDeque::new(),
             written: VecDeque::new(),
             is_deleted: false,
@@ -139,6 +142,12 @@ impl<'a> StreamView<'a> {
     #[must_use]
     pub(crate) fn lease(&self) -> Option<&'a Lease> {
         self.pending.and_then(|pending| pending.lease.as_deref()).or(self.applied.lease.as_deref())
+    }
+
+    /// Returns the keys with which new records may be encrypted.
+    pub(crate) fn key_rule(&self) -> KeyRule {
+        let pending = planted!(self.pending.and_then(|pending| pending.key_rule), SecondKeyAccepted => None);
+        pending.unwrap_or_else(|| self.applied.key_rule())
     }
 
     /// Returns the batches of idempotent producers and the markers that are staged but not yet applied, in order.
@@ -303,7 +312,7 @@ impl PendingStreams {
         let view = self.view(streams, id).expect("records are staged only for existing streams");
         let is_same = planted!(token.as_ref() == view.token(), LeaseEndedBySameFence => false);
         let lease = view.lease().filter(|lease| !is_same && lease.held.is_some());
-        let ended = lease.map(|lease| Box::new(Lease { generation: lease.generation, held: None }));
+        let ended = lease.map(|lease| Box::new(lease.ended()));
         let pending = self.streams.get_mut(&id).expect("the caller has added the stream to the overlay");
         pending.token = Some(token);
         pending.lease = ended.or_else(|| pending.lease.take());
@@ -320,16 +329,14 @@ impl PendingStreams {
         self.touch(streams, id, index).config = Some(config);
     }
 
-    /// Stages the acquisition or renewal of a lease.
-    pub(crate) fn put_lease(
-        &mut self,
-        streams: &StreamTable,
-        id: StreamId,
-        held: LeaseGrant,
-        generation: u64,
-        index: u64,
-    ) {
-        self.touch(streams, id, index).lease = Some(Box::new(Lease { generation, held: Some(held) }));
+    /// Stages the acquisition, renewal or expiry of a lease.
+    pub(crate) fn set_lease(&mut self, streams: &StreamTable, id: StreamId, lease: Lease, index: u64) {
+        self.touch(streams, id, index).lease = Some(Box::new(lease));
+    }
+
+    /// Stages a change of the keys that a stream accepts.
+    pub(crate) fn set_key_rule(&mut self, streams: &StreamTable, id: StreamId, rule: KeyRule, index: u64) {
+        self.touch(streams, id, index).key_rule = Some(rule);
     }
 
     /// Stages the deletion of a stream.

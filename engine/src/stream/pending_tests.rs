@@ -153,15 +153,19 @@ fn another_fence_ends_a_lease_and_the_same_one_does_not() {
     let streams = streams(&["a"]);
     let a = id_of(&streams, "a");
     let mut pending = PendingStreams::default();
-    let held = LeaseGrant {
+    let held = crate::stream::lease::LeaseGrant {
         holder: LeaseHolder::try_from("worker").expect("valid"),
         duration: LeaseDuration::try_from(10_000).expect("valid"),
     };
     pending.append(&streams, &batch(a, 0, 1, Some("t")), 1);
-    pending.put_lease(&streams, a, held.clone(), 1, 1);
+    pending.set_lease(&streams, a, Lease::granted(held.clone(), 1), 1);
     let lease = |pending: &PendingStreams| pending.view(&streams, a).and_then(|view| view.lease().cloned());
     pending.append(&streams, &batch(a, 1, 2, Some("t")), 2);
-    assert_eq!(lease(&pending), Some(Lease { generation: 1, held: Some(held) }));
+    assert_eq!(lease(&pending), Some(Lease { generation: 1, held: Some(held), has_expired: false }));
     pending.append(&streams, &batch(a, 2, 3, Some("u")), 3);
-    assert_eq!(lease(&pending), Some(Lease { generation: 1, held: None }), "the generation is kept");
+    assert_eq!(
+        lease(&pending),
+        Some(Lease { generation: 1, held: None, has_expired: false }),
+        "the generation is kept"
+    );
 }

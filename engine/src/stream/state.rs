@@ -5,13 +5,14 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use coordinators::producers::{AbortedList, Producers};
-use model::config::{Cipher, ResolvedStreamConfig, StreamCipher};
+use model::config::{Cipher, ResolvedStreamConfig};
 use model::consumer::ConsumerId;
 use model::planted_bugs::planted;
 use model::{BasinId, Command, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
+use crate::stream::encryption::Encryption;
 use crate::stream::index::StreamIndex;
 use crate::stream::lease::Lease;
 use crate::stream::lost::LostRanges;
@@ -88,9 +89,8 @@ pub struct Stream {
     pub is_base: bool,
     /// The cipher with which records are encrypted, if any.
     pub cipher: Option<Cipher>,
-    /// The ID to which encrypted records are bound. It differs from `id` only in a Standard or Express stream that was
-    /// restored from a backup.
-    pub original_id: StreamId,
+    /// The other parameters of the encryption, unless they are the defaults.
+    pub encryption: Option<Box<Encryption>>,
     /// The lifecycle state.
     pub lifecycle: Lifecycle,
     /// The holder that created the stream. It must not change while the stream is in a table.
@@ -133,7 +133,7 @@ impl Stream {
             positions: None,
             base: None,
             cipher: None,
-            original_id: id,
+            encryption: None,
             lifecycle: Lifecycle::Active,
             holder: Holder::ANONYMOUS,
         }
@@ -162,14 +162,6 @@ impl Stream {
             cipher: self.cipher,
             claimed_by: self.config.claimed_by(),
         }
-    }
-
-    /// Returns the parameters of the encryption, if the stream has a cipher.
-    #[must_use]
-    pub const fn stream_cipher(&self) -> Option<StreamCipher> {
-        let Some(cipher) = self.cipher else { return None };
-        let original_id = if self.original_id.0 == self.id.0 { None } else { Some(self.original_id) };
-        Some(StreamCipher { cipher, original_id })
     }
 
     /// Returns whether the stream has no readable records.
@@ -314,7 +306,7 @@ impl Stream {
                     let token = (!token.as_str().is_empty()).then(|| token.clone());
                     let ends_lease = planted!(token != self.token, LeaseOutlivesFenceOnDisk => false);
                     if let Some(lease) = self.lease.as_mut().filter(|_| ends_lease) {
-                        lease.held = None;
+                        **lease = lease.ended();
                     }
                     self.token = token;
                 }
@@ -336,14 +328,15 @@ impl Stream {
         }
         let timed_s = self.timed_deadline_s();
         let is_paused = self.retention_pace.is_paused(self.written_s);
-        if (self.config.retention_bytes.is_none() && !is_paused) || self.lifecycle != Lifecycle::Active {
+        let has_lease = self.lease.as_deref().is_some_and(Lease::is_running);
+        if (self.config.retention_bytes.is_none() && !is_paused && !has_lease) || self.lifecycle != Lifecycle::Active {
             return timed_s;
         }
         // The expiry time of a paused partition has usually passed, and would make it due after every append.
         let timed_s = if is_paused { 0 } else { timed_s };
         // Summing the index after each append would be slow, so the size is checked shortly afterwards. Further appends
-        // must not postpone that check.
-        let check_s = self.written_s.saturating_add(SIZE_CHECK_DELAY_S);
+        // must not postpone that check. A lease needs a check too, because only the leader knows its deadline.
+        let check_s = self.written_s.saturating_add(if has_lease { LEASE_CHECK_DELAY_S } else { SIZE_CHECK_DELAY_S });
         [timed_s, self.deadline_s].into_iter().filter(|at_s| *at_s != 0).fold(check_s, u32::min)
     }
 
@@ -464,5 +457,7 @@ pub fn seconds(ms: u64) -> u32 {
 const PURGE_DELAY_S: u32 = 1;
 /// Seconds from an append to the check of the stream's size limit.
 const SIZE_CHECK_DELAY_S: u32 = 2;
+/// Seconds from an append to the check of the lease. No lease is shorter.
+const LEASE_CHECK_DELAY_S: u32 = 1;
 
 const _: () = assert!(size_of::<Stream>() <= 248, "a stream takes less than 256 bytes, excluding its name");

@@ -16,7 +16,6 @@ use api::{ApiError, AppendConditions, Code, json};
 use engine::call::{self, AppendOutcome};
 use engine::event::{Append, Appended, BasinInfo, StreamSpec, Target};
 use http::{HeaderMap, HeaderName, HeaderValue};
-use model::config::StreamCipher;
 use model::grant::AccessTarget;
 use model::writer::AppendWriter;
 use model::{Batch, Failure, GroupId, Operation, Rejected, StreamConfig, StreamId, StreamName, Unavailable};
@@ -66,19 +65,6 @@ impl<'a> AppendRequestOptions<'a> {
             return Err(ApiError::new(Code::Invalid, "an append with a `writer` needs the `stream_id` from Locate"));
         }
         Ok(Self { stream_id, writer, ..self })
-    }
-
-    /// Refuses a key for a stream without a cipher, whose client expects an encryption that would not happen.
-    ///
-    /// # Errors
-    /// 400 `bad_header`.
-    fn check_key_is_used(&self, cipher: Option<StreamCipher>) -> Result<(), ApiError> {
-        if cipher.is_some() || !encryption::has_key(self.headers) {
-            return Ok(());
-        }
-        let message = "the append has an encryption key, but the stream has no cipher and would store plaintext; \
-                       remove the key, or use a new stream in a basin that has a `stream_cipher`";
-        Err(ApiError::new(Code::BadHeader, message))
     }
 
     /// Returns the settings with which the request creates its stream, if the basin and the client allow that.
@@ -175,7 +161,7 @@ async fn append_by_id(
         Some(generation) => SessionStream::unencrypted(target.with_generation(generation), options.headers),
         None => {
             let resolved = client.resolve_id(target, options.stream_id).await?;
-            options.check_key_is_used(resolved.cipher)?;
+            encryption::check_key_is_used(options.headers, resolved.cipher)?;
             SessionStream::new(resolved, options.headers)?
         }
     };
@@ -257,7 +243,7 @@ async fn find_cipher_and_append(
                 (stream, cipher, location)
             }
         };
-        options.check_key_is_used(cipher)?;
+        encryption::check_key_is_used(options.headers, cipher)?;
         let mut batch = batch.clone();
         if let Some(record_cipher) = encryption::record_cipher(headers, cipher, &target, stream)? {
             let is_slow = record_cipher.is_slow_to_encrypt(&batch);
@@ -302,7 +288,7 @@ pub(crate) async fn resolve_session_stream(
         0 => client.resolve_name(target, create).await?,
         stream_id => client.resolve_id(target, stream_id).await?,
     };
-    options.check_key_is_used(resolved.cipher)?;
+    encryption::check_key_is_used(options.headers, resolved.cipher)?;
     SessionStream::new(resolved, options.headers)
 }
 

@@ -164,6 +164,7 @@ const fn status_code(code: Code) -> StatusCode {
         | Code::DecryptionFailed
         | Code::Invalid => StatusCode::InvalidArgument,
         Code::BasinDeletionPending
+        | Code::LeaseHeld
         | Code::NetworkPolicyInUse
         | Code::OutcomeUnknown
         | Code::QuotaExhausted

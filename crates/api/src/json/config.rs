@@ -58,6 +58,9 @@ pub fn basin_config(config: &BasinConfig) -> String {
         }
     }
     json.raw(r#","stream_cipher":"#).optional(config.stream_cipher.map(cipher_name));
+    if let Some(is_allowed) = config.allow_multiple_keys {
+        json.raw(r#","allow_multiple_keys":"#).boolean(is_allowed);
+    }
     json.raw(r#","create_stream_on_append":"#).boolean(config.create_stream_on_append);
     json.raw(r#","create_stream_on_read":"#).boolean(config.create_stream_on_read).raw("}");
     json.into_string()
@@ -119,6 +122,9 @@ pub(super) struct BasinConfigJson {
     default_stream_config: Option<Object<StreamConfigJson>>,
     /// The cipher of new streams. If null or absent, a new basin has none, and an existing basin keeps its cipher.
     stream_cipher: Option<CipherJson>,
+    /// A Millrace extension. If true, new encrypted streams accept other keys than that of their first record. If null
+    /// or absent, an existing basin keeps its value.
+    allow_multiple_keys: Option<bool>,
     /// If true, an append to a stream that does not exist creates the stream.
     create_stream_on_append: bool,
     /// If true, a read or tail check of a stream that does not exist creates the stream.
@@ -133,6 +139,7 @@ impl BasinConfigJson {
         Ok(BasinConfig {
             default_stream_config: default.and_then(StreamConfig::non_empty),
             stream_cipher: self.stream_cipher.map(Cipher::from),
+            allow_multiple_keys: self.allow_multiple_keys,
             create_stream_on_append: self.create_stream_on_append,
             create_stream_on_read: self.create_stream_on_read,
         })
@@ -355,6 +362,8 @@ pub(super) fn response_schemas() -> [(&'static str, Value); 2] {
             ("create_stream_on_read", boolean("If true, a read of a stream that does not exist creates the stream.")),
         ],
     );
+    let multiple_keys = boolean("A Millrace extension: new encrypted streams accept other keys than their first.");
+    let basin = schema::with_optional(basin, [("allow_multiple_keys", multiple_keys)]);
     [("StreamConfig", stream), ("BasinConfig", basin)]
 }
 

@@ -28,6 +28,7 @@ fn configurations_are_encoded_as_clients_expect() {
             ..StreamConfig::default()
         }),
         stream_cipher: Some(Cipher::Aegis256),
+        allow_multiple_keys: None,
         create_stream_on_append: true,
         create_stream_on_read: false,
     };

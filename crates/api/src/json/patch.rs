@@ -24,6 +24,7 @@ pub fn parse_basin_reconfiguration(body: &[u8]) -> Result<BasinReconfiguration, 
     Ok(BasinReconfiguration {
         default_stream_config: try_map(change.default_stream_config.0, |Object(change)| change.validate())?,
         stream_cipher: map(change.stream_cipher.0, Cipher::from),
+        allow_multiple_keys: change.allow_multiple_keys,
         create_stream_on_append: change.create_stream_on_append,
         create_stream_on_read: change.create_stream_on_read,
     })
@@ -63,6 +64,8 @@ pub(super) struct BasinPatchJson {
     default_stream_config: PatchField<Object<StreamPatchJson>>,
     #[schemars(with = "Option<CipherJson>")]
     stream_cipher: PatchField<CipherJson>,
+    /// A Millrace extension. Null leaves the setting unchanged.
+    allow_multiple_keys: Option<bool>,
     /// Null leaves the setting unchanged.
     create_stream_on_append: Option<bool>,
     /// Null leaves the setting unchanged.

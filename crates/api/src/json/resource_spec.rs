@@ -154,6 +154,7 @@ impl From<StreamJson> for StreamResource {
 struct BasinConfigJson {
     default_stream_config: Option<StreamConfigJson>,
     stream_cipher: Option<CipherJson>,
+    allow_multiple_keys: Option<bool>,
     create_stream_on_append: Option<bool>,
     create_stream_on_read: Option<bool>,
 }
@@ -163,6 +164,7 @@ impl From<BasinConfigJson> for BasinConfig {
         Self {
             default_stream_config: config.default_stream_config.map(StreamConfig::from),
             stream_cipher: config.stream_cipher.map(Cipher::from),
+            allow_multiple_keys: config.allow_multiple_keys,
             create_stream_on_append: config.create_stream_on_append.unwrap_or_default(),
             create_stream_on_read: config.create_stream_on_read.unwrap_or_default(),
         }
@@ -309,6 +311,7 @@ mod tests {
         let config = BasinConfig {
             default_stream_config: Some(defaults),
             stream_cipher: Some(Cipher::Aes256Gcm),
+            allow_multiple_keys: None,
             create_stream_on_append: true,
             create_stream_on_read: false,
         };

@@ -61,6 +61,10 @@ pub(super) struct BasinConfigArgs {
     /// Cipher of new streams, whose appends and reads then need a key
     #[arg(long, value_parser = ["aegis-256", "aes-256-gcm", "none"])]
     cipher: Option<String>,
+    /// Whether new encrypted streams accept other keys than that of their first record. A read then fails at the first
+    /// record with another key than its own
+    #[arg(long, value_name = "BOOL")]
+    allow_multiple_keys: Option<bool>,
     #[command(flatten, next_help_heading = "Defaults for new streams")]
     defaults: StreamConfigArgs,
 }
@@ -76,6 +80,7 @@ impl BasinConfigArgs {
             "stream_cipher",
             self.cipher.map(|name| if name == "none" { Value::Null } else { name.into() }),
         );
+        set(&mut config, "allow_multiple_keys", self.allow_multiple_keys.map(Value::from));
         set(&mut config, "default_stream_config", (!defaults.is_empty()).then(|| defaults.into()));
         config
     }
@@ -86,10 +91,11 @@ pub(super) fn stream_text(config: &Value) -> String {
 }
 
 pub(super) fn basin_text(config: &Value) -> String {
+    let keys = if config["allow_multiple_keys"] == true { ", with several keys in a stream" } else { "" };
     let text = fields(&[
         ("Create stream on append", cell(&config["create_stream_on_append"])),
         ("Create stream on read", cell(&config["create_stream_on_read"])),
-        ("Cipher", config["stream_cipher"].as_str().unwrap_or("none").to_owned()),
+        ("Cipher", format!("{}{keys}", config["stream_cipher"].as_str().unwrap_or("none"))),
     ]);
     format!("{text}\nDefaults for new streams\n{}", stream_text(&config["default_stream_config"]))
 }

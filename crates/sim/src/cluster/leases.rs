@@ -352,7 +352,7 @@ fn duration_us(duration: LeaseDuration) -> u64 {
 }
 
 /// Number of streams whose leases are contended.
-const LEASES: usize = 2;
+pub(super) const LEASES: usize = 2;
 const LEASE_MS_MAX: u64 = 3000;
 /// Each new leader restarts the lease timer and adds a grace period of one second.
 const EXPIRY_US_MAX: u64 = 20_000_000;

@@ -12,6 +12,7 @@ use model::writer::{AppendWriter, WriterTag};
 use model::{Failure, Outcome, Rejected};
 
 use super::clients::{LONG_STREAM, RequestContext};
+use super::leases::LEASES;
 use super::{Actor, Cluster, PendingClusterRequest};
 use crate::payload::{self, Attempt, BODY_BYTES_MIN, RecordSpec};
 use crate::violation::{ScenarioViolation, violation};
@@ -211,6 +212,8 @@ impl Cluster {
         let may_be_stored = first.may_be_stored;
         match failure {
             Failure::Unavailable(_) => return Ok(()),
+            // The writer waits for the end of the lease.
+            Failure::Rejected(Rejected::LeaseHeld(_)) if *stream < LEASES => return Ok(()),
             Failure::Rejected(Rejected::OutcomeUnknown) if !may_be_stored => {
                 batches.iter_mut().for_each(|batch| batch.known_tail = history.acked_end);
                 return Ok(());

@@ -13,7 +13,7 @@ use replication::Descriptor;
 use crate::attempts::{Attempts, LeaseOperation};
 use crate::oracle::ExtentContext;
 use crate::oracle::basins::MetadataOracle;
-use crate::oracle::lease::{ObservedLeaseEvents, apply_lease, check_grant, check_holder};
+use crate::oracle::lease::{ObservedLeaseEvents, apply_expiry, apply_lease, check_grant, check_holder};
 use crate::oracle::stream::{LoggedBatch, StreamOracle, seconds};
 use crate::payload::Attempt;
 use crate::violation::{Rule, Violation, violated};
@@ -380,6 +380,13 @@ impl GroupOracle {
             }
             ControlOp::MarkLost { id, .. } => self.existing(id, "marked").map(drop),
             ControlOp::PutLease { id, held, generation } => self.put_lease(id, held, generation, context, attempts),
+            ControlOp::SetLease { id, lease } => {
+                let stream = self.existing(id, "leased")?;
+                let expired = apply_expiry(stream.lease.current().as_ref(), &lease, context.decided);
+                stream.lease.push(Some(expired.map_err(|v| v.in_stream(&stream.name))?));
+                Ok(())
+            }
+            ControlOp::SetKeyRule { id, rule } => self.existing(id, "given a key")?.set_key_rule(rule),
             ControlOp::DropBasin { basin } => {
                 let ids: Vec<_> = self.streams.iter().filter(|(_, s)| s.basin == basin).map(|(id, _)| *id).collect();
                 for id in ids {

@@ -3,7 +3,7 @@
 //! The log determines exactly who was granted the lease, its generation and what ended it. The expiry time is known
 //! only within bounds, because the shard decided between the sending of the request and the write of its extent.
 
-use engine::stream::lease::LeaseGrant;
+use engine::stream::lease::{Lease, LeaseGrant};
 
 use crate::attempts::{LeaseOperation, SentLeaseRequest};
 use crate::violation::{Rule, Violation, violated};
@@ -43,6 +43,8 @@ pub(crate) struct LeaseOracle {
     pub generation: u64,
     /// Fencing token of the lease.
     pub token: String,
+    /// True if the log records the expiry.
+    pub has_expired: bool,
     /// Incarnation in which the lease was granted or last renewed.
     incarnation: u32,
     /// Send time of that request. `by_us` is the latest time at which it was decided.
@@ -54,6 +56,9 @@ impl LeaseOracle {
     /// Returns the earliest and the latest possible expiry time.
     #[must_use]
     pub(crate) fn expiry_bounds_us(&self, incarnation: ShardIncarnation) -> (u64, u64) {
+        if self.has_expired {
+            return (0, 0);
+        }
         let us = u64::from(self.held.duration.as_ms()) * 1000;
         if self.incarnation == incarnation.number {
             return (self.sent_us + us, self.by_us + us);
@@ -104,6 +109,22 @@ pub(super) fn check_grant(
     observed.overtaken = true;
     observed.overtaken_after_restart |= before.predates(incarnation);
     Ok(())
+}
+
+/// Checks that a logged expiry is that of the current lease, and is not early. Returns the new lease state.
+pub(super) fn apply_expiry(
+    before: Option<&LeaseOracle>,
+    logged: &Lease,
+    DecisionTime { by_us, incarnation }: DecisionTime,
+) -> Result<LeaseOracle, Violation> {
+    let is_due = |before: &&LeaseOracle| {
+        let expected = Lease { has_expired: true, ..Lease::granted(before.held.clone(), before.generation) };
+        *logged == expected && !before.has_expired && before.expiry_bounds_us(incarnation).0 <= by_us
+    };
+    match before.filter(is_due) {
+        Some(before) => Ok(LeaseOracle { has_expired: true, ..before.clone() }),
+        None => violated(Rule::Leases, format!("{logged:?} was logged at {by_us} us, but the lease is {before:?}")),
+    }
 }
 
 /// Checks that a renewal or release presented the token of a lease that may still be valid.
@@ -169,6 +190,7 @@ pub(super) fn apply_lease(
         held,
         generation,
         token: token.clone(),
+        has_expired: false,
         incarnation: incarnation.number,
         sent_us: sent.sent_us,
         by_us,

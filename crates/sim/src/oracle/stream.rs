@@ -6,6 +6,7 @@ use std::sync::Arc;
 use engine::format::frame::FrameHeader;
 use engine::log::Lsn;
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
+use model::encrypted::KeyRule;
 use model::stored::{StoredRecord, StoredRecords};
 use model::{BasinId, Command, Position, StreamName};
 
@@ -121,6 +122,8 @@ pub(crate) struct StreamOracle {
     pub(crate) token: Versions<String>,
     /// Cipher of the records.
     pub cipher: Option<Cipher>,
+    /// The keys with which the stream accepts records.
+    pub key_rule: KeyRule,
     /// Current and recent leases.
     pub(crate) lease: Versions<Option<LeaseOracle>>,
     /// The generation of the latest lease, or 0.
@@ -153,6 +156,7 @@ impl StreamOracle {
             trim_point: 0,
             token: Versions::new(String::new()),
             cipher,
+            key_rule: KeyRule::Any,
             lease: Versions::new(None),
             lease_generation: 0,
             written_s: seconds(created_ms),
@@ -294,8 +298,17 @@ impl StreamOracle {
                 format!("stream `{name}`: admitted at {} with match_seq_num {wanted}", batch.first),
             );
         }
+        if let Some(attempt) = batch.attempt.filter(|_| self.cipher.is_some())
+            && self.key_rule != KeyRule::Only(payload::key_check(attempt))
+        {
+            return violated(Rule::Encrypted, format!("stream `{name}`: admitted a key against {:?}", self.key_rule));
+        }
         let token = self.token.current();
+        let is_leased = self.lease.current().as_ref().is_some_and(|lease| !lease.has_expired);
         match &sent.fencing_token {
+            None if is_leased && batch.attempt.is_some() => {
+                violated(Rule::Leases, format!("stream `{name}`: admitted without a token before its lease had ended"))
+            }
             Some(given) if given != token => violated(
                 Rule::Fenced,
                 format!("stream `{name}`: admitted with token `{given}` while `{token}` was active"),
@@ -304,6 +317,15 @@ impl StreamOracle {
                 violated(Rule::DeleteLawful, format!("stream `{name}`: admitted while it was being deleted"))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// Applies a key rule. An encrypted stream gets its first one at its creation, and its key only once.
+    pub(super) fn set_key_rule(&mut self, rule: KeyRule) -> Result<(), Violation> {
+        let before = std::mem::replace(&mut self.key_rule, rule);
+        match (before, rule) {
+            (KeyRule::Any, KeyRule::First) | (KeyRule::First, KeyRule::Only(_)) if self.cipher.is_some() => Ok(()),
+            _ => violated(Rule::Encrypted, format!("stream `{}`: {rule:?} replaces {before:?}", self.name)),
         }
     }
 

@@ -31,7 +31,7 @@ impl SingleNodeSim {
             self.check_lease_rejected(token)?;
         }
         match failure {
-            Failure::Rejected(rejected) => self.check_rejection(node, pending, rejected),
+            Failure::Rejected(rejected) => self.check_rejection(node, token, pending, rejected),
             Failure::Unavailable(unavailable) => self.check_unavailable(pending, unavailable),
             Failure::Redirect(redirect) => {
                 violated(Rule::RepliedOnce, format!("got redirect {redirect:?} although there are no class shards"))
@@ -97,6 +97,7 @@ impl SingleNodeSim {
     fn check_rejection(
         &mut self,
         node: usize,
+        token: u64,
         pending: &PendingClientRequest,
         rejected: &Rejected,
     ) -> Result<(), Violation> {
@@ -156,6 +157,12 @@ impl SingleNodeSim {
                 group.was_deleting(request_target.basin, &request_target.stream, since_us)
             }
             Rejected::FencingTokenMismatch(token) => return self.check_token_mismatch(node, pending, token.as_str()),
+            Rejected::LeaseHeld(lease) => {
+                self.coverage.point(CoveragePoint::LeaseRefusedAppend);
+                self.check_lease_held(node, pending, lease)?;
+                matches!(pending.kind, ClientRequestKind::Append { fencing_token: None, .. })
+            }
+            Rejected::WrongKey => return self.check_wrong_key(node, token, pending),
             Rejected::SeqNumMismatch(next) => return self.check_seq_num_mismatch(node, pending, *next),
             Rejected::Unwritten(tail) => {
                 let tail = *tail;

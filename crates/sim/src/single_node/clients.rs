@@ -154,7 +154,10 @@ impl SingleNodeSim {
     fn random_spec(&mut self) -> StreamSpec {
         let at = self.rng.index(self.profile.configs.len());
         let cipher = self.rng.index(self.profile.ciphers.len());
-        StreamSpec { config: Arc::clone(&self.profile.configs[at]), cipher: self.profile.ciphers[cipher] }
+        StreamSpec {
+            config: Arc::clone(&self.profile.configs[at]),
+            cipher: self.profile.ciphers[cipher].map(Into::into),
+        }
     }
 
     /// Resolves a stream as a worker would now. Returns `None` if the basin does not exist.
@@ -458,7 +461,7 @@ impl SingleNodeSim {
         let attempt = self.last_token + 1;
         let batch = payload::batch(attempt, specs, Some(self.client_views[self.view_index(stream_ref)].timestamp));
         let cipher = self.presumed_cipher(stream_ref);
-        let batch = payload::encrypt(&batch, cipher);
+        let batch = payload::encrypt(&batch, cipher).with_key_check(cipher.map(|_| payload::key_check(attempt)));
         let lone_command = match specs {
             [RecordSpec::Fence(token)] => Some(Command::Fence(fencing_token(token))),
             [RecordSpec::Trim(up_to)] => Some(Command::Trim(*up_to)),

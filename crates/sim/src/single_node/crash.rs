@@ -278,7 +278,7 @@ pub(super) fn audit_lease(
         return Ok(false);
     }
     let reply = request_fn(Op::Lease { target: target_of(group, id, stream), request: LeaseRequest::Inspect });
-    let expected = stream.lease.current().as_ref().map(|holding| LeaseInfo {
+    let expected = stream.lease.current().as_ref().filter(|holding| !holding.has_expired).map(|holding| LeaseInfo {
         holder: holding.held.holder.clone(),
         duration: holding.held.duration,
         generation: holding.generation,

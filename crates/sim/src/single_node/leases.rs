@@ -327,7 +327,7 @@ impl SingleNodeSim {
     }
 
     /// Checks that the reported lease was held at some time during the request.
-    fn check_lease_held(
+    pub(super) fn check_lease_held(
         &mut self,
         node: usize,
         pending: &PendingClientRequest,

@@ -264,7 +264,7 @@ impl CutStream {
     /// Returns the row as the backup stores it. It loses the binding to a topic that is not in `registry`, which only
     /// deleting that topic could otherwise remove.
     pub(super) fn to_stored_row(&self, registry: &RegistryView) -> Stream {
-        let mut row = Stream { id: self.id, ..self.row.clone() };
+        let mut row = self.row.with_id(self.id);
         let first = self.row.first_seq_num();
         let since_s = row.retained_since_s();
         row.change_positions(|positions| self.rewound.iter().for_each(|id| positions.lower(*id, first, since_s)));

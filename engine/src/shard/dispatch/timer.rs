@@ -1,4 +1,5 @@
-//! The shard's timer and the work that it drives: record expiry, deletion of empty streams, purges and idle extents.
+//! The shard's timer and the work that it drives: the expiry of records and leases, deletion of empty streams, purges
+//! and idle extents.
 
 use model::BasinId;
 use model::planted_bugs::planted;
@@ -99,6 +100,7 @@ impl Dispatcher {
                 idle_groups = 0;
                 step.cx.work.add(STAGE_COST);
                 self.process_due_stream(step, StreamRef { slot, id });
+                self.process_due_lease(step, StreamRef { slot, id });
             } else {
                 idle_groups += 1;
             }
@@ -180,6 +182,15 @@ impl Dispatcher {
             }
         }
         step.groups[slot].applied.streams.set_deadline(id, recheck_s);
+    }
+
+    /// Logs the expiry of a due stream's lease, or makes the stream due again at that time.
+    fn process_due_lease(&mut self, step: &mut Step<'_>, stream_ref: StreamRef) {
+        let group = step.groups[stream_ref.slot].id;
+        if step.has_unlogged_expiry(stream_ref) && self.find_space(step, group, WritePurpose::Control) {
+            step.stage_lease_expiry(stream_ref);
+        }
+        step.groups[stream_ref.slot].schedule_lease_check(step.now, stream_ref.id);
     }
 
     /// Returns true if space is so short that partitions cannot wait for their next round of retention. With a tier,

@@ -117,7 +117,7 @@ impl Groups {
 
     /// Classifies a batch by its effect on log space.
     pub(crate) fn write_purpose(&self, cx: &Context, target: &Target, batch: &Batch) -> WritePurpose {
-        if !batch.has_commands() || !batch.records().iter().all(|r| r.is_command) {
+        if batch.has_data() {
             return WritePurpose::Data;
         }
         let trims = batch.records().iter().filter_map(|r| match r.command(batch.bytes()) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coordinators::producers::{IndexChange, ProducedBatch, ProducerEvent, WrittenMarker};
 use model::config::ResolvedStreamConfig;
+use model::encrypted::KeyRule;
 use model::kafka::{KafkaBatch, Marker, TransactionOutcome};
 use model::planted_bugs::planted;
 use model::record::{BatchBuilder, Span};
@@ -38,11 +39,22 @@ impl Step<'_> {
     pub(crate) fn stage_stream(&mut self, slot: GroupSlot, stream: Stream, reply: Option<(ReplyTo, Reply)>) {
         let Stream { id, basin, cipher, created_ms, request_key, holder, .. } = stream;
         let name = stream.name.clone();
+        let rule = stream.key_rule();
         let config = Arc::clone(&stream.config);
         let index = self.groups[slot].next_index();
         self.groups[slot].leader_state().pending.streams.create(stream, index);
         let op = ControlOp::CreateStream { id, basin, name, config, cipher, created_ms, request_key, holder };
         self.stage_control(slot, op, reply);
+        if rule != KeyRule::Any {
+            self.stage_key_rule(StreamRef { slot, id }, rule);
+        }
+    }
+
+    pub(crate) fn stage_key_rule(&mut self, StreamRef { slot, id }: StreamRef, rule: KeyRule) {
+        let index = self.groups[slot].next_index();
+        let (pending, applied) = self.groups[slot].pending_and_applied();
+        pending.streams.set_key_rule(&applied.streams, id, rule, index);
+        self.stage_control(slot, ControlOp::SetKeyRule { id, rule }, None);
     }
 
     pub(crate) fn stage_configure(
@@ -107,23 +119,22 @@ impl Step<'_> {
         generation: u64,
         to: Option<ReplyTo>,
     ) {
-        let index = self.groups[slot].next_index();
-        let (pending, applied) = self.groups[slot].pending_and_applied();
-        pending.streams.put_lease(&applied.streams, id, held.clone(), generation, index);
-        self.groups[slot].leader_state().leases.put(id, generation, held.duration, self.now.mono_us);
+        self.groups[slot].set_pending_lease(self.now, id, Lease::granted(held.clone(), generation));
         let reply = Reply::Lease(self.groups.lease_of(self.now, StreamRef { slot, id }));
         self.stage_control(slot, ControlOp::PutLease { id, held, generation }, to.map(|to| (to, reply)));
     }
 
-    /// Removes the fencing token of a stream if its lease has set that token. The lease stays, with its full duration.
+    /// Removes the fencing token of a stream if its lease has set that token. The lease stays, with its full duration,
+    /// unless it has expired.
     pub(crate) fn stage_lease_token_removal(&mut self, stream_ref: StreamRef) {
         let stream = self.groups.stream(stream_ref);
-        let Some(Lease { generation, held: Some(held) }) = stream.lease().filter(|_| stream.token().is_some()).cloned()
+        let Some(Lease { generation, held: Some(held), has_expired }) =
+            stream.lease().filter(|_| stream.token().is_some()).cloned()
         else {
             return;
         };
         // A stream that cannot take a fence record cannot take the holder's records either.
-        if self.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::NoReply).is_ok() {
+        if self.stage_fence(stream_ref, &FencingToken::empty(), BatchReply::NoReply).is_ok() && !has_expired {
             self.stage_lease(stream_ref, held, generation, None);
         }
     }

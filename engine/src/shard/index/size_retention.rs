@@ -143,6 +143,7 @@ impl Indexer {
             None if !has_grown => streams.set_deadline(id, if timed_s == 0 { 0 } else { timed_s.max(now_s(now) + 1) }),
             None => {}
         }
+        groups[slot].schedule_lease_check(now, id);
     }
 }
 

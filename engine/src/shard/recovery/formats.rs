@@ -1,5 +1,6 @@
 //! Finds the formats of feature levels in encoded checkpoint pieces, so that tests can check when each first appears.
 
+use model::encrypted::KeyRule;
 use model::{Feature, FeatureLevel};
 
 use crate::format::checkpoint::{Piece, PieceChecksum, PieceKind};
@@ -58,6 +59,8 @@ impl FormatReport {
     fn add_row(&mut self, stream: &Stream) {
         let is_used = |feature: &Feature| match feature {
             Feature::SkipTimes => !stream.skipped.encode_times().is_empty(),
+            Feature::ExclusiveLeases => stream.lease.as_ref().is_some_and(|lease| lease.has_expired),
+            Feature::KeyChecks => stream.key_rule() != KeyRule::Any,
             Feature::LostRecords => !stream.lost.ranges().is_empty(),
             Feature::UploadPositions
             | Feature::LocalErasure

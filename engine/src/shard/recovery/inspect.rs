@@ -148,6 +148,7 @@ impl Shard {
         for (_, s) in streams.streams_from_slot(0).filter(|(_, stream)| !streams.is_purging(stream.basin)) {
             add(format!("{:?}", (s.id, s.basin, &s.name, &s.config, s.created_ms, s.request_key, s.deleted_ms)));
             add(format!("{:?}", (s.tail, s.trim_point, &s.token, s.written_s, &s.lease, s.cipher, s.lifecycle)));
+            add(format!("{:?}", s.key_rule()));
             if !s.skipped.is_empty() {
                 // Replicas may differ in the times that they know.
                 let mut ranges = Writer::new();

@@ -421,7 +421,7 @@ fn an_encrypted_stream_refuses_compaction() {
         let config = Arc::new(StreamConfig { compaction, ..StreamConfig::default() }.resolve(&StreamConfig::default()));
         rig.request(Op::EnsureStream {
             target: target("s"),
-            spec: StreamSpec { config, cipher: Some(Cipher::Aegis256) },
+            spec: StreamSpec { config, cipher: Some(Cipher::Aegis256.into()) },
             omitted: OmittedLimits::NONE,
         })
     };

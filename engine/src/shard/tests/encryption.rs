@@ -1,15 +1,18 @@
-//! Tests that a shard accepts a batch only if it is encrypted with the stream's cipher.
+//! Tests that a shard accepts a batch only if it is encrypted with the stream's cipher and key.
 
 use model::config::Cipher;
-use model::{Batch, Failure, Rejected};
+use model::encrypted::{KeyCheck, KeyRule};
+use model::{Batch, Failure, FeatureLevel, Rejected};
 
-use crate::event::{Append, Op, Read, Reply, StreamSpec};
+use super::stream_restore::row_of;
+use crate::event::{Append, CipherSpec, Event, Op, Read, Reply, StreamSpec};
 use crate::shard::test_harness::{Rig, append_op, batch, command, spec, target};
+use crate::stream::checkpoint_row::round_trip_row;
 
 const CIPHERS: [Option<Cipher>; 3] = [None, Some(Cipher::Aegis256), Some(Cipher::Aes256Gcm)];
 
 fn create(rig: &mut Rig, stream: &str, cipher: Option<Cipher>) {
-    let spec = StreamSpec { cipher, ..spec() };
+    let spec = StreamSpec { cipher: cipher.map(Into::into), ..spec() };
     rig.request(Op::CreateStream { target: target(stream), spec, request_key: None });
 }
 
@@ -20,7 +23,72 @@ fn encrypted(batch: &Batch, cipher: Option<Cipher>) -> Batch {
         out.extend_from_slice(plaintext);
         Ok::<(), ()>(())
     };
-    model::encrypted::encrypt(batch, cipher, 0, envelope).expect("the identity cipher cannot fail")
+    let batch = model::encrypted::encrypt(batch, cipher, 0, envelope).expect("the identity cipher cannot fail");
+    batch.with_key_check(Some(KeyCheck([0; 5])))
+}
+
+fn with_key(batch: &Batch, key: u8) -> Op {
+    Op::Append(append_op("s", encrypted(batch, Some(Cipher::Aegis256)).with_key_check(Some(KeyCheck([key; 5])))))
+}
+
+/// Returns true if a record with this key is stored, and false if its key is rejected.
+fn accepts_key(rig: &mut Rig, key: u8) -> bool {
+    is_accepted(rig.request(with_key(&batch(&[b"x"]), key)))
+}
+
+fn is_accepted(reply: Reply) -> bool {
+    assert!(matches!(reply, Reply::Appended(_) | Reply::Failed(Failure::Rejected(Rejected::WrongKey))), "{reply:?}");
+    matches!(reply, Reply::Appended(_))
+}
+
+#[test]
+fn only_the_first_of_two_racing_keys_is_accepted_also_after_a_restart() {
+    let mut rig = Rig::new();
+    create(&mut rig, "s", Some(Cipher::Aegis256));
+    let requests = [1, 2].map(|key| rig.send(with_key(&batch(&[b"x"]), key)));
+    assert!(rig.replies.is_empty(), "the rejection waits until the first key is durable");
+    rig.settle();
+    assert_eq!(requests.map(|it| is_accepted(rig.replies.remove(&it).expect("a reply was sent"))), [true, false]);
+
+    let (mut rig, _) = Rig::recover(rig.disk).expect("the log is intact");
+    assert_eq!([2, 1].map(|key| accepts_key(&mut rig, key)), [false, true]);
+    assert_eq!(round_trip_row(&row_of(&rig, "s")).key_rule(), KeyRule::Only(KeyCheck([1; 5])));
+}
+
+#[test]
+fn commands_neither_set_nor_need_the_key() {
+    let mut rig = Rig::new();
+    create(&mut rig, "s", Some(Cipher::Aegis256));
+    assert!(is_accepted(rig.request(with_key(&command("fence", b"a"), 2))));
+    assert_eq!(round_trip_row(&row_of(&rig, "s")).key_rule(), KeyRule::First);
+    assert!(accepts_key(&mut rig, 1));
+    assert!(is_accepted(rig.request(with_key(&command("fence", b"b"), 2))));
+    assert!(!accepts_key(&mut rig, 2));
+}
+
+#[test]
+fn a_batch_without_a_check_value_is_returned_to_the_worker() {
+    let mut rig = Rig::new();
+    create(&mut rig, "s", Some(Cipher::Aegis256));
+    let unchecked = encrypted(&batch(&[b"x"]), Some(Cipher::Aegis256)).with_key_check(None);
+    let reply = rig.request(Op::Append(append_op("s", unchecked)));
+    assert!(matches!(reply, Reply::CipherMismatch(_, Some(cipher)) if cipher.checks_key), "{reply:?}");
+}
+
+#[test]
+fn a_stream_accepts_several_keys_if_its_basin_allows_them_or_if_it_predates_the_check() {
+    let mut allowed = Rig::new();
+    let cipher = Some(CipherSpec { cipher: Cipher::Aegis256, allows_multiple_keys: true });
+    allowed.request(Op::CreateStream { target: target("s"), spec: StreamSpec { cipher, ..spec() }, request_key: None });
+
+    let mut old = Rig::new();
+    old.shard.cx.feature_level = FeatureLevel::PREVIOUS;
+    create(&mut old, "s", Some(Cipher::Aegis256));
+    old.step(Event::FeatureLevel(FeatureLevel::LATEST));
+
+    for mut rig in [allowed, old] {
+        assert_eq!([1, 2].map(|key| accepts_key(&mut rig, key)), [true, true]);
+    }
 }
 
 #[test]
@@ -61,7 +129,7 @@ fn cipher_survives_restart_regardless_of_basin_config() {
     ));
     let read = rig.read("s", crate::event::ReadStart::SeqNum(0));
     let Reply::Read(read) = read else { panic!("{read:?}") };
-    assert_eq!((read.cipher, read.batches[0].metered_bytes), (Some(Cipher::Aegis256.into()), 18));
+    assert_eq!((read.cipher.map(|it| it.cipher), read.batches[0].metered_bytes), (Some(Cipher::Aegis256), 18));
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Scripted lease tests. Each line of a script is a command, optionally followed by `->` and the expected result.
 
-use model::{Failure, FencingToken, Rejected};
+use model::{Failure, FeatureLevel, FencingToken, Rejected};
 
-use super::tier;
-use crate::event::{LeaseInfo, LeaseRequest, Op, Reply};
-use crate::shard::test_harness::{MemoryDisk, Rig, append_op, command, target};
+use super::{tier, writers};
+use crate::event::{Event, LeaseInfo, LeaseRequest, Op, Reply};
+use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, target};
 use crate::stream::checkpoint_row::round_trip_row;
 
 fn token(text: &str) -> FencingToken {
@@ -31,12 +31,13 @@ fn describe(reply: Reply) -> String {
         Reply::Failed(Failure::Rejected(Rejected::FencingTokenMismatch(token))) => {
             format!("fenced by {:?}", token.as_str())
         }
+        Reply::Failed(Failure::Rejected(Rejected::LeaseHeld(lease))) => format!("refused for {}", info(*lease)),
         Reply::Failed(failure) => failure.to_string(),
         other => panic!("{other:?}"),
     }
 }
 
-/// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append TOKEN`,
+/// Runs one command: `acquire HOLDER MS TOKEN`, `renew TOKEN [MS]`, `release TOKEN`, `look`, `append [TOKEN]`,
 /// `fence TOKEN`, `pass MS`, `restart`, `rewind SKIPPED`, `delete` or `create`.
 fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
     let words: Vec<&str> = line.split(' ').collect();
@@ -61,6 +62,7 @@ fn run_command(mut rig: Rig, line: &str) -> (Rig, String) {
                 (rig, describe(reply))
             };
         }
+        ["append"] => Op::Append(append_op("s", batch(&[b"x"]))),
         ["fence", given] => Op::Append(append_op("s", command("fence", given.as_bytes()))),
         ["create"] => {
             Op::CreateStream { target: target("s"), spec: crate::shard::test_harness::spec(), request_key: None }
@@ -208,7 +210,7 @@ fn restart_extends_a_lease_to_its_full_duration_plus_a_second() {
 fn rewind_fences_the_holder_and_the_next_grant_waits_for_the_old_duration() {
     check(
         "acquire a 5000 ta -> a #1 for 5000 of 5000
-         pass 6000
+         pass 4000
          rewind 1000
          append ta -> fenced by \"\"
          renew ta -> lost
@@ -219,6 +221,86 @@ fn rewind_fences_the_holder_and_the_next_grant_waits_for_the_old_duration() {
          rewind 0
          append tb -> fenced by \"\"",
     );
+}
+
+#[test]
+fn rewind_fences_the_holder_of_an_expired_lease_and_does_not_revive_it() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         pass 7000
+         rewind 1000
+         append ta -> fenced by \"\"
+         look -> free",
+    );
+}
+
+#[test]
+fn records_need_a_token_only_while_a_lease_is_held() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         append -> refused for a #1 for 5000 of 5000
+         fence ta -> at 1
+         restart
+         append -> refused for a #1 for 6000 of 5000
+         release ta -> done
+         append -> at 3
+         acquire b 5000 tb -> b #5 for 5000 of 5000
+         fence plain -> at 5
+         append -> at 6",
+    );
+}
+
+#[test]
+fn restart_does_not_revive_a_lease_that_has_expired_while_idle() {
+    check(
+        "acquire a 5000 ta -> a #1 for 5000 of 5000
+         pass 6000
+         restart
+         look -> free
+         renew ta -> lost
+         append -> at 1
+         append ta -> at 2
+         acquire b 5000 tb -> b #4 for 5000 of 5000
+         restart
+         pass 7000
+         restart
+         look -> free",
+    );
+}
+
+#[test]
+fn append_without_a_token_logs_the_expiry_ahead_of_the_timer() {
+    check(
+        "acquire a 1100 ta -> a #1 for 1100 of 1100
+         pass 1099
+         append -> refused for a #1 for 1 of 1100
+         pass 1
+         append -> at 1
+         restart
+         renew ta -> lost",
+    );
+}
+
+#[test]
+fn retry_of_a_stored_batch_is_acknowledged_during_a_lease() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 0");
+    (rig, _) = run_command(rig, "acquire a 5000 ta");
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 0");
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(1)))), "refused for a #2 for 5000 of 5000");
+}
+
+#[test]
+fn leases_become_exclusive_at_finalization() {
+    let (mut rig, _) = run_command(Rig::new(), "create");
+    rig.shard.cx.feature_level = FeatureLevel::PREVIOUS;
+    (rig, _) = run_command(rig, "acquire a 1000 ta");
+    rig.advance_time(3000);
+    assert!(super::stream_restore::row_of(&rig, "s").lease.is_some_and(|lease| lease.is_running()));
+    (rig, _) = run_command(rig, "acquire b 5000 tb");
+    assert!(matches!(rig.append("s", &[b"x"]), Reply::Appended(_)));
+    rig.step(Event::FeatureLevel(FeatureLevel::LATEST));
+    check_on(rig, "append -> refused for b #2 for 5000 of 5000");
 }
 
 #[test]
@@ -305,7 +387,9 @@ fn crash_before_durability_leaves_neither_lease_nor_fence() {
 
 #[test]
 fn lease_round_trips_through_a_checkpoint_row() {
-    for script in [&["acquire a 5000 ta"][..], &["acquire a 5000 ta", "release ta"], &[]] {
+    for script in
+        [&["acquire a 5000 ta"][..], &["acquire a 5000 ta", "release ta"], &["acquire a 1000 ta", "pass 3000"], &[]]
+    {
         let mut rig = run_command(Rig::new(), "create").0;
         for line in script {
             rig = run_command(rig, line).0;

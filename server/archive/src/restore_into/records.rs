@@ -12,8 +12,9 @@ use bytes::Bytes;
 use commands::output::{CommandError, EXIT_USAGE};
 use engine::event::Target;
 use engine::format::frame::FrameHeader;
-use engine::tasks::stream_restore::StreamCopy;
+use engine::tasks::stream_restore::{StreamCopy, restored_lease};
 use model::claim::CreateToken;
+use model::encrypted::KeyRule;
 use model::{BasinId, BasinName, GroupId, Holder, Position, StreamId, StreamName};
 use node::service::encryption::{RecordCipher, reencrypt_run};
 use serde::de::IgnoredAny;
@@ -64,8 +65,22 @@ pub(super) async fn restore_records(
     }
     let stream_id = progress.stream_id;
     let ciphers = ciphers(source, &connection.basin, &progress, keys)?;
+    let key_rule = new_key_rule(row.key_rule(), &ciphers)?;
+    if key_rule != KeyRule::Any && !progress.can_protect {
+        let error = CommandError::new("the stream accepts only one key, which this server cannot enforce yet");
+        return Err(error.hint("upgrade all nodes, run `millrace cluster finalize`, and repeat this command").into());
+    }
     let from = Position { seq_num: progress.seq_num, timestamp: progress.timestamp };
     Sender { connection, destination: destination.clone(), stream_id, ciphers }.send_from(source, from).await?;
+    if progress.can_protect {
+        let takes_name = connection.basin == source.basin().name && progress.name == row.name.as_str();
+        let restored = restored_lease(row, takes_name);
+        let lease = restored.held.map(|held| (held.holder.as_str().to_owned(), held.duration.as_ms().into()));
+        let destination = destination.clone();
+        let lease_generation = restored.generation;
+        let protect = RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease };
+        connection.call::<IgnoredAny>(protect, &[]).await?;
+    }
     let first_seq_num = row.first_seq_num();
     let end_seq_num = row.tail.seq_num;
     let finish = RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config };
@@ -112,6 +127,13 @@ impl Sender<'_> {
     }
 }
 
+/// Returns the key rule of the copy. A check value is salted with its stream, so the copy needs another for the same key.
+fn new_key_rule(original: KeyRule, ciphers: &[[RecordCipher; 2]]) -> anyhow::Result<KeyRule> {
+    let KeyRule::Only(check) = original else { return Ok(original) };
+    let found = ciphers.iter().find(|[old, _]| old.key_check() == check);
+    found.map(|[_, new]| KeyRule::Only(new.key_check())).context("no key decrypts the records of the stream")
+}
+
 fn ciphers(
     source: &SourceStream<'_>,
     basin: &BasinName,
@@ -134,7 +156,7 @@ fn ciphers(
     let from = target(source.row.basin, &source.basin().name, source.row.name.clone());
     let to = target(BasinId(new.basin_id), basin, StreamName::try_from(new.name.as_str())?);
     let pair = |key: &Vec<u8>| {
-        let original = RecordCipher::new(cipher, key, &from, source.row.original_id).ok()?;
+        let original = RecordCipher::new(cipher, key, &from, source.row.original_id()).ok()?;
         Some([original, RecordCipher::new(cipher, key, &to, StreamId(new.stream_id)).ok()?])
     };
     keys.iter().map(pair).collect::<Option<_>>().context("an encryption key is not the Base64 encoding of 32 bytes")

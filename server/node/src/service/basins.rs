@@ -46,13 +46,14 @@ impl Caller<'_> {
     /// This and the following methods return the errors that the S2 API defines.
     pub async fn create_basin(
         &self,
-        spec: CreateBasin,
+        mut spec: CreateBasin,
         token: Option<&[u8]>,
     ) -> Result<(BasinInfo, Provision), ApiError> {
         self.access.authorize(Operation::CreateBasin, AccessTarget::basin(&spec.basin))?;
         check_not_reserved(&spec.basin)?;
         self.check_location(spec.location.as_deref())?;
         self.services.check_basin_class(&spec.basin, spec.config.storage_class()).await?;
+        self.services.check_key_option(&mut spec.config.allow_multiple_keys).await?;
         #[cfg(feature = "faults")]
         self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
@@ -82,9 +83,10 @@ impl Caller<'_> {
     pub async fn reconfigure_basin(
         &self,
         basin: BasinName,
-        change: BasinReconfiguration,
+        mut change: BasinReconfiguration,
     ) -> Result<BasinInfo, ApiError> {
         self.services.check_basin_class(&basin, change.storage_class()).await?;
+        self.services.check_key_option(&mut change.allow_multiple_keys).await?;
         let basin = self.shard_client().request(call::ReconfigureBasin { basin, change }).await?;
         self.services.propagate_metadata().await?;
         Ok(basin)
@@ -112,6 +114,18 @@ impl Caller<'_> {
 }
 
 impl Services {
+    /// Refuses `allow_multiple_keys` before finalization. Every basin has false then, so that value is left out.
+    async fn check_key_option(&self, option: &mut Option<bool>) -> Result<(), Failure> {
+        let Some(is_allowed) = *option else { return Ok(()) };
+        match Box::pin(self.require_feature(Feature::KeyChecks)).await {
+            Err(Failure::Rejected(_)) if !is_allowed => {
+                *option = None;
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
     /// Creates a basin, or replaces the configuration of an existing one as in [`BasinInfo::with_replaced_config`].
     ///
     /// # Errors
@@ -124,6 +138,7 @@ impl Services {
     ) -> Result<(BasinInfo, Provision), Failure> {
         check_not_reserved(&basin)?;
         self.check_basin_class(&basin, config.storage_class()).await?;
+        self.check_key_option(&mut config.allow_multiple_keys).await?;
         if !self.router.cluster_directory().feature_level().enables(Feature::RetentionForEver) {
             // The leader may reset every omitted field. Filling them in here misses only a concurrent change.
             self.refresh_metadata(None).await?;

@@ -7,6 +7,9 @@
 //!
 //! The envelope of a record is `nonce | ciphertext | tag`, with a nonce from the system random number generator.
 //! [`RecordCipher::associated_data`] defines the associated data.
+//!
+//! A stream that accepts only one key stores a [`KeyCheck`]. It reveals no more than the tag of any record does: whether
+//! a guessed key is the right one.
 
 use std::fmt;
 
@@ -19,7 +22,7 @@ use bytes::Bytes;
 use engine::event::{ReadBatch, Target};
 use http::{HeaderMap, HeaderName};
 use model::config::{Cipher, StreamCipher};
-use model::encrypted::{self, DecryptError};
+use model::encrypted::{self, DecryptError, KeyCheck};
 use model::writer::{AppendWriter, WriterTag};
 use model::{Batch, Failure, StreamId};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -54,12 +57,26 @@ pub fn record_cipher(
     target: &Target,
     stream: StreamId,
 ) -> Result<Option<RecordCipher>, ApiError> {
-    let Some(StreamCipher { cipher, original_id }) = cipher else { return Ok(None) };
+    let Some(StreamCipher { cipher, original_id, checks_key }) = cipher else { return Ok(None) };
     let Some(header) = headers.get(&HEADER) else {
         let message = format!("missing encryption key for stream cipher '{}'", cipher_name(cipher));
         return Err(ApiError::new(Code::BadHeader, message));
     };
-    RecordCipher::new(cipher, header.as_bytes(), target, original_id.unwrap_or(stream)).map(Some)
+    let record_cipher = RecordCipher::new(cipher, header.as_bytes(), target, original_id.unwrap_or(stream))?;
+    Ok(Some(RecordCipher { checks_key, ..record_cipher }))
+}
+
+/// Refuses the key of an append to a stream without a cipher, whose client expects an encryption that would not happen.
+///
+/// # Errors
+/// 400 `bad_header`.
+pub fn check_key_is_used(headers: &HeaderMap, cipher: Option<StreamCipher>) -> Result<(), ApiError> {
+    if cipher.is_some() || !has_key(headers) {
+        return Ok(());
+    }
+    let message = "the append has an encryption key, but the stream has no cipher and would store plaintext; remove \
+                   the key, or use a new stream in a basin that has a `stream_cipher`";
+    Err(ApiError::new(Code::BadHeader, message))
 }
 
 /// Returns a run of stored records, encrypted for another stream. `ciphers` has the original and the new cipher of each
@@ -87,8 +104,10 @@ pub struct RecordCipher {
     key: CipherKey,
     /// The associated data, except for the metered size of the record.
     stream: Vec<u8>,
-    /// A hash of the key, under which the fingerprints of batches are hidden.
+    /// A hash of the key, under which the fingerprints of batches are hidden, and from which its check value derives.
     fingerprint_key: Zeroizing<[u8; KEY_BYTES]>,
+    /// True if encrypted batches must carry the check value of the key.
+    checks_key: bool,
 }
 
 #[derive(Clone)]
@@ -115,7 +134,15 @@ impl RecordCipher {
             }
         };
         let fingerprint_key = Zeroizing::new(sha256(b"millrace fingerprint 1\0", raw));
-        Ok(Self { key, stream: identity(cipher, target, stream), fingerprint_key })
+        Ok(Self { key, stream: identity(cipher, target, stream), fingerprint_key, checks_key: false })
+    }
+
+    /// Returns the check value of the key. The identity of the stream is its salt.
+    #[must_use]
+    pub fn key_check(&self) -> KeyCheck {
+        // An identity is longer than the input of `hide_fingerprint`, so the two never hash the same bytes.
+        let hash = sha256(&self.fingerprint_key[..], &self.stream);
+        KeyCheck(*hash.first_chunk().expect("a check value is shorter than a hash"))
     }
 
     /// Replaces the fingerprint of a batch with a keyed hash, so that it reveals nothing about the records.
@@ -177,7 +204,7 @@ impl RecordCipher {
             .map_err(|_| ApiError::new(Code::Other, "cannot encrypt: the system random number generator failed"))?;
         let mut nonces = nonces.chunks_exact(self.nonce_bytes());
         let envelope_bytes = self.nonce_bytes() + TAG_BYTES;
-        encrypted::encrypt(batch, self.cipher(), envelope_bytes, |metered_bytes, plaintext, out| {
+        let encrypted = encrypted::encrypt(batch, self.cipher(), envelope_bytes, |metered_bytes, plaintext, out| {
             let nonce = nonces.next().expect("a nonce for each record");
             out.extend_from_slice(nonce);
             let start = out.len();
@@ -185,7 +212,8 @@ impl RecordCipher {
             let tag = self.encrypt(nonce, &self.associated_data(metered_bytes), &mut out[start..]);
             out.extend_from_slice(&tag);
             Ok(())
-        })
+        });
+        encrypted.map(|batch| batch.with_key_check(self.checks_key.then(|| self.key_check())))
     }
 
     /// Returns the batch with its records decrypted.

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use engine::call;
 use engine::event::{BasinInfo, Op, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use engine::format::frame::FrameHeader;
+use engine::stream::lease::{Lease, LeaseGrant};
 use engine::tasks::stream_restore::ReceivedFrames;
 use model::config::{Cipher, PartitionBinding};
 use model::kafka::{TopicId, TopicName};
+use model::lease::InvalidLease;
 use model::limits::STORAGE_CLASS_BYTES_MAX;
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
-use model::{Feature, ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
+use model::{Failure, Feature, ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
 use peers::identity::random;
 use registry::{
     ConfigEdit, DEFAULT_RETENTION, RefusalReason, RegistryRefusal, RegistryRequest, RegistryResponse, Topic,
@@ -73,6 +75,14 @@ impl Restore<'_> {
                 let frames = validate_frames(queue, &frames, is_encrypted).await?;
                 (new, RestoreAction::Append { stream: StreamId(stream_id), is_encrypted, frames })
             }
+            RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease } => {
+                let new = self.resolve(&destination)?;
+                self.require_protection().await?;
+                let held = lease.map(|(holder, duration_ms)| parse_grant(&holder, duration_ms)).transpose();
+                let held = held.map_err(|error| invalid(error.to_string()))?;
+                let lease = Lease { generation: lease_generation, held, has_expired: false };
+                (new, RestoreAction::Protect { stream: StreamId(stream_id), key_rule, lease })
+            }
             RestoreStep::Finish { destination, stream_id, first_seq_num, end_seq_num, config } => {
                 let stream = StreamId(stream_id);
                 let config = Arc::new(parse_config(&config)?);
@@ -96,12 +106,23 @@ impl Restore<'_> {
         self.check_basin(cipher)?;
         config.partition = partition;
         let name = target.stream.to_string();
-        let spec = StreamSpec { config: Arc::new(config), cipher };
+        let spec = StreamSpec { config: Arc::new(config), cipher: cipher.map(Into::into) };
         let begin = call::BeginRestore { target, id: self.id(), spec };
         let RestoreProgress { stream, tail, is_complete } = self.caller.shard_client().request(begin).await?;
         let seq_num = tail.seq_num;
         let timestamp = tail.timestamp;
-        Ok(StreamProgress { name, basin_id: self.basin.id.0, stream_id: stream.0, seq_num, timestamp, is_complete })
+        let can_protect = match self.require_protection().await {
+            Ok(()) => true,
+            Err(Failure::Rejected(_)) => false,
+            Err(failure) => return Err(failure.into()),
+        };
+        let basin_id = self.basin.id.0;
+        Ok(StreamProgress { name, basin_id, stream_id: stream.0, seq_num, timestamp, is_complete, can_protect })
+    }
+
+    async fn require_protection(self) -> Result<(), Failure> {
+        self.caller.services.require_feature(Feature::KeyChecks).await?;
+        self.caller.services.require_feature(Feature::ExclusiveLeases).await
     }
 
     async fn reserve_topic(
@@ -226,6 +247,10 @@ fn parse_config(config: &Value) -> Result<ResolvedStreamConfig, ApiError> {
     }
     let others = json::parse_ensure_stream(others.to_string().as_bytes())?;
     Ok(StreamConfig { storage_class: class.map(Into::into), ..others }.resolve(&StreamConfig::default()))
+}
+
+fn parse_grant(holder: &str, duration_ms: u64) -> Result<LeaseGrant, InvalidLease> {
+    Ok(LeaseGrant { holder: holder.try_into()?, duration: duration_ms.try_into()? })
 }
 
 fn progress_of(topic: &Topic) -> TopicProgress {

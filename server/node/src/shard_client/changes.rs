@@ -136,7 +136,7 @@ fn describe(router: &Router, op: &Op) -> Option<Change> {
         }
         Op::Restore(request) => match request.action {
             RestoreAction::Begin(_) => ("begin-stream-restore", stream(&request.target, &Value::Null)),
-            RestoreAction::Append { .. } => return None,
+            RestoreAction::Append { .. } | RestoreAction::Protect { .. } => return None,
             RestoreAction::Finish { end_seq_num, .. } => {
                 ("finish-stream-restore", stream(&request.target, &json!({ "tail": end_seq_num })))
             }

@@ -4,7 +4,7 @@ use std::sync::{Arc, RwLockReadGuard};
 
 use api::{ApiError, Code};
 use engine::driver::{BasinDirectory, ClusterDirectory, Leaders};
-use engine::event::{BasinInfo, Op, StreamSpec, Target};
+use engine::event::{BasinInfo, CipherSpec, Op, StreamSpec, Target};
 use http::{HeaderMap, HeaderName};
 use model::claim::CreateToken;
 use model::kafka::TopicId;
@@ -267,7 +267,9 @@ pub fn stream_spec(basin: &BasinInfo, config: &StreamConfig) -> StreamSpec {
         Some(defaults) => config.resolve(defaults),
         None => config.resolve(&StreamConfig::default()),
     };
-    StreamSpec { config: Arc::new(config), cipher: basin.config.stream_cipher }
+    let allows_multiple_keys = basin.config.allow_multiple_keys == Some(true);
+    let cipher = basin.config.stream_cipher.map(|cipher| CipherSpec { cipher, allows_multiple_keys });
+    StreamSpec { config: Arc::new(config), cipher }
 }
 
 /// Checks that a basin is not being deleted.

@@ -3,7 +3,8 @@
 //! Granting a lease sets its fencing token with an ordinary fence record, so clients that do not use leases are fenced
 //! too. The record and the lease are written in one extent and take effect together.
 //!
-//! Expiry is checked lazily, on each request, so an idle lease needs no timer. See `docs/guides/leases.md`.
+//! Each request checks the expiry against the clock, whether or not the log records it yet. See
+//! `docs/guides/leases.md`.
 
 use model::FencingToken;
 use model::planted_bugs::planted;

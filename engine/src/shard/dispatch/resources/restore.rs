@@ -8,9 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::{Failure, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId};
+use model::encrypted::KeyRule;
+use model::{Failure, Feature, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId, Unavailable};
 
-use crate::event::{Reply, ReplyTo, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
+use crate::event::{CipherSpec, Reply, ReplyTo, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};
 use crate::format::frame::FrameHeader;
 use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
@@ -21,6 +22,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::log::decode::are_contiguous_from;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
+use crate::stream::lease::Lease;
 use crate::stream::op::ControlOp;
 
 impl Dispatcher {
@@ -34,6 +36,9 @@ impl Dispatcher {
                 RestoreAction::Begin(spec) => self.begin_restore(step, to, &target, id, found, &spec),
                 RestoreAction::Append { stream, is_encrypted, frames } => {
                     self.append_restored(step, to, &target, require(stream)?, is_encrypted, &frames)
+                }
+                RestoreAction::Protect { stream, key_rule, lease } => {
+                    self.protect_restored(step, to, require(stream)?, key_rule, lease)
                 }
                 RestoreAction::Finish { stream, first_seq_num, end_seq_num, config } => {
                     self.finish_restore(step, to, require(stream)?, first_seq_num..end_seq_num, config)
@@ -99,6 +104,34 @@ impl Dispatcher {
         Ok(())
     }
 
+    fn protect_restored(
+        &mut self,
+        step: &mut Step<'_>,
+        to: ReplyTo,
+        stream_ref: StreamRef,
+        key_rule: KeyRule,
+        lease: Lease,
+    ) -> Result<(), PendingFailure> {
+        let group = &step.groups[stream_ref.slot];
+        let level = group.feature_level(step.cx);
+        if !level.enables(Feature::ExclusiveLeases) || !level.enables(Feature::KeyChecks) {
+            // The worker has checked the level, which reaches this shard shortly.
+            return Err((Unavailable::Busy { retry_after_ms: LEVEL_RETRY_MS }.into(), ApplyPoint::Immediate));
+        }
+        let group = group.id;
+        let stream = step.groups.stream(stream_ref);
+        if stream.applied.cipher.is_none() && key_rule != KeyRule::Any {
+            return Err((invalid("a stream without a cipher has no key"), step.groups.apply_point(stream_ref)));
+        }
+        if stream.config().is_restoring {
+            self.check_space(step, group, WritePurpose::Control)?;
+            step.stage_key_rule(stream_ref, key_rule);
+            step.stage_lease_state(stream_ref, lease);
+        }
+        step.reply_after(step.groups.apply_point(stream_ref), to, Reply::Done);
+        Ok(())
+    }
+
     fn finish_restore(
         &mut self,
         step: &mut Step<'_>,
@@ -137,7 +170,7 @@ impl Dispatcher {
 /// Returns the maximum number of bytes that `action` adds to the open extent.
 pub(crate) fn restore_bytes_max(action: &RestoreAction) -> usize {
     match action {
-        RestoreAction::Begin(_) | RestoreAction::Finish { .. } => 2 * CONTROL_BYTES_MAX,
+        RestoreAction::Begin(_) | RestoreAction::Protect { .. } | RestoreAction::Finish { .. } => 2 * CONTROL_BYTES_MAX,
         RestoreAction::Append { frames, .. } => {
             CONTROL_BYTES_MAX + frames.iter().map(|(header, _)| header.frame_bytes()).sum::<usize>()
         }
@@ -162,7 +195,9 @@ fn while_restoring(spec: &StreamSpec) -> StreamSpec {
         StreamConfig { storage_class, retention, ..StreamConfig::default() }.resolve(&StreamConfig::default());
     config.partition = spec.config.partition;
     config.is_restoring = true;
-    StreamSpec { config: Arc::new(config), cipher: spec.cipher }
+    // The records may have several keys. If the original accepts only one, a later step sets that.
+    let cipher = spec.cipher.map(|new| CipherSpec { allows_multiple_keys: true, ..new });
+    StreamSpec { config: Arc::new(config), cipher }
 }
 
 fn already_exists(target: &Target) -> Failure {
@@ -172,3 +207,6 @@ fn already_exists(target: &Target) -> Failure {
 fn invalid(reason: &str) -> Failure {
     Rejected::Invalid(reason.to_owned()).into()
 }
+
+/// The retry delay while the shard has a lower feature level than the worker.
+const LEVEL_RETRY_MS: u32 = 500;

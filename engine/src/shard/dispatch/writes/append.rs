@@ -3,8 +3,9 @@
 //!
 //! This module also stages stream creation, which an append can trigger.
 
+use model::encrypted::KeyRule;
 use model::planted_bugs::planted;
-use model::{Failure, FencingToken, GroupId, Halt, Rejected, Unavailable};
+use model::{Failure, Feature, FencingToken, GroupId, Halt, Rejected, Unavailable};
 
 use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;
@@ -15,6 +16,8 @@ use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
 use crate::shard::log::stage::BatchReply;
 use crate::stream::admit::{AdmittedBatch, AppendConditions, admit};
+use crate::stream::encryption::admit_key;
+use crate::stream::lease::Lease;
 use crate::stream::op::ControlOp;
 use crate::stream::state::Stream;
 
@@ -76,9 +79,14 @@ impl Dispatcher {
         let index =
             planted!(stream.last_index(), TokenMismatchEarly => match_seq_num.map_or(0, |_| stream.last_index()));
         let apply_point = ApplyPoint::Entry { slot: stream_ref.slot, index };
-        let cipher = stream.applied.cipher;
-        if planted!(batch.cipher() != cipher, CipherIgnored => false) {
+        if planted!(!stream.applied.matches_cipher_of(&batch), CipherIgnored => false) {
             return Ok(Some(stream_ref));
+        }
+        let reject = |rejected| (Failure::Rejected(rejected), apply_point);
+        let new_key_rule = admit_key(stream, &batch).map_err(reject)?;
+        let needs_expiry = stream.lease().is_some_and(Lease::is_running) && fencing_token.is_none() && batch.has_data();
+        if needs_expiry {
+            step.check_lease_is_free(stream_ref).map_err(reject)?;
         }
         let fencing_token: Option<&FencingToken> = fencing_token.as_ref();
         let conditions = AppendConditions { match_seq_num, fencing_token };
@@ -91,6 +99,12 @@ impl Dispatcher {
             )
         })?;
         let admitted = AdmittedBatch { writer: writer.map(|writer| writer.tag), ..admitted };
+        if needs_expiry {
+            step.stage_lease_expiry(stream_ref);
+        }
+        if let Some(rule) = new_key_rule {
+            step.stage_key_rule(stream_ref, rule);
+        }
         step.stage_batch(stream_ref, &batch, admitted, BatchReply::Ack(to), arrived_us);
         if let Some(Origin { node, number, .. }) = origin.map(|origin| *origin) {
             step.stage_control(stream_ref.slot, ControlOp::Origin { node, number }, None);
@@ -240,7 +254,8 @@ impl Dispatcher {
         if step.groups.rejects_basin(slot, target.basin_id) {
             return Err((Rejected::BasinDeleting(target.basin.clone()).into(), ApplyPoint::Immediate));
         }
-        check_compactable(&spec.config, spec.cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
+        let cipher = spec.cipher.map(|new| new.cipher);
+        check_compactable(&spec.config, cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
         step.groups.check_stream_placement(&step.cx.config, target, &spec)?;
         let (pending, applied) = step.groups[slot].pending_and_applied();
         let Some(id) = pending.streams.allocate(&applied.streams) else {
@@ -250,7 +265,11 @@ impl Dispatcher {
         };
         step.cx.stats.native_fallbacks_total += u64::from(step.cx.config.is_native_fallback(&spec.config));
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);
-        stream.cipher = spec.cipher;
+        stream.cipher = cipher;
+        let has_one_key = spec.cipher.is_some_and(|new| !new.allows_multiple_keys);
+        if has_one_key && step.groups[slot].feature_level(step.cx).enables(Feature::KeyChecks) {
+            stream.set_key_rule(KeyRule::First);
+        }
         stream.request_key = request_key;
         stream.holder = target.holder;
         let reply = to.map(|to| (to, Reply::Stream(stream.info(), crate::event::Provision::Created)));

@@ -20,6 +20,7 @@ impl Dispatcher {
                 if let Some(producer) = produce.batch.header().producer {
                     step.groups[stream_ref.slot].leader_state().producer_gaps.close(stream_ref.id, producer.id);
                 }
+                step.stage_lease_expiry(stream_ref);
                 step.stage_produce(stream_ref, produce, first, end, to, arrived_us);
             }
             Ok((stream_ref, Admission::Duplicate(first, end))) => {
@@ -43,8 +44,9 @@ impl Dispatcher {
         let apply_point = step.groups.apply_point(stream_ref);
         let admission = admit_produce(step.groups.stream(stream_ref), produce.topic_id, &produce.batch, produce.guard)
             .map_err(|code| (Rejected::Kafka(code).into(), apply_point))?;
-        // A producer can learn the outcome of a batch even if the log is full.
+        // A producer can learn the outcome of a batch even if the log is full or the stream has a lease.
         if matches!(admission, Admission::Append(..)) {
+            step.check_lease_is_free(stream_ref).map_err(|rejected| (rejected.into(), apply_point))?;
             self.check_space(step, produce.target.group, WritePurpose::Data)?;
         }
         if let Some(producer) = produce.batch.header().producer.filter(|_| matches!(admission, Admission::Append(..))) {

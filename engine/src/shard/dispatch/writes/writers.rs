@@ -31,7 +31,7 @@ impl Dispatcher {
         writer: &AppendWriter,
     ) -> Result<Option<StoredBatch>, PendingFailure> {
         let stream = step.groups.stream(stream_ref);
-        if append.batch.cipher() != stream.applied.cipher {
+        if !stream.applied.matches_cipher_of(&append.batch) {
             // The caller rejects the batch. The worker then encrypts it, which changes its fingerprint.
             return Ok(None);
         }

@@ -95,6 +95,8 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::CreateBase(_)
         | ControlOp::SwitchBase { .. }
         | ControlOp::PutLease { .. }
+        | ControlOp::SetLease { .. }
+        | ControlOp::SetKeyRule { .. }
         | ControlOp::PutBasin { .. }
         | ControlOp::ChangeChunks { .. }
         | ControlOp::ChangeLineage(_)

@@ -96,7 +96,7 @@ pub(super) fn append() -> OperationSpec {
         .raw_response(200, ack)
         .raw_response(412, condition_failed())
         .errors(&[BadJson, BadProto, BadFrame, Invalid, TransactionConflict, Other])
-        .errors(&[api::Code::OutcomeUnknown, api::Code::WriterConflict])
+        .errors(&[DecryptionFailed, api::Code::LeaseHeld, api::Code::OutcomeUnknown, api::Code::WriterConflict])
 }
 
 pub(super) fn append_many() -> OperationSpec {
