@@ -144,11 +144,23 @@ func (c *Client) EnsureBasin(ctx context.Context, basin string) error {
 // EnsureBasinWith creates a basin with config, unless the basin exists. An existing basin keeps its configuration.
 //
 // If the basin exists, the credentials need only one of the operations create-basin, get-basin-config and list-streams.
+//
+// It fails with [ErrAlreadyExists] if the basin has no cipher, or its new streams get a shorter retention, a smaller
+// size limit or a weaker storage class than config names. That comparison needs get-basin-config.
 func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *millracepb.BasinConfig) error {
 	request := &millracepb.CreateBasinRequest{Basin: basin, Config: config}
 	_, err := millracepb.NewBasinServiceClient(c.route).CreateBasin(ctx, request)
+	if err == nil {
+		return nil
+	}
+	readExisting := func() (guarantees, error) {
+		request := &millracepb.GetBasinRequest{Basin: basin}
+		response, err := millracepb.NewBasinServiceClient(c.route).GetBasin(ctx, request)
+		existing := response.GetConfig()
+		return existingGuarantees(existing.GetDefaultStreamConfig(), existing.GetStreamCipher()), err
+	}
 	getConfig := func() error {
-		_, err := millracepb.NewBasinServiceClient(c.route).GetBasin(ctx, &millracepb.GetBasinRequest{Basin: basin})
+		_, err := readExisting()
 		return err
 	}
 	listStreams := func() error {
@@ -156,7 +168,11 @@ func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *mill
 		_, err := millracepb.NewStreamServiceClient(c.route).ListStreams(ctx, request)
 		return err
 	}
-	return ensure(err, getConfig, listStreams)
+	if err := ensure(err, getConfig, listStreams); err != nil {
+		return err
+	}
+	requested := requestedGuarantees(config.GetDefaultStreamConfig(), config.GetStreamCipher())
+	return requested.check("basin "+basin, readExisting)
 }
 
 // DeleteBasin starts deleting a basin with all its streams and consumers. Its name stays in use until that is complete.

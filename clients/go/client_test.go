@@ -372,7 +372,7 @@ func TestCodecAgreesWithTheGeneratedCode(t *testing.T) {
 	data, err := proto.Marshal(&millracepb.ReadResponse{Records: []*millracepb.SequencedRecord{stored}, Leader: "a:1"})
 	var response decodedRead
 	must(t, errors.Join(err, response.decode(data)))
-	if !reflect.DeepEqual(response, decodedRead{[]Record{record}, "a:1"}) {
+	if !reflect.DeepEqual(response, decodedRead{records: []Record{record}, leader: "a:1"}) {
 		t.Errorf("decoded %v", response)
 	}
 	if response.decode(data[:len(data)-1]) == nil {

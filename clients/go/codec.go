@@ -13,6 +13,7 @@ import (
 // The numbers of the fields in records.proto that this file encodes and decodes.
 const (
 	recordsField = 1
+	tailField    = 2
 
 	appendTimestampField = 1
 	appendHeadersField   = 2
@@ -39,8 +40,9 @@ type encodedAppend struct {
 // A decodedRead is a ReadResponse whose records point into one buffer. Generated code would allocate three times for
 // each record.
 type decodedRead struct {
-	records []Record
-	leader  string
+	records    []Record
+	tailSeqNum uint64
+	leader     string
 }
 
 // codec is gRPC's protobuf codec, extended by types that need fewer copies and allocations.
@@ -119,12 +121,19 @@ func encodeLength(out []byte, field protowire.Number, length int) []byte {
 }
 
 func (r *decodedRead) decode(data []byte) error {
-	r.records, r.leader = r.records[:0], ""
+	*r = decodedRead{records: r.records[:0]}
 	return eachField(data, func(field protowire.Number, _ uint64, value []byte) error {
 		switch field {
 		case recordsField:
 			r.records = append(r.records, Record{})
 			return decodeRecord(value, &r.records[len(r.records)-1])
+		case tailField:
+			return eachField(value, func(field protowire.Number, number uint64, _ []byte) error {
+				if field == positionSeqNumField {
+					r.tailSeqNum = number
+				}
+				return nil
+			})
 		case leaderField:
 			r.leader = string(value)
 		}

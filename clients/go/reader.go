@@ -15,6 +15,8 @@ import (
 // The server sends a heartbeat at least every 15 seconds.
 const readSilenceMax = 20 * time.Second
 
+const acceptGapsHint = "; to continue after them, set AcceptGaps"
+
 // A Start is the first record of a read. The zero value is the oldest retained record.
 type Start struct {
 	kind  startKind
@@ -29,7 +31,8 @@ const (
 	startBeforeTail
 )
 
-// FromSeqNum starts at a sequence number, or at the oldest retained record if that number is trimmed.
+// FromSeqNum starts at a sequence number. The read fails with [ErrRecordsRemoved] if that record was trimmed or has
+// expired, except that 0 is the oldest retained record.
 func FromSeqNum(seqNum uint64) Start { return Start{startAtSeqNum, seqNum} }
 
 // FromTime starts at the first record with this timestamp or a later one, or at the tail if there is none.
@@ -47,12 +50,15 @@ type ReadOptions struct {
 	Count uint64
 	// Until, if set, ends the read before the first record with this timestamp or a later one.
 	Until time.Time
+	// AcceptGaps makes the read continue after records that were trimmed, have expired or are marked as lost.
+	AcceptGaps bool
 }
 
 // Read returns an iterator over the stream's records, in order. It resumes after a failure, without repeating a record.
 //
 // An error is the last value. A stream that is deleted during the read yields [ErrStreamNotFound], even if it is
-// created again. Sequence numbers skip where records were trimmed or compacted before they were read.
+// created again. If the next records are gone, the error is [ErrRecordsRemoved], unless [ReadOptions.AcceptGaps] is
+// set. Numbers without a record, as after compaction or a restore, are no gap.
 func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		location, failure := s.locate(ctx, millracepb.Intent_INTENT_READ)
@@ -61,7 +67,6 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 			return
 		}
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
-		r.firstTail = newPosition(location.Tail).SeqNum
 		r.retries = s.route.client.newRetrier(readSilenceMax)
 		r.retries.leavesSuspects = true
 		r.isEndless = options.Follow && options.Count == 0 && options.Until.IsZero()
@@ -72,6 +77,9 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 			}
 			if failure.Code == errUnwritten && !options.Follow {
 				return
+			}
+			if failure.Code == ErrRecordsRemoved {
+				failure.Message += acceptGapsHint
 			}
 			if !r.retries.backOff(ctx, failure) {
 				yield(Record{}, finalError(ctx, failure, false))
@@ -86,12 +94,17 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 func (s *Stream) readRequest(options ReadOptions, location *millracepb.LocateResponse) *millracepb.ReadRequest {
 	request := &millracepb.ReadRequest{Basin: s.basin, Stream: s.name, StreamId: location.StreamId}
 	request.WaitSecs = new(uint32)
+	request.FailOnGap = !options.AcceptGaps
 	tail, start := newPosition(location.Tail), options.Start
+	wantsAll := start == FromSeqNum(0) || start.kind == startBeforeTail && start.value >= tail.SeqNum
 	switch {
+	case wantsAll && tail.SeqNum > 0:
+		// Unlike the sequence number 0, this start has no gap before the oldest retained record.
+		request.Start = &millracepb.ReadRequest_TailOffset{TailOffset: math.MaxUint64}
 	case start.kind == startAtSeqNum:
 		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: start.value}
-	case start.kind == startBeforeTail && (start.value == 0 || start.value >= tail.SeqNum):
-		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: tail.SeqNum - min(start.value, tail.SeqNum)}
+	case wantsAll || start == FromTail(0):
+		request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: tail.SeqNum}
 	case start.kind == startBeforeTail:
 		request.Start = &millracepb.ReadRequest_TailOffset{TailOffset: start.value}
 	case start.value > tail.Timestamp:
@@ -117,8 +130,6 @@ type reader struct {
 	request *millracepb.ReadRequest
 	yield   func(Record, error) bool
 	retries *retrier
-	// The sequence number of the tail when the read began.
-	firstTail uint64
 	// True if the server has no reason to end a session.
 	isEndless bool
 	// True if the read has reached a limit, or the caller has stopped iterating.
@@ -153,9 +164,9 @@ func (r *reader) runSession(ctx context.Context) *Error {
 			a.recordLeader(response.leader)
 			isForwarded = response.leader != ""
 		}
-		if len(response.records) == 0 && r.request.GetTailOffset() > 0 {
-			// A heartbeat came first, so the read is at the tail. A retry must deliver every record from there on.
-			r.request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: r.firstTail}
+		if len(response.records) == 0 {
+			// After a heartbeat, no record remains before the tail. A retry must deliver every record from there on.
+			r.request.Start = &millracepb.ReadRequest_SeqNum{SeqNum: response.tailSeqNum}
 		}
 		r.isComplete = !r.deliver(response.records)
 		// Moving only after records prevents a busy loop between two nodes that each name the other as the leader.

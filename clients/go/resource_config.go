@@ -12,6 +12,9 @@ import (
 // Forever is the Retention that keeps all records, and the DeleteOnEmpty that keeps an empty stream.
 const Forever time.Duration = math.MaxInt64
 
+// UnlimitedBytes is the RetentionBytes that sets no size limit, even if the basin's default has one.
+const UnlimitedBytes uint64 = math.MaxUint64
+
 // BasinConfig is the configuration of a basin. Pass the result of Proto to [Client.EnsureBasinWith].
 type BasinConfig struct {
 	// DefaultStreamConfig has the defaults for the fields that the configuration of a new stream leaves out.
@@ -36,9 +39,10 @@ const (
 type StreamConfig struct {
 	// StorageClass is "native", "express" or "standard".
 	StorageClass string
-	// Retention is the age at which records expire, rounded up to seconds, or [Forever]. The default is seven days.
+	// Retention is the age at which records expire, rounded up to seconds, or [Forever].
 	Retention time.Duration
-	// RetentionBytes trims the oldest records while the others have at least this many metered bytes.
+	// RetentionBytes trims the oldest records while the others have at least this many metered bytes. Like any
+	// zero value, 0 leaves the field unset. For no limit, use [UnlimitedBytes].
 	RetentionBytes uint64
 	// Timestamping is the source of the records' timestamps.
 	Timestamping Timestamping

@@ -5,6 +5,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"slices"
+	"strconv"
 	"sync/atomic"
 
 	"google.golang.org/protobuf/proto"
@@ -69,13 +70,35 @@ func (s *Stream) Ensure(ctx context.Context) error {
 // EnsureWith creates the stream with config, unless it exists. An existing stream keeps its configuration.
 //
 // If the stream exists, the credentials need only create-stream or any operation on its records.
+//
+// It fails with [ErrAlreadyExists] if the stream has a shorter retention, a smaller size limit or a weaker storage
+// class than config names. That comparison needs get-stream-config, and for a class also check-tail.
 func (s *Stream) EnsureWith(ctx context.Context, config *millracepb.StreamConfig) error {
 	request := &millracepb.CreateStreamRequest{Basin: s.basin, Stream: s.name, Config: config}
 	_, err := millracepb.NewStreamServiceClient(s.route).CreateStream(ctx, request)
-	return ensure(err, func() error {
+	if err == nil {
+		return nil
+	}
+	locate := func() error {
 		request := &millracepb.LocateRequest{Basin: s.basin, Stream: s.name}
 		_, err := millracepb.NewRecordServiceClient(s.route).Locate(ctx, request)
 		return err
+	}
+	if err := ensure(err, locate); err != nil {
+		return err
+	}
+	requested := requestedGuarantees(config, millracepb.Cipher_CIPHER_UNSPECIFIED)
+	return requested.check("stream "+strconv.Quote(s.name), func() (guarantees, error) {
+		request := &millracepb.GetStreamRequest{Basin: s.basin, Stream: s.name}
+		response, err := millracepb.NewStreamServiceClient(s.route).GetStream(ctx, request)
+		existing := existingGuarantees(response.GetConfig(), millracepb.Cipher_CIPHER_UNSPECIFIED)
+		if err != nil || !requested.isInObjectStorage {
+			return existing, err
+		}
+		// A stream can name a class for which it has fallen back to Native.
+		description, err := s.Describe(ctx)
+		existing.isInObjectStorage = isInObjectStorage(description.StorageClass)
+		return existing, err
 	})
 }
 

@@ -30,6 +30,9 @@ type SubscribeOptions struct {
 	BatchRecordsMax int
 	// IncludeCommands adds command records, such as fences and trims, to the events.
 	IncludeCommands bool
+	// AcceptGaps makes an unnamed subscription deliver an event with Trimmed for the records that were removed before
+	// their delivery. By default, it ends with [ErrRecordsRemoved]. A named consumer always continues.
+	AcceptGaps bool
 	// EncryptionKey, in base64, decrypts all streams.
 	EncryptionKey string
 }
@@ -39,6 +42,8 @@ type SubscribeOptions struct {
 type Subscription struct {
 	route   *route
 	request *millracepb.SubscribeRequest
+	// True if removed records end the subscription.
+	failsOnGap bool
 	// The cause of the context is the error that ended the subscription.
 	ctx     context.Context
 	end     context.CancelCauseFunc
@@ -89,7 +94,11 @@ func (s *Subscription) Next(ctx context.Context) (Event, error) {
 		}
 		var event Event
 		var ok bool
-		if s.update(func(m *member) { event, ok = m.next() }); ok {
+		s.update(func(m *member) { event, ok = m.next() })
+		if gap := event.Trimmed; gap != nil && s.failsOnGap {
+			s.end(localError(ErrRecordsRemoved, "records %d to %d of stream %q were trimmed, have expired or are lost%s",
+				gap.Start, gap.End-1, event.Stream, acceptGapsHint))
+		} else if ok {
 			return event, nil
 		}
 		select {
@@ -136,6 +145,7 @@ func (c *Client) newSubscription(request *millracepb.SubscribeRequest, options S
 		member:  newMember(int(max(request.Concurrency, 1))), cancelSession: func() {},
 	}
 	s.retries.leavesSuspects = s.isNamed()
+	s.failsOnGap = !s.isNamed() && !options.AcceptGaps
 	s.ctx, s.end = context.WithCancelCause(c.ctx)
 	s.canReceive.set(true)
 	return s

@@ -6,6 +6,7 @@ import urllib.parse
 import pytest
 
 from harness.protocols import raw_http
+from harness.servers.millrace_process import wait_until
 
 # ---------------------------------------------------------------- create
 
@@ -242,3 +243,16 @@ def test_the_body_of_a_put_without_a_content_type_is_applied(account):
     path, config = f"/basins/{basin.name}", b'{"config": {"default_stream_config": %s}}' % forever
     assert account.send("PUT", path, body=config, headers={}).status == 200
     assert account.send("GET", path).json()["default_stream_config"]["retention_policy"] == {"infinite": {}}
+
+
+@pytest.mark.millrace_only
+def test_change_of_an_incarnation_spares_a_stream_that_was_created_again(stream):
+    old = stream.incarnation()
+    assert stream.send("DELETE", old).status == 202
+    create = lambda: stream.basin.send("POST", "/streams", {"stream": stream.name}).status == 201
+    wait_until(create, "the name is free")
+    shorter = {"retention_policy": {"age": 5}}
+    assert stream.send("PATCH", old, shorter).code == stream.send("DELETE", old).code == "resource_already_exists"
+    assert stream.send("GET").json()["retention_policy"] != {"age": 5}
+    assert stream.send("PATCH", stream.incarnation(), shorter).json()["retention_policy"] == {"age": 5}
+    assert stream.send("DELETE", "/incarnations/yesterday").code == "bad_path"

@@ -53,6 +53,7 @@ STATUSES = {
     "permission_denied": 403,
     "quota_exhausted": 403,
     "rate_limited": 429,
+    "records_removed": 410,
     "request_timeout": 408,
     "resource_already_exists": 409,
     "schema_not_found": 404,
@@ -140,6 +141,13 @@ def lease_held(account):
 
 def invalid(account):
     return account.create_basin().create_stream().append()
+
+
+def records_removed(account):
+    stream = account.create_basin().create_stream()
+    stream.append("trimmed")
+    stream.trim(1)
+    return stream.read(seq_num=0, fail_on_gap="true")
 
 
 def resource_already_exists(account):
@@ -269,6 +277,7 @@ TRIGGERS = [
     network_policy_denied,
     network_policy_in_use,
     network_policy_not_found,
+    records_removed,
     resource_already_exists,
     stream_deletion_pending,
     stream_not_found,

@@ -133,6 +133,9 @@ def call_records(account):
     entry = {"id": 1, "basin": stream.basin.name, "stream": stream.name, "locate": {}}
     account.send("POST", "/appends", {"entries": [entry]})
     stream.send("GET", "/description")
+    doomed = stream.basin.create_stream()
+    doomed.send("PATCH", doomed.incarnation(), {})
+    doomed.send("DELETE", doomed.incarnation())
     path = f"/{stream.basin.name}/{raw_http.segment(stream.name)}"
     account.send("POST", path, {"records": [{"body": "aGk="}]})
     account.send("POST", path, {"records": [{"body": "aGk="}], "latest_seq_num": 99})
@@ -415,6 +418,7 @@ PARAMETERS = {
     "since_ms": NUMBERS,
     "scope": ["node", "cluster", "x", ""],
     "wait": ["0", "1", "-1", "x", "1.5", str(2**32)],
+    "fail_on_gap": ["true", "false", "1", ""],
     "clamp": ["true", "false", "yes", "", "TRUE", "1"],
     "sizes": ["true", "false", "yes", "", "1"],
     "basin": NAMES,
@@ -500,6 +504,7 @@ def test_server_accepts_every_parameter_that_the_document_permits(account, docum
                     .replace("{basin}", target_stream.basin.name)
                     .replace("{stream}", target_stream.name)
                     .replace("{id}", "none")
+                    .replace("{created_at}", "1")
                     .replace("{policy}", "none")
                     .replace("{topic}", "none")
                     .replace("{group}", "none")

@@ -113,6 +113,8 @@ HTTP = [
     row("PUT /v1/streams/new", stream("create-stream", "new"), stream("reconfigure-stream", "new")),
     row("PATCH /v1/streams/absent", stream("reconfigure-stream"), body={}),
     row("DELETE /v1/streams/absent", stream("delete-stream")),
+    row("PATCH /v1/streams/absent/incarnations/1", stream("reconfigure-stream"), body={}),
+    row("DELETE /v1/streams/absent/incarnations/1", stream("delete-stream")),
     row("GET /v1/streams/absent/description", stream("get-stream-config"), stream("check-tail")),
     row("GET /v1/streams/absent/records", stream("read")),
     row("GET /v1/streams/absent/records/tail", stream("check-tail")),

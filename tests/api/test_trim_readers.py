@@ -11,6 +11,7 @@ import pytest
 
 from harness.protocols import raw_http
 from harness.protocols.raw_http import Events, Session
+from harness.servers.millrace_process import wait_until
 
 TRIM_ALL = (2**53 - 1).to_bytes(8, "big")
 TEXT_LENGTH_MAX = 6
@@ -103,3 +104,33 @@ def test_waiting_read_gets_records_that_their_own_batch_trims(stream):
         "a read before the tail is empty if all records are trimmed"
     )
     assert stream.read(seq_num=3).status == 416
+
+
+@pytest.mark.millrace_only
+def test_read_fails_at_a_trimmed_start_only_on_request(stream):
+    stream.append(*"abcde")
+    stream.trim(3)
+    failed = stream.read(seq_num=1, fail_on_gap="true")
+    assert (failed.status, failed.code) == (410, "records_removed") and "records 1 to 2 " in failed.json()["message"]
+    assert stream.read(seq_num=1).json()["records"][0]["seq_num"] == 3
+    for start in ({"seq_num": 3}, {"timestamp": 0}, {"tail_offset": 100}):
+        assert stream.read(**start, fail_on_gap="true").json()["records"][0]["seq_num"] == 3
+
+
+@pytest.mark.ci
+@pytest.mark.millrace_only
+def test_session_that_the_retention_overtakes_fails_after_its_last_record(stream):
+    # These records exceed what the server and the sockets buffer for a client that does not read.
+    records_count = 40
+    for _ in range(records_count):
+        assert stream.append("x" * 1_000_000).status == 200
+    with Session.read(stream, seq_num=0, wait=0, fail_on_gap="true") as session:
+        assert session.read_head() == 200
+        assert stream.send("PATCH", value={"retention_policy": {"age": 1}}).status == 200
+        wait_until(lambda: stream.read(seq_num=0, count=1).json()["records"] == [], "the records have expired")
+        seq_nums = []
+        while not (frame := session.read_frame())[0] & raw_http.TERMINAL:
+            seq_nums += [record["seq_num"] for record in raw_http.read_batch(frame[1])["records"]]
+    status, error = raw_http.terminal(frame[1])
+    assert (status, error["code"]) == (410, "records_removed") and seq_nums == list(range(len(seq_nums)))
+    assert f"records {len(seq_nums)} to {records_count - 1} " in error["message"]

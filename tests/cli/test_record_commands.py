@@ -132,6 +132,16 @@ def test_trim_asks_on_a_terminal_and_rejects_a_point_beyond_the_tail(cli, stream
     wait_until(lambda: cli.text("read", name) == "c\n", "the trim takes effect")
 
 
+def test_read_fails_at_a_trimmed_start_and_names_the_option(cli, stream):
+    name = address(stream)
+    stream.append(*"abcde")
+    stream.trim(3)
+    error = cli.error("read", name, "--seq-num", 1)
+    assert "records 1 to 2 " in error and "--accept-gaps" in error and "accept_gaps" not in error
+    for arguments in (["read", "--seq-num", 1, "--accept-gaps"], ["read"], ["read", "--since", "1h"], ["tail"]):
+        assert cli.text(*arguments, name) == "d\ne\n"
+
+
 def test_key_is_required_exactly_for_encrypted_streams(cli, target, stream, tmp_path):
     basin, key = raw_http.unique("private"), base64.b64encode(os.urandom(32)).decode()
     (tmp_path / "key").write_text(key + "\n")

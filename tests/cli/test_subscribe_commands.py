@@ -151,6 +151,16 @@ def test_trimmed_records_are_reported(tmp_path, driver):
     assert f"records 0 to 1 were removed from {address(stream)}" in done.stderr.decode()
 
 
+def test_unnamed_subscription_continues_after_trimmed_records_only_on_request(cli, basin):
+    stream = basin.create_stream()
+    with subscribed(cli, basin.name) as strict, subscribed(cli, basin.name, "--accept-gaps", "-n", 1) as tolerant:
+        stream.append_records([{"body": "missed"}, raw_http.command("trim", "\0" * 7 + "\1"), {"body": "kept"}])
+        output, error = strict.communicate(timeout=SECONDS_MAX)
+        assert (strict.returncode, output) == (1, b"") and b"records 0 to 0 " in error and b"--accept-gaps" in error
+        output, error = tolerant.communicate(timeout=SECONDS_MAX)
+        assert output.decode() == f"{stream.name}\tkept\n" and b"were removed" in error
+
+
 def test_stream_with_another_key_is_reported_and_the_others_continue(cli, target, basin):
     own, other = (Cli(target, S2_ENCRYPTION_KEY=base64.b64encode(os.urandom(32)).decode()) for _ in range(2))
     cli.run("basin", "configure", basin.name, "--cipher", "aes-256-gcm", "--create-stream-on-append", "true")

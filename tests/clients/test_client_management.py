@@ -28,6 +28,8 @@ pytestmark = [
 
 ROOT_TOKEN = "root-token-of-these-tests"
 DENIED = "failed no_effect permission_denied"
+EXISTS = "failed no_effect resource_already_exists"
+REMOVED = "failed no_effect records_removed"
 # The result of the command `configure`.
 EVERY_SETTING = {
     "storage_class": "native",
@@ -87,7 +89,7 @@ def connect_through(language, connect, basin):
 
 @pytest.fixture(scope="module")
 def secured_server(tmp_path_factory, driver):
-    flags = ["--root-token", ROOT_TOKEN, "--segment-bytes", "16MiB"]
+    flags = ["--root-token", ROOT_TOKEN, "--segment-bytes", "16MiB", "--storage-class-fallback"]
     with Millrace(tmp_path_factory.mktemp("secured") / "data", driver, flags) as server:
         yield server
 
@@ -335,7 +337,7 @@ def test_ensure_finds_what_the_token_may_not_create(connect, secured, ops):
     assert secured.send("POST", "/streams", {"stream": "s"}).status == 201
     create_consumer(secured)
     run = connect(secured, "--token", issue(secured, *ops.split()))
-    assert [run(f"ensure-basin {secured.name}"), run("ensure s"), run("ensure-consumer c ")] == ["ok"] * 3
+    assert [run(f"ensure-basin {secured.name} plain"), run("ensure s"), run("ensure-consumer c ")] == ["ok"] * 3
     assert [run("ensure-basin absent-basin"), run("ensure absent"), run("ensure-consumer absent ")] == [DENIED] * 3
     assert run("ensure-consumer c other/") == "failed no_effect resource_already_exists"
 
@@ -352,6 +354,61 @@ def test_ensure_never_creates_a_stream_with_another_configuration(connect, secur
         assert run("ensure new model") == DENIED and not exists(secured.stream("new"))
     # No lookup is permitted, so the existence is unknown.
     assert run(f"ensure-basin {secured.name}") == run("ensure-consumer c ") == DENIED
+
+
+@pytest.mark.rule("Guarantees")
+def test_ensure_fails_if_the_stream_gives_less_than_requested(connect, secured):
+    forever = {"retention_policy": {"infinite": {}}}
+    configs = {
+        "short": {"retention_policy": {"age": 100}},
+        "long": {"retention_policy": {"age": 101}, "timestamping": {"mode": "arrival"}},
+        "small": forever | {"retention_bytes": 1 << 20},
+        "large": forever | {"retention_bytes": 1 << 21},
+        # The server has no buckets, so the stream is Native.
+        "fallback": forever | {"storage_class": "standard"},
+    }
+    for name, config in configs.items():
+        assert secured.send("POST", "/streams", {"stream": name, "config": config}).status == 201
+    run = connect(secured, "--token", ROOT_TOKEN)
+    for command in ("ensure long short", "ensure large small", "ensure short", "require fallback native"):
+        assert run(command) == "ok", command
+    weaker = ["ensure short long", "ensure small large", "require long native", "require large native"]
+    for command in (*weaker, "require fallback standard"):
+        assert run(command) == EXISTS, command
+    assert secured.stream("short").send("GET").json()["retention_policy"] == {"age": 100}
+
+    creator = connect(secured, "--token", issue(secured, "create-stream"))
+    assert [creator("require new native"), creator("require new native"), creator("ensure new")] == ["ok", DENIED, "ok"]
+
+
+@pytest.mark.rule("Guarantees")
+def test_ensure_fails_if_the_basin_gives_less_than_requested(connect, account, basin):
+    run = connect(basin)
+    for age, cipher, expected in [(604800, "aes-256-gcm", "ok"), (3999, "aegis-256", EXISTS), (4000, None, EXISTS)]:
+        config = {"default_stream_config": {"retention_policy": {"age": age}}, "stream_cipher": cipher}
+        assert run(f"ensure-basin {account.create_basin(config).name}") == expected, config
+
+
+@pytest.mark.rule("Configurations")
+def test_stream_has_no_size_limit_on_request_although_its_basin_has_one(connect, account):
+    basin = account.create_basin({"default_stream_config": {"retention_bytes": 1 << 20}})
+    run = connect(basin)
+    assert run("require s native") == run("require s native") == "ok"
+    assert "retention_bytes" not in basin.stream("s").send("GET").json()
+
+
+@pytest.mark.rule("Gaps")
+def test_read_fails_if_its_start_is_trimmed_unless_it_accepts_gaps(connect, basin):
+    stream = basin.create_stream(name="s")
+    stream.append(*"abcde")
+    stream.trim(3)
+    run = connect(basin)
+    assert run("read s 2") == REMOVED
+    assert run("read s 0") == run("read s 3") == run("read s 2 gaps") == "ok 3 4"
+    # This trim includes its own command, so nothing remains.
+    stream.trim(7)
+    assert run("read s 6") == REMOVED
+    assert run("read s 0") == run("read s 7") == run("read s 6 gaps") == "ok"
 
 
 @pytest.mark.rule("Received records")

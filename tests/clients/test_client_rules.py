@@ -238,6 +238,30 @@ def test_reader_resumes_if_its_session_ends_without_an_error(start, scripted, st
     assert [line[3] for line in reader.lines] == ["first", "second"]
 
 
+@pytest.mark.rule("Gaps")
+@pytest.mark.parametrize("bodies", [[], ["first"]], ids=["empty", "record"])
+def test_reader_fails_if_the_place_where_it_resumes_is_trimmed(start, scripted, stream, bodies):
+    def trim_and_forward(_, forward):
+        stream.append("missed")
+        stream.trim(len(bodies) + 1)
+        return forward()
+
+    if bodies:
+        stream.append(*bodies)
+    reader = start("read", scripted(ReadSession=[after_first_response(end_of_call), trim_and_forward]).target)
+    assert reader.error() == ("no_effect", "records_removed")
+    assert [line[3] for line in reader.lines[:-1]] == bodies
+
+
+@pytest.mark.rule("Gaps")
+def test_unnamed_subscription_fails_at_trimmed_records(program, account):
+    stream = account.create_basin().create_stream()
+    with Scenario(program, "subscribe", account.target, "--basin", stream.basin.name, *PATIENT) as subscriber:
+        subscriber.wait_for_lines(1)
+        stream.append_records([{"body": "missed"}, raw_http.command("trim", "\0" * 7 + "\1")])
+        assert subscriber.error() == ("no_effect", "records_removed")
+
+
 @pytest.mark.full
 @http_clients
 @pytest.mark.parametrize(

@@ -238,6 +238,8 @@ def test_records_without_a_copy_are_given_up_as_the_guide_describes(cluster, tmp
         return {record["seq_num"]: record["body"] for response in responses for record in response["records"]}
 
     assert read_all(orders) == survivors
+    assert orders.read(seq_num=1, fail_on_gap="true").code == "records_removed"
+    assert [record["seq_num"] for record in orders.read(seq_num=0, fail_on_gap="true").json()["records"]] == [0]
     with Subscription(basin, consumer="c") as session:
         events = [session.next() for _ in range(3)]
         assert [event["event"] for event in events] == ["batch", "trimmed", "batch"], json.dumps(events)

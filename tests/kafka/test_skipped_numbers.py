@@ -82,6 +82,9 @@ def test_a_consumer_counts_only_records_as_lag_and_as_trimmed(site):
         assert session.take(1) == {stream.name: ["2"]}
         assert commit(basin, session.cursors()).status == 200
     assert lag(basin)["records_behind"] <= 1, "at most the trim command remains"
+    # Only skipped numbers lie between this start and the trim point.
+    assert bodies(stream.read(seq_num=SKIPPED + 2, count=1, fail_on_gap="true")) == ["2"]
+    assert stream.read(seq_num=SKIPPED + 1, fail_on_gap="true").code == "records_removed"
 
 
 def test_retention_removes_the_records_on_both_sides_of_skips(site):
@@ -108,6 +111,10 @@ def test_compaction_keeps_the_last_record_of_each_key(site):
         wait_for_records(stream, expected | {first: "old"})
     expected[stream.append_records([keyed("shared", "new")]).json()["start"]["seq_num"]] = "new"
     wait_for_records(stream, expected)
+    for seq_num in (0, 2, SKIPPED + 2):
+        assert bodies(stream.read(seq_num=seq_num, count=1, fail_on_gap="true")) == ["kept"]
+    assert stream.trim(2).status == 200
+    assert stream.read(seq_num=1, fail_on_gap="true").code == "records_removed"
 
 
 def test_a_kafka_consumer_that_has_read_lost_records_gets_the_new_ones(site):

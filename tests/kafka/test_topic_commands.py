@@ -6,7 +6,7 @@ import time
 import confluent_kafka.admin
 import pytest
 
-from harness.commands.client_command import Cli, read_line
+from harness.commands.client_command import Cli, address, read_line
 from harness.kafka.kafka_clients import DEFAULT_BASIN, TIMEOUT_SECONDS, poll
 from harness.kafka.raw_transactions import TransactionClient
 from harness.protocols.raw_http import unique
@@ -266,3 +266,18 @@ def test_commands_page_through_thousands_of_topics_and_partitions(start_cluster)
     )
     group = cli.json("consumer-group", "describe", "g")
     assert (len(group["partitions"]), group["lag"]) == (1100, 0)
+
+
+def test_consume_fails_at_removed_offsets_but_not_at_markers(node):
+    cli, topic = Cli(node.target), node.create_topic()
+    producer = TransactionClient(node).start()
+    for value in (b"a", b"b", b"c"):
+        producer.write(topic, [value])
+        producer.commit()
+    stream = node.stream(topic)
+    wait_until(lambda: stream.tail()["seq_num"] == 6, "each record is followed by its marker")
+    assert consumed(cli, topic, "--offset", 1) == cli.text("read", address(stream), "-s", 1).split() == ["b", "c"]
+    assert stream.trim(3).status == 200
+    assert "--accept-gaps" in cli.error("topic", "consume", topic, "--offset", 2)
+    for options in (["--offset", 3], ["--offset", 0], [], ["--offset", 2, "--accept-gaps"]):
+        assert consumed(cli, topic, *options) == ["c"]

@@ -13,6 +13,7 @@ import time
 import pytest
 
 from buckets import BUCKET, S3, FaultyProxy
+from harness.commands.client_command import Cli
 from harness.protocols import raw_http
 from harness.servers import millrace_process
 from harness.servers.millrace_cluster import Cluster
@@ -195,6 +196,16 @@ def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
 
 
 @pytest.mark.smoke
+def test_deletion_of_an_incarnation_frees_the_name_and_spares_the_next_stream(server):
+    basin = basin_of(server, "express")
+    stream = basin.create_stream()
+    old = stream.incarnation()
+    assert stream.send("DELETE", old).status == 202
+    wait_until(lambda: basin.send("POST", "/streams", {"stream": stream.name}).status == 201, "the name is free")
+    assert stream.send("DELETE", old).code == "resource_already_exists"
+    assert Cli(server.target).json("stream", "delete", "--prefix", f"{basin.name}/*", "--yes")["changed"] == 1
+
+
 def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     stream = basin_of(server, "express").create_stream()
     assert stream.append("first").status == 200

@@ -190,6 +190,9 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
         case ["describe", name]:
             state = await basin.stream(name).describe()
             return [state.first_seq_num, state.tail, state.storage_class, round(state.created_at.timestamp() * 1000)]
+        case ["read", name, seq_num, *gaps]:
+            records = basin.stream(name).read(seq_num=int(seq_num), accept_gaps=bool(gaps))
+            return [record.seq_num async for record in records]
         case ["describe-consumer", name]:
             consumer = await basin.consumer(name).describe()
             return [consumer.prefix, consumer.lag.streams_behind, consumer.lag.records_behind]
@@ -213,10 +216,15 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
                 create_stream_on_append=True,
             )
             await client.basin(name).ensure(config)
+        case ["ensure-basin", name, "plain"]:
+            await client.basin(name).ensure()
         case ["delete-basin", name]:
             await client.basin(name).delete()
         case ["ensure", name, *model]:
             await basin.stream(name).ensure(await basin.stream(model[0]).config() if model else None)
+        case ["require", name, "native" | "express" | "standard" as storage_class]:
+            unlimited = millrace.StreamConfig(storage_class=storage_class, retention=math.inf, retention_bytes=math.inf)
+            await basin.stream(name).ensure(unlimited)
         case ["configure", name]:
             await basin.stream(name).configure(EVERY_SETTING)
         case ["reset", name]:

@@ -66,7 +66,7 @@ impl BasinClient {
     /// If the stream exists, any operation on its records is sufficient instead.
     ///
     /// Fails with `resource_already_exists` if the stream has a shorter retention, a smaller size limit or a weaker
-    /// storage class than `config` names. That comparison needs the operation `get-stream-config`.
+    /// storage class than `config` names. That needs `get-stream-config`, and for a class also `check-tail`.
     pub async fn ensure_stream(&self, name: &str, config: StreamConfig) -> Result<StreamClient> {
         let requested = Guarantees::of_stream(&config);
         let created = self.create_stream(name, config).await;
@@ -78,7 +78,14 @@ impl BasinClient {
         let rpc = |channel, request| async move { RecordServiceClient::new(channel).locate(request).await };
         ensure(created, self.caller.call(Idempotency::ReadOnly, request, rpc)).await?;
         let stream = self.stream(name);
-        let existing = async { Ok(Guarantees::of_existing(stream.config().await?, false)) };
+        let existing = async {
+            let mut config = stream.config().await?;
+            if requested.is_in_object_storage {
+                // A stream can name a class for which it has fallen back to Native.
+                config.storage_class = Some(stream.describe().await?.storage_class);
+            }
+            Ok(Guarantees::of_existing(config, false))
+        };
         requested.check(&format!("stream `{name}`"), existing).await?;
         Ok(stream)
     }

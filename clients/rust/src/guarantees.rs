@@ -14,7 +14,7 @@ pub(crate) struct Guarantees {
     retention_secs: u64,
     retention_bytes: u64,
     /// True for the storage classes that lose nothing if all disks are lost.
-    is_in_object_storage: bool,
+    pub(crate) is_in_object_storage: bool,
     is_encrypted: bool,
 }
 

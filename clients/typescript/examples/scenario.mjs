@@ -159,6 +159,10 @@ async function manage() {
       const { firstSeqNum, tail, storageClass, createdAt } = await basin.stream(name).describe();
       return [firstSeqNum, tail, storageClass, createdAt.getTime()];
     },
+    async read(name, seqNum, gaps) {
+      const records = basin.stream(name).read({ seqNum: Number(seqNum), acceptGaps: Boolean(gaps) });
+      return (await collect(records)).map((record) => record.seqNum);
+    },
     async "describe-consumer"(name) {
       const { prefix, lag } = await basin.consumer(name).describe();
       return [prefix, lag.streamsBehind, lag.recordsBehind];
@@ -180,9 +184,11 @@ async function manage() {
   };
   const changes = {
     revoke: (id) => client.revokeToken(id),
-    "ensure-basin": (name) => client.basin(name).ensure(basinConfig),
+    "ensure-basin": (name, plain) => client.basin(name).ensure(plain ? {} : basinConfig),
     "delete-basin": (name) => client.basin(name).delete(),
     ensure: async (name, model) => basin.stream(name).ensure(model && (await basin.stream(model).config())),
+    require: (name, storageClass) =>
+      basin.stream(name).ensure({ storageClass, retentionMs: Infinity, retentionBytes: Infinity }),
     configure: (name) => basin.stream(name).configure(EVERY_SETTING),
     reset: (name) =>
       basin

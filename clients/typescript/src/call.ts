@@ -208,13 +208,14 @@ export async function query<Body, Result>(transport: Transport, plan: CallPlan<B
   }
 }
 
-/** Creates a resource, unless one of that name exists. */
+/** Creates a resource. Returns false if one of that name exists. */
 export async function create(
   transport: Transport,
   request: Omit<Request, "method">,
   signal?: AbortSignal,
-): Promise<void> {
+): Promise<boolean> {
   const call = new Call(transport, { ...request, method: "POST", signal, decode: () => {} });
   const error = await call.run().catch(AttemptError.from);
   if (error && error.code !== "resource_already_exists") throw error.final(call.mayHaveEffect);
+  return !error;
 }

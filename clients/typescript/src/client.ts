@@ -3,10 +3,12 @@
 import { encodeToken, type Scope, type TokenOptions } from "./access.js";
 import { AppendContext } from "./append/queue.js";
 import { toBase64 } from "./bytes.js";
-import { type BasinConfig, encodeBasinConfig } from "./config.js";
+import { query } from "./call.js";
+import { type BasinConfig, decodeBasinDefaults, encodeBasinConfig } from "./config.js";
 import { Consumer } from "./consumer.js";
 import { check } from "./errors.js";
 import { toJson } from "./fields.js";
+import { checkGuarantees } from "./guarantees.js";
 import { type Headers, type Request, segment } from "./http.js";
 import {
   type BasinInfo,
@@ -109,15 +111,20 @@ export class Basin {
    * Creates the basin, unless it exists. An existing basin keeps its configuration.
    *
    * If it exists, the token needs only one of the operations `create-basin`, `get-basin-config` and `list-streams`.
+   *
+   * @throws {MillraceError} The code is `resource_already_exists` if the basin has no cipher, or its new streams get a
+   * shorter retention, a smaller size limit or a weaker storage class than `config` names. That comparison needs
+   * `get-basin-config`.
    */
   async ensure(config: BasinConfig = {}, options?: CallOptions): Promise<void> {
     const signal = signalOf(options);
     const body = toJson({ basin: this.name, config: encodeBasinConfig(config) });
-    const lookups: Request[] = [
-      { method: "GET", path: `/basins/${this.name}`, headers: {} },
-      { method: "GET", path: "/streams?limit=1", headers: this.#headers({}) },
-    ];
-    await ensure(this.#transport, { path: "/basins", headers: {}, body }, lookups, signal);
+    const getConfig: Request = { method: "GET", path: `/basins/${this.name}`, headers: {} };
+    const listStreams: Request = { method: "GET", path: "/streams?limit=1", headers: this.#headers({}) };
+    if (await ensure(this.#transport, { path: "/basins", headers: {}, body }, [getConfig, listStreams], signal)) return;
+    const requested = { ...config.defaultStreamConfig, streamCipher: config.streamCipher };
+    const readExisting = () => query(this.#transport, { ...getConfig, signal, decode: decodeBasinDefaults });
+    await checkGuarantees(`basin ${this.name}`, requested, readExisting);
   }
 
   /**

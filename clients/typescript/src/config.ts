@@ -19,9 +19,12 @@ export interface BasinConfig {
 /** The configuration of a stream. In a new stream, an absent field gets the basin's default. */
 export interface StreamConfig {
   storageClass?: "native" | "express" | "standard";
-  /** The age at which records expire, rounded up to seconds. `Infinity` keeps them. The default is seven days. */
+  /** The age at which records expire, rounded up to seconds. `Infinity` keeps them. */
   retentionMs?: number;
-  /** The oldest records are trimmed while the others have at least this many metered bytes. */
+  /**
+   * The oldest records are trimmed while the others have at least this many metered bytes, which must not be 0.
+   * `Infinity` sets no limit, even if the basin's default has one. The server's responses omit the field instead.
+   */
   retentionBytes?: number;
   /** The source of the records' timestamps. The default is `client-prefer`. */
   timestamping?: "client-prefer" | "client-require" | "arrival";
@@ -61,6 +64,12 @@ interface HttpStreamConfig {
   timestamping?: { mode?: string | null; uncapped?: boolean | null } | null;
   delete_on_empty?: { min_age_secs?: number } | null;
   compaction?: Json | null;
+}
+
+/** A basin's configuration in a response of the HTTP API, as far as the client uses it. */
+interface HttpBasinConfig {
+  default_stream_config?: HttpStreamConfig | null;
+  stream_cipher?: BasinConfig["streamCipher"] | null;
 }
 
 const BASIN_FIELDS: Names<BasinConfig> = {
@@ -113,7 +122,7 @@ export function encodeStreamConfig(config: StreamChanges): Json {
   return {
     storage_class: storageClass,
     retention_policy: mapPresent(retentionMs, (ms) => (ms === Infinity ? { infinite: {} } : { age: toSeconds(ms) })),
-    retention_bytes: retentionBytes,
+    retention_bytes: retentionBytes === Infinity ? "unlimited" : retentionBytes,
     timestamping: hasTimestamping ? { mode: timestamping, uncapped: uncappedTimestamps } : undefined,
     delete_on_empty: mapPresent(deleteOnEmptyMs, (ms) => ({ min_age_secs: toSeconds(ms) })),
     compaction: mapPresent(compaction, encodeCompaction),
@@ -131,6 +140,11 @@ export function decodeStreamConfig(body: HttpStreamConfig): StreamConfig {
     deleteOnEmptyMs: mapPresent(body.delete_on_empty?.min_age_secs, (seconds) => 1000 * seconds),
     compaction: mapPresent(body.compaction, decodeCompaction),
   });
+}
+
+/** @internal */
+export function decodeBasinDefaults(body: HttpBasinConfig): StreamConfig & Pick<BasinConfig, "streamCipher"> {
+  return { ...decodeStreamConfig(body.default_stream_config ?? {}), streamCipher: body.stream_cipher ?? undefined };
 }
 
 function encodeCompaction(compaction: Compaction): Json {

@@ -154,6 +154,9 @@ export class AttemptError extends Error {
         this.cause,
       );
     if (this.code === "signed_out") return new SignedOut(this.message);
+    if (this.code === "records_removed") {
+      return new MillraceError(this.code, `${this.message}; to continue after them, set acceptGaps`);
+    }
     if (!this.isFailedCondition) return new MillraceError(this.code, this.message, this.cause);
     const error = new ConditionFailed(this.code, this.message);
     error.seqNum = this.body.seq_num_mismatch;

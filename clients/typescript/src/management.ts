@@ -24,20 +24,20 @@ export interface ChangePlan<Body, Result> extends Request {
   timeLimitMs?: number;
 }
 
-/** Creates a resource, unless it exists. If that is forbidden, the first permitted lookup must find it. */
+/** Returns true if it has created a resource. If that is forbidden, the first permitted lookup must find it. */
 export async function ensure(
   transport: Transport,
   creation: Omit<Request, "method">,
   lookups: Request[],
   signal?: AbortSignal,
-): Promise<void> {
+): Promise<boolean> {
   try {
-    await create(transport, creation, signal);
+    return await create(transport, creation, signal);
   } catch (caught) {
     if (!(caught instanceof MillraceError) || caught.code !== "permission_denied") throw caught;
     for (const lookup of lookups) {
       const error = await failureOf(transport, lookup, signal);
-      if (!error) return;
+      if (!error) return false;
       if (MISSING.has(error.code)) break;
       if (error.code !== "permission_denied") throw error.final(caught.outcome === "unknown");
     }

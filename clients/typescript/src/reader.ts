@@ -13,9 +13,11 @@ import type { ReadEvents } from "./wire.js";
 
 const POLL_INTERVAL_MS_MIN = 50;
 const POLL_INTERVAL_MS_MAX = 500;
+/** The start at the first retained record. Unlike with the sequence number 0, the server finds no gap before it. */
+const OLDEST = { tail_offset: Number.MAX_SAFE_INTEGER };
 
 export interface ReadOptions extends CallOptions {
-  /** Start at this record, or at the next retained one. A number beyond the tail fails with `unwritten`. */
+  /** Start at this record. 0 is the first retained one. A number beyond the tail fails with `unwritten`. */
   seqNum?: number;
   /** Start at the first record of this time or later, in Unix milliseconds, or else at the tail. */
   timestamp?: number;
@@ -29,6 +31,11 @@ export interface ReadOptions extends CallOptions {
   waitForStream?: boolean;
   /** Also return the records that fence or trim the stream. */
   includeCommands?: boolean;
+  /**
+   * Continue after records that were trimmed, have expired or are marked as lost, instead of failing with
+   * `records_removed`. Numbers without a record, as after compaction or a restore, are no gap.
+   */
+  acceptGaps?: boolean;
 }
 
 const READ_OPTIONS: Names<ReadOptions> = {
@@ -39,6 +46,7 @@ const READ_OPTIONS: Names<ReadOptions> = {
   follow: true,
   waitForStream: true,
   includeCommands: true,
+  acceptGaps: true,
   signal: true,
 };
 
@@ -62,7 +70,7 @@ export class Reader {
     for (const [name, value] of starts) checkInteger(name, value);
     if (timestamp !== undefined) this.#start = { timestamp, clamp: true };
     else if (tailOffset !== undefined) this.#start = { tail_offset: tailOffset };
-    else this.#start = { seq_num: seqNum ?? 0 };
+    else this.#start = seqNum ? { seq_num: seqNum } : OLDEST;
     this.#streamId = options.streamId;
     this.#sessions = new Sessions(transport, { path: `${path}/records`, headers });
   }
@@ -84,10 +92,11 @@ export class Reader {
   }
 
   async *#batches(signal: AbortSignal): AsyncGenerator<StoredRecord[], void> {
-    const { follow, waitForStream } = this.options;
+    const { follow, waitForStream, acceptGaps } = this.options;
+    const rules = { wait: follow ? undefined : 0, fail_on_gap: !acceptGaps };
     for (;;) {
       try {
-        const query = { ...this.#start, stream_id: this.#streamId, wait: follow ? undefined : 0 };
+        const query = { ...this.#start, stream_id: this.#streamId, ...rules };
         for await (const event of this.#sessions.events(query, signal)) yield decoding(() => this.#advance(event));
         if (!follow) return;
         throw new AttemptError("transport", "the session has ended");
@@ -104,7 +113,7 @@ export class Reader {
   async #waitForStream(signal: AbortSignal): Promise<void> {
     this.#sessions.retrier.recordProgress();
     // All records of a stream that appears later are new.
-    if (this.#start.tail_offset !== undefined) this.#start = { seq_num: 0 };
+    if (this.#start.tail_offset !== undefined) this.#start = OLDEST;
     await sleep(this.#pollIntervalMs, signal);
     this.#pollIntervalMs = doubled(this.#pollIntervalMs, POLL_INTERVAL_MS_MAX);
   }
@@ -113,8 +122,8 @@ export class Reader {
     const { streamId } = this.#sessions;
     if (!streamId) throw new Error("the header millrace-stream-id is missing");
     this.#streamId = streamId;
-    // The tail moves, so a later session must not count from it again.
-    if (name === "ping" && this.#start.seq_num === undefined) this.#start = { seq_num: data.tail.seq_num };
+    // No record remains before this tail. A later session must not count from another one.
+    if (name === "ping") this.#start = { seq_num: data.tail.seq_num };
     const records = name === "batch" ? data.records.map((record) => new StoredRecord(streamId, record)) : [];
     if (records[0] && records[0].seqNum < (this.#start.seq_num ?? 0)) throw new Error("a record is out of order");
     const last = records.at(-1);

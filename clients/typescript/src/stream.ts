@@ -7,6 +7,7 @@ import { query } from "./call.js";
 import { decodeStreamConfig, encodeStreamConfig, type StreamChanges, type StreamConfig } from "./config.js";
 import { check, checkInteger } from "./errors.js";
 import { toJson } from "./fields.js";
+import { checkGuarantees, isInObjectStorage } from "./guarantees.js";
 import { type Headers, type Request, segment } from "./http.js";
 import { decodeDescription, type StreamDescription } from "./listing.js";
 import { change, ensure, remove } from "./management.js";
@@ -53,6 +54,10 @@ export class Stream {
    * Creates the stream, unless it exists. An existing stream keeps its configuration.
    *
    * If it exists, the token needs only `create-stream` or any operation on its records.
+   *
+   * @throws {MillraceError} The code is `resource_already_exists` if the stream has a shorter retention, a smaller size
+   * limit or a weaker storage class than `config` names. That comparison needs `get-stream-config`, and for a class
+   * also `check-tail`.
    */
   async ensure(config: StreamConfig = {}, options?: CallOptions): Promise<void> {
     const signal = signalOf(options);
@@ -61,7 +66,14 @@ export class Stream {
     // A locate creates the stream if an append would, so it needs the configuration too.
     const headers = { ...this.#headers, "s2-stream-config": escapeToAscii(toJson(fields)) };
     const locate: Request = { method: "POST", path: `${this.#path}/locate`, headers };
-    await ensure(this.#transport, { path: "/streams", headers: this.#headers, body }, [locate], signal);
+    if (await ensure(this.#transport, { path: "/streams", headers: this.#headers, body }, [locate], signal)) return;
+    await checkGuarantees(`stream ${JSON.stringify(this.name)}`, config, async () => {
+      const existing = await this.config(options);
+      if (!isInObjectStorage(config)) return existing;
+      // A stream can name a class for which it has fallen back to Native.
+      const { storageClass } = await this.describe(options);
+      return { ...existing, storageClass: storageClass as StreamConfig["storageClass"] };
+    });
   }
 
   /** Returns the stream's range of records and its size. */
@@ -157,6 +169,7 @@ export class Stream {
    * its last record. Leaving a `for await` loop closes the connection.
    *
    * @throws {MillraceError} The server has rejected the read, the stream was deleted, or the retry time has passed.
+   * The code is `records_removed` if the next records are gone.
    */
   read(options: ReadOptions = {}): AsyncGenerator<StoredRecord, void> {
     return new Reader(this.#transport, this.#path, this.#headers, options).records();

@@ -18,9 +18,16 @@ export interface SubscribeOptions extends CallOptions {
   prefix?: string;
   /** Also return the records that fence or trim a stream. */
   includeCommands?: boolean;
+  /** Deliver a `trimmed` event for records that were removed before their delivery, instead of `records_removed`. */
+  acceptGaps?: boolean;
 }
 
-export const SUBSCRIBE_OPTIONS: Names<SubscribeOptions> = { prefix: true, includeCommands: true, signal: true };
+export const SUBSCRIBE_OPTIONS: Names<SubscribeOptions> = {
+  prefix: true,
+  includeCommands: true,
+  acceptGaps: true,
+  signal: true,
+};
 
 /** The events of many streams. It cannot resume, so it fails with `subscription_lost` when its connection does. */
 export interface Subscription extends AsyncIterableIterator<SubscriptionEvent> {
@@ -42,7 +49,9 @@ export async function subscribe(
       const events = sessions.events(query, scope.signal);
       // The first ping shows that the subscription has started.
       const first = await events.next().catch(AttemptError.from);
-      if (!(first instanceof AttemptError)) return Object.assign(deliver(events, scope), { close: () => scope.end() });
+      if (!(first instanceof AttemptError)) {
+        return Object.assign(deliver(events, scope, options), { close: () => scope.end() });
+      }
       if (!(await sessions.retrier.retry(first, scope.signal))) throw first;
     }
   } catch (caught) {
@@ -54,10 +63,15 @@ export async function subscribe(
 async function* deliver(
   events: AsyncIterable<ServerEvent<SubscriptionEvents>>,
   scope: Scope,
+  { acceptGaps }: SubscribeOptions,
 ): AsyncGenerator<SubscriptionEvent, void> {
   try {
     for await (const event of events) {
       const decoded = decoding(() => decodeEvent(event));
+      if (decoded?.type === "trimmed" && !acceptGaps) {
+        const records = `records ${decoded.start} to ${decoded.end - 1} of stream ${JSON.stringify(decoded.stream)}`;
+        throw new AttemptError("records_removed", `${records} were trimmed, have expired or are lost`);
+      }
       if (decoded) yield decoded;
     }
     throw new AttemptError("transport", "the session has ended");

@@ -4,6 +4,7 @@ It was written from the protocol description alone, so that it does not share mi
 """
 
 import base64
+import datetime
 import http.client
 import json
 import socket
@@ -135,6 +136,11 @@ class Stream:
         response = self.send("GET", "/records/tail")
         assert response.status == 200, response
         return response.json()["tail"]
+
+    def incarnation(self):
+        """Returns the subpath that reaches only the stream which has the name now."""
+        created_at = datetime.datetime.fromisoformat(self.send("GET", "/description").json()["created_at"])
+        return f"/incarnations/{round(created_at.timestamp() * 1000)}"
 
     def fence(self, token):
         return self.append_records([command("fence", token)])

@@ -116,7 +116,7 @@ func search(ctx context.Context, client *millrace.Client, query string) error {
 
 // printMatch prints an indexed message, unless it has expired or its room was deleted.
 func printMatch(ctx context.Context, stream *millrace.Stream, room string, seqNum uint64, word string) error {
-	options := millrace.ReadOptions{Start: millrace.FromSeqNum(seqNum), Count: 1}
+	options := millrace.ReadOptions{Start: millrace.FromSeqNum(seqNum), Count: 1, AcceptGaps: true}
 	for record, err := range stream.Read(ctx, options) {
 		if err != nil && !errors.Is(err, millrace.ErrStreamNotFound) {
 			return err

@@ -67,6 +67,9 @@ func runQuery(ctx context.Context, client *millrace.Client, verb, name string, r
 	case "describe":
 		state, err := client.Stream(*basin, name).Describe(ctx)
 		return []any{state.FirstSeqNum, state.Tail.SeqNum, state.StorageClass, state.CreatedAt.UnixMilli()}, err
+	case "read":
+		options := millrace.ReadOptions{Start: millrace.FromSeqNum(parseNumber(rest[0])), AcceptGaps: len(rest) > 1}
+		return seqNums(client.Stream(*basin, name).Read(ctx, options))
 	case "describe-consumer":
 		info, err := client.DescribeConsumer(ctx, *basin, name)
 		return []any{info.Prefix, info.Lag.StreamsBehind, info.Lag.RecordsBehind}, err
@@ -93,11 +96,19 @@ func runChange(ctx context.Context, client *millrace.Client, verb, name string, 
 	case "revoke-alone":
 		err = client.RevokeTokenKeepingIssued(ctx, name)
 	case "ensure-basin":
+		if len(rest) > 0 {
+			return client.EnsureBasin(ctx, name)
+		}
 		err = client.EnsureBasinWith(ctx, name, basinConfig.Proto())
 	case "delete-basin":
 		err = client.DeleteBasin(ctx, name)
 	case "ensure":
 		err = ensureStream(ctx, client, handle, rest)
+	case "require":
+		config := millrace.StreamConfig{
+			StorageClass: rest[0], Retention: millrace.Forever, RetentionBytes: millrace.UnlimitedBytes,
+		}
+		err = handle.EnsureWith(ctx, config.Proto())
 	case "configure":
 		_, err = handle.Configure(ctx, everySetting)
 	case "reset":
@@ -125,6 +136,19 @@ func names[Item any](listing iter.Seq2[Item, error], name func(Item) string) (fo
 			return nil, err
 		}
 		found = append(found, name(item))
+	}
+	return found, nil
+}
+
+// seqNums returns the sequence numbers of the records that are not commands.
+func seqNums(records iter.Seq2[millrace.Record, error]) (found []any, _ error) {
+	for record, err := range records {
+		if err != nil {
+			return nil, err
+		}
+		if len(record.Headers) == 0 || len(record.Headers[0].Name) > 0 {
+			found = append(found, record.SeqNum)
+		}
 	}
 	return found, nil
 }

@@ -187,11 +187,13 @@ async def query(transport: Transport, request: Request, decode: Callable[[Any], 
         raise error.final() from error.__cause__
 
 
-async def create(transport: Transport, request: Request) -> None:
-    """Creates a resource, unless one of that name exists."""
+async def create(transport: Transport, request: Request) -> bool:
+    """Creates a resource. Returns False if one of that name exists."""
     call = Call(transport, request, lambda _: None)
     try:
         await call.run()
     except AttemptError as error:
         if error.code != "resource_already_exists":
             raise error.final("unknown" if call.may_have_effect else "no_effect") from error.__cause__
+        return False
+    return True

@@ -21,13 +21,14 @@ _PROBE = Request("GET", "/admin/identity", {})
 _MISSING = ("basin_not_found", "stream_not_found", "consumer_not_found")
 
 
-async def ensure(transport: Transport, creation: Request, *lookups: Request) -> None:
-    """Creates a resource, unless it exists. If that is forbidden, the first permitted lookup must find it."""
+async def ensure(transport: Transport, creation: Request, *lookups: Request) -> bool:
+    """Returns True if it has created a resource. If that is forbidden, the first permitted lookup must find it."""
     try:
-        await create(transport, creation)
+        return await create(transport, creation)
     except Error as error:
         if error.code != "permission_denied" or not await _exists(transport, lookups, error):
             raise
+    return False
 
 
 async def change(

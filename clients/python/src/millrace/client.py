@@ -13,6 +13,7 @@ from ._append.queue import AppendQueue
 from ._append.writer import Conditions, Writer, encode_address
 from ._call import query
 from ._exits import close_transport, flush_producers, is_cancellation, is_orderly, running_loop
+from ._guarantees import Guarantees
 from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
@@ -39,7 +40,7 @@ from .listing import (
     decode_stream,
 )
 from .producer import BUFFER_BYTES, Producer
-from .reader import Cursor, Reader
+from .reader import OLDEST, Cursor, Reader
 from .records import Ack, NewRecord, Record, check_batch, encode_record
 from .subscription import Subscription
 
@@ -157,11 +158,25 @@ class Basin:
 
         A mapping has the fields of the HTTP API. If the basin exists, the token needs only one of the operations
         `create-basin`, `get-basin-config` and `list-streams`.
+
+        Raises:
+            Error: The code is `resource_already_exists` if the basin has no cipher, or its new streams get a shorter
+                retention, a smaller size limit or a weaker storage class than `config` names. That comparison needs
+                `get-basin-config`.
         """
-        body = json.dumps({"basin": self.name, "config": encode_basin_config(config)}).encode()
+        fields = encode_basin_config(config)
+        body = json.dumps({"basin": self.name, "config": fields}).encode()
         get_config = Request("GET", f"/basins/{quote(self.name)}", {})
         list_streams = Request("GET", "/streams?limit=1", self._headers(None))
-        await ensure(self._transports.current(), Request("POST", "/basins", {}, body), get_config, list_streams)
+        transport = self._transports.current()
+        if await ensure(transport, Request("POST", "/basins", {}, body), get_config, list_streams):
+            return
+
+        def decode(existing: Any) -> Guarantees:
+            return Guarantees.existing(existing["default_stream_config"], existing["stream_cipher"])
+
+        requested = Guarantees.requested(fields.get("default_stream_config"), fields.get("stream_cipher"))
+        await requested.check(f"basin {self.name}", lambda: query(transport, get_config, decode))
 
     async def delete(self) -> None:
         """Starts deleting the basin with all its streams and consumers. Its name stays in use until that is complete.
@@ -186,11 +201,20 @@ class Basin:
         return Consumer(self._transports, name, self._headers(encryption_key))
 
     def subscribe(
-        self, prefix: str = "", *, encryption_key: bytes | str | None = None, include_commands: bool = False
+        self,
+        prefix: str = "",
+        *,
+        encryption_key: bytes | str | None = None,
+        include_commands: bool = False,
+        accept_gaps: bool = False,
     ) -> Subscription:
-        """Returns a subscription to the new records of all streams under `prefix`. Use it in `async with`."""
+        """Returns a subscription to the new records of all streams under `prefix`. Use it in `async with`.
+
+        It fails with `records_removed` if records are removed before their delivery. With `accept_gaps`, it delivers a
+        `Trimmed` event instead.
+        """
         parameters = {"prefix": prefix, "include_commands": "true" if include_commands else None}
-        return Subscription(self._transports, parameters, self._headers(encryption_key))
+        return Subscription(self._transports, parameters, self._headers(encryption_key), accept_gaps)
 
     def _headers(self, key: bytes | str | None) -> dict[str, str]:
         if key is None:
@@ -222,12 +246,29 @@ class Stream:
 
         A mapping has the fields of the HTTP API. If the stream exists, the token needs only `create-stream` or any
         operation on its records.
+
+        Raises:
+            Error: The code is `resource_already_exists` if the stream has a shorter retention, a smaller size limit or
+                a weaker storage class than `config` names. That comparison needs `get-stream-config`, and for a class
+                also `check-tail`.
         """
         fields = encode_stream_config(config)
         body = json.dumps({"stream": self.name, "config": fields}).encode()
         # A locate creates the stream if an append would, so it needs the configuration too.
         locate = Request("POST", f"{self._path}/locate", {**self._headers, "s2-stream-config": json.dumps(fields)})
-        await ensure(self._transports.current(), Request("POST", "/streams", self._headers, body), locate)
+        transport = self._transports.current()
+        if await ensure(transport, Request("POST", "/streams", self._headers, body), locate):
+            return
+        requested = Guarantees.requested(fields)
+
+        async def read_existing() -> Guarantees:
+            existing: dict[str, Any] = await query(transport, Request("GET", self._path, self._headers), dict)
+            if requested.is_in_object_storage:
+                # A stream can name a class for which it has fallen back to Native.
+                existing["storage_class"] = (await self.describe()).storage_class
+            return Guarantees.existing(existing)
+
+        await requested.check(f"stream {self.name!r}", read_existing)
 
     async def describe(self) -> StreamDescription:
         """Returns the stream's range of records and its size."""
@@ -322,24 +363,31 @@ class Stream:
         follow: bool = False,
         wait_for_stream: bool = False,
         include_commands: bool = False,
+        accept_gaps: bool = False,
     ) -> Reader:
         """Returns an async iterator over the records. By default, it reads from the first retained one to the tail.
 
         Args:
-            seq_num: Start at this record, or at the next retained one. A number beyond the tail fails with `unwritten`.
+            seq_num: Start at this record. 0 is the first retained one. A number beyond the tail fails with `unwritten`.
             timestamp: Start at the first record of this time or later, in Unix milliseconds, or else at the tail.
             tail_offset: Start this many records before the tail.
             follow: At the tail, wait for new records instead of ending.
             wait_for_stream: If the stream does not exist yet, wait for it instead of failing.
             include_commands: Also return the records that fence or trim the stream.
+            accept_gaps: Continue after records that were trimmed, have expired or are marked as lost, instead of
+                failing with `records_removed`. Numbers without a record, as after compaction or a restore, are no gap.
         """
         starts = {"seq_num": seq_num, "timestamp": timestamp, "tail_offset": tail_offset}
-        start: dict[str, Any] = {name: value for name, value in starts.items() if value is not None} or {"seq_num": 0}
+        start: dict[str, Any] = {name: value for name, value in starts.items() if value is not None}
         if len(start) > 1:
             raise Error("invalid", "give only one of seq_num, timestamp and tail_offset")
+        if start in ({}, {"seq_num": 0}):
+            start = dict(OLDEST)
         if timestamp is not None:
             start["clamp"] = "true"
-        cursor = Cursor(self._transports, self._path, self._headers, start, follow, wait_for_stream, include_commands)
+        cursor = Cursor(
+            self._transports, self._path, self._headers, start, follow, wait_for_stream, include_commands, accept_gaps
+        )
         return Reader(cursor)
 
     def _current_queue(self) -> AppendQueue:

@@ -45,9 +45,12 @@ class StreamConfig:
 
     storage_class: Literal["native", "express", "standard"] | None = None
     retention: float | None = None
-    """The age at which records expire, in whole seconds. `math.inf` keeps them. The default is seven days."""
-    retention_bytes: int | None = None
-    """The oldest records are trimmed while the others have at least this many metered bytes."""
+    """The age at which records expire, in whole seconds. `math.inf` keeps them."""
+    retention_bytes: float | None = None
+    """The oldest records are trimmed while the others have at least this many metered bytes, which must not be 0.
+
+    `math.inf` sets no limit, even if the basin's default has one. The server's responses have None instead.
+    """
     timestamping: Literal["client-prefer", "client-require", "arrival"] | None = None
     """The source of the records' timestamps. The default is `client-prefer`."""
     uncapped_timestamps: bool | None = None
@@ -116,6 +119,8 @@ def _encode_value(name: str, value: Any) -> Any:
     match name:
         case "retention":
             return {"infinite": {}} if value == math.inf else {"age": math.ceil(_duration(name, value))}
+        case "retention_bytes" if value == math.inf:
+            return "unlimited"
         case "delete_on_empty":
             return {"min_age_secs": math.ceil(_duration(name, value))}
         case "compaction":

@@ -142,6 +142,8 @@ class AttemptError(Exception):
             return OutcomeUnknown(self.code, self.message, self.status)
         if self.code == "signed_out":
             return SignedOut(self.message)
+        if self.code == "records_removed":
+            return Error(self.code, f"{self.message}; to continue after them, pass accept_gaps=True", self.status)
         if self.code not in ("seq_num_mismatch", "fencing_token_mismatch"):
             return Error(self.code, self.message, self.status)
         error = ConditionFailed(self.code, self.message, self.status)

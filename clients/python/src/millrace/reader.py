@@ -12,6 +12,8 @@ from ._transport import Transports
 from .errors import AttemptError, decoding
 from .records import StoredRecord, decode_records
 
+OLDEST = {"tail_offset": 2**64 - 1}
+"""The start at the first retained record. Unlike with the sequence number 0, the server finds no gap before it."""
 _POLL_INTERVAL_MIN = 0.05
 _POLL_INTERVAL_MAX = 0.5
 
@@ -28,6 +30,7 @@ class Cursor:
     follow: bool
     wait_for_stream: bool
     include_commands: bool
+    accept_gaps: bool
     stream_id: str | None = None
 
     async def batches(self) -> AsyncGenerator[list[StoredRecord], None]:
@@ -36,6 +39,7 @@ class Cursor:
         poll_interval = _POLL_INTERVAL_MIN
         while True:
             query = {**self.start, "stream_id": self.stream_id, "wait": None if self.follow else 0}
+            query["fail_on_gap"] = None if self.accept_gaps else "true"
             try:
                 async with contextlib.aclosing(sessions.events(f"{self.path}/records", query, self.headers)) as events:
                     async for event in events:
@@ -54,7 +58,7 @@ class Cursor:
             sessions.retrier.record_progress()
             if "tail_offset" in self.start:
                 # All records of a stream that appears later are new.
-                self.start = {"seq_num": 0}
+                self.start = dict(OLDEST)
             await asyncio.sleep(poll_interval)
             poll_interval = min(2 * poll_interval, _POLL_INTERVAL_MAX)
 
@@ -65,8 +69,8 @@ class Cursor:
                 raise ValueError("a record is out of order")
             if records:
                 self.start = {"seq_num": records[-1].seq_num + 1}
-            elif event.name == "ping" and "seq_num" not in self.start:
-                # The tail moves, so a later session must not count from it again.
+            elif event.name == "ping":
+                # No record remains before this tail. A later session must not count from another one.
                 self.start = {"seq_num": event.data["tail"]["seq_num"]}
         return records if self.include_commands else [record for record in records if not record.is_command]
 
@@ -84,6 +88,7 @@ class Reader:
 
     After a failure, it continues behind its last record. So it does after a cancelled wait, such as a timeout around
     `anext`. It raises `Error` if the server rejects the read, if the stream is deleted, or after the retry time.
+    The code is `records_removed` if its next records are gone.
 
     Its connection closes when it is dropped. `close` does that at once.
     """

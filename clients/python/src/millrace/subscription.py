@@ -20,10 +20,13 @@ class Subscription:
     with the code `subscription_lost` when its connection fails. Cancelling the wait for an event loses nothing.
     """
 
-    def __init__(self, transports: Transports, query: Mapping[str, Any], headers: Mapping[str, str]) -> None:
+    def __init__(
+        self, transports: Transports, query: Mapping[str, Any], headers: Mapping[str, str], accept_gaps: bool
+    ) -> None:
         self._transports = transports
         self._query = query
         self._headers = headers
+        self._accept_gaps = accept_gaps
         self._events: AsyncGenerator[Event, None] | None = None
         self._next: asyncio.Task[Batch | Trimmed | StreamError | Error] | None = None
 
@@ -55,7 +58,7 @@ class Subscription:
     async def __anext__(self) -> Batch | Trimmed | StreamError:
         if self._events is None:
             raise Error("closed", "the subscription is not open; use it in `async with`")
-        self._next = self._next or asyncio.create_task(_receive(self._events))
+        self._next = self._next or asyncio.create_task(_receive(self._events, self._accept_gaps))
         event = await asyncio.shield(self._next)
         if isinstance(event, Error):
             raise event
@@ -63,13 +66,17 @@ class Subscription:
         return event
 
 
-async def _receive(events: AsyncGenerator[Event, None]) -> Batch | Trimmed | StreamError | Error:
+async def _receive(events: AsyncGenerator[Event, None], accept_gaps: bool) -> Batch | Trimmed | StreamError | Error:
     reason = "the session has ended"
     try:
         async for event in events:
             with decoding():
-                if decoded := decode_event(event.name, event.data):
-                    return decoded
+                decoded = decode_event(event.name, event.data)
+            if isinstance(decoded, Trimmed) and not accept_gaps:
+                records = f"records {decoded.start} to {decoded.end - 1} of stream {decoded.stream!r}"
+                raise AttemptError("records_removed", f"{records} were trimmed, have expired or are lost")
+            if decoded:
+                return decoded
     except AttemptError as error:
         if not error.is_retryable:
             return error.final()

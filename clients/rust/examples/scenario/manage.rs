@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use millrace_client::{
-    BasinClient, BasinConfig, Cipher, Client, Compaction, ConsumerStart, Error, Listing, Names, Retention, Scope, Seek,
-    SeekTarget, Start, StreamConfig, StreamField, Timestamping, TokenOptions,
+    BasinClient, BasinConfig, Cipher, Client, Compaction, ConsumerStart, Error, Listing, Names, ReadOptions, Retention,
+    Scope, Seek, SeekTarget, Start, StreamConfig, StreamField, Timestamping, TokenOptions,
 };
 use tokio::sync::mpsc::Receiver;
 
@@ -32,15 +32,18 @@ async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> An
         ["streams", prefix] => return names(basin.streams(prefix), |stream| stream.name).await,
         ["consumers", prefix] => return names(basin.consumers(prefix), |consumer| consumer.name).await,
         ["describe", name] => return describe(basin, name).await,
+        ["read", name, seq_num, ref gaps @ ..] => return read(basin, name, seq_num.parse()?, !gaps.is_empty()).await,
         ["describe-consumer", name] => return describe_consumer(basin, name).await,
         ["seek", name, target, ref rest @ ..] => return seek(basin, name, target, rest).await,
         ["issue", id, prefix, expires_at] => return issue(client, basin, id, prefix, expires_at.parse()?).await,
         ["revoke", id] => client.revoke_token(id).await?,
         ["revoke-alone", id] => client.revoke_token_keeping_issued(id).await?,
         ["ensure-basin", name] => drop(client.ensure_basin(name, basin_config()).await?),
+        ["ensure-basin", name, "plain"] => drop(client.ensure_basin(name, BasinConfig::default()).await?),
         ["delete-basin", name] => client.delete_basin(name).await?,
         ["ensure", name] => drop(basin.ensure_stream(name, StreamConfig::default()).await?),
         ["ensure", name, model] => drop(basin.ensure_stream(name, basin.stream(model).config().await?).await?),
+        ["require", name, class] => drop(basin.ensure_stream(name, unlimited().with_storage_class(class)).await?),
         ["configure", name] => drop(basin.stream(name).configure(every_setting(), &[]).await?),
         ["reset", name] => {
             let config = StreamConfig::default().with_retention(Retention::Infinite);
@@ -66,6 +69,17 @@ async fn names<T>(mut listing: Listing<T>, name: fn(T) -> String) -> AnyResult<S
         names.push(name(item));
     }
     Ok(names.join(" "))
+}
+
+async fn read(basin: &BasinClient, name: &str, seq_num: u64, accept_gaps: bool) -> AnyResult<String> {
+    let options = ReadOptions::new(Start::SeqNum(seq_num)).with_wait(Duration::ZERO).with_accept_gaps(accept_gaps);
+    let mut reader = basin.stream(name).reader(options);
+    let mut seq_nums = Vec::new();
+    while let Some(batch) = reader.next().await? {
+        let records = batch.records.iter().filter(|record| record.headers.iter().all(|it| !it.name.is_empty()));
+        seq_nums.extend(records.map(|record| record.seq_num.to_string()));
+    }
+    Ok(seq_nums.join(" "))
 }
 
 async fn describe(basin: &BasinClient, name: &str) -> AnyResult<String> {
@@ -108,6 +122,10 @@ fn basin_config() -> BasinConfig {
         .with_default_stream_config(StreamConfig::default().with_retention(retention))
         .with_stream_cipher(Cipher::Aegis256)
         .with_create_stream_on_append(true)
+}
+
+fn unlimited() -> StreamConfig {
+    StreamConfig::default().with_retention(Retention::Infinite).with_retention_bytes(StreamConfig::UNLIMITED_BYTES)
 }
 
 fn every_setting() -> StreamConfig {
