@@ -12,6 +12,7 @@ from s2_sdk import S2, Endpoints, SeqNum
 
 from harness.kafka.kafka_clients import poll
 from harness.protocols import raw_http
+from harness.protocols.raw_subscription import Subscription, create_consumer, lag
 from harness.servers.millrace_process import binary, wait_until
 
 EAGER = {"min_dirty_ratio": 0, "min_dirty_bytes": 0}
@@ -95,6 +96,17 @@ def test_the_setting_is_invisible_until_set_and_is_refused_for_encrypted_streams
     encrypted = raw_http.Account(node.target).create_basin({"stream_cipher": "aegis-256"}).create_stream()
     refused = encrypted.send("PATCH", value={"compaction": {}})
     assert refused.status == 422 and "encrypted" in refused.json()["message"]
+
+
+def test_a_named_consumer_misses_no_compacted_record(broker):
+    stream = new_stream(broker, EAGER)
+    create_consumer(stream.basin)
+    append(stream, [keyed("k", body) for body in ("first", "second", "last")])
+    wait_for_records(stream, {2: "last"})
+    with Subscription(stream.basin, consumer="c") as session:
+        event = session.next()
+    assert (event["event"], [record["seq_num"] for record in event["records"]]) == ("batch", [2])
+    assert lag(stream.basin)["trimmed_records"] == 0
 
 
 def test_s2_clients_read_across_gaps(broker):
