@@ -10,6 +10,9 @@ use replication::control::{ClusterMap, InitialMember};
 use replication::membership::MemberId;
 use replication::{MemberIds, Message, MessageKind};
 
+use model::Batch;
+use model::config::{BasinConfig, BasinReconfiguration};
+
 use super::*;
 use crate::event::{Append, ReadLimits, ReadReply};
 use crate::format::frame::{FrameHeader, FrameKind};

@@ -62,7 +62,7 @@ pub(super) fn reply_before_trimmed_skip(stream: &Stream, from_seq_num: u64, limi
     Some(Reply::Read(ReadReply { next_seq_num, trim_point, ..empty_read_reply(stream) }))
 }
 
-pub(super) const fn empty_read_reply(stream: &Stream) -> ReadReply {
+pub(super) fn empty_read_reply(stream: &Stream) -> ReadReply {
     let id = stream.id;
     let cipher = stream.stream_cipher();
     let tail = stream.tail;

@@ -378,7 +378,7 @@ fn crash_before_durability_leaves_neither_lease_nor_fence() {
             token: token("ta"),
         },
     });
-    rig.step(crate::event::Event::BurstEnd);
+    rig.step(Event::BurstEnd);
     assert!(!rig.writes.is_empty());
     let (rig, outcome) = run_command(Rig::recover(rig.disk).expect("the log is intact").0, "look");
     assert_eq!(outcome, "free");
