@@ -1,17 +1,15 @@
 //! Tests of the peer codec: round trips, and rejection of malformed input.
 
+use model::config::{BasinConfig, BasinReconfiguration};
 use model::omitted_limits::OmittedLimits;
 use model::record::Span;
 use model::writer::{AppendWriter, WriterTag};
-use model::{BatchBuilder, Holder, Scope, SecretHash, ShardId};
+use model::{Batch, BatchBuilder, Holder, Scope, SecretHash, ShardId};
 use proptest::prelude::*;
 use registry::{RegistryRequest, RegistryResponse};
 use replication::control::{ClusterMap, InitialMember};
 use replication::membership::MemberId;
 use replication::{MemberIds, Message, MessageKind};
-
-use model::Batch;
-use model::config::{BasinConfig, BasinReconfiguration};
 
 use super::*;
 use crate::event::{Append, ReadLimits, ReadReply};
