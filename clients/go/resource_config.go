@@ -21,6 +21,8 @@ type BasinConfig struct {
 	DefaultStreamConfig StreamConfig
 	// StreamCipher is the cipher of new streams. By default, they are not encrypted.
 	StreamCipher Cipher
+	// AllowMultipleKeys lets new encrypted streams accept other keys than that of their first record.
+	AllowMultipleKeys bool
 	// CreateStreamOnAppend and CreateStreamOnRead make these calls create a stream that does not exist.
 	CreateStreamOnAppend, CreateStreamOnRead bool
 }
@@ -108,6 +110,7 @@ func (c BasinConfig) Proto() *millracepb.BasinConfig {
 	return &millracepb.BasinConfig{
 		DefaultStreamConfig:  c.DefaultStreamConfig.Proto(),
 		StreamCipher:         c.StreamCipher,
+		AllowMultipleKeys:    unlessZero(c.AllowMultipleKeys),
 		CreateStreamOnAppend: unlessZero(c.CreateStreamOnAppend),
 		CreateStreamOnRead:   unlessZero(c.CreateStreamOnRead),
 	}

@@ -617,8 +617,11 @@ type BasinConfig struct {
 	CreateStreamOnAppend *bool `protobuf:"varint,3,opt,name=create_stream_on_append,json=createStreamOnAppend,proto3,oneof" json:"create_stream_on_append,omitempty"`
 	// If true, a read or tail check of a stream that does not exist creates it. The default is false.
 	CreateStreamOnRead *bool `protobuf:"varint,4,opt,name=create_stream_on_read,json=createStreamOnRead,proto3,oneof" json:"create_stream_on_read,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// If true, new encrypted streams accept other keys than that of their first record. The default is false, but an
+	// existing basin keeps its value if this is absent.
+	AllowMultipleKeys *bool `protobuf:"varint,5,opt,name=allow_multiple_keys,json=allowMultipleKeys,proto3,oneof" json:"allow_multiple_keys,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *BasinConfig) Reset() {
@@ -679,6 +682,13 @@ func (x *BasinConfig) GetCreateStreamOnRead() bool {
 	return false
 }
 
+func (x *BasinConfig) GetAllowMultipleKeys() bool {
+	if x != nil && x.AllowMultipleKeys != nil {
+		return *x.AllowMultipleKeys
+	}
+	return false
+}
+
 var File_millrace_v1_config_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_config_proto_rawDesc = "" +
@@ -726,14 +736,16 @@ const file_millrace_v1_config_proto_rawDesc = "" +
 	"\x17_tombstone_retention_msB\x12\n" +
 	"\x10_min_dirty_ratioB\x12\n" +
 	"\x10_min_dirty_bytesB\x13\n" +
-	"\x11_min_dirty_age_ms\"\xc0\x02\n" +
+	"\x11_min_dirty_age_ms\"\x8d\x03\n" +
 	"\vBasinConfig\x12M\n" +
 	"\x15default_stream_config\x18\x01 \x01(\v2\x19.millrace.v1.StreamConfigR\x13defaultStreamConfig\x128\n" +
 	"\rstream_cipher\x18\x02 \x01(\x0e2\x13.millrace.v1.CipherR\fstreamCipher\x12:\n" +
 	"\x17create_stream_on_append\x18\x03 \x01(\bH\x00R\x14createStreamOnAppend\x88\x01\x01\x126\n" +
-	"\x15create_stream_on_read\x18\x04 \x01(\bH\x01R\x12createStreamOnRead\x88\x01\x01B\x1a\n" +
+	"\x15create_stream_on_read\x18\x04 \x01(\bH\x01R\x12createStreamOnRead\x88\x01\x01\x123\n" +
+	"\x13allow_multiple_keys\x18\x05 \x01(\bH\x02R\x11allowMultipleKeys\x88\x01\x01B\x1a\n" +
 	"\x18_create_stream_on_appendB\x18\n" +
-	"\x16_create_stream_on_read*\x9f\x01\n" +
+	"\x16_create_stream_on_readB\x16\n" +
+	"\x14_allow_multiple_keys*\x9f\x01\n" +
 	"\x10TimestampingMode\x12!\n" +
 	"\x1dTIMESTAMPING_MODE_UNSPECIFIED\x10\x00\x12#\n" +
 	"\x1fTIMESTAMPING_MODE_CLIENT_PREFER\x10\x01\x12$\n" +

@@ -176,7 +176,7 @@ type ErrorDetail_Tail struct {
 }
 
 type ErrorDetail_Lease struct {
-	// For `lease_held`: the lease of the current holder.
+	// For an acquisition that fails with `lease_held`: the lease of the current holder.
 	Lease *Lease `protobuf:"bytes,8,opt,name=lease,proto3,oneof"`
 }
 

@@ -12,6 +12,8 @@ pub struct BasinConfig {
     pub default_stream_config: StreamConfig,
     /// The cipher of new streams. By default, they are not encrypted.
     pub stream_cipher: Option<Cipher>,
+    /// Whether new encrypted streams accept other keys than that of their first record.
+    pub allow_multiple_keys: bool,
     /// Whether an append to a stream that does not exist creates it.
     pub create_stream_on_append: bool,
     /// Whether a read of a stream that does not exist creates it.
@@ -130,6 +132,12 @@ impl BasinConfig {
         Self { stream_cipher: Some(stream_cipher), ..self }
     }
 
+    /// Sets [`Self::allow_multiple_keys`].
+    #[must_use]
+    pub fn with_allow_multiple_keys(self, allow_multiple_keys: bool) -> Self {
+        Self { allow_multiple_keys, ..self }
+    }
+
     /// Sets [`Self::create_stream_on_append`].
     #[must_use]
     pub fn with_create_stream_on_append(self, create_stream_on_append: bool) -> Self {
@@ -152,6 +160,7 @@ impl BasinConfig {
         proto::BasinConfig {
             default_stream_config: has_defaults.then(|| self.default_stream_config.into_proto()),
             stream_cipher: cipher.into(),
+            allow_multiple_keys: self.allow_multiple_keys.then_some(true),
             create_stream_on_append: Some(self.create_stream_on_append),
             create_stream_on_read: Some(self.create_stream_on_read),
         }

@@ -12,6 +12,8 @@ export interface BasinConfig {
   defaultStreamConfig?: StreamConfig;
   /** The cipher of new streams. By default, they are not encrypted. */
   streamCipher?: "aegis-256" | "aes-256-gcm";
+  /** Lets new encrypted streams accept other keys than that of their first record. */
+  allowMultipleKeys?: boolean;
   createStreamOnAppend?: boolean;
   createStreamOnRead?: boolean;
 }
@@ -75,6 +77,7 @@ interface HttpBasinConfig {
 const BASIN_FIELDS: Names<BasinConfig> = {
   defaultStreamConfig: true,
   streamCipher: true,
+  allowMultipleKeys: true,
   createStreamOnAppend: true,
   createStreamOnRead: true,
 };
@@ -106,6 +109,7 @@ export function encodeBasinConfig(config: BasinConfig): Json {
   return {
     default_stream_config: mapPresent(fields.defaultStreamConfig, encodeStreamConfig),
     stream_cipher: fields.streamCipher,
+    allow_multiple_keys: fields.allowMultipleKeys,
     create_stream_on_append: fields.createStreamOnAppend,
     create_stream_on_read: fields.createStreamOnRead,
   };

@@ -68,6 +68,8 @@ class BasinConfig:
     """The defaults for the fields that the configuration of a new stream leaves out."""
     stream_cipher: Literal["aegis-256", "aes-256-gcm"] | None = None
     """The cipher of new streams. By default, they are not encrypted."""
+    allow_multiple_keys: bool = False
+    """Lets new encrypted streams accept other keys than that of their first record."""
     create_stream_on_append: bool = False
     create_stream_on_read: bool = False
 
@@ -75,7 +77,11 @@ class BasinConfig:
 def encode_basin_config(config: BasinConfig | Mapping[str, Any] | None) -> dict[str, Any]:
     if not isinstance(config, BasinConfig):
         return dict(config or {})
-    return vars(config) | {"default_stream_config": encode_stream_config(config.default_stream_config)}
+    fields = vars(config) | {"default_stream_config": encode_stream_config(config.default_stream_config)}
+    if not config.allow_multiple_keys:
+        # A node of 0.8.0 rejects the field.
+        del fields["allow_multiple_keys"]
+    return fields
 
 
 def encode_stream_config(
