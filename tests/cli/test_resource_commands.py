@@ -108,7 +108,7 @@ def test_token_permits_only_its_scope_until_it_is_revoked(cli, target, basin, st
 
 def test_revocation_shows_the_issued_tokens_first_and_keeps_them_only_on_request(cli, target):
     def issue(issuer, name):
-        return Cli(target, S2_ACCESS_TOKEN=issuer.text("token", "issue", name, "--allow", "all").strip())
+        return Cli(target, S2_ACCESS_TOKEN=issuer.text("token", "issue", name, "--allow=all", "--basins=*").strip())
 
     lead, kept, lost = (raw_http.unique(name) for name in ("lead", "kept", "lost"))
     survivor = issue(issue(cli, lead), kept)
@@ -198,24 +198,26 @@ def test_a_team_lead_gets_the_hint_that_fits_its_refusal(cli, target):
     tokens = ["--tokens", f"{name}-*"]
     lead = Cli(target, S2_ACCESS_TOKEN=cli.text("token", "issue", name, *role, *names, *tokens).strip())
     issue = ["token", "issue", f"{name}-deputy", *role]
-    assert "--basins and --streams" in lead.error(*issue)
+    assert "--basins and --streams" in lead.error(*issue, "--basins", "*")
+    assert "--basins '*'" in cli.error(*issue, status=2)
     lead.run(*issue, *names)
     assert "omit --tokens" in lead.error("token", "issue", f"{name}-second", *role, *names, *tokens)
 
 
 def test_all_permissions_stay_within_the_given_names(cli, target):
-    def issue(*flags):
-        return permissions_of(target, cli.text("token", "issue", raw_http.unique("token"), "--allow", "all", *flags))
+    def issue(*flags, basins="*"):
+        flags = ["--allow", "all", "--basins", basins, *flags]
+        return permissions_of(target, cli.text("token", "issue", raw_http.unique("token"), *flags))
 
     wide = {"delete-stream", "delete-basin", "revoke-access-token", "delete-network-policy", "alter-grants"}
     assert wide <= issue().keys()
-    assert wide & issue("--basins", "some-basin").keys() == {"delete-stream", "delete-basin"}
+    assert wide & issue(basins="some-basin").keys() == {"delete-stream", "delete-basin"}
     assert wide & issue("--streams", "a.*").keys() == {"delete-stream"}
     delegated = issue("--streams", "a.*", "--tokens", "a-*")
     assert wide & delegated.keys() == {"delete-stream", "revoke-access-token"}
     assert delegated["revoke-access-token"]["principals"] == {"prefix": "a-"}
     assert "delete-basin" in issue("--streams", "a.*", "--allow", "delete-basin")
-    assert "--role" in cli.error("token", "issue", "a", "--allow", "account-write", "--streams", "a.*", status=2)
+    assert "--role" in cli.error("token", "issue", "a", "--allow=account-write", "--basins=*", "--streams=a.*", status=2)
 
 
 def test_a_basin_can_allow_several_keys(cli):
@@ -243,7 +245,7 @@ def test_network_policy_restricts_the_tokens_that_are_bound_to_it(cli):
     name = raw_http.unique("office")
     cli.run("network-policy", "create", name, "192.0.2.0/24", "2001:db8::/32")
     assert "192.0.2.0/24,2001:db8::/32" in cli.text("network-policy", "describe", name)
-    secret = cli.json("token", "issue", name, "--allow", "list-basins", "--network-policy", name)["access_token"]
+    secret = cli.json("token", "issue", name, "--allow=list-basins", "--basins=*", "--network-policy", name)["access_token"]
     assert "network_policy_denied" in cli.error("basin", "list", "--token", secret)
     assert "network_policy_in_use" in cli.error("network-policy", "delete", name, "--yes")
     cli.run("token", "revoke", name, "--yes")

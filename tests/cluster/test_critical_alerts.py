@@ -44,7 +44,7 @@ def test_two_of_three_nodes_die(tmp_path, driver):
     with SmallCluster(tmp_path, driver, [*ARGUMENTS, "--root-token", ROOT_TOKEN]) as cluster:
         survivor, *others = cluster.nodes
         # As in the guide, the scraper has an issued token, which the survivor cannot confirm with a quorum.
-        issue = ["token", "issue", "prometheus", "--allow", "account-metrics", *cluster.through(survivor)]
+        issue = ["token", "issue", "prometheus", "--allow=account-metrics", "--basins=*", *cluster.through(survivor)]
         prometheus = Prometheus(*cluster.nodes, token=run(binary(), *issue).split()[-1])
         for node in others:
             node.kill()

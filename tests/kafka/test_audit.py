@@ -142,7 +142,7 @@ def test_describing_a_topic_causes_no_denial(start_node):
     server = start_node("--audit-log", root_token=ROOT)
     root = Cli(server.target, S2_ACCESS_TOKEN=ROOT)
     root.run("topic", "create", "mine")
-    issued = root.run("token", "issue", "producer", "--allow", "append", "--streams", "mine/*")
+    issued = root.run("token", "issue", "producer", "--allow", "append", "--basins", "*", "--streams", "mine/*")
     assert b"warning" not in issued.stderr
     producer = Cli(server.target, S2_ACCESS_TOKEN=issued.stdout.decode().strip())
     producer.run("topic", "describe", "mine")

@@ -82,7 +82,7 @@ def test_unreachable_server_is_named_in_the_error(tmp_path, is_patient):
     assert clients
     for path in clients:
         arguments = list(ARGUMENTS.get(path) or required_arguments(path))
-        arguments += ["--role", "reader"] if path in (("token", "issue"), ("grant", "add")) else []
+        arguments += ["--role", "reader", "--basins", "*"] if path in (("token", "issue"), ("grant", "add")) else []
         # `backup` asks only before it deletes, which needs no server.
         asks = re.search(r"^ +(-y, )?--yes", commands()[path], re.M) and path != ("backup",)
         arguments += ["--yes"] if asks else []

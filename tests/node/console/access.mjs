@@ -88,6 +88,7 @@ browserTest("a network policy is created, bound to a token, and deleted", async 
   await page.open("/tokens");
   await page.button("Issue token").click();
   await page.field("ID").fill("bound");
+  await page.field("Basins").selectOption("all");
   await page.getByText("Limit the network").click();
   await page.field("Network policy").fill("office");
   await page.submit();
@@ -136,6 +137,7 @@ browserTest("a token can be limited to consuming in some groups", async (page) =
   await page.open("/tokens");
   await page.button("Issue token").click();
   await page.field("ID").fill("consumer");
+  await page.field("Basins").selectOption("all");
   await page.getByText("Single operations", { exact: true }).click();
   await page.field("consume-group").check();
   await page.getByText("Consumer groups and transactions").click();
@@ -150,6 +152,7 @@ browserTest("a token for some streams does not get write access to the account",
   await page.open("/tokens");
   await page.button("Issue token").click();
   await page.field("ID").fill("team-a");
+  await page.field("Basins").selectOption("all");
   await page.field("Streams").selectOption("prefix");
   await page.field("Streams: prefix").fill("team-a.");
   await page.field("Manage whole basins, tokens and policies").check();

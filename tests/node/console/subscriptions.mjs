@@ -239,6 +239,7 @@ browserTest("tokens and grants can name consumers", async (page) => {
   await page.open("/tokens");
   await page.button("Issue token").click();
   await page.field("ID").fill("indexer");
+  await page.field("Basins").selectOption("all");
   await page.getByText("Single operations", { exact: true }).click();
   await page.field("consume").check();
   await page.getByText("Subscriptions", { exact: true }).click();

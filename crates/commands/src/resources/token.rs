@@ -57,9 +57,9 @@ struct IssueArgs {
     #[arg(long, conflicts_with_all = ["allow", "basins", "streams", "groups", "transactional_ids", "tokens"])]
     #[arg(conflicts_with_all = ["consumers", "role"])]
     no_scope: bool,
-    /// The basins that the token may use: a name, or a prefix followed by `*`
-    #[arg(long, value_name = "PATTERN", default_value = "*")]
-    basins: String,
+    /// The basins that the token may use: a name, or a prefix followed by `*`. Required unless --no-scope
+    #[arg(long, value_name = "PATTERN")]
+    basins: Option<String>,
     /// The streams that the token may use, in the same form
     #[arg(long, value_name = "PATTERN", default_value = "*")]
     streams: String,
@@ -117,7 +117,7 @@ fn hint_at_scope(error: anyhow::Error) -> anyhow::Error {
     let hint = if message.contains("can pass on `alter-grants`") {
         "--role team-lead with --tokens includes `alter-grants`; omit --tokens, or ask an administrator"
     } else {
-        "a token gets only permissions that its issuer has; --basins and --streams default to `*`"
+        "a token gets only permissions that its issuer has; check --basins and --streams, which defaults to `*`"
     };
     CommandError::new(message).hint(hint).into()
 }
@@ -135,6 +135,10 @@ impl IssueArgs {
     }
 
     fn scope(&self) -> Result<Value, CommandError> {
+        let Some(basins) = &self.basins else {
+            let hint = "name the basins that the token may use, or pass --basins '*' for all of them";
+            return Err(CommandError::new("--basins is required").hint(hint).status(EXIT_USAGE));
+        };
         if self.allows("account-write") && self.streams != EVERYTHING {
             let message = "`account-write` is not limited by --streams: it can delete a basin with all of its streams";
             let hint = "use --role team-lead, or name each operation in --allow, such as `delete-basin`";
@@ -146,7 +150,7 @@ impl IssueArgs {
         }
         let permissions = self.permissions();
         Ok(json!({
-            "basins": resource_set(&self.basins),
+            "basins": resource_set(basins),
             "streams": resource_set(&self.streams),
             "consumers": permissions.consumers.as_deref().map(resource_set),
             "groups": permissions.groups.as_deref().map(resource_set),
@@ -187,7 +191,7 @@ impl IssueArgs {
 
     /// Returns true for `--allow all` on every stream of every basin.
     fn has_full_access(&self) -> bool {
-        self.allows("all") && self.basins == EVERYTHING && self.streams == EVERYTHING
+        self.allows("all") && self.basins.as_deref() == Some(EVERYTHING) && self.streams == EVERYTHING
     }
 
     fn allows(&self, permission: &str) -> bool {

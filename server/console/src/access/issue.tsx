@@ -54,6 +54,9 @@ export function IssueDialog({ close, onIssued }: { close: () => void; onIssued: 
 
 function Fields() {
   const { token, operations } = useIdentity();
+  // Access to all basins must be a choice.
+  const ownBasins = token ? token.scope.basins : { prefix: "" };
+  const basins = ownBasins && "prefix" in ownBasins && !ownBasins.prefix ? { exact: "" } : ownBasins;
   // A token cannot outlive its issuer.
   const daysLeft = token?.expires_at ? (Date.parse(token.expires_at) - Date.now()) / DAY_MS : Infinity;
   const lifetimes: [string, string][] = [
@@ -72,7 +75,7 @@ function Fields() {
       </div>
       <SelectField label="Permissions" name="source" options={SOURCES} onChange={setSource} />
       <fieldset class="stack" hidden={source === "grants"} disabled={source === "grants"}>
-        <NameSetField label="Basins" name="basins" initial={token ? token.scope.basins : all} />
+        <NameSetField label="Basins" name="basins" initial={basins} />
         <NameSetField label="Streams" name="streams" initial={token ? token.scope.streams : all} />
         <OperationGroups />
         <MoreFields title="Single operations">

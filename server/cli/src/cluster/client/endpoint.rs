@@ -65,7 +65,7 @@ impl EndpointClient {
                 Err(error.context(CommandError::new("the cluster is unavailable").hint(NO_QUORUM_HINT)))
             }
             Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::PermissionDenied) => {
-                let hint = "use the root token, or a token from `millrace token issue ID --allow all`";
+                let hint = "use the root token, or a token from `millrace token issue ID --allow all --basins '*'`";
                 Err(error.context(CommandError::new("cannot change the cluster").hint(hint)))
             }
             result => result,
