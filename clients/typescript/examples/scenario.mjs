@@ -184,6 +184,7 @@ async function manage() {
   };
   const changes = {
     revoke: (id) => client.revokeToken(id),
+    "revoke-alone": (id) => client.revokeToken(id, { keepIssued: true }),
     "ensure-basin": (name, plain) => client.basin(name).ensure(plain ? {} : basinConfig),
     "delete-basin": (name) => client.basin(name).delete(),
     ensure: async (name, model) => basin.stream(name).ensure(model && (await basin.stream(model).config())),

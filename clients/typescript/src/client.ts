@@ -70,10 +70,14 @@ export class Client {
     return change(this.#transport, { ...request, signal: options.signal, decode });
   }
 
-  /** Revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated. */
-  async revokeToken(id: string, options?: CallOptions): Promise<void> {
-    const signal = signalOf(options);
-    await remove(this.#transport, `/access-tokens/${segment(id)}`, {}, signal);
+  /**
+   * Revokes an access token, the tokens that it has issued and theirs, and ends their sessions. With `keepIssued`, those
+   * tokens stay valid, as a rotation needs. An attempt with an unknown outcome is not repeated.
+   */
+  async revokeToken(id: string, options: CallOptions & { keepIssued?: boolean } = {}): Promise<void> {
+    const { keepIssued, ...call } = options;
+    const query = keepIssued ? "?keep_issued=true" : "";
+    await remove(this.#transport, `/access-tokens/${segment(id)}${query}`, {}, signalOf(call));
   }
 
   /**

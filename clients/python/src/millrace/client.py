@@ -105,9 +105,17 @@ class Client:
         request = Request("POST", "/access-tokens", {}, json.dumps(fields).encode())
         return await change(self._transports.current(), request, lambda body: str(body["access_token"]))
 
-    async def revoke_token(self, id: str) -> None:
-        """Revokes an access token, and ends its sessions. An attempt with an unknown outcome is not repeated."""
-        await change(self._transports.current(), Request("DELETE", f"/access-tokens/{quote(id)}", {}), ignore)
+    async def revoke_token(self, id: str, *, keep_issued: bool = False) -> None:
+        """Revokes an access token, the tokens that it has issued and theirs, and ends their sessions.
+
+        An attempt with an unknown outcome is not repeated.
+
+        Args:
+            id: The name of the token.
+            keep_issued: If true, the tokens that it has issued stay valid, as a rotation needs.
+        """
+        path = f"/access-tokens/{quote(id)}" + ("?keep_issued=true" if keep_issued else "")
+        await change(self._transports.current(), Request("DELETE", path, {}), ignore)
 
     async def close(self) -> None:
         """Waits until the records of all producers are durable, and closes the connections. Other calls then fail.
