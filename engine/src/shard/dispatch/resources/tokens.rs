@@ -14,8 +14,8 @@ use model::token::{ISSUERS_MAX, Issuer, ROOT_ID};
 use model::{AccessToken, Feature, GroupId, Rejected, TokenId, Unavailable};
 
 use crate::event::{LastAdministrator, Reply, ReplyTo, TokenChange};
-use crate::shard::CONTROL_BYTES_MAX;
 use crate::shard::Dispatcher;
+use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
