@@ -74,6 +74,8 @@ impl StreamTable {
     pub(crate) fn set_key_rule(&mut self, id: StreamId, rule: KeyRule) {
         if let Some(stream) = self.get_mut(id) {
             stream.set_key_rule(rule);
+            let level = stream.required_level();
+            self.require(level);
         }
     }
 }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use coordinators::producers::{AbortedList, Producers};
 use model::config::{Cipher, ResolvedStreamConfig};
 use model::consumer::ConsumerId;
+use model::encrypted::KeyRule;
 use model::planted_bugs::planted;
-use model::{BasinId, Command, FencingToken, Holder, Position, StreamId, StreamName};
+use model::{BasinId, Command, Feature, FeatureLevel, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
@@ -162,6 +163,14 @@ impl Stream {
             cipher: self.cipher,
             claimed_by: self.config.claimed_by(),
         }
+    }
+
+    /// Returns the lowest feature level whose rows can hold the stream's key rule and lease.
+    pub(crate) fn required_level(&self) -> FeatureLevel {
+        let level_if = |is_used: bool, feature: Feature| if is_used { feature.level() } else { FeatureLevel::BASE };
+        let has_expired = self.lease.as_ref().is_some_and(|lease| lease.has_expired);
+        level_if(has_expired, Feature::ExclusiveLeases)
+            .max(level_if(self.key_rule() != KeyRule::Any, Feature::KeyChecks))
     }
 
     /// Returns whether the stream has no readable records.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::pool::Usage;
-use model::{BasinId, NamePrefix, StreamId, StreamName};
+use model::{BasinId, FeatureLevel, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
 use self::producers::{ProducerTotals, Senders};
@@ -57,6 +57,8 @@ pub struct StreamTable {
     early_evictions_count: u64,
     /// Storage usage by basin. Invariant: it equals the sum over the streams' indexes.
     pub(crate) usage: BasinUsage,
+    /// The highest [`Stream::required_level`] that any stream has had.
+    pub(crate) required_level: FeatureLevel,
     /// The slots whose rows in a catalog may have changed.
     pub(crate) changed: ChangedKeys<u32>,
 }
@@ -154,6 +156,7 @@ impl StreamTable {
     pub fn insert(&mut self, stream: impl Into<Box<Stream>>) -> &mut Stream {
         let mut stream = stream.into();
         stream.config = self.intern(Arc::clone(&stream.config));
+        self.require(stream.required_level());
         let slot = slot_of(stream.id);
         self.generation = self.generation.max(generation_of(stream.id));
         if self.slots.len() <= slot as usize {
@@ -178,6 +181,11 @@ impl StreamTable {
         cell.insert(stream)
     }
 
+    /// Records that a stream has state of this level.
+    pub(crate) fn require(&mut self, level: FeatureLevel) {
+        self.required_level = self.required_level.max(level);
+    }
+
     /// Loads a stream from a checkpoint into its slot. It appears in the other indexes only after
     /// [`StreamTable::finish_load`].
     ///
@@ -186,6 +194,7 @@ impl StreamTable {
     /// If its slot is taken.
     pub(crate) fn load(&mut self, mut stream: Box<Stream>) {
         stream.config = self.intern(Arc::clone(&stream.config));
+        self.require(stream.required_level());
         self.generation = self.generation.max(generation_of(stream.id));
         let at = slot_of(stream.id) as usize;
         if self.slots.len() <= at {

@@ -52,9 +52,12 @@ impl RowSchedule {
 impl Group {
     /// Returns the level in whose formats the group's state is written.
     ///
-    /// Group 0 uses a level as soon as it has applied its row. A copy with that row is thus always marked with it.
+    /// Group 0 uses a level as soon as it has applied its row. A copy with that row is thus always marked with it. The
+    /// same holds for the streams of any group, because an earlier leader may have activated a level before this node.
     pub(crate) fn feature_level(&self, cx: &Context) -> FeatureLevel {
-        if self.id == GroupId::METADATA { cx.feature_level.max(self.committed_level()) } else { cx.feature_level }
+        let own =
+            if self.id == GroupId::METADATA { self.committed_level() } else { self.applied.streams.required_level };
+        cx.feature_level.max(own)
     }
 
     /// Returns the level in the applied rows of group 0.

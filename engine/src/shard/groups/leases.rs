@@ -88,6 +88,8 @@ impl Group {
     pub(super) fn set_lease(&mut self, id: StreamId, lease: Lease) {
         if let Some(stream) = self.applied.streams.get_mut(id) {
             stream.lease = Some(Box::new(lease));
+            let level = stream.required_level();
+            self.applied.streams.require(level);
         }
     }
 

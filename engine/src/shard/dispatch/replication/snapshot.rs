@@ -59,6 +59,7 @@ impl Dispatcher {
             match self.prepare_snapshot_row(step, slot, as_of, &row) {
                 RowStatus::UpToDate => self.replicator.record_install_progress(),
                 RowStatus::Complete => {
+                    step.groups[slot].applied.streams.require(row.required_level());
                     step.groups.install_snapshot_row(slot, as_of, *row);
                     self.replicator.record_install_progress();
                 }
