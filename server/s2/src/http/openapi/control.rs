@@ -181,7 +181,7 @@ pub(super) fn access_token() -> OperationSpec {
     OperationSpec::new(TOKENS, "revoke_access_token", "Revoke an access token", description)
         .query(api::query::RevokeQuery::parameters())
         .empty_response(204, "The token is revoked.")
-        .errors(&[BadPath, BadQuery, AccessTokenNotFound, Invalid])
+        .errors(&[BadPath, AccessTokenNotFound, Invalid])
 }
 
 pub(super) fn grants(method: &Method) -> OperationSpec {
