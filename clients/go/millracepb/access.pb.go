@@ -349,6 +349,13 @@ type AccessTokenInfo struct {
 	Scope *AccessScope `protobuf:"bytes,4,opt,name=scope,proto3" json:"scope,omitempty"`
 	// The ID of the network policy. It is empty if the token is not bound to one.
 	NetworkPolicy string `protobuf:"bytes,5,opt,name=network_policy,json=networkPolicy,proto3" json:"network_policy,omitempty"`
+	// In a listing: the token that issued this one, the token that issued that, and so on. Revoking any of them revokes
+	// this token. It omits the root token, and tokens that the caller may not list.
+	Issuers []string `protobuf:"bytes,6,rep,name=issuers,proto3" json:"issuers,omitempty"`
+	// Like `issuers`, for those that were revoked with `keep_issued`.
+	RevokedIssuers []string `protobuf:"bytes,7,rep,name=revoked_issuers,json=revokedIssuers,proto3" json:"revoked_issuers,omitempty"`
+	// In a listing: true if the token predates feature level 5, so that it is never revoked together with its issuer.
+	IssuerUnknown bool `protobuf:"varint,8,opt,name=issuer_unknown,json=issuerUnknown,proto3" json:"issuer_unknown,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -416,6 +423,27 @@ func (x *AccessTokenInfo) GetNetworkPolicy() string {
 		return x.NetworkPolicy
 	}
 	return ""
+}
+
+func (x *AccessTokenInfo) GetIssuers() []string {
+	if x != nil {
+		return x.Issuers
+	}
+	return nil
+}
+
+func (x *AccessTokenInfo) GetRevokedIssuers() []string {
+	if x != nil {
+		return x.RevokedIssuers
+	}
+	return nil
+}
+
+func (x *AccessTokenInfo) GetIssuerUnknown() bool {
+	if x != nil {
+		return x.IssuerUnknown
+	}
+	return false
 }
 
 // Operations, and the resources on which they are permitted. An absent set matches no name.
@@ -899,7 +927,9 @@ func (x *IssueAccessTokenResponse) GetAccessToken() string {
 type RevokeAccessTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the token.
-	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// If true, the tokens that the token has issued stay valid, as a rotation needs.
+	KeepIssued    bool `protobuf:"varint,2,opt,name=keep_issued,json=keepIssued,proto3" json:"keep_issued,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -939,6 +969,13 @@ func (x *RevokeAccessTokenRequest) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *RevokeAccessTokenRequest) GetKeepIssued() bool {
+	if x != nil {
+		return x.KeepIssued
+	}
+	return false
 }
 
 // The response of RevokeAccessToken.
@@ -1828,14 +1865,17 @@ const file_millrace_v1_access_proto_rawDesc = "" +
 	"\x06stream\x18\x03 \x01(\v2\x16.millrace.v1.ReadWriteR\x06stream\"5\n" +
 	"\tReadWrite\x12\x12\n" +
 	"\x04read\x18\x01 \x01(\bR\x04read\x12\x14\n" +
-	"\x05write\x18\x02 \x01(\bR\x05write\"\xdb\x01\n" +
+	"\x05write\x18\x02 \x01(\bR\x05write\"\xc5\x02\n" +
 	"\x0fAccessTokenInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\"\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\x04H\x00R\texpiresAt\x88\x01\x01\x12.\n" +
 	"\x13auto_prefix_streams\x18\x03 \x01(\bR\x11autoPrefixStreams\x12.\n" +
 	"\x05scope\x18\x04 \x01(\v2\x18.millrace.v1.AccessScopeR\x05scope\x12%\n" +
-	"\x0enetwork_policy\x18\x05 \x01(\tR\rnetworkPolicyB\r\n" +
+	"\x0enetwork_policy\x18\x05 \x01(\tR\rnetworkPolicy\x12\x18\n" +
+	"\aissuers\x18\x06 \x03(\tR\aissuers\x12'\n" +
+	"\x0frevoked_issuers\x18\a \x03(\tR\x0erevokedIssuers\x12%\n" +
+	"\x0eissuer_unknown\x18\b \x01(\bR\rissuerUnknownB\r\n" +
 	"\v_expires_at\"\xea\x02\n" +
 	"\x05Grant\x12\x10\n" +
 	"\x03ops\x18\x01 \x03(\tR\x03ops\x120\n" +
@@ -1873,9 +1913,11 @@ const file_millrace_v1_access_proto_rawDesc = "" +
 	"\x11allow_empty_scope\x18\x06 \x01(\bR\x0fallowEmptyScopeB\r\n" +
 	"\v_expires_at\"=\n" +
 	"\x18IssueAccessTokenResponse\x12!\n" +
-	"\faccess_token\x18\x01 \x01(\tR\vaccessToken\"*\n" +
+	"\faccess_token\x18\x01 \x01(\tR\vaccessToken\"K\n" +
 	"\x18RevokeAccessTokenRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\x1b\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
+	"\vkeep_issued\x18\x02 \x01(\bR\n" +
+	"keepIssued\"\x1b\n" +
 	"\x19RevokeAccessTokenResponse\"h\n" +
 	"\x17ListAccessTokensRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1f\n" +

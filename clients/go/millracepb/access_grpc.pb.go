@@ -33,7 +33,8 @@ type AccessTokenServiceClient interface {
 	// Issues a token, which cannot have more permissions or a later expiry than the caller's. Needs the operation
 	// `issue-access-token`.
 	IssueAccessToken(ctx context.Context, in *IssueAccessTokenRequest, opts ...grpc.CallOption) (*IssueAccessTokenResponse, error)
-	// Revokes a token at once, and ends its sessions. Needs the operation `revoke-access-token`.
+	// Revokes a token at once, with the tokens that it has issued and theirs, and ends their sessions. Needs the
+	// operation `revoke-access-token`.
 	RevokeAccessToken(ctx context.Context, in *RevokeAccessTokenRequest, opts ...grpc.CallOption) (*RevokeAccessTokenResponse, error)
 	// Lists the tokens in the caller's scope, ordered by ID. Needs the operation `list-access-tokens`.
 	ListAccessTokens(ctx context.Context, in *ListAccessTokensRequest, opts ...grpc.CallOption) (*ListAccessTokensResponse, error)
@@ -86,7 +87,8 @@ type AccessTokenServiceServer interface {
 	// Issues a token, which cannot have more permissions or a later expiry than the caller's. Needs the operation
 	// `issue-access-token`.
 	IssueAccessToken(context.Context, *IssueAccessTokenRequest) (*IssueAccessTokenResponse, error)
-	// Revokes a token at once, and ends its sessions. Needs the operation `revoke-access-token`.
+	// Revokes a token at once, with the tokens that it has issued and theirs, and ends their sessions. Needs the
+	// operation `revoke-access-token`.
 	RevokeAccessToken(context.Context, *RevokeAccessTokenRequest) (*RevokeAccessTokenResponse, error)
 	// Lists the tokens in the caller's scope, ordered by ID. Needs the operation `list-access-tokens`.
 	ListAccessTokens(context.Context, *ListAccessTokensRequest) (*ListAccessTokensResponse, error)

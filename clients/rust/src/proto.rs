@@ -90,6 +90,16 @@ pub struct AccessTokenInfo {
     /// The ID of the network policy. It is empty if the token is not bound to one.
     #[prost(string, tag = "5")]
     pub network_policy: ::prost::alloc::string::String,
+    /// In a listing: the token that issued this one, the token that issued that, and so on. Revoking any of them revokes
+    /// this token. It omits the root token, and tokens that the caller may not list.
+    #[prost(string, repeated, tag = "6")]
+    pub issuers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Like `issuers`, for those that were revoked with `keep_issued`.
+    #[prost(string, repeated, tag = "7")]
+    pub revoked_issuers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// In a listing: true if the token predates feature level 5, so that it is never revoked together with its issuer.
+    #[prost(bool, tag = "8")]
+    pub issuer_unknown: bool,
 }
 /// Operations, and the resources on which they are permitted. An absent set matches no name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -199,6 +209,9 @@ pub struct RevokeAccessTokenRequest {
     /// The ID of the token.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
+    /// If true, the tokens that the token has issued stay valid, as a rotation needs.
+    #[prost(bool, tag = "2")]
+    pub keep_issued: bool,
 }
 /// The response of RevokeAccessToken.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -435,7 +448,8 @@ pub mod access_token_service_client {
             req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AccessTokenService", "IssueAccessToken"));
             self.inner.unary(req, path, codec).await
         }
-        /// Revokes a token at once, and ends its sessions. Needs the operation `revoke-access-token`.
+        /// Revokes a token at once, with the tokens that it has issued and theirs, and ends their sessions. Needs the
+        /// operation `revoke-access-token`.
         pub async fn revoke_access_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeAccessTokenRequest>,
@@ -2472,6 +2486,10 @@ pub struct BasinConfig {
     /// If true, a read or tail check of a stream that does not exist creates it. The default is false.
     #[prost(bool, optional, tag = "4")]
     pub create_stream_on_read: ::core::option::Option<bool>,
+    /// If true, new encrypted streams accept other keys than that of their first record. The default is false, but an
+    /// existing basin keeps its value if this is absent.
+    #[prost(bool, optional, tag = "5")]
+    pub allow_multiple_keys: ::core::option::Option<bool>,
 }
 /// The source of the timestamps of records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -3215,7 +3233,7 @@ pub mod error_detail {
         /// For `unwritten`: the stream's tail.
         #[prost(message, tag = "7")]
         Tail(super::Position),
-        /// For `lease_held`: the lease of the current holder.
+        /// For an acquisition that fails with `lease_held`: the lease of the current holder.
         #[prost(message, tag = "8")]
         Lease(super::Lease),
     }
@@ -4177,7 +4195,8 @@ pub struct AppendRequest {
     /// If present, the append fails with `seq_num_mismatch` unless the first record would get this sequence number.
     #[prost(uint64, optional, tag = "2")]
     pub match_seq_num: ::core::option::Option<u64>,
-    /// If present, the append fails with `fencing_token_mismatch` unless this is the stream's fencing token.
+    /// If present, the append fails with `fencing_token_mismatch` unless this is the stream's fencing token. If absent,
+    /// records other than commands fail with `lease_held` while the stream's lease is held.
     #[prost(string, optional, tag = "3")]
     pub fencing_token: ::core::option::Option<::prost::alloc::string::String>,
     /// The name of the basin. In a session, only the first request needs it.
