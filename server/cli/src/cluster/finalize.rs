@@ -5,7 +5,7 @@ use cluster::finalization::FinalizationPlan;
 use cluster::finalization::expiring::Expiring;
 use cluster::operator::{Finalize, PlanFinalization};
 use commands::ConnectionArgs;
-use commands::duration::format_seconds;
+use commands::duration::Period;
 use commands::output::{self, CommandError, OutputArgs, Table, confirm, escape};
 use engine::driver::supported_level;
 use serde_json::json;
@@ -52,7 +52,7 @@ fn describe_expiring(Expiring { listed, more_count }: &Expiring) -> String {
     let mut table = Table::new(&["BASIN", "TOPIC", "RETENTION"]);
     for resource in listed {
         let topic = resource.topic.as_deref().unwrap_or("-").to_owned();
-        table.row(vec![resource.basin.clone(), topic, format_seconds(resource.retention_secs)]);
+        table.row(vec![resource.basin.clone(), topic, Period::from_secs(resource.retention_secs).to_string()]);
     }
     let more = if *more_count > 0 { format!("\nand {more_count} more") } else { String::new() };
     format!(
