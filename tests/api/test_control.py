@@ -249,8 +249,7 @@ def test_the_body_of_a_put_without_a_content_type_is_applied(account):
 def test_change_of_an_incarnation_spares_a_stream_that_was_created_again(stream):
     old = stream.incarnation()
     assert stream.send("DELETE", old).status == 202
-    create = lambda: stream.basin.send("POST", "/streams", {"stream": stream.name}).status == 201
-    wait_until(create, "the name is free")
+    wait_until(lambda: stream.basin.send("POST", "/streams", {"stream": stream.name}).status == 201, "a free name")
     shorter = {"retention_policy": {"age": 5}}
     assert stream.send("PATCH", old, shorter).code == stream.send("DELETE", old).code == "resource_already_exists"
     assert stream.send("GET").json()["retention_policy"] != {"age": 5}
