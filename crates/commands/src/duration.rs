@@ -134,7 +134,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
 }
 
 /// Formats a time in the largest unit that divides it, as the flags accept it.
-pub(crate) fn format_seconds(secs: u64) -> String {
+#[must_use]
+pub fn format_seconds(secs: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let (unit_secs, unit) =
         units.into_iter().find(|(unit_secs, _)| secs.is_multiple_of(*unit_secs)).unwrap_or((1, "s"));

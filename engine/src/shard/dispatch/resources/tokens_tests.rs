@@ -86,8 +86,10 @@ fn tokens_outlive_crashes_and_checkpoints() {
     rig.request(issue(token("d", Some(1))));
     let (rig, _) = Rig::recover(rig.disk).expect("intact");
     assert_eq!(ids(&rig), ["c", "d"]);
-    assert_eq!(rig.shard.groups.metadata().applied.tokens.get(&id("c")), Some(&token("c", None)));
-    assert_eq!(rig.shard.groups.metadata().applied.tokens.get(&id("d")), Some(&token("d", Some(1))));
+    for sent in [token("c", None), token("d", Some(1))] {
+        let expected = AccessToken { issued_by: Some(Vec::new()), ..AccessToken::clone(&sent) };
+        assert_eq!(*stored(&rig, sent.id.as_str()), expected);
+    }
 }
 
 #[test]
@@ -122,7 +124,7 @@ fn revoked_or_expired_token_cannot_issue_tokens() {
     rig.request(issue(Arc::clone(&issuer)));
     assert!(matches!(rig.request(child("before", &issuer)), Reply::Done));
     // Both requests are pending, so the second one's worker cannot know about the revocation yet.
-    let revoked = rig.send(revoke(id("issuer")));
+    let revoked = rig.send(revoke_alone("issuer"));
     let late = rig.send(child("late", &issuer));
     rig.settle();
     assert!(matches!(rig.replies[&revoked], Reply::Done));
@@ -176,10 +178,9 @@ fn issue_by(rig: &Rig, issuer: &str, name: &str) -> Op {
     Op::IssueToken { token: token(name, None), issuer: Some(stored(rig, issuer)) }
 }
 
-/// Returns a shard with the latest formats, in which each of these tokens has issued the next.
+/// Returns a shard in which each of these tokens has issued the next.
 fn rig_with_chain(names: &[&str]) -> Rig {
     let mut rig = Rig::new();
-    rig.step(crate::event::Event::FeatureLevel(model::FeatureLevel::LATEST));
     rig.request(issue(token(names[0], None)));
     for pair in names.windows(2) {
         assert!(matches!(rig.request(issue_by(&rig, pair[0], pair[1])), Reply::Done));
