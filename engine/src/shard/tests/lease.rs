@@ -284,10 +284,11 @@ fn append_without_a_token_logs_the_expiry_ahead_of_the_timer() {
 #[test]
 fn retry_of_a_stored_batch_is_acknowledged_during_a_lease() {
     let (mut rig, _) = run_command(Rig::new(), "create");
-    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 0");
+    rig.append("s", &[b"first"]);
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 1");
     (rig, _) = run_command(rig, "acquire a 5000 ta");
-    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 0");
-    assert_eq!(describe(rig.request(Op::Append(writers::numbered(1)))), "refused for a #2 for 5000 of 5000");
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(0)))), "at 1");
+    assert_eq!(describe(rig.request(Op::Append(writers::numbered(1)))), "refused for a #3 for 5000 of 5000");
 }
 
 #[test]
