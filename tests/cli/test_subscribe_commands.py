@@ -12,6 +12,7 @@ import subprocess
 import pytest
 
 from harness.commands.client_command import SECONDS_MAX, Cli, address, read_line
+from harness.faults.client_proxies import after_first_response, scripted_proxy, trimmed_event
 from harness.protocols import raw_http
 from harness.protocols.raw_subscription import Subscription, commit
 from harness.servers.millrace_process import Millrace, wait_until
@@ -151,14 +152,17 @@ def test_trimmed_records_are_reported(tmp_path, driver):
     assert f"records 0 to 1 were removed from {address(stream)}" in done.stderr.decode()
 
 
-def test_unnamed_subscription_continues_after_trimmed_records_only_on_request(cli, basin):
-    stream = basin.create_stream()
-    with subscribed(cli, basin.name) as strict, subscribed(cli, basin.name, "--accept-gaps", "-n", 1) as tolerant:
-        stream.append_records([{"body": "missed"}, raw_http.command("trim", "\0" * 7 + "\1"), {"body": "kept"}])
-        output, error = strict.communicate(timeout=SECONDS_MAX)
-        assert (strict.returncode, output) == (1, b"") and b"records 0 to 0 " in error and b"--accept-gaps" in error
-        output, error = tolerant.communicate(timeout=SECONDS_MAX)
-        assert output.decode() == f"{stream.name}\tkept\n" and b"were removed" in error
+@pytest.mark.ci
+@pytest.mark.standalone
+def test_unnamed_subscription_continues_after_trimmed_records_only_on_request(basin):
+    with scripted_proxy("rust", basin.target, Subscribe=[after_first_response(trimmed_event)] * 2) as proxy:
+        cli = Cli(proxy.target)
+        error = cli.error("subscribe", basin.name)
+        assert "records 3 to 4 of stream `s`" in error and "--accept-gaps" in error
+        with subscribed(cli, basin.name, "--accept-gaps") as process:
+            assert b"records 3 to 4 were removed" in read_line(process.stderr)
+            process.terminate()
+            assert process.wait(SECONDS_MAX) == 0
 
 
 def test_stream_with_another_key_is_reported_and_the_others_continue(cli, target, basin):

@@ -23,6 +23,7 @@ from harness.faults.client_proxies import (
     refusal,
     scripted_proxy,
     too_large_proxy,
+    trimmed_event,
 )
 from harness.protocols import raw_http
 from harness.protocols.raw_http import proto_bytes_field
@@ -254,12 +255,9 @@ def test_reader_fails_if_the_place_where_it_resumes_is_trimmed(start, scripted, 
 
 
 @pytest.mark.rule("Gaps")
-def test_unnamed_subscription_fails_at_trimmed_records(program, account):
-    stream = account.create_basin().create_stream()
-    with Scenario(program, "subscribe", account.target, "--basin", stream.basin.name, *PATIENT) as subscriber:
-        subscriber.wait_for_lines(1)
-        stream.append_records([{"body": "missed"}, raw_http.command("trim", "\0" * 7 + "\1")])
-        assert subscriber.error() == ("no_effect", "records_removed")
+def test_unnamed_subscription_fails_at_trimmed_records(start, scripted):
+    subscriber = start("subscribe", scripted(Subscribe=[after_first_response(trimmed_event)]).target)
+    assert subscriber.error() == ("no_effect", "records_removed")
 
 
 @pytest.mark.full

@@ -436,6 +436,16 @@ def after_first_response(step):
     return both
 
 
+def trimmed_event(context, forward):
+    """A step of a subscription that reports the records 3 and 4 of the stream `s` as trimmed, and then continues."""
+    if isinstance(context, _HttpCall):
+        fields = {"stream": "s", "stream_id": "1", "start_seq_num": 3, "end_seq_num": 5}
+        yield f"event: trimmed\ndata: {json.dumps(fields)}\n\n".encode()
+    else:
+        yield proto_bytes_field(1, b"s") + number(2, 1) + proto_bytes_field(5, number(1, 3) + number(2, 5))
+    yield from forward()
+
+
 def end_of_call(*_):
     """A step that ends the call with the status OK."""
     return []

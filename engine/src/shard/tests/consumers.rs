@@ -353,8 +353,21 @@ fn a_read_reports_the_trim_point_on_request_or_if_it_has_missed_records() {
     appended(rig.request(Op::Append(append_op("s", command("trim", &3_u64.to_be_bytes())))));
     for (reports_trim_point, from_seq_num, expected) in [(true, 3, 3), (false, 3, 0), (false, 2, 3)] {
         let limits = ReadLimits { reports_trim_point, ..ReadLimits::default() };
-        let reply = rig.request(Op::Follow(Follow { target: target("s"), from_seq_num, limits }));
+        let reply = rig.request(Op::Read(Read::new(target("s"), ReadStart::SeqNum(from_seq_num), limits)));
         let Reply::Read(read) = reply else { panic!("{reply:?}") };
         assert_eq!(read.trim_point, expected);
+    }
+}
+
+#[test]
+fn a_session_misses_trimmed_records_only_after_the_grace_period() {
+    let mut rig = Rig::new();
+    append(&mut rig, "s", 5);
+    appended(rig.request(Op::Append(append_op("s", command("trim", &3_u64.to_be_bytes())))));
+    for expected in [0, 3] {
+        let reply = rig.request(Op::Read(Read::continuation(target("s"), 1, ReadLimits::default())));
+        let Reply::Read(read) = reply else { panic!("{reply:?}") };
+        assert_eq!(read.trim_point, expected);
+        rig.advance_time(11_000);
     }
 }

@@ -54,8 +54,8 @@ fn a_plain_read_misses_nothing_if_only_skipped_numbers_are_trimmed() {
     let mut rig = behind_across_a_skip();
     appended(rig.request(Op::Append(append_op("s", command("trim", &(SKIP + 2).to_be_bytes())))));
     for (from_seq_num, expected) in [(1, SKIP + 2), (2, 0), (SKIP, 0)] {
-        let follow = Follow { target: target("s"), from_seq_num, limits: ReadLimits::default() };
-        let reply = rig.request(Op::Follow(follow));
+        let read = Read::new(target("s"), ReadStart::SeqNum(from_seq_num), ReadLimits::default());
+        let reply = rig.request(Op::Read(read));
         let Reply::Read(read) = reply else { panic!("{reply:?}") };
         assert_eq!((read.trim_point, read.next_seq_num), (expected, SKIP + 6));
     }
