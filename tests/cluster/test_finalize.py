@@ -10,6 +10,7 @@ import subprocess
 import pytest
 from harness.checks.acknowledged_records import Acknowledged
 from harness.commands.backups import back_up, finish, restore, spawn, spawn_backup, succeeded
+from harness.commands.client_command import Cli
 from harness.protocols import raw_http
 from harness.servers.millrace_cluster import Cluster, RetryingBasin
 from harness.servers.millrace_drives import DriveServer, fingerprint
@@ -65,6 +66,24 @@ def use_feature(node):
 
 def finalize_with_tier(server):
     wait_until(lambda: not succeeded(finalize(server, "--yes"))["warnings"], "the tier has the level", 120)
+
+
+def test_a_token_from_before_the_finalization_has_no_known_issuer(tmp_path, driver):
+    def issue(name, *flags):
+        return Cli(server.target).text("token", "issue", name, "--allow=all", "--basins=*", *flags).strip()
+
+    with install(Millrace(tmp_path / "data", driver, ARGUMENTS), EARLIER) as server:
+        assert server.terminate() == 0
+        install(server, THIS).start()
+        as_lead = f"--token={issue('lead')}"
+        issue("early", as_lead)
+        succeeded(finalize(server, "--yes"))
+        issue("late", as_lead)
+        cli = Cli(server.target)
+        notes = cli.run("token", "revoke", "lead", "--yes").stderr.decode()
+        assert "by its tokens: late\n" in notes and "with no known issuer, which may be lead: early\n" in notes
+        server.kill()
+        assert [token["id"] for token in Cli(server.start().target).json("token", "list")] == ["early"]
 
 
 @pytest.mark.smoke

@@ -122,6 +122,19 @@ def test_reading_needs_its_own_operation(server):
             assert grpc(server, f"RecordService/{method}", "changes", secret).status == code
 
 
+def test_a_revocation_records_what_became_of_the_issued_tokens(server):
+    def revoke(query):
+        issuer_id, secret = issue(server)
+        child = {"id": unique("child"), "scope": EVERYTHING}
+        assert server.basin(token=secret).send("POST", "/access-tokens", child).status == 201
+        assert server.basin().send("DELETE", f"/access-tokens/{issuer_id}{query}").status == 204
+        return child["id"], await_event(server, "changes", operation="revoke-access-token", token=issuer_id)["details"]
+
+    child_id, details = revoke("")
+    assert details == {"also_revoked": [child_id], "also_revoked_count": 1}
+    assert revoke("?keep_issued=true")[1] == {"keep_issued": True}
+
+
 def test_a_flood_of_denials_is_counted_in_few_records_and_log_lines(server):
     token_id, secret = issue(server, {"streams": {"exact": "mine"}})
     client = server.basin(create_basin(server), secret)
