@@ -124,7 +124,7 @@ def test_reading_needs_its_own_operation(server):
 
 def test_a_revocation_records_what_became_of_the_issued_tokens(server):
     def revoke(query):
-        issuer_id, secret = issue(server)
+        issuer_id, secret = issue(server, {"access_tokens": {"prefix": ""}, "ops": ["issue-access-token"]})
         child = {"id": unique("child"), "scope": EVERYTHING}
         assert server.basin(token=secret).send("POST", "/access-tokens", child).status == 201
         assert server.basin().send("DELETE", f"/access-tokens/{issuer_id}{query}").status == 204
