@@ -79,9 +79,7 @@ def test_a_returned_event_comes_back_without_a_failure(session):
 def test_a_failed_event_returns_record_by_record_until_it_is_passed(basin):
     append(basin, "s", *map(str, range(1000)))
     with Subscription(basin, consumer="c") as session:
-        # The events grow with the window.
-        while len((failed := session.next())["records"]) < 3:
-            assert session.commit(failed).status == 200
+        failed = session.next_with_records(3)
         assert attempt_of(failed) == 1
         assert session.fail(failed, delay_ms=1).status == 200
         while attempt_of(first := session.next()) == 1:
@@ -117,12 +115,12 @@ def test_only_the_errors_of_a_single_record_are_its_failures(basin, session):
     assert counts == [(2, 0), (3, 1), (4, 1)]
 
 
-def test_a_postponed_batch_isolates_no_record(basin, session):
-    for name, bodies in {"batch": ["good", "busy"], "single": ["busy"]}.items():
-        event = deliver(session, name, *bodies)
-        assert bodies_of(event) == bodies
-        assert session.fail(event, delay_ms=DELAY_MS_MAX).status == 200
-    assert [failure_of(basin, name)["isolated"] for name in ("batch", "single")] == [False, True]
+def test_a_postponed_batch_isolates_no_record(basin):
+    with Subscription(basin, consumer="c") as session:
+        assert session.fail(deliver(session, "single", "busy"), delay_ms=DELAY_MS_MAX).status == 200
+        append(basin, "batch", *map(str, range(1000)))
+        assert session.fail(session.next_with_records(2), delay_ms=DELAY_MS_MAX).status == 200
+        assert [failure_of(basin, name)["isolated"] for name in ("batch", "single")] == [False, True]
 
 
 def test_the_attempt_and_the_default_delay_grow_with_each_failure(basin, session):

@@ -218,9 +218,9 @@ def test_existing_consumer_is_accepted_unless_it_has_another_prefix(cli, basin):
 
 def test_no_skip_is_suggested_while_a_later_record_may_be_the_cause(cli, basin, stream):
     create_consumer(cli, basin)
-    stream.append("good", "busy")
-    with Subscription(basin, consumer="indexer", concurrency=20) as member:
-        assert member.fail(member.next(), delay_ms=3_600_000).status == 200
+    stream.append(*map(str, range(1000)))
+    with Subscription(basin, consumer="indexer") as member:
+        assert member.fail(member.next_with_records(2), delay_ms=3_600_000).status == 200
         done = cli.run("consumer", "lag", f"{basin.name}/indexer")
     assert b"FAILING STREAM" in done.stdout and b"consumer seek" not in done.stderr
 

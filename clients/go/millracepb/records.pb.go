@@ -200,7 +200,8 @@ type AppendRequest struct {
 	Records []*AppendRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
 	// If present, the append fails with `seq_num_mismatch` unless the first record would get this sequence number.
 	MatchSeqNum *uint64 `protobuf:"varint,2,opt,name=match_seq_num,json=matchSeqNum,proto3,oneof" json:"match_seq_num,omitempty"`
-	// If present, the append fails with `fencing_token_mismatch` unless this is the stream's fencing token.
+	// If present, the append fails with `fencing_token_mismatch` unless this is the stream's fencing token. If absent,
+	// records other than commands fail with `lease_held` while the stream's lease is held.
 	FencingToken *string `protobuf:"bytes,3,opt,name=fencing_token,json=fencingToken,proto3,oneof" json:"fencing_token,omitempty"`
 	// The name of the basin. In a session, only the first request needs it.
 	Basin string `protobuf:"bytes,16,opt,name=basin,proto3" json:"basin,omitempty"`

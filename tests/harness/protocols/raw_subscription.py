@@ -85,6 +85,12 @@ class Subscription(raw_http.Conversation):
         assert event["event"] == "batch", event
         return event
 
+    def next_with_records(self, count):
+        """Commits events until the window has grown, and returns the first that has at least `count` records."""
+        while len((event := self.next())["records"]) < count:
+            assert self.commit(event).status == 200
+        return event
+
     def until_heartbeat(self):
         """Returns the events before the next heartbeat, which the server sends after two seconds without any."""
         first = len(self.events)

@@ -104,11 +104,11 @@ browserTest("a consumer is created, shows its lag and its member, and is deleted
 });
 
 /** Creates a consumer `indexer`, whose member fails the stream `bad`. The stream `busy` is further behind. */
-async function newFailingConsumer(reason, batch = [{ body: "poison" }]) {
+async function newFailingConsumer(reason) {
   const { basin, append } = await newStream({ name: "bad" });
   const call = (method, path, body) => api(method, `/consumers${path}`, body, { "s2-basin": basin });
   await call("POST", "", { consumer: "indexer", start: "now" });
-  await append(batch);
+  await append([{ body: "poison" }]);
   const headers = { authorization: `Bearer ${rootToken}`, "s2-basin": basin };
   const session = await fetch(`${target}/v1/subscription?consumer=indexer&member_name=pod-1`, { headers });
   const reader = session.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -158,7 +158,10 @@ browserTest("a failing stream comes first, and its record is skipped after a con
 });
 
 browserTest("a record cannot be skipped while a later one of its batch may be the cause", async (page) => {
-  const { view, close } = await newFailingConsumer("busy", [{ body: "good" }, { body: "postponed" }]);
+  const { call, view, close } = await newFailingConsumer("busy");
+  const json = await call("GET", "/indexer/streams");
+  json.streams[0].failure.isolated = false;
+  await page.route("**/v1/consumers/indexer/streams*", (route) => route.fulfill({ json }));
   await page.open(view);
   await page.sees("A later record may be the cause");
   assert.ok(await page.button("Skip record").isDisabled());

@@ -487,8 +487,6 @@ pub struct ReadRequest {
     pub until: ::core::option::Option<u64>,
     #[prost(uint32, optional, tag = "11")]
     pub wait_secs: ::core::option::Option<u32>,
-    #[prost(bool, tag = "12")]
-    pub fail_on_gap: bool,
     #[prost(oneof = "read_request::Start", tags = "4, 5, 6")]
     pub start: ::core::option::Option<read_request::Start>,
 }
