@@ -234,7 +234,9 @@ def test_basins(api, get, refusal):
     assert from_message(changed.config) == expected
 
     assert [from_message(api.EnsureBasin(basin=name))["result"] for _ in range(2)] == ["updated", "noop"]
-    assert from_message(api.GetBasin(basin=name)) == {}
+    ensured = api.GetBasin(basin=name).config
+    assert from_message(ensured) == {"stream_cipher": "aes-256-gcm"}
+    assert ensured.default_stream_config.retention_policy.HasField("infinite")
     api.DeleteBasin(basin=name)
     assert all(basin.HasField("deleted_at") for basin in api.ListBasins(prefix=name).basins)
 

@@ -1,5 +1,6 @@
 """Tests that only a named limit removes records, and the setting `default-retention`."""
 
+import contextlib
 import json
 import subprocess
 
@@ -97,29 +98,29 @@ def test_a_restart_without_the_earlier_values_shortens_no_retention(tmp_path, dr
     """The init file and the audit log apply their configurations at every start."""
     init_file = tmp_path / "resources.json"
     init_file.write_text(json.dumps({"basins": [{"name": "init-basin", "streams": [{"name": "ledger"}]}]}))
-    arguments = ["--init-file", str(init_file), "--default-retention", "1h", "--audit-log"]
-    server = Millrace(tmp_path / "data", driver, [*arguments, "--audit-retention", "3650d"])
+    server = Millrace(tmp_path / "data", driver)
 
-    def audit_retention_after_a_change():
-        """The audit log has applied its configuration once it has recorded a change."""
-        name = raw_http.Account(server.target).create_basin().name
-        changes = raw_http.Basin(server.target, "millrace-audit").stream("changes")
-        wait_until(lambda: name.encode() in changes.read(seq_num=0).body, "the change is recorded")
-        return changes.send("GET").json()["retention_policy"]
+    @contextlib.contextmanager
+    def running(*arguments):
+        server.arguments = ["--init-file", str(init_file), "--default-retention", "1h", "--audit-log", *arguments]
+        with server:
+            # The audit log has applied its configuration once it has recorded a change.
+            name = raw_http.Account(server.target).create_basin().name
+            changes = raw_http.Basin(server.target, "millrace-audit").stream("changes")
+            wait_until(lambda: name.encode() in changes.read(seq_num=0).body, "the change is recorded")
+            yield raw_http.Basin(server.target, "init-basin")
+            server.terminate()
 
-    with server:
-        basin = raw_http.Basin(server.target, "init-basin")
+    with running("--audit-retention", "3650d") as basin:
         basin.stream("ledger").send("PATCH", value=FOREVER)
         change = {"stream_cipher": "aegis-256", "default_stream_config": SEVEN_DAYS}
         config = basin.send("PATCH", "/basins/init-basin", change).json()
-        assert audit_retention_after_a_change() == {"age": 3650 * 86400}
-        server.terminate()
-    server.arguments = arguments
-    with server:
-        basin = raw_http.Basin(server.target, "init-basin")
+    with running() as basin:
         assert retention_of(basin.stream("ledger")) == FOREVER
         assert basin.send("GET", "/basins/init-basin").json() == config
-        assert audit_retention_after_a_change() == {"age": 3650 * 86400}
+    assert "a PUT replaced" not in server.log()
+    with running("--audit-retention", "3649d"):
+        wait_until(lambda: "shortened its retention" in server.log(), "the audit log still had its 3650 days")
 
 
 def retention_of(stream):

@@ -5,7 +5,7 @@ import re
 import shlex
 
 import pytest
-from confluent_kafka.admin import ConfigResource
+from confluent_kafka.admin import ConfigResource, NewTopic
 
 from deployment import eventually
 from harness.kafka.kafka_clients import DEFAULT_BASIN
@@ -25,9 +25,10 @@ def create(deployment, name):
         basin = raw_http.Account(node.target).create_basin({"default_stream_config": defaults}, f"{name}-{suffix}")
         basin.create_stream(name="default")
         basin.create_stream({"retention_policy": FOR_EVER}, "explicit")
-    kafka = deployment.kafka(deployment.nodes)
-    kafka.create_topic(name=f"{name}-default")
-    kafka.create_topic(name=f"{name}-explicit", config={"retention.ms": str(MONTH["age"] * 1000)})
+    admin = deployment.kafka([node]).admin()
+    explicit = NewTopic(f"{name}-explicit", 1, config={"retention.ms": str(MONTH["age"] * 1000)})
+    for creation in admin.create_topics([NewTopic(f"{name}-default", 1), explicit]).values():
+        creation.result(60)
 
 
 def check(deployment, name, default):
@@ -71,7 +72,7 @@ def test_existing_basins_streams_and_topics_keep_their_retention(deployment, gui
 
     install(deployment, NEW, [first])
     create(deployment, "during")
-    assert "default-retention" not in json.dumps(deployment.status()), "the nodes agree on the setting"
+    assert "different values" not in json.dumps(deployment.status()), "the versions agree on their defaults"
     for name in ("before", "during"):
         explicit = raw_http.Basin(first.target, f"{name}-explicit")
         assert explicit.send("PUT", f"/basins/{explicit.name}").headers["s2-provision-result"] == "noop"
