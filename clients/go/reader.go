@@ -7,6 +7,7 @@ import (
 	"math"
 	"time"
 
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"millrace.example/clients/go/millracepb"
@@ -66,6 +67,10 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 			yield(Record{}, failure)
 			return
 		}
+		ctx := ctx
+		if !options.AcceptGaps {
+			ctx = metadata.AppendToOutgoingContext(ctx, "millrace-fail-on-gap", "1")
+		}
 		r := &reader{route: s.route, request: s.readRequest(options, location), yield: yield}
 		r.retries = s.route.client.newRetrier(readSilenceMax)
 		r.retries.leavesSuspects = true
@@ -94,7 +99,6 @@ func (s *Stream) Read(ctx context.Context, options ReadOptions) iter.Seq2[Record
 func (s *Stream) readRequest(options ReadOptions, location *millracepb.LocateResponse) *millracepb.ReadRequest {
 	request := &millracepb.ReadRequest{Basin: s.basin, Stream: s.name, StreamId: location.StreamId}
 	request.WaitSecs = new(uint32)
-	request.FailOnGap = !options.AcceptGaps
 	tail, start := newPosition(location.Tail), options.Start
 	wantsAll := start == FromSeqNum(0) || start.kind == startBeforeTail && start.value >= tail.SeqNum
 	switch {

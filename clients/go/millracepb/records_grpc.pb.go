@@ -42,6 +42,9 @@ const (
 //   - `s2-stream-config`: a configuration in JSON, used only if the call creates the stream.
 //   - `millrace-routed`: `1` if the client chose this node because it is the leader. The cluster moves leaders towards
 //     their other clients.
+//   - `millrace-fail-on-gap`: `1` if a read must fail with `records_removed` instead of passing records that were
+//     trimmed, have expired or are marked as lost. That applies to a start at `seq_num`, and to any read once it has
+//     started.
 type RecordServiceClient interface {
 	// Appends one batch atomically, and responds once a quorum has synced it. Needs the operation `append`, or `trim` or
 	// `fence` for a command record.
@@ -188,6 +191,9 @@ func (c *recordServiceClient) Ping(ctx context.Context, in *PingRequest, opts ..
 //   - `s2-stream-config`: a configuration in JSON, used only if the call creates the stream.
 //   - `millrace-routed`: `1` if the client chose this node because it is the leader. The cluster moves leaders towards
 //     their other clients.
+//   - `millrace-fail-on-gap`: `1` if a read must fail with `records_removed` instead of passing records that were
+//     trimmed, have expired or are marked as lost. That applies to a start at `seq_num`, and to any read once it has
+//     started.
 type RecordServiceServer interface {
 	// Appends one batch atomically, and responds once a quorum has synced it. Needs the operation `append`, or `trim` or
 	// `fence` for a command record.

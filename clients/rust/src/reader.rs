@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt as _};
+use http::HeaderValue;
 use tonic::Streaming;
 
 use crate::caller::{Attempts, Idempotency};
@@ -129,8 +130,7 @@ impl ReadOptions {
         let Self { clamp, count, bytes, until, .. } = *self;
         let basin = target.basin.clone();
         let stream = target.stream.clone();
-        let fail_on_gap = !self.accept_gaps;
-        ReadRequest { basin, stream, stream_id, start, clamp, count, bytes, until, wait_secs, fail_on_gap }
+        ReadRequest { basin, stream, stream_id, start, clamp, count, bytes, until, wait_secs }
     }
 
     /// Replaces a start that depends on the tail, because the tail moves between attempts.
@@ -195,7 +195,7 @@ pub(crate) async fn read(target: &Target, mut options: ReadOptions) -> Result<Re
         options.fix_start(location);
         stream_id = location.stream_id;
     }
-    let mut attempts = read_attempts(target, wait);
+    let mut attempts = read_attempts(target, &options, wait);
     let rpc = |channel, request| async move { service(channel).read(request).await };
     let response = attempts.call(options.request(target, stream_id), rpc).await?;
     attempts.record_leader(&response.leader);
@@ -224,7 +224,7 @@ pub struct Reader {
 
 impl Reader {
     pub(crate) fn new(target: Target, remaining: ReadOptions) -> Self {
-        let attempts = read_attempts(&target, Duration::ZERO);
+        let attempts = read_attempts(&target, &remaining, Duration::ZERO);
         let state = Box::new(ReaderState { target, attempts, remaining, stream_id: 0, session: None });
         let batches = stream::try_unfold(state, |mut state| async move {
             let batch = state.next().await.map_err(|error| error.with_outcome(Outcome::NoEffect))?;
@@ -332,8 +332,12 @@ impl ReaderState {
 }
 
 /// Starts a read whose server may wait for `wait` without sending a heartbeat.
-fn read_attempts(target: &Target, wait: Duration) -> Attempts {
-    target.caller.attempts(Idempotency::ReadOnly).with_timeout(wait + SILENCE_MAX).with_transfer(Transfer::Download)
+fn read_attempts(target: &Target, options: &ReadOptions, wait: Duration) -> Attempts {
+    let mut caller = target.caller.clone();
+    if !options.accept_gaps {
+        caller.headers.insert("millrace-fail-on-gap", HeaderValue::from_static("1"));
+    }
+    caller.attempts(Idempotency::ReadOnly).with_timeout(wait + SILENCE_MAX).with_transfer(Transfer::Download)
 }
 
 fn service(channel: Channel) -> RecordServiceClient<Channel> {

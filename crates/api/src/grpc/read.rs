@@ -12,19 +12,19 @@ use super::v1::read_request::Start;
 use crate::query::{ReadQuery, ReadStart};
 use crate::status::ApiError;
 
-/// Returns the query of a `ReadRequest`.
+/// Returns the query of a `ReadRequest`. `fail_on_gap` comes from the call's metadata.
 ///
 /// # Errors
 ///
 /// 422 `invalid` if its values conflict.
-pub fn read_query(request: &v1::ReadRequest) -> Result<ReadQuery, ApiError> {
+pub fn read_query(request: &v1::ReadRequest, fail_on_gap: bool) -> Result<ReadQuery, ApiError> {
     let start = match request.start {
         None => ReadStart::TailOffset(0),
         Some(Start::SeqNum(seq_num)) => ReadStart::SeqNum(seq_num),
         Some(Start::Timestamp(timestamp)) => ReadStart::Timestamp(timestamp),
         Some(Start::TailOffset(offset)) => ReadStart::TailOffset(offset),
     };
-    let v1::ReadRequest { clamp, count, bytes, until, wait_secs, fail_on_gap, .. } = *request;
+    let v1::ReadRequest { clamp, count, bytes, until, wait_secs, .. } = *request;
     ReadQuery { start, clamp, count, bytes, until, wait_secs, fail_on_gap }.validate()
 }
 
@@ -78,8 +78,8 @@ mod tests {
 
     #[test]
     fn a_read_without_a_start_begins_at_the_tail() {
-        assert_eq!(read_query(&v1::ReadRequest::default()).expect("valid").start, ReadStart::TailOffset(0));
+        assert_eq!(read_query(&v1::ReadRequest::default(), false).expect("valid").start, ReadStart::TailOffset(0));
         let request = v1::ReadRequest { start: Some(Start::Timestamp(5)), until: Some(5), ..Default::default() };
-        assert!(read_query(&request).is_err(), "until must be after the start");
+        assert!(read_query(&request, false).is_err(), "until must be after the start");
     }
 }

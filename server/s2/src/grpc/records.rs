@@ -125,7 +125,8 @@ impl GrpcCall<'_> {
     fn authorize_read(&self, message: Bytes) -> Result<(AuthorizedRead, ReadQuery), ApiError> {
         let request: v1::ReadRequest = decode(message)?;
         let name = self.full_stream_name(&request.stream)?;
-        let query = read_query(&request)?;
+        let fail_on_gap = self.headers().get("millrace-fail-on-gap").is_some_and(|value| value == "1");
+        let query = read_query(&request, fail_on_gap)?;
         let (access, basin) = self.authorize_call(&[Operation::Read], &request.basin, Some(&name))?;
         Ok((AuthorizedRead { access, basin, name, stream_id: request.stream_id }, query))
     }
