@@ -181,7 +181,7 @@ def test_request_fails_if_its_token_ends_before_it_completes(server, ending):
     streams = [stream["name"] for stream in send(server, ROOT, "GET", "/streams", basin="the-basin").json()["streams"]]
     assert streams == sorted(["rest", "first", "call", "session", "changed", "leased"])
     assert "77" not in str(send(server, ROOT, "GET", "/basins/the-basin").json())
-    assert send(server, ROOT, "GET", "/streams/changed", basin="the-basin").json()["retention_policy"]["age"] != 77
+    assert send(server, ROOT, "GET", "/streams/changed", basin="the-basin").json()["retention_policy"].get("age") != 77
     tokens = [token["id"] for token in send(server, ROOT, "GET", "/access-tokens").json()["access_tokens"]]
     assert "child" not in tokens
     assert send(server, ROOT, "GET", "/streams/leased/lease", basin="the-basin").json()["lease"] is None
