@@ -96,7 +96,8 @@ def test_an_omitted_cleanup_policy_brings_no_limit_into_force(broker):
     assert broker.stream(topic).send("GET").json()["retention_bytes"] == 0
 
 
-def test_if_not_exists_fails_if_the_topic_gives_less(node):
+def test_if_not_exists_fails_if_the_topic_gives_less(start_node):
+    node = start_node(tier=True)
     cli, topic = Cli(node.target), node.create_topic(2, {"retention.ms": 60_000, "retention.bytes": 5000})
     ensure = ["topic", "create", topic, "--if-not-exists", "--set"]
     for setting, problem in [
@@ -104,6 +105,7 @@ def test_if_not_exists_fails_if_the_topic_gives_less(node):
         ("retention.ms=-1", "instead of infinite"),
         ("cleanup.policy=compact", "instead of infinite"),
         ("retention.bytes=-1", "a smaller size limit"),
+        ("millrace.storage.class=standard", "native instead of standard"),
         ("min.compaction.lag.ms=1", "a shorter min.compaction.lag.ms"),
     ]:
         assert problem in cli.error(*ensure, setting)

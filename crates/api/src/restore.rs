@@ -41,7 +41,7 @@ pub enum RestoreStep {
         topic: String,
         /// The number of partitions.
         partitions_count: u32,
-        /// The explicit settings of the original. `log.retention.ms` is its default retention, unless that is seven days.
+        /// The explicit settings of the original. `log.retention.ms` is its default retention, unless that is 7 days.
         settings: BTreeMap<String, String>,
     },
     /// Makes a topic available. The response is a [`TopicProgress`].
