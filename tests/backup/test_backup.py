@@ -133,6 +133,7 @@ def test_every_node_exports_the_latest_backup_after_a_restart(tmp_path, driver):
         cluster.wait(others)
         for node in others:
             wait_until_exported(node, backup)
+        assert back_up(others[0], tmp_path / "backups")["deployment"] == backup["deployment"]
 
 
 @pytest.mark.smoke

@@ -61,8 +61,8 @@ enum BackupCommand {
         /// Names of the backups, as `millrace backup list` shows them
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
-        /// Refuse the backups of any other deployment than this one, as `millrace backup list` shows it. Required if the
-        /// location has the backups of several
+        /// Refuse the backups of any other deployment than this one, as `millrace backup list` shows it. Required if
+        /// the location has the backups of several
         #[arg(long, value_name = "ID")]
         deployment: Option<String>,
         /// Delete without a confirmation prompt

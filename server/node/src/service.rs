@@ -62,8 +62,8 @@ pub struct Services {
     pub meters: WorkerMeters,
     /// Client for usage queries over all nodes.
     pub usage_client: ClusterUsageClient,
-    /// Identifies this server or cluster in its backups: the lowest ID of the nodes with which it began. A single server
-    /// keeps it when it becomes a cluster, and a restore gets a new one.
+    /// Identifies this server or cluster in its backups: the lowest ID of the nodes with which it began. A single
+    /// server keeps it when it becomes a cluster, and a restore gets a new one.
     pub deployment_id: NodeId,
     /// The server's only location.
     pub location: Arc<str>,

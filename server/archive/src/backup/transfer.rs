@@ -54,8 +54,8 @@ impl<'a> Transfer<'a> {
         Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress }
     }
 
-    /// Copies the server at `endpoint`, whose URL is `source`, and waits until the copy is durable. Unless `is_full`, it
-    /// reuses an earlier backup.
+    /// Copies the server at `endpoint`, whose URL is `source`, and waits until the copy is durable. Unless `is_full`,
+    /// it reuses an earlier backup.
     pub(super) async fn run(&self, endpoint: &Endpoint, source: String, is_full: bool) -> anyhow::Result<Copied> {
         let Self { location, folder, .. } = *self;
         let connect = |_| Connection { client: HttpClient::new(endpoint.clone()), transfer: self };

@@ -67,8 +67,8 @@ impl Connection {
     }
 }
 
-/// Returns the ID of the deployment that has `basin`, or `None` if the server refuses the request. A node before version
-/// 0.9.0 does not know it, and the next request reports a missing basin or permission with its own advice.
+/// Returns the ID of the deployment that has `basin`, or `None` if the server refuses the request. A node before
+/// version 0.9.0 does not know it, and the next request reports a missing basin or permission with its own advice.
 pub(super) async fn identify(args: &ConnectionArgs, basin: &BasinName) -> anyhow::Result<Option<NodeId>> {
     match Connection::new(args, basin, String::new())?.call(RestoreStep::Identify, &[]).await {
         Ok(id) => Ok(Some(id)),
