@@ -157,7 +157,8 @@ def test_a_copy_accepts_only_the_key_of_its_source(server, tmp_path):
     assert source.append("secret", headers={"s2-encryption-key": KEYS[0]}).status == 200
     back_up(server, tmp_path / "backups")
     wrong, right = (
-        restore_stream(source, copy, tmp_path / "backups", environment={"S2_ENCRYPTION_KEY": key}) for key in KEYS[1::-1]
+        restore_stream(source, copy, tmp_path / "backups", environment={"S2_ENCRYPTION_KEY": key})
+        for key in KEYS[1::-1]
     )
     assert "no key decrypts" in wrong.stderr
     succeeded(right)
