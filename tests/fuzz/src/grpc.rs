@@ -86,6 +86,6 @@ fn check_message(message: Bytes) {
     let _ = (peek_basin(&message), decode::<v1::SubscribeRequest>(message.clone()));
     let _ = (decode::<v1::CommitRequest>(message.clone()), decode::<v1::AcquireLeaseRequest>(message.clone()));
     if let Ok(request) = decode::<v1::ReadRequest>(message) {
-        let _ = read::read_query(&request);
+        let _ = read::read_query(&request, false);
     }
 }
