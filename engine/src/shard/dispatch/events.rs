@@ -7,7 +7,7 @@ use model::planted_bugs::planted;
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::resources::restore::restore_bytes_max;
-use crate::shard::dispatch::resources::tokens::{Descendants, REVOCATION_BYTES_MAX};
+use crate::shard::dispatch::resources::tokens::{Descendants, revocation_bytes_max};
 use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
@@ -183,7 +183,7 @@ impl Dispatcher {
     }
 
     fn on_request(&mut self, step: &mut Step<'_>, request: Request) {
-        let needed_bytes = log_bytes_max(&request.op);
+        let needed_bytes = log_bytes_max(step.groups, &request.op);
         // The end of a session must not overtake the session's appends.
         let ends_session = planted!(matches!(request.op, Op::EndSession(_)), SessionEndOvertakes => false);
         let keeps_order = needed_bytes > 0 || ends_session;
@@ -342,7 +342,7 @@ impl Dispatcher {
                 self.paused.push_back(request);
                 continue;
             }
-            if !self.ensure_extent_space(step, log_bytes_max(&request.op)) {
+            if !self.ensure_extent_space(step, log_bytes_max(step.groups, &request.op)) {
                 self.deferred.push_front(request);
                 break;
             }
@@ -372,7 +372,7 @@ impl Dispatcher {
 }
 
 /// Returns the maximum number of bytes that `op` adds to the open extent, or 0 if it does not write to the log.
-pub(super) fn log_bytes_max(op: &Op) -> usize {
+pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
     match op {
         Op::Append(append) => {
             append.batch.stored_bytes_max() + (1 + append.origin.is_some() as usize) * CONTROL_BYTES_MAX
@@ -408,7 +408,7 @@ pub(super) fn log_bytes_max(op: &Op) -> usize {
         | Op::ReconfigureBasin { .. }
         | Op::DeleteBasin { .. }
         | Op::RevokeTokenAlone { .. } => CONTROL_BYTES_MAX,
-        Op::RevokeToken { .. } => REVOCATION_BYTES_MAX,
+        Op::RevokeToken { .. } => revocation_bytes_max(groups),
         // An expired token may have to be removed first. That takes little, and leaves space for a SCRAM verifier
         // and the issuers.
         Op::IssueToken { .. } => 4 * CONTROL_BYTES_MAX,

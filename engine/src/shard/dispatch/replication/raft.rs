@@ -24,7 +24,7 @@ impl Dispatcher {
         for slot in step.groups.with_early_ack_waiters() {
             while let Some(request) = step.groups.pop_early_ack_waiter(slot) {
                 // A read needs no space, and must not be deferred, because a cancellation would not find it there.
-                let needed_bytes = log_bytes_max(&request.op);
+                let needed_bytes = log_bytes_max(step.groups, &request.op);
                 if needed_bytes > 0 && self.must_pause(step, &request.op) {
                     self.paused.push_back(request);
                 } else if needed_bytes == 0 || self.ensure_extent_space(step, needed_bytes) {

@@ -16,6 +16,7 @@ use model::{AccessToken, Feature, GroupId, Rejected, TokenId, Unavailable};
 use crate::event::{LastAdministrator, Reply, ReplyTo, TokenChange};
 use crate::shard::Dispatcher;
 use crate::shard::config::CONTROL_BYTES_MAX;
+use crate::shard::groups::Groups;
 use crate::shard::groups::group::ApplyPoint;
 use crate::shard::groups::step::Step;
 use crate::shard::log::space::WritePurpose;
@@ -27,8 +28,14 @@ pub(crate) enum Descendants {
     Keep,
 }
 
-/// The size of a revocation of all tokens in bytes: each ID with its length.
-pub(crate) const REVOCATION_BYTES_MAX: usize = CONTROL_BYTES_MAX + TOKENS_MAX * (4 + TOKEN_ID_BYTES_MAX);
+/// Returns the size in bytes of a revocation of all current tokens, which has each ID with its length. At the limit of
+/// tokens, that is 1 MB, which fits in the smallest extent that a server can have.
+pub(crate) fn revocation_bytes_max(groups: &Groups) -> usize {
+    let group = groups.slot(GroupId::METADATA).map(|slot| &groups[slot]);
+    let count =
+        group.and_then(|group| Some(group.leader_state.as_ref()?.pending.tokens.count(&group.applied.tokens).0));
+    CONTROL_BYTES_MAX + count.unwrap_or(0) * (4 + TOKEN_ID_BYTES_MAX)
+}
 
 impl Dispatcher {
     pub(crate) fn issue_token(
