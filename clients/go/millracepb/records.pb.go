@@ -985,7 +985,7 @@ type ReadRequest struct {
 	// The stream's ID from Locate, or 0 for any. Set it when resuming, so that a new stream of the same name is not read.
 	StreamId uint64 `protobuf:"varint,3,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
 	// The first record to read. The default is the tail. A start among trimmed records moves to the first retained one,
-	// but see `fail_on_gap`.
+	// but see the metadata `millrace-fail-on-gap`.
 	//
 	// Types that are valid to be assigned to Start:
 	//
@@ -1003,11 +1003,7 @@ type ReadRequest struct {
 	Until *uint64 `protobuf:"varint,10,opt,name=until,proto3,oneof" json:"until,omitempty"`
 	// The time to wait at the tail for new records, in seconds. Read waits for at most 60. The default is 0, except that
 	// a session without `count`, `bytes` and `until` waits indefinitely.
-	WaitSecs *uint32 `protobuf:"varint,11,opt,name=wait_secs,json=waitSecs,proto3,oneof" json:"wait_secs,omitempty"`
-	// If true, the read fails with `records_removed` instead of passing records that were trimmed, have expired or are
-	// marked as lost. That applies to a start at `seq_num`, and to any read once it has started. Numbers without a record,
-	// as after compaction or a restore, are no gap. Version 0.8.0 ignores the field.
-	FailOnGap     bool `protobuf:"varint,12,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
+	WaitSecs      *uint32 `protobuf:"varint,11,opt,name=wait_secs,json=waitSecs,proto3,oneof" json:"wait_secs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1130,13 +1126,6 @@ func (x *ReadRequest) GetWaitSecs() uint32 {
 		return *x.WaitSecs
 	}
 	return 0
-}
-
-func (x *ReadRequest) GetFailOnGap() bool {
-	if x != nil {
-		return x.FailOnGap
-	}
-	return false
 }
 
 type isReadRequest_Start interface {
@@ -1654,7 +1643,7 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\aseq_num\x18\x01 \x01(\x04R\x06seqNum\x12\x1c\n" +
 	"\ttimestamp\x18\x02 \x01(\x04R\ttimestamp\x12-\n" +
 	"\aheaders\x18\x03 \x03(\v2\x13.millrace.v1.HeaderR\aheaders\x12\x12\n" +
-	"\x04body\x18\x04 \x01(\fR\x04bodyJ\x04\b\x05\x10\x06\"\x94\x03\n" +
+	"\x04body\x18\x04 \x01(\fR\x04bodyJ\x04\b\x05\x10\x06\"\xf4\x02\n" +
 	"\vReadRequest\x12\x14\n" +
 	"\x05basin\x18\x01 \x01(\tR\x05basin\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x1b\n" +
@@ -1668,8 +1657,7 @@ const file_millrace_v1_records_proto_rawDesc = "" +
 	"\x05bytes\x18\t \x01(\x04H\x02R\x05bytes\x88\x01\x01\x12\x19\n" +
 	"\x05until\x18\n" +
 	" \x01(\x04H\x03R\x05until\x88\x01\x01\x12 \n" +
-	"\twait_secs\x18\v \x01(\rH\x04R\bwaitSecs\x88\x01\x01\x12\x1e\n" +
-	"\vfail_on_gap\x18\f \x01(\bR\tfailOnGapB\a\n" +
+	"\twait_secs\x18\v \x01(\rH\x04R\bwaitSecs\x88\x01\x01B\a\n" +
 	"\x05startB\b\n" +
 	"\x06_countB\b\n" +
 	"\x06_bytesB\b\n" +
