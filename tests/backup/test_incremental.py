@@ -125,17 +125,22 @@ def test_a_backup_of_all_storage_classes_needs_none_of_their_buckets(tmp_path, d
 
 def test_an_encrypted_standard_stream_keeps_its_key(tmp_path, driver):
     key, backups = {"s2-encryption-key": base64.b64encode(bytes(32)).decode()}, tmp_path / "backups"
+    other_key = {"s2-encryption-key": base64.b64encode(b"o" * 32).decode()}
     with Millrace(tmp_path / "data", driver, [*SMALL, "--tier", f"file:{tmp_path / 'tier'}"]) as server:
         basin = raw_http.Account(server.target).create_basin({"stream_cipher": "aegis-256"})
         # The claims are spread over the groups, so their IDs differ from those in the class shard.
         names = [basin.create_stream({"storage_class": "standard"}, f"s{number}").name for number in range(3)]
         for name in names:
             assert basin.stream(name).append("before", headers=key).status == 200
+        leased = basin.create_stream({"storage_class": "standard"})
+        assert leased.send("POST", "/lease", {"holder": "writer", "duration_ms": 600_000}).status == 200
+        assert leased.append("no token", headers=key).code == "lease_held"
         back_up(server, backups)
     for data, expected in [("restored", ["before", "after"]), ("restored-again", ["before", "after", "after"])]:
         succeeded(restore(backups, tmp_path / data, "--yes", shards=1))
         with Millrace(tmp_path / data, driver) as restored:
             for stream in map(raw_http.Basin(restored.target, basin.name).stream, names):
+                assert stream.append("wrong", headers=other_key).code == "decryption_failed"
                 assert stream.append("after", headers=key).status == 200
                 assert [it["body"] for it in stream.read(headers=key, seq_num=0).json()["records"]] == expected
             back_up(restored, backups)

@@ -173,6 +173,7 @@ def test_every_setting_is_written_read_and_reset(connect, basin):
     assert run(f"ensure-basin {basin.name}-new") == "ok"
     config = basin.send("GET", f"/basins/{basin.name}-new").json()
     assert config.pop("default_stream_config")["retention_policy"] == {"age": 4000}
+    assert config.pop("allow_multiple_keys") is True
     assert config == {"stream_cipher": "aegis-256", "create_stream_on_append": True, "create_stream_on_read": False}
 
 

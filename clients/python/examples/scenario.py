@@ -213,6 +213,7 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
             config = millrace.BasinConfig(
                 default_stream_config=millrace.StreamConfig(retention=4000),
                 stream_cipher="aegis-256",
+                allow_multiple_keys=True,
                 create_stream_on_append=True,
             )
             await client.basin(name).ensure(config)

@@ -180,6 +180,7 @@ async function manage() {
   const basinConfig = {
     defaultStreamConfig: { retentionMs: 4_000_000 },
     streamCipher: "aegis-256",
+    allowMultipleKeys: true,
     createStreamOnAppend: true,
   };
   const changes = {

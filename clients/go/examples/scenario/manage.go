@@ -35,6 +35,7 @@ var everySetting = millrace.StreamConfig{
 var basinConfig = millrace.BasinConfig{
 	DefaultStreamConfig:  millrace.StreamConfig{Retention: 4000 * time.Second},
 	StreamCipher:         millrace.Aegis256,
+	AllowMultipleKeys:    true,
 	CreateStreamOnAppend: true,
 }
 

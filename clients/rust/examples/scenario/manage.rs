@@ -121,6 +121,7 @@ fn basin_config() -> BasinConfig {
     BasinConfig::default()
         .with_default_stream_config(StreamConfig::default().with_retention(retention))
         .with_stream_cipher(Cipher::Aegis256)
+        .with_allow_multiple_keys(true)
         .with_create_stream_on_append(true)
 }
 

@@ -290,6 +290,7 @@ mod tests {
             "basins": [
                 {"name": "first-basin", "config": {
                     "create_stream_on_append": true, "create_stream_on_read": null, "stream_cipher": "aes-256-gcm",
+                    "allow_multiple_keys": true,
                     "default_stream_config": {"storage_class": "express", "retention_policy": "7days"}
                 }, "streams": [
                     {"name": "events", "config": {
@@ -311,7 +312,7 @@ mod tests {
         let config = BasinConfig {
             default_stream_config: Some(defaults),
             stream_cipher: Some(Cipher::Aes256Gcm),
-            allow_multiple_keys: None,
+            allow_multiple_keys: Some(true),
             create_stream_on_append: true,
             create_stream_on_read: false,
         };
