@@ -194,13 +194,14 @@ type StreamConfig struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The storage class: `native`, `express` or `standard`. GetDefaultLocation lists those that are available.
 	StorageClass *string `protobuf:"bytes,1,opt,name=storage_class,json=storageClass,proto3,oneof" json:"storage_class,omitempty"`
-	// The time for which records are retained. The default is 604,800 seconds (7 days).
+	// The time for which records are retained. The default is infinite, unless the server sets another.
 	RetentionPolicy *RetentionPolicy `protobuf:"bytes,2,opt,name=retention_policy,json=retentionPolicy,proto3" json:"retention_policy,omitempty"`
 	// How records get their timestamps.
 	Timestamping *Timestamping `protobuf:"bytes,3,opt,name=timestamping,proto3" json:"timestamping,omitempty"`
 	// The automatic deletion of the stream when it has no records.
 	DeleteOnEmpty *DeleteOnEmpty `protobuf:"bytes,4,opt,name=delete_on_empty,json=deleteOnEmpty,proto3" json:"delete_on_empty,omitempty"`
 	// The oldest records are trimmed while the others have at least this many metered bytes. The default is no limit.
+	// The largest uint64 also means no limit, and overrides the basin's. 0 is refused.
 	RetentionBytes *uint64 `protobuf:"varint,5,opt,name=retention_bytes,json=retentionBytes,proto3,oneof" json:"retention_bytes,omitempty"`
 	// If present, key compaction is enabled.
 	Compaction    *Compaction `protobuf:"bytes,6,opt,name=compaction,proto3" json:"compaction,omitempty"`

@@ -75,6 +75,7 @@ fn retried_failure(event: &Event) -> Option<(RetriedOperation, &str)> {
         | Event::Heartbeat { .. }
         | Event::Halt(_)
         | Event::FeatureLevel(_)
+        | Event::ExpectedLevel(_)
         | Event::Drain => None,
     }
 }

@@ -197,7 +197,7 @@ impl StateMachine for TestMachine {
                 message: GroupMessage::Diverged(..) | GroupMessage::Abandon(_) | GroupMessage::Abandoned(..),
                 ..
             } => unreachable!("the test machine has no tier"),
-            Event::Allowance(_) | Event::Halt(_) | Event::FeatureLevel(_) => {}
+            Event::Allowance(_) | Event::Halt(_) | Event::FeatureLevel(_) | Event::ExpectedLevel(_) => {}
             Event::CheckpointWritten => {
                 if let Some(part) = self.checkpoint_parts.pop() {
                     effects.push(Effect::Checkpoint(part));

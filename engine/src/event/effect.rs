@@ -128,6 +128,9 @@ pub enum Event {
     Halt(Option<Halt>),
     /// The shard may write the formats of this level from now on. It ignores a level that it has already reached.
     FeatureLevel(FeatureLevel),
+    /// The node has this level, which a class shard gets only once the tier has it too. Until then, the shard delays
+    /// the creation of a stream that would otherwise lack a guarantee of that level for good.
+    ExpectedLevel(FeatureLevel),
     /// The process is shutting down. The shard rejects new appends and finishes the accepted ones.
     Drain,
 }

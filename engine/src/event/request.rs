@@ -677,16 +677,24 @@ impl Op {
         if let Self::Restore(request) = self {
             return matches!(request.action, RestoreAction::Begin(_));
         }
-        matches!(
-            self,
-            Self::CreateStream { .. }
-                | Self::EnsureStream { .. }
-                | Self::Append(Append { create: Some(_), .. })
-                | Self::Read(Read { create: Some(_), .. })
-                | Self::OpenSession { create: Some(_), .. }
-                | Self::CheckTail { create: Some(_), .. }
-                | Self::Locate { create: Some(_), .. }
-        )
+        self.client_spec().is_some()
+    }
+
+    /// Returns the settings with which the request of an S2 or gRPC client creates a missing stream.
+    #[must_use]
+    pub const fn client_spec(&self) -> Option<&StreamSpec> {
+        if let Self::CreateStream { spec, .. }
+        | Self::EnsureStream { spec, .. }
+        | Self::Append(Append { create: Some(spec), .. })
+        | Self::Read(Read { create: Some(spec), .. })
+        | Self::OpenSession { create: Some(spec), .. }
+        | Self::CheckTail { create: Some(spec), .. }
+        | Self::Locate { create: Some(spec), .. } = self
+        {
+            Some(spec)
+        } else {
+            None
+        }
     }
 }
 

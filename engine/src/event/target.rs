@@ -45,6 +45,13 @@ pub struct StreamSpec {
     pub cipher: Option<CipherSpec>,
 }
 
+impl StreamSpec {
+    /// Returns true if the stream is to be encrypted with only one key.
+    pub(crate) fn has_one_key(&self) -> bool {
+        self.cipher.is_some_and(|new| !new.allows_multiple_keys)
+    }
+}
+
 /// The encryption of a new stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CipherSpec {

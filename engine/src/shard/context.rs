@@ -29,6 +29,8 @@ pub(crate) struct Context {
     pub(crate) halt: Option<Halt>,
     /// The node's active feature level. Writers use `Group::feature_level`.
     pub(crate) feature_level: FeatureLevel,
+    /// See `Event::ExpectedLevel`. Other shards keep the base level here.
+    pub(crate) expected_level: FeatureLevel,
     /// True if the status of the replicas must be published at the end of the burst.
     pub(crate) has_replica_news: bool,
 }
@@ -39,6 +41,7 @@ impl Context {
             streams_max: config.streams_max as u64,
             data_rows_bytes_max: config.keyed_rows_bytes_max,
             feature_level: config.feature_level,
+            expected_level: FeatureLevel::BASE,
             config,
             map: None,
             evictable_segments_count: 0,

@@ -109,7 +109,7 @@ impl StepKind {
             | Event::Allowance(_) => Self::Segment,
             Event::CheckpointWritten | Event::CheckpointFailed { .. } => Self::Checkpoint,
             Event::TableDone(_) | Event::TableFailed { .. } | Event::Tier(_) | Event::Resumed => Self::Tables,
-            Event::Timer | Event::Halt(_) | Event::FeatureLevel(_) => Self::Timer,
+            Event::Timer | Event::Halt(_) | Event::FeatureLevel(_) | Event::ExpectedLevel(_) => Self::Timer,
             Event::Group { .. } | Event::Peer { .. } | Event::Heartbeat { .. } => Self::Message,
             Event::Drain => Self::Drain,
         }

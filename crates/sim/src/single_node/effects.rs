@@ -133,6 +133,7 @@ impl SingleNodeSim {
             | Event::Heartbeat { .. }
             | Event::Halt(_)
             | Event::FeatureLevel(_)
+            | Event::ExpectedLevel(_)
             | Event::Drain => None,
         };
         let machine = sim_shard.shard.as_mut().expect("only a running node receives events");

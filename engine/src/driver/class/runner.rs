@@ -51,6 +51,7 @@ pub(super) struct ClassRunner {
     delivered_halt: Option<Halt>,
     cluster: Arc<ClusterDirectory>,
     delivered_level: FeatureLevel,
+    delivered_node_level: FeatureLevel,
     io_limit: IoLimit,
     files: SegmentFiles,
     read_buffers: ReadBuffers,
@@ -157,6 +158,7 @@ impl ClassRunner {
             delivered_halt: None,
             cluster: Arc::clone(&setup.context.shared.cluster),
             delivered_level: FeatureLevel::BASE,
+            delivered_node_level: FeatureLevel::BASE,
             io_limit: setup.context.drive().io_limit.clone(),
             files: SegmentFiles::open(log.clone(), false, &recovered.writable_segments).map_err(describe)?,
             read_buffers: ReadBuffers::new(setup.context.shared.idle_read_bytes_max),
@@ -216,8 +218,12 @@ impl ClassRunner {
         if let Some(event) = self.tier.0.halt_event(&mut self.delivered_halt) {
             self.step(now, event);
         }
+        let node_level = self.cluster.stored_level().active;
+        if std::mem::replace(&mut self.delivered_node_level, node_level) != node_level {
+            self.step(now, Event::ExpectedLevel(node_level));
+        }
         // A journal records no level, so a new format waits until earlier versions refuse the whole tier.
-        let level = self.cluster.stored_level().active.min(self.tier.0.feature_level());
+        let level = node_level.min(self.tier.0.feature_level());
         if std::mem::replace(&mut self.delivered_level, level) != level {
             self.step(now, Event::FeatureLevel(level));
         }

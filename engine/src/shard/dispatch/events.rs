@@ -1,8 +1,8 @@
 //! Dispatches events and requests, and defers requests that have to wait for space in the open extent or for the end
 //! of a leadership transfer.
 
-use model::Unavailable;
 use model::planted_bugs::planted;
+use model::{Feature, Unavailable};
 
 use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
@@ -106,9 +106,14 @@ impl Dispatcher {
             }
             Event::Heartbeat { from, arrived_us, heartbeat } => self.on_heartbeat(step, from, arrived_us, &heartbeat),
             Event::Halt(halt) => self.on_halt(step, halt),
-            Event::FeatureLevel(level) => step.cx.feature_level = step.cx.feature_level.max(level),
+            Event::FeatureLevel(level) => {
+                step.cx.feature_level = step.cx.feature_level.max(level);
+                self.resume_level_waiters(step);
+            }
+            Event::ExpectedLevel(level) => step.cx.expected_level = level,
             Event::Drain => {
                 self.drain(step);
+                self.resume_level_waiters(step);
                 self.lineage.wake();
                 self.stop_coordinators(step);
                 self.replicator.transfer_all_leadership(step);
@@ -124,9 +129,7 @@ impl Dispatcher {
             let opened = self.full_windows.extract_if(.., |slot| !self.replicator.is_window_full(step, *slot));
             let has_window_opened = opened.count() > 0;
             if std::mem::take(&mut self.lineage.has_released) || has_transfer_ended || has_window_opened {
-                self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
-                self.redirect_deferred(step);
-                self.retry_deferred(step);
+                self.resume_paused(step);
             }
             self.poll_background(step);
         }
@@ -216,17 +219,31 @@ impl Dispatcher {
         }
     }
 
+    fn resume_paused(&mut self, step: &mut Step<'_>) {
+        self.paused.drain(..).rev().for_each(|request| self.deferred.push_front(request));
+        self.redirect_deferred(step);
+        self.retry_deferred(step);
+    }
+
+    /// Retries the paused requests, if any of them can have waited for a feature level.
+    fn resume_level_waiters(&mut self, step: &mut Step<'_>) {
+        if step.cx.expected_level.enables(Feature::KeyChecks) && !self.paused.is_empty() {
+            self.resume_paused(step);
+        }
+    }
+
     /// Returns true if a write must wait for the end of a leadership transfer, for its leader's first look at the
-    /// tier, or for space in its group's window. An operation that names no group, such as the end of a session, waits
-    /// for any group.
+    /// tier, for space in its group's window, or for a feature level. An operation that names no group, such as the end
+    /// of a session, waits for any group.
     pub(super) fn must_pause(&self, step: &Step<'_>, op: &Op) -> bool {
         let transfer = self.replicator.leader_transfer();
         let holds = &self.lineage.holds;
         let waits = |slot| {
             transfer.transferee_of(slot).is_some() || holds.contains_key(&slot) || self.full_windows.contains(&slot)
         };
-        (transfer.is_in_progress() || !holds.is_empty() || !self.full_windows.is_empty())
-            && op.group().is_none_or(|group| step.groups.slot(group).is_some_and(waits))
+        let is_any_waiting = transfer.is_in_progress() || !holds.is_empty() || !self.full_windows.is_empty();
+        (is_any_waiting && op.group().is_none_or(|group| step.groups.slot(group).is_some_and(waits)))
+            || step.awaits_key_checks(op)
     }
 
     fn serve(&mut self, step: &mut Step<'_>, request: Request) {

@@ -22,7 +22,9 @@ impl Step<'_> {
     /// Rejects records without a fencing token while the stream's lease is held. Before the caller stages them, it must
     /// call [`Self::stage_lease_expiry`].
     pub(crate) fn check_lease_is_free(&self, stream_ref: StreamRef) -> Result<(), Rejected> {
-        let is_enforced = self.groups[stream_ref.slot].has_exclusive_leases(self.cx);
+        // A rejection stores nothing, so a class shard need not wait for its tier to have the level.
+        let is_enforced = self.groups[stream_ref.slot].has_exclusive_leases(self.cx)
+            || self.cx.expected_level.enables(Feature::ExclusiveLeases);
         let held = planted!(self.groups.lease_of(self.now, stream_ref), LeaseIgnoredByAppend => None);
         held.filter(|_| is_enforced).map_or(Ok(()), |lease| Err(Rejected::LeaseHeld(Box::new(lease))))
     }

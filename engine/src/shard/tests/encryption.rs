@@ -56,6 +56,21 @@ fn only_the_first_of_two_racing_keys_is_accepted_also_after_a_restart() {
 }
 
 #[test]
+fn the_creation_of_an_encrypted_stream_waits_for_an_expected_level() {
+    let mut rig = Rig::new();
+    rig.shard.cx.feature_level = FeatureLevel::PREVIOUS;
+    rig.step(Event::ExpectedLevel(FeatureLevel::LATEST));
+    let spec = StreamSpec { cipher: Some(Cipher::Aegis256.into()), ..spec() };
+    let creation = rig.send(Op::CreateStream { target: target("s"), spec, request_key: None });
+    assert!(matches!(rig.append("plaintext", &[b"x"]), Reply::Appended(_)));
+    assert!(!rig.replies.contains_key(&creation));
+    rig.step(Event::FeatureLevel(FeatureLevel::LATEST));
+    rig.settle();
+    assert!(matches!(rig.replies.remove(&creation), Some(Reply::Stream(..))));
+    assert_eq!([1, 2].map(|key| accepts_key(&mut rig, key)), [true, false]);
+}
+
+#[test]
 fn commands_neither_set_nor_need_the_key() {
     let mut rig = Rig::new();
     create(&mut rig, "s", Some(Cipher::Aegis256));

@@ -7,7 +7,7 @@ use model::encrypted::KeyRule;
 use model::planted_bugs::planted;
 use model::{Failure, Feature, FencingToken, GroupId, Halt, Rejected, Unavailable};
 
-use crate::event::{Append, Origin, Reply, ReplyTo, StreamSpec, Target};
+use crate::event::{Append, Op, Origin, Reply, ReplyTo, StreamSpec, Target};
 use crate::shard::Dispatcher;
 use crate::shard::groups::compaction::check_compactable;
 use crate::shard::groups::group::ApplyPoint;
@@ -255,6 +255,7 @@ impl Dispatcher {
             return Err((Rejected::BasinDeleting(target.basin.clone()).into(), ApplyPoint::Immediate));
         }
         let cipher = spec.cipher.map(|new| new.cipher);
+        let has_one_key = spec.has_one_key();
         check_compactable(&spec.config, cipher).map_err(|failure| (failure, ApplyPoint::Immediate))?;
         step.groups.check_stream_placement(&step.cx.config, target, &spec)?;
         let (pending, applied) = step.groups[slot].pending_and_applied();
@@ -266,7 +267,6 @@ impl Dispatcher {
         step.cx.stats.native_fallbacks_total += u64::from(step.cx.config.is_native_fallback(&spec.config));
         let mut stream = Stream::new(id, target.basin_id, target.stream.clone(), spec.config, step.now.wall_ms);
         stream.cipher = cipher;
-        let has_one_key = spec.cipher.is_some_and(|new| !new.allows_multiple_keys);
         if has_one_key && step.groups[slot].feature_level(step.cx).enables(Feature::KeyChecks) {
             stream.set_key_rule(KeyRule::First);
         }
@@ -275,6 +275,17 @@ impl Dispatcher {
         let reply = to.map(|to| (to, Reply::Stream(stream.info(), crate::event::Provision::Created)));
         step.stage_stream(slot, stream, reply);
         Ok(StreamRef { slot, id })
+    }
+}
+
+impl Step<'_> {
+    /// Returns true if `op` would create a stream that accepts any key, only because the tier lacks the node's level.
+    pub(crate) fn awaits_key_checks(&self, op: &Op) -> bool {
+        self.cx.expected_level.enables(Feature::KeyChecks)
+            && !self.cx.feature_level.enables(Feature::KeyChecks)
+            && self.cx.halt.is_none()
+            && op.client_spec().is_some_and(StreamSpec::has_one_key)
+            && op.target().is_some_and(|target| matches!(self.groups.find_any_stream(self.cx, target), Ok(None)))
     }
 }
 
