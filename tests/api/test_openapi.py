@@ -418,6 +418,7 @@ PARAMETERS = {
     "since_ms": NUMBERS,
     "scope": ["node", "cluster", "x", ""],
     "wait": ["0", "1", "-1", "x", "1.5", str(2**32)],
+    "keep_issued": ["true", "false", "1", ""],
     "fail_on_gap": ["true", "false", "1", ""],
     "clamp": ["true", "false", "yes", "", "TRUE", "1"],
     "sizes": ["true", "false", "yes", "", "1"],

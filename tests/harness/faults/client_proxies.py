@@ -205,7 +205,8 @@ class ScriptedProxy(_Scripts, grpc.GenericRpcHandler):
             def forward():
                 if method == "AppendMany":
                     return self._run_entries(requests, context, metadata)
-                responses = self._channel.stream_stream(details.method)(requests)
+                options = [pair for pair in metadata.items() if pair[0] == "millrace-fail-on-gap"]
+                responses = self._channel.stream_stream(details.method)(requests, metadata=options)
                 context.add_callback(responses.cancel)
                 return responses
 
