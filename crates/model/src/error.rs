@@ -254,7 +254,8 @@ impl fmt::Display for Rejected {
             Self::LastAdministrator(id) => write!(
                 f,
                 "access token `{id}` or a token that it has issued is the last one with full permissions; issue \
-                 another one first, and revoke with `--keep-issued` (`keep_issued=true`), or configure a root token in the server settings"
+                 another one first, and revoke with `--keep-issued` (`keep_issued=true`), or configure a root token \
+                 in the server settings"
             ),
             Self::PolicyNotFound(policy) => write!(f, "network policy `{policy}` not found"),
             Self::PolicyInUse(policy) => write!(

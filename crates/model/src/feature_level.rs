@@ -141,7 +141,8 @@ impl Feature {
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",
             Self::RetentionForEver => {
-                "new basins and topics KEEP THEIR RECORDS FOR EVER instead of 7 days, unless default-retention is set"
+                "an INFINITE RETENTION instead of 7 days for new basins and topics and for Kafka's offsets, unless \
+                 default-retention and kafka-offsets-retention are set"
             }
         }
     }

@@ -40,7 +40,7 @@ fn a_value_in_the_wrong_form_is_an_error_with_a_remedy() {
     for (line, expected) in [
         ("tier-flush = 60", "a duration with a unit"),
         ("busy-poll = 200", "a duration with a unit"),
-        (r#"audit-retention = "0d""#, "or `infinite`"),
+        (r#"audit-retention = "0d""#, "expected `infinite`"),
         (r#"log-bytes-max = "0B""#, "or `auto`"),
         (r#"workers = "off""#, "or `auto`"),
         (r#"workers = "2""#, "without quotes"),
