@@ -2389,7 +2389,7 @@ pub struct StreamConfig {
     /// The storage class: `native`, `express` or `standard`. GetDefaultLocation lists those that are available.
     #[prost(string, optional, tag = "1")]
     pub storage_class: ::core::option::Option<::prost::alloc::string::String>,
-    /// The time for which records are retained. The default is 604,800 seconds (7 days).
+    /// The time for which records are retained. The default is infinite, unless the server sets another.
     #[prost(message, optional, tag = "2")]
     pub retention_policy: ::core::option::Option<RetentionPolicy>,
     /// How records get their timestamps.
@@ -2399,6 +2399,7 @@ pub struct StreamConfig {
     #[prost(message, optional, tag = "4")]
     pub delete_on_empty: ::core::option::Option<DeleteOnEmpty>,
     /// The oldest records are trimmed while the others have at least this many metered bytes. The default is no limit.
+    /// The largest uint64 also means no limit, and overrides the basin's. 0 is refused.
     #[prost(uint64, optional, tag = "5")]
     pub retention_bytes: ::core::option::Option<u64>,
     /// If present, key compaction is enabled.
@@ -4398,20 +4399,15 @@ pub struct ReadRequest {
     /// a session without `count`, `bytes` and `until` waits indefinitely.
     #[prost(uint32, optional, tag = "11")]
     pub wait_secs: ::core::option::Option<u32>,
-    /// If true, the read fails with `records_removed` instead of passing records that were trimmed, have expired or are
-    /// marked as lost. That applies to a start at `seq_num`, and to any read once it has started. Numbers without a record,
-    /// as after compaction or a restore, are no gap. Version 0.8.0 ignores the field.
-    #[prost(bool, tag = "12")]
-    pub fail_on_gap: bool,
     /// The first record to read. The default is the tail. A start among trimmed records moves to the first retained one,
-    /// but see `fail_on_gap`.
+    /// but see the metadata `millrace-fail-on-gap`.
     #[prost(oneof = "read_request::Start", tags = "4, 5, 6")]
     pub start: ::core::option::Option<read_request::Start>,
 }
 /// Nested message and enum types in `ReadRequest`.
 pub mod read_request {
     /// The first record to read. The default is the tail. A start among trimmed records moves to the first retained one,
-    /// but see `fail_on_gap`.
+    /// but see the metadata `millrace-fail-on-gap`.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Start {
         /// The record with this sequence number.
@@ -4563,6 +4559,9 @@ pub mod record_service_client {
     /// - `s2-stream-config`: a configuration in JSON, used only if the call creates the stream.
     /// - `millrace-routed`: `1` if the client chose this node because it is the leader. The cluster moves leaders towards
     ///   their other clients.
+    /// - `millrace-fail-on-gap`: `1` if a read must fail with `records_removed` instead of passing records that were
+    ///   trimmed, have expired or are marked as lost. That applies to a start at `seq_num`, and to any read once it has
+    ///   started.
     #[derive(Debug, Clone)]
     pub struct RecordServiceClient<T> {
         inner: tonic::client::Grpc<T>,
