@@ -217,7 +217,8 @@ def test_all_permissions_stay_within_the_given_names(cli, target):
     assert wide & delegated.keys() == {"delete-stream", "revoke-access-token"}
     assert delegated["revoke-access-token"]["principals"] == {"prefix": "a-"}
     assert "delete-basin" in issue("--streams", "a.*", "--allow", "delete-basin")
-    assert "--role" in cli.error("token", "issue", "a", "--allow=account-write", "--basins=*", "--streams=a.*", status=2)
+    flags = ["--allow=account-write", "--basins=*", "--streams=a.*"]
+    assert "--role" in cli.error("token", "issue", "a", *flags, status=2)
 
 
 def test_a_basin_can_allow_several_keys(cli):
@@ -245,7 +246,8 @@ def test_network_policy_restricts_the_tokens_that_are_bound_to_it(cli):
     name = raw_http.unique("office")
     cli.run("network-policy", "create", name, "192.0.2.0/24", "2001:db8::/32")
     assert "192.0.2.0/24,2001:db8::/32" in cli.text("network-policy", "describe", name)
-    secret = cli.json("token", "issue", name, "--allow=list-basins", "--basins=*", "--network-policy", name)["access_token"]
+    flags = ["--allow=list-basins", "--basins=*", "--network-policy", name]
+    secret = cli.json("token", "issue", name, *flags)["access_token"]
     assert "network_policy_denied" in cli.error("basin", "list", "--token", secret)
     assert "network_policy_in_use" in cli.error("network-policy", "delete", name, "--yes")
     cli.run("token", "revoke", name, "--yes")

@@ -137,7 +137,8 @@ def test_kcat_authenticates_with_a_token(guide, root):
     root.use_tls()
     root.replacements["millrace.example.com:9092"] = root.replacements["127.0.0.1:9092"]
     root.start("millrace serve --kafka-listen 127.0.0.1:9092 --tls-cert server.crt --tls-key server.key")
-    secret = secret_in(root.run("millrace topic create orders; millrace token issue billing --role reader --basins '*'"))
+    root.run("millrace topic create orders")
+    secret = secret_in(root.run("millrace token issue billing --role reader --basins '*'"))
     assert 'topic "orders"' in root.run(guide.script(), TOKEN=secret)
 
 

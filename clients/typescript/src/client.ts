@@ -71,8 +71,8 @@ export class Client {
   }
 
   /**
-   * Revokes an access token, the tokens that it has issued and theirs, and ends their sessions. With `keepIssued`, those
-   * tokens stay valid, as a rotation needs. An attempt with an unknown outcome is not repeated.
+   * Revokes an access token, the tokens that it has issued and theirs, and ends their sessions. With `keepIssued`,
+   * those tokens stay valid, as a rotation needs. An attempt with an unknown outcome is not repeated.
    */
   async revokeToken(id: string, options: CallOptions & { keepIssued?: boolean } = {}): Promise<void> {
     const { keepIssued, ...call } = options;

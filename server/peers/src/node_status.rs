@@ -108,8 +108,8 @@ pub struct NodeStatus {
 }
 
 /// The reason for a [restricted](NodeStatus::restricted) status.
-pub const RESTRICTED_REASON: &str = "its peer port gives the status only to the members that it knows. Pass --endpoint and a \
-    token, or --data of a member to a command of version 0.9.0 or later";
+pub const RESTRICTED_REASON: &str = "its peer port gives the status only to the members that it knows. Pass \
+    --endpoint and a token, or --data of a member to a command of version 0.9.0 or later";
 
 /// The wire form of [`LedGroupStatus`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -178,7 +178,7 @@ class Cluster:
         return successor
 
     def command(self, *arguments):
-        """Runs `millrace cluster` with the binary of the first node. `status` gets the key of the node that it names."""
+        """Runs `millrace cluster` with the first node's binary. `status` gets the key of the node that it names."""
         named = [node for node in self.nodes + self.created if arguments[0] == "status" and node.peer in arguments]
         return subprocess.run(
             [self.nodes[0].binary or millrace_process.binary(), "cluster", *arguments, *self.certificate_flags],

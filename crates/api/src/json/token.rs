@@ -401,7 +401,8 @@ mod tests {
             r#"{"access_tokens":[{"id":"app","expires_at":"2030-01-31T12:00:00.500Z","auto_prefix_streams":true,"#,
             r#""scope":{"basins":{"exact":"my-basin"},"streams":{"prefix":"a/"},"access_tokens":null,"#,
             r#""op_groups":{"account":{"read":false,"write":false},"basin":{"read":false,"write":false},"#,
-            r#""stream":{"read":true,"write":false}},"ops":["list-basins","trim"]},"issuers":["lead"]}],"has_more":true}"#
+            r#""stream":{"read":true,"write":false}},"ops":["list-basins","trim"]},"#,
+            r#""issuers":["lead"]}],"has_more":true}"#
         );
         let issuers = vec![TokenId::try_from("lead").expect("valid")];
         let listed = ListedToken { token: token.into(), issuers, revoked_issuers: Vec::new() };

@@ -123,10 +123,11 @@ async fn survey(address: &str, args: &StatusArgs) -> anyhow::Result<ClusterStatu
     };
     let queried_max = if args.all_nodes { usize::MAX } else { QUERIED_NODES_MAX };
     match report_from_address(address, queried_max, identity.as_deref()).await {
-        Err(error) if error.is::<KeyRequired>() => Err(error.context(CommandError::new("cannot get the cluster status").hint(
-            "on a member's machine, run the command as the server's user, and pass that member's --data. Or replace \
-             the address with --endpoint, and set S2_ACCESS_TOKEN",
-        ))),
+        Err(error) if error.is::<KeyRequired>() => {
+            let hint = "on a member's machine, run the command as the server's user, and pass that member's --data. \
+                        Or replace the address with --endpoint, and set S2_ACCESS_TOKEN";
+            Err(error.context(CommandError::new("cannot get the cluster status").hint(hint)))
+        }
         result => result,
     }
 }
