@@ -99,7 +99,7 @@ impl Caller<'_> {
         Ok(self.shard_client().request(request).await?)
     }
 
-    /// Starts deleting a stream. With `created_at_ms`, this and a reconfiguration fail for any other stream of the name.
+    /// Starts deleting a stream. With `created_at_ms`, it fails for any other stream of the name.
     pub async fn delete_stream(
         &self,
         basin: &BasinInfo,
