@@ -10,6 +10,7 @@ pub(crate) mod config_codec;
 pub(crate) mod deleted_basins;
 pub mod encryption;
 pub mod index;
+pub mod key_rule;
 pub mod lease;
 pub mod lost;
 pub mod marks;

@@ -535,7 +535,7 @@ fn start_workers(
     let contexts = contexts.transpose()?.unwrap_or_default();
     let peers = contexts.first().map(|context| context.peers.clone());
     let founder = peers.as_ref().and_then(|peers| peers.initial_cluster.ids().min());
-    let deployment_id = founder.unwrap_or_else(|| node.report().directory_node_id());
+    let deployment_id = founder.unwrap_or(node.report().directory_node_id);
     let jwt = shared.authenticator.jwt_verifier().cloned();
     let health = Health::new(node, Arc::clone(&shared.tier_health), shared.certificates.clone(), jwt, settings);
     let exporter = Arc::new(exporter(health.clone(), metrics.clone(), peers, recovery_time));

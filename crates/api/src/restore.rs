@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use model::config::Cipher;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

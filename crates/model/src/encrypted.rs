@@ -13,33 +13,14 @@
 //! creates this field; clients cannot.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use crate::config::Cipher;
 pub use crate::fields::encrypted_metered_bytes as metered_bytes;
 use crate::fields::{self, BODY, HEADER, NAME, RECORD, SEQ_NUM, TIMESTAMP, VALUE};
+use crate::key_check::KeyCheck;
 use crate::record::{Batch, RecordSpan, Span};
 use crate::stored::StoredRecords;
 use crate::varint;
-
-/// A key check value: a truncated hash of a key, salted with the identity of one stream.
-///
-/// It detects mistakes, and is no credential. Its 40 bits fit in the padding of a [`Batch`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyCheck(pub [u8; 5]);
-
-/// The keys with which a stream accepts records.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum KeyRule {
-    /// Every key.
-    #[default]
-    Any,
-    /// The key of the next record, which then becomes the only one.
-    First,
-    /// The key with this check value.
-    Only(KeyCheck),
-}
 
 impl Batch {
     /// Returns the check value of the key that has encrypted the records, if the stream needs one.

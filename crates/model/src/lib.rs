@@ -16,6 +16,7 @@ pub mod grant;
 pub mod info;
 pub mod kafka;
 mod kafka_failure;
+pub mod key_check;
 pub mod lease;
 pub mod limits;
 pub mod lineage;

@@ -8,8 +8,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::config::Cipher;
-use crate::encrypted::KeyCheck;
 use crate::fields::{self, field_bytes};
+use crate::key_check::KeyCheck;
 use crate::limits::{BATCH_METERED_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_METERED_BYTES_MAX, RECORD_STORED_BYTES_MAX};
 use crate::name::FencingToken;
 use crate::varint::{Fields, Value};

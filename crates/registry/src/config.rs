@@ -10,7 +10,7 @@ use model::kafka::Compression;
 use model::{ResolvedStreamConfig, StreamName};
 use serde::{Deserialize, Serialize};
 
-use super::default_retention::{DEFAULT_RETENTION, from_ms, to_ms};
+use super::default_retention::{DEFAULT_RETENTION, from_ms, stored_ms, to_ms};
 use super::refusal::{RefusalReason, RegistryRefusal};
 use super::settings::{EXPOSED_STREAM, MESSAGE_BYTES_MAX, STORAGE_CLASS, Setting, SettingKind, list_items};
 
@@ -64,6 +64,23 @@ pub enum EditKind {
 }
 
 impl ConfigEdit {
+    /// Returns the setting that gives a new topic this default, or `None` if it needs none.
+    #[must_use]
+    pub fn default_retention(retention: RetentionPolicy) -> Option<Self> {
+        let value = stored_ms(retention)?.to_string();
+        Some(Self { name: DEFAULT_RETENTION.to_owned(), kind: EditKind::Set, value })
+    }
+
+    /// Parses a setting of a topic that is restored from a backup. It may be the default of the original.
+    ///
+    /// # Errors
+    ///
+    /// As [`ConfigEdit::new`].
+    pub fn of_restored_topic(name: &str, value: &str) -> Result<Self, RegistryRefusal> {
+        let validated_as = if name == DEFAULT_RETENTION { "retention.ms" } else { name };
+        Ok(Self { name: name.to_owned(), ..Self::new(validated_as, EditKind::Set, value)? })
+    }
+
     /// Returns a valid edit, which has a known name and a short value.
     ///
     /// # Errors

@@ -6,10 +6,6 @@
 
 use model::{Feature, FeatureLevel, RetentionPolicy};
 
-use super::config::{ConfigEdit, EditKind};
-use super::message::{RegistryRequest, TopicChange, TopicRequest};
-use super::refusal::RegistryRefusal;
-
 /// Kafka's name for the default of `retention.ms`. It is no topic setting, so clients cannot change it.
 pub const DEFAULT_RETENTION: &str = "log.retention.ms";
 
@@ -20,34 +16,6 @@ pub const DEFAULT_RETENTION: &str = "log.retention.ms";
 #[must_use]
 pub const fn retention_of_new_topics(level: FeatureLevel, of_basins: RetentionPolicy) -> RetentionPolicy {
     if level.enables(Feature::RetentionForEver) { of_basins } else { RetentionPolicy::DEFAULT }
-}
-
-impl ConfigEdit {
-    /// Returns the setting that gives a new topic this default, or `None` if it needs none.
-    #[must_use]
-    pub fn default_retention(retention: RetentionPolicy) -> Option<Self> {
-        let value = stored_ms(retention)?.to_string();
-        Some(Self { name: DEFAULT_RETENTION.to_owned(), kind: EditKind::Set, value })
-    }
-
-    /// Parses a setting of a topic that is restored from a backup. It may be the default of the original.
-    ///
-    /// # Errors
-    ///
-    /// As [`ConfigEdit::new`].
-    pub fn of_restored_topic(name: &str, value: &str) -> Result<Self, RegistryRefusal> {
-        let validated_as = if name == DEFAULT_RETENTION { "retention.ms" } else { name };
-        Ok(Self { name: name.to_owned(), ..Self::new(validated_as, EditKind::Set, value)? })
-    }
-}
-
-impl RegistryRequest {
-    /// Gives the topic that this request creates its default. A restored topic has that of its original instead.
-    pub fn set_default_retention(&mut self, retention: RetentionPolicy) {
-        if let Self::Topic(TopicRequest { change: TopicChange::Create { settings, .. }, .. }) = self {
-            settings.extend(ConfigEdit::default_retention(retention));
-        }
-    }
 }
 
 /// Returns the retention for a value of `retention.ms`. Streams count whole seconds, so it rounds up.

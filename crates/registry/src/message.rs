@@ -6,7 +6,7 @@
 use model::grant::StoredGrant;
 use model::kafka::{TopicId, TopicName};
 use model::network_policy::{Cidrs, PolicyId};
-use model::{BasinId, Principal};
+use model::{BasinId, Principal, RetentionPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::config::ConfigEdit;
@@ -225,6 +225,13 @@ pub enum PolicyOutcome {
 }
 
 impl RegistryRequest {
+    /// Gives the topic that this request creates its default. A restored topic has that of its original instead.
+    pub fn set_default_retention(&mut self, retention: RetentionPolicy) {
+        if let Self::Topic(TopicRequest { change: TopicChange::Create { settings, .. }, .. }) = self {
+            settings.extend(ConfigEdit::default_retention(retention));
+        }
+    }
+
     /// Encodes the request for another node.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

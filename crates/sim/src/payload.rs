@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use model::config::Cipher;
-use model::encrypted::KeyCheck;
+use model::key_check::KeyCheck;
 use model::record::{BatchBuilder, Span};
 use model::stored::StoredRecord;
 use model::{Batch, encrypted};

@@ -421,6 +421,7 @@ fn describe(config: &NodeConfig, driver: SelectedDriver, directory: &DataDirecto
         drives: others.iter().map(ToString::to_string).collect(),
         dir: directory.dir.clone(),
         directory_id,
+        directory_node_id: directory.superblock().replica_id(),
         placement,
         segment_bytes,
         segments_max: with_data_groups.map(|drive| drive.log_bytes_max / segment_bytes).sum(),

@@ -7,7 +7,6 @@ use std::time::Duration;
 use model::NodeId;
 use model::placement::Placement;
 
-use super::config::Superblock;
 use super::io::probe::{DeviceProbe, DurabilityOp};
 use crate::shard::RecoverySummary;
 
@@ -70,6 +69,8 @@ pub struct NodeReport {
     pub dir: PathBuf,
     /// The ID of the data directory.
     pub directory_id: u128,
+    /// The ID that the node has in a cluster, or would have as a single server that becomes one.
+    pub directory_node_id: NodeId,
     /// The numbers of groups and shards.
     pub placement: Placement,
     /// Size of a segment file in bytes.
@@ -84,15 +85,6 @@ pub struct NodeReport {
     pub recovery_duration: Duration,
     /// The memory limits.
     pub memory: MemoryBudget,
-}
-
-impl NodeReport {
-    /// Returns the ID that the node has in a cluster, or would have as a single server that becomes one.
-    #[must_use]
-    pub fn directory_node_id(&self) -> NodeId {
-        let Self { directory_id, placement, segment_bytes, .. } = *self;
-        Superblock { directory_id, placement, segment_bytes }.replica_id()
-    }
 }
 
 impl fmt::Display for NodeReport {

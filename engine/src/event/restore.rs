@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::{Position, ResolvedStreamConfig, StreamId};
 
 use crate::event::target::{StreamSpec, Target};

@@ -4,12 +4,12 @@
 //! absent unless a basin or a stream uses that level.
 
 use model::config::{BasinConfig, BasinReconfiguration, Cipher, StreamCipher};
-use model::encrypted::{KeyCheck, KeyRule};
+use model::key_check::{KeyCheck, KeyRule};
 
 use super::{Decoder, Encoder, Wire};
 use crate::event::CipherSpec;
 use crate::format::codec::Malformed;
-use crate::stream::encryption::{get_key_check, get_key_rule, put_key_rule};
+use crate::stream::key_rule::{get_key_check, get_key_rule, put_key_rule};
 use crate::stream::op::{get_original_id, put_original_id};
 
 impl Wire for StreamCipher {

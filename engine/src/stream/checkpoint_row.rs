@@ -14,7 +14,7 @@
 //! ```
 
 use coordinators::producers::Producers;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::planted_bugs::planted;
 use model::{BasinId, Feature, FeatureLevel, FencingToken, Position, StreamId, StreamName};
 
@@ -22,8 +22,8 @@ use crate::format::codec::{Malformed, Reader, Writer};
 use crate::format::lsn::{Lsn, SegmentNo};
 use crate::stream::base::BaseLink;
 use crate::stream::config_codec::{get_resolved_config, put_resolved_config};
-use crate::stream::encryption::{Encryption, get_key_rule, put_key_rule};
 use crate::stream::index::{ColdSummary, IndexEntry, StreamIndex};
+use crate::stream::key_rule::{Encryption, get_key_rule, put_key_rule};
 use crate::stream::lease::Lease;
 use crate::stream::lost::{LostRanges, get_lost, put_lost};
 use crate::stream::op::{get_cipher, get_holder, get_original_id, put_cipher, put_holder, put_original_id};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coordinators::producers::ProducerEvent;
 use model::config::{BasinConfig, Cipher, ResolvedStreamConfig, RetentionPolicy, StreamConfig};
 use model::consumer::ConsumerKey;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::writer::WriterTag;
 use model::{BasinId, BasinName, Command, Holder, NodeId, Position, StreamId, StreamName, TokenId};
 use replication::membership::Configuration;
@@ -19,7 +19,7 @@ use crate::format::keyed_rows::{RowChange, get_row_changes, put_row_changes};
 use crate::format::lineage::LineageOp;
 use crate::stream::base::{BaseLink, NewBase};
 use crate::stream::config_codec::{get_resolved_config, get_stream_config, put_resolved_config, put_stream_config};
-use crate::stream::encryption::{get_key_rule, put_key_rule};
+use crate::stream::key_rule::{get_key_rule, put_key_rule};
 use crate::stream::lease::{Lease, LeaseGrant, get_lease_grant, put_lease_grant};
 use crate::stream::lost::{LostRange, get_lost, put_lost};
 use crate::stream::positions::ConsumerOp;
@@ -523,7 +523,7 @@ const ALLOWS_MULTIPLE_KEYS: u8 = 0xe0;
 
 #[cfg(test)]
 mod tests {
-    use model::encrypted::KeyCheck;
+    use model::key_check::KeyCheck;
     use model::token::{ISSUERS_MAX, Issuer, ResourceSet};
     use model::{AccessToken, Scope, SecretHash, TimestampingMode};
 

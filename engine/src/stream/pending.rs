@@ -15,7 +15,7 @@ use std::sync::Arc;
 use coordinators::producers::ProducerEvent;
 use hashbrown::HashMap;
 use model::config::ResolvedStreamConfig;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::planted_bugs::planted;
 use model::{BasinId, Command, FencingToken, Position, StreamId, StreamName};
 

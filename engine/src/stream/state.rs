@@ -7,14 +7,14 @@ use std::sync::Arc;
 use coordinators::producers::{AbortedList, Producers};
 use model::config::{Cipher, ResolvedStreamConfig};
 use model::consumer::ConsumerId;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::planted_bugs::planted;
 use model::{BasinId, Command, Feature, FeatureLevel, FencingToken, Holder, Position, StreamId, StreamName};
 
 use crate::event::StreamInfo;
 use crate::stream::base::{BaseLink, NewBase};
-use crate::stream::encryption::Encryption;
 use crate::stream::index::StreamIndex;
+use crate::stream::key_rule::Encryption;
 use crate::stream::lease::Lease;
 use crate::stream::lost::LostRanges;
 use crate::stream::op::BatchOp;

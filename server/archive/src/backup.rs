@@ -8,6 +8,7 @@ mod deployments;
 pub(crate) mod location;
 pub(crate) mod manifest;
 mod parent;
+mod selection;
 mod transfer;
 
 use std::process::ExitCode;

@@ -3,9 +3,8 @@
 use model::token::ROOT_ID;
 use serde_json::{Value, json};
 
-use super::listing::PageArgs;
+use super::listing::{Listing, PageArgs};
 use super::manager::{ConfirmArgs, Manager, cell};
-use super::token::LISTING;
 use crate::http::{Request, encode};
 use crate::output::{self, escape, format_count};
 
@@ -34,7 +33,7 @@ struct Relatives {
     old: Vec<String>,
 }
 
-pub(super) async fn revoke(manager: &mut Manager, args: &RevokeArgs) -> anyhow::Result<()> {
+pub(super) async fn revoke(manager: &mut Manager, args: &RevokeArgs, tokens: &Listing) -> anyhow::Result<()> {
     let id = escape(&args.id);
     let mut relatives = Relatives::default();
     if args.id != ROOT_ID {
@@ -44,7 +43,7 @@ pub(super) async fn revoke(manager: &mut Manager, args: &RevokeArgs) -> anyhow::
             Ok(())
         };
         let listed =
-            LISTING.for_each_page(manager, Request::get("/v1/access-tokens"), PageArgs::default(), add_page).await;
+            tokens.for_each_page(manager, Request::get("/v1/access-tokens"), PageArgs::default(), add_page).await;
         if listed.is_ok() {
             relatives.describe(args).iter().for_each(|line| output::note(line));
         } else {

@@ -103,7 +103,7 @@ pub(crate) async fn run(args: TokenArgs) -> anyhow::Result<()> {
         TokenCommand::List { prefix, page } => {
             LISTING.print(&mut manager, Request::get("/v1/access-tokens").query_opt("prefix", prefix), page).await
         }
-        TokenCommand::Revoke(args) => revoke(&mut manager, &args).await,
+        TokenCommand::Revoke(args) => revoke(&mut manager, &args, &LISTING).await,
     }
 }
 
@@ -271,7 +271,7 @@ const GROUPS: [(&str, &str, &str); 6] = [
     ("stream-write", "stream", "write"),
 ];
 
-pub(super) const LISTING: Listing = Listing {
+const LISTING: Listing = Listing {
     entries: "access_tokens",
     key: "id",
     header: &["ID", "EXPIRES", "BASINS", "STREAMS", "TOKENS", "NETWORK POLICY", "ISSUER", "PERMISSIONS"],

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use engine::format::frame::FrameHeader;
 use engine::log::Lsn;
 use model::config::{Cipher, ResolvedStreamConfig, TimestampingMode};
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::stored::{StoredRecord, StoredRecords};
 use model::{BasinId, Command, Position, StreamName};
 

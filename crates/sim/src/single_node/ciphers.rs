@@ -3,7 +3,7 @@
 
 use model::StreamId;
 use model::config::Cipher;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 
 use super::SingleNodeSim;
 use super::in_flight::PendingClientRequest;

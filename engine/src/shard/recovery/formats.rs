@@ -1,6 +1,6 @@
 //! Finds the formats of feature levels in encoded checkpoint pieces, so that tests can check when each first appears.
 
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::{Feature, FeatureLevel};
 
 use crate::format::checkpoint::{Piece, PieceChecksum, PieceKind};

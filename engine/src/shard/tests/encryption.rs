@@ -1,7 +1,7 @@
 //! Tests that a shard accepts a batch only if it is encrypted with the stream's cipher and key.
 
 use model::config::Cipher;
-use model::encrypted::{KeyCheck, KeyRule};
+use model::key_check::{KeyCheck, KeyRule};
 use model::{Batch, Failure, FeatureLevel, Rejected};
 
 use super::stream_restore::row_of;

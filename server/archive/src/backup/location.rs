@@ -12,14 +12,11 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail, ensure};
 use api::json::rfc3339;
 use bytes::Bytes;
-use commands::output::warn;
-use model::NodeId;
 use peers::identity::random;
 use tiering::bucket::Bucket;
 use tiering::{Sink as _, TierError, create};
 use tokio::task::JoinSet;
 
-use super::deployments::Deployments;
 use super::manifest::{Manifest, is_backup_name};
 
 /// The destination of `millrace backup`, and the source of `millrace restore`.
@@ -27,8 +24,8 @@ use super::manifest::{Manifest, is_backup_name};
 pub(crate) struct BackupLocation {
     bucket: Bucket,
     /// The location as the user wrote it.
-    text: String,
-    directory: Option<PathBuf>,
+    pub(super) text: String,
+    pub(super) directory: Option<PathBuf>,
 }
 
 /// A complete backup.
@@ -36,9 +33,9 @@ pub(crate) struct BackupLocation {
 pub(crate) struct FoundBackup {
     pub(crate) name: String,
     pub(crate) manifest: Manifest,
-    location: BackupLocation,
+    pub(super) location: BackupLocation,
     /// The backup's folder in `location`, which is empty if the location is that folder.
-    folder: String,
+    pub(super) folder: String,
 }
 
 /// The contents of a backup's folder.
@@ -115,68 +112,6 @@ impl BackupLocation {
             None if self.read_if_exists(folder, DELETED).await?.is_some() => State::Deleted,
             None => State::Incomplete,
         })
-    }
-
-    /// Returns the backup `wanted`, or else the latest complete one. The location may also be the folder of one backup.
-    /// Returns `None` if there is no trace of any backup.
-    ///
-    /// Never chooses among the backups of several deployments. `target` is the one that receives the records, if known.
-    pub(crate) async fn find(
-        &self,
-        wanted: Option<&str>,
-        target: Option<NodeId>,
-    ) -> anyhow::Result<Option<FoundBackup>> {
-        let found = self.select(wanted, target).await?;
-        if let Some(FoundBackup { name, manifest, .. }) = found.as_ref().filter(|it| !it.manifest.holes.is_empty()) {
-            warn(&format!("backup {name} has gaps in place of these corrupt records:\n{}", manifest.describe_holes()));
-        }
-        Ok(found)
-    }
-
-    async fn select(&self, wanted: Option<&str>, target: Option<NodeId>) -> anyhow::Result<Option<FoundBackup>> {
-        let found = |name: &str, manifest| {
-            Ok(Some(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: name.to_owned() }))
-        };
-        let own_name = self.text.trim_end_matches('/').rsplit(['/', ':']).next().unwrap_or_default();
-        if wanted.is_none_or(|wanted| wanted == own_name) {
-            match self.manifest("").await? {
-                Some(manifest) => return self.as_backup(own_name, manifest).map(Some),
-                None => ensure!(!is_backup_name(own_name), "backup {own_name} {INCOMPLETE}"),
-            }
-        }
-        let names = self.names().await?;
-        let hint = format!("`millrace backup list --from {}` lists them", self.text);
-        if let Some(name) = wanted {
-            ensure!(names.iter().any(|it| it == name), "`{name}` is not among the backups; {hint}");
-            return found(name, self.manifest(name).await?.with_context(|| format!("backup {name} {INCOMPLETE}"))?);
-        }
-        Deployments::read(self).await?.check_choice(self, target)?;
-        for name in names.iter().rev() {
-            match self.state(name).await? {
-                State::Complete(manifest) if manifest.holes.is_empty() => return found(name, *manifest),
-                State::Complete(_) => {
-                    warn(&format!("skipping backup {name}, which has holes. To use it, pass --backup {name}"));
-                }
-                State::Incomplete => warn(&format!("skipping backup {name}, which is incomplete")),
-                State::Deleted => {}
-            }
-        }
-        if names.is_empty() { Ok(None) } else { bail!("none of the backups is complete; {hint}") }
-    }
-
-    /// Returns the backup whose folder is this location. If it needs other folders, they are next to it.
-    fn as_backup(&self, name: &str, manifest: Manifest) -> anyhow::Result<FoundBackup> {
-        if manifest.earlier_backups().is_empty() {
-            return Ok(FoundBackup { name: name.to_owned(), manifest, location: self.clone(), folder: String::new() });
-        }
-        let path = match &self.directory {
-            Some(dir) => dir.canonicalize()?.display().to_string(),
-            None => self.text.clone(),
-        };
-        let (parent, folder) =
-            path.trim_end_matches('/').rsplit_once('/').context("the backup has no parent folder")?;
-        let location = Self::open(&format!("{parent}/"))?;
-        Ok(FoundBackup { name: name.to_owned(), manifest, location, folder: folder.to_owned() })
     }
 
     pub(super) async fn read(&self, folder: &str, object: &str) -> Result<Bytes, TierError> {
@@ -297,4 +232,5 @@ pub(super) const MANIFEST: &str = "manifest.json";
 pub(super) const STARTED: &str = "started.json";
 /// The tombstone of a deleted backup.
 pub(super) const DELETED: &str = "deleted";
-const INCOMPLETE: &str = "is incomplete: it has no manifest, so it was interrupted or deleted, or is still running";
+pub(super) const INCOMPLETE: &str =
+    "is incomplete: it has no manifest, so it was interrupted or deleted, or is still running";

@@ -14,7 +14,7 @@ use engine::event::Target;
 use engine::format::frame::FrameHeader;
 use engine::tasks::stream_restore::{StreamCopy, restored_lease};
 use model::claim::CreateToken;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::{BasinId, BasinName, GroupId, Holder, Position, StreamId, StreamName};
 use node::service::encryption::{RecordCipher, reencrypt_run};
 use serde::de::IgnoredAny;

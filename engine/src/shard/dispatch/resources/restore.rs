@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::{Failure, Feature, Rejected, ResolvedStreamConfig, RetentionPolicy, StreamConfig, StreamId, Unavailable};
 
 use crate::event::{CipherSpec, Reply, ReplyTo, RestoreAction, RestoreProgress, RestoreRequest, StreamSpec, Target};

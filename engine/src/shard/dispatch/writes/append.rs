@@ -3,7 +3,7 @@
 //!
 //! This module also stages stream creation, which an append can trigger.
 
-use model::encrypted::KeyRule;
+use model::key_check::KeyRule;
 use model::planted_bugs::planted;
 use model::{Failure, Feature, FencingToken, GroupId, Halt, Rejected, Unavailable};
 
