@@ -35,7 +35,8 @@ const (
 type BasinServiceClient interface {
 	// Creates a basin. Fails with `resource_already_exists` if the name is taken. Needs the operation `create-basin`.
 	CreateBasin(ctx context.Context, in *CreateBasinRequest, opts ...grpc.CallOption) (*CreateBasinResponse, error)
-	// Creates a basin, or replaces its whole configuration. Needs the operations `create-basin` and `reconfigure-basin`.
+	// Creates a basin, or replaces its configuration. An absent field never shortens the retention or removes the cipher.
+	// Needs the operations `create-basin` and `reconfigure-basin`.
 	EnsureBasin(ctx context.Context, in *EnsureBasinRequest, opts ...grpc.CallOption) (*EnsureBasinResponse, error)
 	// Returns the configuration of a basin. Needs the operation `get-basin-config`.
 	GetBasin(ctx context.Context, in *GetBasinRequest, opts ...grpc.CallOption) (*GetBasinResponse, error)
@@ -125,7 +126,8 @@ func (c *basinServiceClient) ListBasins(ctx context.Context, in *ListBasinsReque
 type BasinServiceServer interface {
 	// Creates a basin. Fails with `resource_already_exists` if the name is taken. Needs the operation `create-basin`.
 	CreateBasin(context.Context, *CreateBasinRequest) (*CreateBasinResponse, error)
-	// Creates a basin, or replaces its whole configuration. Needs the operations `create-basin` and `reconfigure-basin`.
+	// Creates a basin, or replaces its configuration. An absent field never shortens the retention or removes the cipher.
+	// Needs the operations `create-basin` and `reconfigure-basin`.
 	EnsureBasin(context.Context, *EnsureBasinRequest) (*EnsureBasinResponse, error)
 	// Returns the configuration of a basin. Needs the operation `get-basin-config`.
 	GetBasin(context.Context, *GetBasinRequest) (*GetBasinResponse, error)

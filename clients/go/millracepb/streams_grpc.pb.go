@@ -36,8 +36,8 @@ const (
 type StreamServiceClient interface {
 	// Creates a stream. Fails with `resource_already_exists` if the name is taken. Needs the operation `create-stream`.
 	CreateStream(ctx context.Context, in *CreateStreamRequest, opts ...grpc.CallOption) (*CreateStreamResponse, error)
-	// Creates a stream, or replaces its whole configuration. Needs the operations `create-stream` and
-	// `reconfigure-stream`.
+	// Creates a stream, or replaces its configuration. An absent field never makes a limit stricter. Needs the
+	// operations `create-stream` and `reconfigure-stream`.
 	EnsureStream(ctx context.Context, in *EnsureStreamRequest, opts ...grpc.CallOption) (*EnsureStreamResponse, error)
 	// Returns the configuration of a stream. Needs the operation `get-stream-config`.
 	GetStream(ctx context.Context, in *GetStreamRequest, opts ...grpc.CallOption) (*GetStreamResponse, error)
@@ -140,8 +140,8 @@ func (c *streamServiceClient) ListStreams(ctx context.Context, in *ListStreamsRe
 type StreamServiceServer interface {
 	// Creates a stream. Fails with `resource_already_exists` if the name is taken. Needs the operation `create-stream`.
 	CreateStream(context.Context, *CreateStreamRequest) (*CreateStreamResponse, error)
-	// Creates a stream, or replaces its whole configuration. Needs the operations `create-stream` and
-	// `reconfigure-stream`.
+	// Creates a stream, or replaces its configuration. An absent field never makes a limit stricter. Needs the
+	// operations `create-stream` and `reconfigure-stream`.
 	EnsureStream(context.Context, *EnsureStreamRequest) (*EnsureStreamResponse, error)
 	// Returns the configuration of a stream. Needs the operation `get-stream-config`.
 	GetStream(context.Context, *GetStreamRequest) (*GetStreamResponse, error)

@@ -364,10 +364,10 @@ pub mod access_token_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages access tokens.
     #[derive(Debug, Clone)]
     pub struct AccessTokenServiceClient<T> {
@@ -388,16 +388,22 @@ pub mod access_token_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> AccessTokenServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessTokenServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AccessTokenServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -437,15 +443,27 @@ pub mod access_token_service_client {
         pub async fn issue_access_token(
             &mut self,
             request: impl tonic::IntoRequest<super::IssueAccessTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::IssueAccessTokenResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::IssueAccessTokenResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AccessTokenService/IssueAccessToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AccessTokenService/IssueAccessToken",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AccessTokenService", "IssueAccessToken"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.AccessTokenService", "IssueAccessToken"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Revokes a token at once, with the tokens that it has issued and theirs, and ends their sessions. Needs the
@@ -453,30 +471,57 @@ pub mod access_token_service_client {
         pub async fn revoke_access_token(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeAccessTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::RevokeAccessTokenResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeAccessTokenResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AccessTokenService/RevokeAccessToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AccessTokenService/RevokeAccessToken",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AccessTokenService", "RevokeAccessToken"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.AccessTokenService",
+                        "RevokeAccessToken",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists the tokens in the caller's scope, ordered by ID. Needs the operation `list-access-tokens`.
         pub async fn list_access_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAccessTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListAccessTokensResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListAccessTokensResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AccessTokenService/ListAccessTokens");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AccessTokenService/ListAccessTokens",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AccessTokenService", "ListAccessTokens"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.AccessTokenService", "ListAccessTokens"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -489,10 +534,10 @@ pub mod grant_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages stored grants, which give permissions to a principal in addition to those of its credential.
     #[derive(Debug, Clone)]
     pub struct GrantServiceClient<T> {
@@ -513,16 +558,22 @@ pub mod grant_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> GrantServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> GrantServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             GrantServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -562,15 +613,25 @@ pub mod grant_service_client {
         pub async fn add_grant(
             &mut self,
             request: impl tonic::IntoRequest<super::AddGrantRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddGrantResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::AddGrantResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.GrantService/AddGrant");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.GrantService/AddGrant",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.GrantService", "AddGrant"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.GrantService", "AddGrant"));
             self.inner.unary(req, path, codec).await
         }
         /// Removes a grant that the caller itself holds, and ends the sessions that depend on it. Needs the operation
@@ -578,30 +639,50 @@ pub mod grant_service_client {
         pub async fn remove_grant(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveGrantRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveGrantResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveGrantResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.GrantService/RemoveGrant");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.GrantService/RemoveGrant",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.GrantService", "RemoveGrant"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.GrantService", "RemoveGrant"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the stored grants that the caller may see, ordered by ID. Needs the operation `list-grants`.
         pub async fn list_grants(
             &mut self,
             request: impl tonic::IntoRequest<super::ListGrantsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListGrantsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListGrantsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.GrantService/ListGrants");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.GrantService/ListGrants",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.GrantService", "ListGrants"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.GrantService", "ListGrants"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -614,10 +695,10 @@ pub mod network_policy_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages network policies, which limit the client addresses from which access tokens may be used.
     #[derive(Debug, Clone)]
     pub struct NetworkPolicyServiceClient<T> {
@@ -638,16 +719,22 @@ pub mod network_policy_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> NetworkPolicyServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> NetworkPolicyServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             NetworkPolicyServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -686,30 +773,60 @@ pub mod network_policy_service_client {
         pub async fn create_network_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateNetworkPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateNetworkPolicyResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateNetworkPolicyResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.NetworkPolicyService/CreateNetworkPolicy");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.NetworkPolicyService/CreateNetworkPolicy",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.NetworkPolicyService", "CreateNetworkPolicy"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.NetworkPolicyService",
+                        "CreateNetworkPolicy",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns a policy. Needs the operation `get-network-policy`.
         pub async fn get_network_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::GetNetworkPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetNetworkPolicyResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetNetworkPolicyResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.NetworkPolicyService/GetNetworkPolicy");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.NetworkPolicyService/GetNetworkPolicy",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.NetworkPolicyService", "GetNetworkPolicy"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.NetworkPolicyService",
+                        "GetNetworkPolicy",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a policy. Fails while a token is bound to it, even an expired one. Needs the operation
@@ -717,30 +834,60 @@ pub mod network_policy_service_client {
         pub async fn delete_network_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteNetworkPolicyRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteNetworkPolicyResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteNetworkPolicyResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.NetworkPolicyService/DeleteNetworkPolicy");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.NetworkPolicyService/DeleteNetworkPolicy",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.NetworkPolicyService", "DeleteNetworkPolicy"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.NetworkPolicyService",
+                        "DeleteNetworkPolicy",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists the policies, ordered by slug. Needs the operation `list-network-policies`.
         pub async fn list_network_policies(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNetworkPoliciesRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListNetworkPoliciesResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListNetworkPoliciesResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.NetworkPolicyService/ListNetworkPolicies");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.NetworkPolicyService/ListNetworkPolicies",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.NetworkPolicyService", "ListNetworkPolicies"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.NetworkPolicyService",
+                        "ListNetworkPolicies",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -1136,7 +1283,9 @@ impl AccountMetricSet {
             "ACCOUNT_METRIC_SET_UNSPECIFIED" => Some(Self::Unspecified),
             "ACCOUNT_METRIC_SET_ACTIVE_BASINS" => Some(Self::ActiveBasins),
             "ACCOUNT_METRIC_SET_ACCOUNT_OPS" => Some(Self::AccountOps),
-            "ACCOUNT_METRIC_SET_ESTIMATED_BILLABLE_USAGE" => Some(Self::EstimatedBillableUsage),
+            "ACCOUNT_METRIC_SET_ESTIMATED_BILLABLE_USAGE" => {
+                Some(Self::EstimatedBillableUsage)
+            }
             "ACCOUNT_METRIC_SET_TOKEN_ACTIVITY" => Some(Self::TokenActivity),
             _ => None,
         }
@@ -1302,10 +1451,10 @@ pub mod rate_limit_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages the rate limits of single principals and basins. All methods need the operation `alter-limits`.
     ///
     /// Preview: a minor version may change this service (docs/reference/stability.md).
@@ -1328,16 +1477,22 @@ pub mod rate_limit_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> RateLimitServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RateLimitServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RateLimitServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1376,45 +1531,81 @@ pub mod rate_limit_service_client {
         pub async fn set_rate_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::SetRateLimitsRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetRateLimitsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::SetRateLimitsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RateLimitService/SetRateLimits");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RateLimitService/SetRateLimits",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RateLimitService", "SetRateLimits"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.RateLimitService", "SetRateLimits"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns a principal or basin to the limits in the settings of each node.
         pub async fn remove_rate_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveRateLimitsRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveRateLimitsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveRateLimitsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RateLimitService/RemoveRateLimits");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RateLimitService/RemoveRateLimits",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RateLimitService", "RemoveRateLimits"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.RateLimitService", "RemoveRateLimits"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists the limits that were set at run time and that the caller may change.
         pub async fn list_rate_limits(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRateLimitsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListRateLimitsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListRateLimitsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RateLimitService/ListRateLimits");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RateLimitService/ListRateLimits",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RateLimitService", "ListRateLimits"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.RateLimitService", "ListRateLimits"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -1427,10 +1618,10 @@ pub mod location_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Describes the location of the basins and its storage classes. A cluster is a single location.
     ///
     /// Preview: a minor version may change this service (docs/reference/stability.md).
@@ -1453,16 +1644,22 @@ pub mod location_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> LocationServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LocationServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             LocationServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1501,45 +1698,79 @@ pub mod location_service_client {
         pub async fn list_locations(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLocationsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListLocationsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListLocationsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LocationService/ListLocations");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LocationService/ListLocations",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LocationService", "ListLocations"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LocationService", "ListLocations"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the location of basins that are created without one. Needs the operation `get-default-location`.
         pub async fn get_default_location(
             &mut self,
             request: impl tonic::IntoRequest<super::GetDefaultLocationRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetDefaultLocationResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetDefaultLocationResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LocationService/GetDefaultLocation");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LocationService/GetDefaultLocation",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LocationService", "GetDefaultLocation"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.LocationService", "GetDefaultLocation"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Sets the default location. Only the current one is accepted. Needs the operation `set-default-location`.
         pub async fn set_default_location(
             &mut self,
             request: impl tonic::IntoRequest<super::SetDefaultLocationRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetDefaultLocationResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::SetDefaultLocationResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LocationService/SetDefaultLocation");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LocationService/SetDefaultLocation",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LocationService", "SetDefaultLocation"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.LocationService", "SetDefaultLocation"),
+                );
             self.inner.unary(req, path, codec).await
         }
     }
@@ -1552,10 +1783,10 @@ pub mod usage_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Reports metered usage.
     ///
     /// Preview: a minor version may change this service (docs/reference/stability.md).
@@ -1578,16 +1809,22 @@ pub mod usage_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> UsageServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UsageServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             UsageServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -1626,45 +1863,77 @@ pub mod usage_service_client {
         pub async fn get_account_metrics(
             &mut self,
             request: impl tonic::IntoRequest<super::GetAccountMetricsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetAccountMetricsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetAccountMetricsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.UsageService/GetAccountMetrics");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.UsageService/GetAccountMetrics",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.UsageService", "GetAccountMetrics"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.UsageService", "GetAccountMetrics"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns a metric set of a basin, which may have been deleted. Needs the operation `basin-metrics`.
         pub async fn get_basin_metrics(
             &mut self,
             request: impl tonic::IntoRequest<super::GetBasinMetricsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetBasinMetricsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetBasinMetricsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.UsageService/GetBasinMetrics");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.UsageService/GetBasinMetrics",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.UsageService", "GetBasinMetrics"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.UsageService", "GetBasinMetrics"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a metric set of a stream. Needs the operation `stream-metrics`.
         pub async fn get_stream_metrics(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStreamMetricsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetStreamMetricsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetStreamMetricsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.UsageService/GetStreamMetrics");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.UsageService/GetStreamMetrics",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.UsageService", "GetStreamMetrics"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.UsageService", "GetStreamMetrics"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2247,10 +2516,10 @@ pub mod admin_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Reports on the caller, the cluster and the responding node. No method needs a quorum.
     ///
     /// Preview: a minor version may change this service (docs/reference/stability.md).
@@ -2273,16 +2542,22 @@ pub mod admin_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> AdminServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AdminServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AdminServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2321,15 +2596,25 @@ pub mod admin_service_client {
         pub async fn get_identity(
             &mut self,
             request: impl tonic::IntoRequest<super::GetIdentityRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetIdentityResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetIdentityResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AdminService/GetIdentity");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AdminService/GetIdentity",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AdminService", "GetIdentity"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.AdminService", "GetIdentity"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the health of the cluster, even if it is unavailable. A report is reused for 1 second. Needs the operation
@@ -2337,15 +2622,25 @@ pub mod admin_service_client {
         pub async fn get_cluster_status(
             &mut self,
             request: impl tonic::IntoRequest<super::GetClusterStatusRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetClusterStatusResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetClusterStatusResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AdminService/GetClusterStatus");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AdminService/GetClusterStatus",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AdminService", "GetClusterStatus"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.AdminService", "GetClusterStatus"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the throughput and latency of the whole cluster during the last hour. Needs the operation
@@ -2353,15 +2648,25 @@ pub mod admin_service_client {
         pub async fn get_history(
             &mut self,
             request: impl tonic::IntoRequest<super::GetHistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetHistoryResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetHistoryResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AdminService/GetHistory");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AdminService/GetHistory",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AdminService", "GetHistory"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.AdminService", "GetHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the settings with which the node was started, without secrets. Needs the operation `account-metrics` on all
@@ -2369,15 +2674,25 @@ pub mod admin_service_client {
         pub async fn get_settings(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSettingsRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetSettingsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetSettingsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.AdminService/GetSettings");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.AdminService/GetSettings",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.AdminService", "GetSettings"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.AdminService", "GetSettings"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -2777,10 +3092,10 @@ pub mod basin_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages basins. A basin is a namespace for streams, and holds the defaults of their configuration.
     #[derive(Debug, Clone)]
     pub struct BasinServiceClient<T> {
@@ -2801,16 +3116,22 @@ pub mod basin_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> BasinServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BasinServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             BasinServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2849,45 +3170,76 @@ pub mod basin_service_client {
         pub async fn create_basin(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateBasinRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateBasinResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateBasinResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/CreateBasin");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/CreateBasin",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "CreateBasin"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "CreateBasin"));
             self.inner.unary(req, path, codec).await
         }
-        /// Creates a basin, or replaces its whole configuration. Needs the operations `create-basin` and `reconfigure-basin`.
+        /// Creates a basin, or replaces its configuration. An absent field never shortens the retention or removes the cipher.
+        /// Needs the operations `create-basin` and `reconfigure-basin`.
         pub async fn ensure_basin(
             &mut self,
             request: impl tonic::IntoRequest<super::EnsureBasinRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnsureBasinResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::EnsureBasinResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/EnsureBasin");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/EnsureBasin",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "EnsureBasin"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "EnsureBasin"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the configuration of a basin. Needs the operation `get-basin-config`.
         pub async fn get_basin(
             &mut self,
             request: impl tonic::IntoRequest<super::GetBasinRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetBasinResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetBasinResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/GetBasin");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/GetBasin",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "GetBasin"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "GetBasin"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes some fields of the configuration. Existing streams keep their configuration. Needs the operation
@@ -2895,15 +3247,25 @@ pub mod basin_service_client {
         pub async fn reconfigure_basin(
             &mut self,
             request: impl tonic::IntoRequest<super::ReconfigureBasinRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReconfigureBasinResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ReconfigureBasinResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/ReconfigureBasin");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/ReconfigureBasin",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "ReconfigureBasin"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "ReconfigureBasin"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts deleting a basin with all its streams. The name stays in use until the deletion is complete. Needs the
@@ -2911,30 +3273,50 @@ pub mod basin_service_client {
         pub async fn delete_basin(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteBasinRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteBasinResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteBasinResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/DeleteBasin");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/DeleteBasin",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "DeleteBasin"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "DeleteBasin"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the basins in the caller's scope, ordered by name. Needs the operation `list-basins`.
         pub async fn list_basins(
             &mut self,
             request: impl tonic::IntoRequest<super::ListBasinsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListBasinsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListBasinsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.BasinService/ListBasins");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.BasinService/ListBasins",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.BasinService", "ListBasins"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.BasinService", "ListBasins"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3048,10 +3430,10 @@ pub mod lease_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Elects one writer of a stream. A lease is a fencing token with an expiry time, so the holder must set
     /// `fencing_token` in each append.
     #[derive(Debug, Clone)]
@@ -3073,16 +3455,22 @@ pub mod lease_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> LeaseServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LeaseServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             LeaseServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3122,30 +3510,50 @@ pub mod lease_service_client {
         pub async fn acquire_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::AcquireLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::AcquireLeaseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::AcquireLeaseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LeaseService/AcquireLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LeaseService/AcquireLease",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LeaseService", "AcquireLease"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LeaseService", "AcquireLease"));
             self.inner.unary(req, path, codec).await
         }
         /// Extends the lease. Fails with `lease_lost` if it has expired or has a new holder. Needs the operation `fence`.
         pub async fn renew_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::RenewLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::RenewLeaseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RenewLeaseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LeaseService/RenewLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LeaseService/RenewLease",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LeaseService", "RenewLease"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LeaseService", "RenewLease"));
             self.inner.unary(req, path, codec).await
         }
         /// Ends the lease, and clears the stream's fencing token. Fails with `lease_lost` if the caller does not hold the
@@ -3153,30 +3561,50 @@ pub mod lease_service_client {
         pub async fn release_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::ReleaseLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReleaseLeaseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ReleaseLeaseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LeaseService/ReleaseLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LeaseService/ReleaseLease",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LeaseService", "ReleaseLease"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LeaseService", "ReleaseLease"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the current lease. Needs the operation `check-tail` or `fence`.
         pub async fn get_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::GetLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetLeaseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetLeaseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.LeaseService/GetLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.LeaseService/GetLease",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.LeaseService", "GetLease"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.LeaseService", "GetLease"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -3483,7 +3911,10 @@ pub struct CreateTopicRequest {
     pub partitions_count: ::core::option::Option<u32>,
     /// Topic settings, such as `retention.ms`.
     #[prost(btree_map = "string, string", tag = "4")]
-    pub config: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub config: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// The response of CreateTopic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3519,7 +3950,10 @@ pub struct GetTopicResponse {
     pub topic: ::core::option::Option<TopicSummary>,
     /// The settings that have been set explicitly.
     #[prost(btree_map = "string, string", tag = "2")]
-    pub config: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub config: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// The metered bytes of all partitions that the client may see. Absent if one has no size, and on later pages.
     #[prost(uint64, optional, tag = "3")]
     pub size_bytes: ::core::option::Option<u64>,
@@ -3597,7 +4031,10 @@ pub struct ConfigureTopicRequest {
     pub topic: ::prost::alloc::string::String,
     /// The settings to set, with their new values.
     #[prost(btree_map = "string, string", tag = "3")]
-    pub set: ::prost::alloc::collections::BTreeMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub set: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// The settings that return to their defaults.
     #[prost(string, repeated, tag = "4")]
     pub reset: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -3859,10 +4296,10 @@ pub mod kafka_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages the Kafka topics, consumer groups and transactions of a basin. The permissions are those of the corresponding
     /// requests of the Kafka protocol.
     ///
@@ -3886,16 +4323,22 @@ pub mod kafka_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> KafkaServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> KafkaServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             KafkaServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3934,15 +4377,25 @@ pub mod kafka_service_client {
         pub async fn create_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateTopicResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTopicResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/CreateTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/CreateTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "CreateTopic"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "CreateTopic"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a topic with the partitions in the caller's scope. Needs one of the operations `check-tail`, `read` and
@@ -3950,60 +4403,100 @@ pub mod kafka_service_client {
         pub async fn get_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::GetTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetTopicResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetTopicResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/GetTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/GetTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "GetTopic"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "GetTopic"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a topic with all its records. Needs the operation `delete-stream`.
         pub async fn delete_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteTopicResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteTopicResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/DeleteTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/DeleteTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "DeleteTopic"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "DeleteTopic"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the topics whose first partition is in the caller's scope. Needs the operation `list-streams`.
         pub async fn list_topics(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTopicsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTopicsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListTopicsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ListTopics");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ListTopics",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ListTopics"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "ListTopics"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns every setting of a topic. Needs the operation `get-stream-config`.
         pub async fn get_topic_config(
             &mut self,
             request: impl tonic::IntoRequest<super::GetTopicConfigRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetTopicConfigResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetTopicConfigResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/GetTopicConfig");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/GetTopicConfig",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "GetTopicConfig"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "GetTopicConfig"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes some settings of a topic atomically. A shorter retention deletes records. Needs the operation
@@ -4011,30 +4504,50 @@ pub mod kafka_service_client {
         pub async fn configure_topic(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfigureTopicRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfigureTopicResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ConfigureTopicResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ConfigureTopic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ConfigureTopic",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ConfigureTopic"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "ConfigureTopic"));
             self.inner.unary(req, path, codec).await
         }
         /// Increases the number of partitions. Keys then map to other partitions. Needs the operation `create-stream`.
         pub async fn add_partitions(
             &mut self,
             request: impl tonic::IntoRequest<super::AddPartitionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::AddPartitionsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::AddPartitionsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/AddPartitions");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/AddPartitions",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "AddPartitions"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "AddPartitions"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns a consumer group with its members, and its lag in the partitions in the caller's scope. Needs one of the
@@ -4042,30 +4555,52 @@ pub mod kafka_service_client {
         pub async fn get_consumer_group(
             &mut self,
             request: impl tonic::IntoRequest<super::GetConsumerGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetConsumerGroupResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetConsumerGroupResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/GetConsumerGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/GetConsumerGroup",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "GetConsumerGroup"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "GetConsumerGroup"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a consumer group that has no members, with its offsets. Needs the operation `delete-group`.
         pub async fn delete_consumer_group(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteConsumerGroupRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteConsumerGroupResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteConsumerGroupResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/DeleteConsumerGroup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/DeleteConsumerGroup",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "DeleteConsumerGroup"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.KafkaService", "DeleteConsumerGroup"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists the consumer groups with their total lag. Needs one of the operations `describe-group`, `consume-group` and
@@ -4073,15 +4608,27 @@ pub mod kafka_service_client {
         pub async fn list_consumer_groups(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConsumerGroupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListConsumerGroupsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListConsumerGroupsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ListConsumerGroups");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ListConsumerGroups",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ListConsumerGroups"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.KafkaService", "ListConsumerGroups"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Sets or previews the committed offsets of a group that has no members. Creates the group if necessary. Needs the
@@ -4089,45 +4636,75 @@ pub mod kafka_service_client {
         pub async fn reset_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::ResetOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ResetOffsetsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ResetOffsetsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ResetOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ResetOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ResetOffsets"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "ResetOffsets"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a group's offsets in a topic to which no member subscribes. Needs the operation `delete-group`.
         pub async fn delete_offsets(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteOffsetsRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteOffsetsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteOffsetsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/DeleteOffsets");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/DeleteOffsets",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "DeleteOffsets"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "DeleteOffsets"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the transactions that have not finished. Needs the operation `describe-transaction` or `use-transaction`.
         pub async fn list_transactions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListTransactionsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListTransactionsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListTransactionsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ListTransactions");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ListTransactions",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ListTransactions"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "ListTransactions"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the records of a stream that belong to aborted transactions. RecordService returns them like any other
@@ -4135,15 +4712,27 @@ pub mod kafka_service_client {
         pub async fn list_aborted_records(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAbortedRecordsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListAbortedRecordsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListAbortedRecordsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/ListAbortedRecords");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/ListAbortedRecords",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "ListAbortedRecords"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.KafkaService", "ListAbortedRecords"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Fetches a schema from the external schema registry. Needs the operation `read` on all streams of the default Kafka
@@ -4151,15 +4740,25 @@ pub mod kafka_service_client {
         pub async fn get_schema(
             &mut self,
             request: impl tonic::IntoRequest<super::GetSchemaRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetSchemaResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetSchemaResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.KafkaService/GetSchema");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.KafkaService/GetSchema",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.KafkaService", "GetSchema"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.KafkaService", "GetSchema"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4546,10 +5145,10 @@ pub mod record_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Appends and reads records. Any node accepts any call, and forwards it to the stream's leader if necessary.
     ///
     /// Calls take these metadata:
@@ -4581,16 +5180,22 @@ pub mod record_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> RecordServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RecordServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             RecordServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -4634,11 +5239,18 @@ pub mod record_service_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/Append");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/Append",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "Append"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "Append"));
             self.inner.unary(req, path, codec).await
         }
         /// Appends batches to one stream in order, and acknowledges each. The client need not wait for an acknowledgement
@@ -4646,16 +5258,25 @@ pub mod record_service_client {
         pub async fn append_session(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AppendRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::AppendResponse>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AppendResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/AppendSession");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/AppendSession",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "AppendSession"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "AppendSession"));
             self.inner.streaming(req, path, codec).await
         }
         /// Carries appends to any number of streams. Each entry behaves like a call of Append or Locate, and gets its result
@@ -4667,16 +5288,25 @@ pub mod record_service_client {
         pub async fn append_many(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AppendManyRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::AppendManyResponse>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::AppendManyResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/AppendMany");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/AppendMany",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "AppendMany"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "AppendMany"));
             self.inner.streaming(req, path, codec).await
         }
         /// Reads at most 1,000 records and 1 MiB. A read that starts beyond the tail, or at the tail without `wait_secs`,
@@ -4688,11 +5318,18 @@ pub mod record_service_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/Read");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/Read",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "Read"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "Read"));
             self.inner.unary(req, path, codec).await
         }
         /// Reads until a limit is reached. Without a limit, the session follows the stream. A waiting session sends a
@@ -4700,30 +5337,50 @@ pub mod record_service_client {
         pub async fn read_session(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::ReadResponse>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ReadResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/ReadSession");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/ReadSession",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "ReadSession"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "ReadSession"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Returns the position after the last record. Needs the operation `check-tail`.
         pub async fn check_tail(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckTailRequest>,
-        ) -> std::result::Result<tonic::Response<super::CheckTailResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CheckTailResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/CheckTail");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/CheckTail",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "CheckTail"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "CheckTail"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns what a client needs before it appends or reads: the stream's ID, tail and leader. Needs one of the
@@ -4735,11 +5392,18 @@ pub mod record_service_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/Locate");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/Locate",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "Locate"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "Locate"));
             self.inner.unary(req, path, codec).await
         }
         /// Identifies the cluster of this node. Without `list_nodes`, it needs no credentials, so a client can check an
@@ -4751,11 +5415,18 @@ pub mod record_service_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.RecordService/Ping");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.RecordService/Ping",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.RecordService", "Ping"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.RecordService", "Ping"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -5057,10 +5728,10 @@ pub mod stream_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages the streams of a basin. RecordService appends and reads their records.
     #[derive(Debug, Clone)]
     pub struct StreamServiceClient<T> {
@@ -5081,16 +5752,22 @@ pub mod stream_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> StreamServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> StreamServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             StreamServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -5129,46 +5806,76 @@ pub mod stream_service_client {
         pub async fn create_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/CreateStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/CreateStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "CreateStream"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "CreateStream"));
             self.inner.unary(req, path, codec).await
         }
-        /// Creates a stream, or replaces its whole configuration. Needs the operations `create-stream` and
-        /// `reconfigure-stream`.
+        /// Creates a stream, or replaces its configuration. An absent field never makes a limit stricter. Needs the
+        /// operations `create-stream` and `reconfigure-stream`.
         pub async fn ensure_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::EnsureStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::EnsureStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::EnsureStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/EnsureStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/EnsureStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "EnsureStream"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "EnsureStream"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the configuration of a stream. Needs the operation `get-stream-config`.
         pub async fn get_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/GetStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/GetStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "GetStream"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "GetStream"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the leader, replicas and tail of a stream, and where its records are. Needs the operations
@@ -5176,15 +5883,25 @@ pub mod stream_service_client {
         pub async fn describe_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::DescribeStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::DescribeStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/DescribeStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/DescribeStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "DescribeStream"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "DescribeStream"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes some fields of the configuration. A shorter retention deletes records. Needs the operation
@@ -5192,15 +5909,27 @@ pub mod stream_service_client {
         pub async fn reconfigure_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::ReconfigureStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReconfigureStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ReconfigureStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/ReconfigureStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/ReconfigureStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "ReconfigureStream"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.StreamService", "ReconfigureStream"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Starts deleting a stream. The name stays in use until the deletion is complete. Needs the operation
@@ -5208,30 +5937,50 @@ pub mod stream_service_client {
         pub async fn delete_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteStreamRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteStreamResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteStreamResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/DeleteStream");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/DeleteStream",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "DeleteStream"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "DeleteStream"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the streams in the caller's scope, ordered by name. Needs the operation `list-streams`.
         pub async fn list_streams(
             &mut self,
             request: impl tonic::IntoRequest<super::ListStreamsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListStreamsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListStreamsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.StreamService/ListStreams");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.StreamService/ListStreams",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.StreamService", "ListStreams"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.StreamService", "ListStreams"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -5863,10 +6612,10 @@ pub mod subscription_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Follows all streams under a prefix in one session.
     #[derive(Debug, Clone)]
     pub struct SubscriptionServiceClient<T> {
@@ -5887,16 +6636,22 @@ pub mod subscription_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> SubscriptionServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> SubscriptionServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             SubscriptionServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -5949,16 +6704,25 @@ pub mod subscription_service_client {
         pub async fn subscribe(
             &mut self,
             request: impl tonic::IntoRequest<super::SubscribeRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::SubscribeResponse>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SubscribeResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.SubscriptionService/Subscribe");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.SubscriptionService/Subscribe",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.SubscriptionService", "Subscribe"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.SubscriptionService", "Subscribe"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Stores a consumer's progress. A cursor commits its own event and all earlier events of the same stream. Fails with
@@ -5976,11 +6740,18 @@ pub mod subscription_service_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.SubscriptionService/Commit");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.SubscriptionService/Commit",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.SubscriptionService", "Commit"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.SubscriptionService", "Commit"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -5993,10 +6764,10 @@ pub mod consumer_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages named consumers. A consumer stores, for each stream under its prefix, how far the stream has been processed.
     #[derive(Debug, Clone)]
     pub struct ConsumerServiceClient<T> {
@@ -6017,16 +6788,22 @@ pub mod consumer_service_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> ConsumerServiceClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ConsumerServiceClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             ConsumerServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -6067,45 +6844,77 @@ pub mod consumer_service_client {
         pub async fn create_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateConsumerRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateConsumerResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateConsumerResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/CreateConsumer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/CreateConsumer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "CreateConsumer"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.ConsumerService", "CreateConsumer"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Returns a consumer with its lag and members. Needs the operation `consume` or `manage-consumers`.
         pub async fn get_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::GetConsumerRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetConsumerResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::GetConsumerResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/GetConsumer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/GetConsumer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "GetConsumer"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.ConsumerService", "GetConsumer"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the consumers of a basin on which the caller has `consume` or `manage-consumers`, ordered by name.
         pub async fn list_consumers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConsumersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListConsumersResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListConsumersResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/ListConsumers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/ListConsumers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumers"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumers"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the consumers of all basins that have failing streams, or that are behind and have no members. A report is
@@ -6113,30 +6922,57 @@ pub mod consumer_service_client {
         pub async fn list_unhealthy_consumers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListUnhealthyConsumersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListUnhealthyConsumersResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListUnhealthyConsumersResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/ListUnhealthyConsumers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/ListUnhealthyConsumers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "ListUnhealthyConsumers"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "millrace.v1.ConsumerService",
+                        "ListUnhealthyConsumers",
+                    ),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a consumer and its positions, and ends its sessions. Needs the operation `manage-consumers`.
         pub async fn delete_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteConsumerRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteConsumerResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteConsumerResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/DeleteConsumer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/DeleteConsumer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "DeleteConsumer"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.ConsumerService", "DeleteConsumer"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Lists a consumer's failing streams, and then those on which it is furthest behind. Needs the operation `consume` or
@@ -6144,15 +6980,27 @@ pub mod consumer_service_client {
         pub async fn list_consumer_streams(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConsumerStreamsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListConsumerStreamsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListConsumerStreamsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/ListConsumerStreams");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/ListConsumerStreams",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumerStreams"));
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("millrace.v1.ConsumerService", "ListConsumerStreams"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Moves a consumer's position in one stream or in all of them, also while members run. It never skips a record that
@@ -6163,15 +7011,25 @@ pub mod consumer_service_client {
         pub async fn seek_consumer(
             &mut self,
             request: impl tonic::IntoRequest<super::SeekConsumerRequest>,
-        ) -> std::result::Result<tonic::Response<super::SeekConsumerResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::SeekConsumerResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::response_codec::ResponseCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/millrace.v1.ConsumerService/SeekConsumer");
+            let path = http::uri::PathAndQuery::from_static(
+                "/millrace.v1.ConsumerService/SeekConsumer",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("millrace.v1.ConsumerService", "SeekConsumer"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("millrace.v1.ConsumerService", "SeekConsumer"));
             self.inner.unary(req, path, codec).await
         }
     }
