@@ -352,6 +352,7 @@ def body_cases(account):
     yield "POST", "/streams", list(stream_bodies()), basin_header
     yield "PUT", lambda: "/streams/" + raw_http.unique("stream"), CONFIGS, basin_header
     yield "PATCH", stream.path, patches(CONFIGS), basin_header
+    yield "PATCH", stream.path + stream.incarnation(), [{}, {"unknown": 1}], basin_header
     stream.send("PUT", "", {"timestamping": {"uncapped": True}})
     yield "POST", stream.path + "/records", list(append_bodies()), basin_header
     yield "POST", f"/{basin.name}/{stream.name}", list(legacy_append_bodies()), {}

@@ -18,7 +18,8 @@ pub struct FenceArgs {
     /// The stream to fence
     #[arg(value_name = "BASIN/STREAM")]
     stream: StreamAddress,
-    /// The new fencing token, of up to 36 bytes. An empty token clears it. Appends without a token always succeed
+    /// The new fencing token, of up to 36 bytes. An empty token clears it. Appends without a token succeed, unless a
+    /// lease is held
     #[arg(value_parser = parse_fencing_token)]
     new_token: FencingToken,
     #[command(flatten)]

@@ -37,7 +37,7 @@ enum TokenCommand {
     },
     /// Revoke an access token, the tokens that it has issued and theirs, and end the sessions that use them
     ///
-    /// The command first lists those tokens. Revoking `root` revokes no other token. Stored grants remain.
+    /// The command first lists those tokens. Replacing the root token revokes no other token. Stored grants remain.
     Revoke(RevokeArgs),
 }
 
@@ -117,7 +117,8 @@ fn hint_at_scope(error: anyhow::Error) -> anyhow::Error {
     let hint = if message.contains("can pass on `alter-grants`") {
         "--role team-lead with --tokens includes `alter-grants`; omit --tokens, or ask an administrator"
     } else {
-        "a token gets only permissions that its issuer has; check --basins and --streams, which defaults to `*`"
+        "a token gets only permissions that its issuer has; check --basins and --streams, which defaults to `*`. The \
+         new ID must also match the --tokens of the issuer"
     };
     CommandError::new(message).hint(hint).into()
 }

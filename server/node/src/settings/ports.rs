@@ -127,8 +127,8 @@ impl Settings {
     pub(super) fn check_insecure(&self) -> anyhow::Result<()> {
         if self.insecure && self.auth == AuthChoice::Auto && !self.has_credentials() {
             bail!(
-                "insecure is set, which allows connections without TLS, but no longer turns off access tokens. Add \
-                 --auth off to give every client full access, as before, or --auth required to require tokens"
+                "insecure is set, which allows connections without TLS, but does not turn off access tokens. Add \
+                 --auth off to give every client full access, or --auth required to require tokens"
             );
         }
         Ok(())

@@ -84,7 +84,10 @@ impl Dispatcher {
         }
         let reject = |rejected| (Failure::Rejected(rejected), apply_point);
         let new_key_rule = admit_key(stream, &batch).map_err(reject)?;
-        let needs_expiry = stream.lease().is_some_and(Lease::is_running) && fencing_token.is_none() && batch.has_data();
+        // After a rewind, a lease has no token, and the empty one would match.
+        let lacks_token =
+            fencing_token.as_ref().is_none_or(|given| given.as_str().is_empty() && stream.token().is_none());
+        let needs_expiry = stream.lease().is_some_and(Lease::is_running) && lacks_token && batch.has_data();
         if needs_expiry {
             step.check_lease_is_free(stream_ref).map_err(reject)?;
         }
