@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"errors"
 	"log/slog"
 	"net"
 	"net/url"
@@ -153,14 +154,13 @@ func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *mill
 	if err == nil {
 		return nil
 	}
-	readExisting := func() (guarantees, error) {
+	getBasin := func() (*millracepb.BasinConfig, error) {
 		request := &millracepb.GetBasinRequest{Basin: basin}
 		response, err := millracepb.NewBasinServiceClient(c.route).GetBasin(ctx, request)
-		existing := response.GetConfig()
-		return existingGuarantees(existing.GetDefaultStreamConfig(), existing.GetStreamCipher()), err
+		return response.GetConfig(), err
 	}
 	getConfig := func() error {
-		_, err := readExisting()
+		_, err := getBasin()
 		return err
 	}
 	listStreams := func() error {
@@ -172,7 +172,31 @@ func (c *Client) EnsureBasinWith(ctx context.Context, basin string, config *mill
 		return err
 	}
 	requested := requestedGuarantees(config.GetDefaultStreamConfig(), config.GetStreamCipher())
-	return requested.check("basin "+basin, readExisting)
+	return requested.check("basin "+basin, func() (guarantees, error) {
+		existing, err := getBasin()
+		defaults := existing.GetDefaultStreamConfig()
+		given := existingGuarantees(defaults, existing.GetStreamCipher())
+		if err != nil || !requested.isInObjectStorage {
+			return given, err
+		}
+		class, err := c.realClass(ctx, defaults.GetStorageClass())
+		given.isInObjectStorage = isInObjectStorage(class)
+		return given, err
+	})
+}
+
+// realClass returns the class of a new stream that names the class named, which may be empty or lack buckets.
+func (c *Client) realClass(ctx context.Context, named string) (string, error) {
+	response, err := millracepb.NewLocationServiceClient(c.route).ListLocations(ctx, &millracepb.ListLocationsRequest{})
+	if errors.Is(err, ErrPermissionDenied) {
+		return named, nil
+	}
+	for _, location := range response.GetLocations() {
+		if class := cmp.Or(named, location.DefaultStorageClass); slices.Contains(location.StorageClasses, class) {
+			return class, nil
+		}
+	}
+	return "native", err
 }
 
 // DeleteBasin starts deleting a basin with all its streams and consumers. Its name stays in use until that is complete.

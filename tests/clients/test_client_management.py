@@ -390,6 +390,28 @@ def test_ensure_fails_if_the_basin_gives_less_than_requested(connect, account, b
         assert run(f"ensure-basin {account.create_basin(config).name}") == expected, config
 
 
+@pytest.fixture(scope="module")
+def standard_server(tmp_path_factory, driver):
+    """Its default class is Standard, and Express falls back to Native."""
+    folder = tmp_path_factory.mktemp("standard")
+    flags = ["--shards", "1", "--segment-bytes", "16MiB", "--root-token", ROOT_TOKEN, "--storage-class-fallback"]
+    flags += ["--tier", f"file:{folder}/tier", "--storage-class", "standard"]
+    with Millrace(folder / "data", driver, flags) as server:
+        yield server
+
+
+@pytest.mark.rule("Guarantees")
+def test_ensure_compares_the_class_that_a_basin_really_gives(connect, standard_server):
+    root = raw_http.Basin(standard_server.target, "any-basin")
+    root.token = ROOT_TOKEN
+    run = connect(root, "--token", ROOT_TOKEN)
+    for named, expected in [(None, "ok"), ("standard", "ok"), ("native", EXISTS), ("express", EXISTS)]:
+        basin = root.create_basin({"default_stream_config": {"storage_class": named}})
+        assert run(f"require-basin {basin.name} standard") == expected, named
+    without_locations = connect(root, "--token", issue(root, "get-basin-config"))
+    assert without_locations(f"require-basin {basin.name} standard") == "ok"
+
+
 @pytest.mark.rule("Configurations")
 def test_stream_has_no_size_limit_on_request_although_its_basin_has_one(connect, account):
     basin = account.create_basin({"default_stream_config": {"retention_bytes": 1 << 20}})

@@ -219,6 +219,8 @@ async def run_command(client: millrace.Client, basin: millrace.Basin, words: lis
             await client.basin(name).ensure(config)
         case ["ensure-basin", name, "plain"]:
             await client.basin(name).ensure()
+        case ["require-basin", name, storage_class]:
+            await client.basin(name).ensure({"default_stream_config": {"storage_class": storage_class}})
         case ["delete-basin", name]:
             await client.basin(name).delete()
         case ["ensure", name, *model]:

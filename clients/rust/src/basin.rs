@@ -8,11 +8,12 @@ use crate::management::{ensure, is_denied};
 use crate::pager::{FetchedPage, Listing};
 use crate::proto::basin_service_client::BasinServiceClient;
 use crate::proto::consumer_service_client::ConsumerServiceClient;
+use crate::proto::location_service_client::LocationServiceClient;
 use crate::proto::record_service_client::RecordServiceClient;
 use crate::proto::stream_service_client::StreamServiceClient;
 use crate::proto::{
     CreateConsumerRequest, CreateStreamRequest, DeleteConsumerRequest, DeleteStreamRequest, GetBasinRequest,
-    GetConsumerRequest, Intent, ListConsumersRequest, ListStreamsRequest, LocateRequest,
+    GetConsumerRequest, Intent, ListConsumersRequest, ListLocationsRequest, ListStreamsRequest, LocateRequest,
 };
 use crate::resource_config::StreamConfig;
 use crate::runtime::random;
@@ -282,18 +283,31 @@ impl BasinClient {
         Box::pin(run_member(self.caller.clone(), self.name.clone(), options, handler, stop)).await
     }
 
-    /// Returns what the basin's new streams get.
-    pub(crate) async fn guarantees(&self) -> Result<Guarantees> {
+    /// Returns what the basin's new streams get. Without `needs_class`, their class is the one that the basin names.
+    pub(crate) async fn guarantees(&self, needs_class: bool) -> Result<Guarantees> {
         let rpc = |channel, request| async move { BasinServiceClient::new(channel).get_basin(request).await };
         let request = GetBasinRequest { basin: self.name.clone() };
         let config = self.caller.call(Idempotency::ReadOnly, request, rpc).await?.config.unwrap_or_default();
-        let defaults = StreamConfig::from_proto(config.default_stream_config.unwrap_or_default());
+        let mut defaults = StreamConfig::from_proto(config.default_stream_config.unwrap_or_default());
+        if needs_class {
+            defaults.storage_class = self.real_class(defaults.storage_class).await?;
+        }
         Ok(Guarantees::of_existing(defaults, config.stream_cipher != 0))
+    }
+
+    /// Returns the class of a new stream that names the class `named`, which may be absent or lack buckets.
+    async fn real_class(&self, named: Option<String>) -> Result<Option<String>> {
+        let rpc = |channel, request| async move { LocationServiceClient::new(channel).list_locations(request).await };
+        let location = match self.caller.call(Idempotency::ReadOnly, ListLocationsRequest {}, rpc).await {
+            Err(error) if is_denied(&error) => return Ok(named),
+            response => response?.locations.into_iter().next().unwrap_or_default(),
+        };
+        Ok(Some(named.unwrap_or(location.default_storage_class)).filter(|it| location.storage_classes.contains(it)))
     }
 
     /// Fails unless the basin exists, and the credentials have `get-basin-config` or `list-streams`.
     pub(crate) async fn look_up(&self) -> Result<()> {
-        match self.guarantees().await {
+        match self.guarantees(false).await {
             Err(error) if is_denied(&error) => {}
             result => return result.map(drop),
         }

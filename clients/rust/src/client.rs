@@ -216,7 +216,7 @@ impl Client {
         let created = self.caller.call(Idempotency::Idempotent, request, rpc).await;
         if created.is_err() {
             ensure(created, basin.look_up()).await?;
-            requested.check(&format!("basin `{name}`"), basin.guarantees()).await?;
+            requested.check(&format!("basin `{name}`"), basin.guarantees(requested.is_in_object_storage)).await?;
         }
         Ok(basin)
     }

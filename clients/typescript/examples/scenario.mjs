@@ -187,6 +187,7 @@ async function manage() {
     revoke: (id) => client.revokeToken(id),
     "revoke-alone": (id) => client.revokeToken(id, { keepIssued: true }),
     "ensure-basin": (name, plain) => client.basin(name).ensure(plain ? {} : basinConfig),
+    "require-basin": (name, storageClass) => client.basin(name).ensure({ defaultStreamConfig: { storageClass } }),
     "delete-basin": (name) => client.basin(name).delete(),
     ensure: async (name, model) => basin.stream(name).ensure(model && (await basin.stream(model).config())),
     require: (name, storageClass) =>

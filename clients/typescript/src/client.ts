@@ -8,7 +8,7 @@ import { type BasinConfig, decodeBasinDefaults, encodeBasinConfig } from "./conf
 import { Consumer } from "./consumer.js";
 import { check } from "./errors.js";
 import { toJson } from "./fields.js";
-import { checkGuarantees } from "./guarantees.js";
+import { checkGuarantees, isInObjectStorage, realClass } from "./guarantees.js";
 import { type Headers, type Request, segment } from "./http.js";
 import {
   type BasinInfo,
@@ -127,8 +127,11 @@ export class Basin {
     const listStreams: Request = { method: "GET", path: "/streams?limit=1", headers: this.#headers({}) };
     if (await ensure(this.#transport, { path: "/basins", headers: {}, body }, [getConfig, listStreams], signal)) return;
     const requested = { ...config.defaultStreamConfig, streamCipher: config.streamCipher };
-    const readExisting = () => query(this.#transport, { ...getConfig, signal, decode: decodeBasinDefaults });
-    await checkGuarantees(`basin ${this.name}`, requested, readExisting);
+    await checkGuarantees(`basin ${this.name}`, requested, async () => {
+      const existing = await query(this.#transport, { ...getConfig, signal, decode: decodeBasinDefaults });
+      if (!isInObjectStorage(requested)) return existing;
+      return { ...existing, storageClass: await realClass(this.#transport, existing.storageClass, signal) };
+    });
   }
 
   /**

@@ -1,7 +1,9 @@
 // The comparison with which an `ensure` finds that an existing basin or stream protects records less than requested.
 
+import { query } from "./call.js";
 import type { BasinConfig, StreamConfig } from "./config.js";
 import { MillraceError } from "./errors.js";
+import type { Transport } from "./transport.js";
 
 /** The retention of new streams in a basin whose configuration has none, as in S2. */
 const OMITTED_RETENTION_MS = 7 * 24 * 3600 * 1000;
@@ -12,6 +14,20 @@ export type Guarantees = StreamConfig & Pick<BasinConfig, "streamCipher">;
 /** Returns true for the storage classes that lose nothing if all disks are lost. */
 export function isInObjectStorage({ storageClass }: Guarantees): boolean {
   return (storageClass ?? "native") !== "native";
+}
+
+type Class = StreamConfig["storageClass"];
+
+/** Returns the class of a new stream that names the class `named`, which may be absent or lack buckets. */
+export async function realClass(transport: Transport, named: Class, signal?: AbortSignal): Promise<Class> {
+  const decode = ([location]: [{ storage_classes: Class[]; default_storage_class: Class }]): Class =>
+    location.storage_classes.find((name) => name === (named ?? location.default_storage_class));
+  try {
+    return await query(transport, { method: "GET", path: "/locations", headers: {}, signal, decode });
+  } catch (caught) {
+    if (caught instanceof MillraceError && caught.code === "permission_denied") return named;
+    throw caught;
+  }
 }
 
 /** Throws if `resource` gives less than `requested`. Calls `readExisting` only if that requests anything. */

@@ -101,6 +101,9 @@ func runChange(ctx context.Context, client *millrace.Client, verb, name string, 
 			return client.EnsureBasin(ctx, name)
 		}
 		err = client.EnsureBasinWith(ctx, name, basinConfig.Proto())
+	case "require-basin":
+		config := millrace.BasinConfig{DefaultStreamConfig: millrace.StreamConfig{StorageClass: rest[0]}}
+		err = client.EnsureBasinWith(ctx, name, config.Proto())
 	case "delete-basin":
 		err = client.DeleteBasin(ctx, name)
 	case "ensure":

@@ -5,6 +5,8 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Self
 
+from ._call import query
+from ._transport import Request, Transport
 from .errors import Error
 
 _OMITTED_RETENTION = 7 * 24 * 3600
@@ -68,3 +70,18 @@ class Guarantees:
         if self.is_encrypted and not existing.is_encrypted:
             shortfalls.append("it has no cipher")
         return shortfalls
+
+
+async def real_class(transport: Transport, named: str | None) -> str | None:
+    """Returns the class of a new stream that names the class `named`, which may be absent or lack buckets."""
+
+    def decode(locations: Any) -> str:
+        wanted: str = named or locations[0]["default_storage_class"]
+        return wanted if wanted in locations[0]["storage_classes"] else "native"
+
+    try:
+        return await query(transport, Request("GET", "/locations", {}), decode)
+    except Error as error:
+        if error.code != "permission_denied":
+            raise
+        return named

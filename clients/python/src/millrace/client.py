@@ -13,7 +13,7 @@ from ._append.queue import AppendQueue
 from ._append.writer import Conditions, Writer, encode_address
 from ._call import query
 from ._exits import close_transport, flush_producers, is_cancellation, is_orderly, running_loop
-from ._guarantees import Guarantees
+from ._guarantees import Guarantees, real_class
 from ._management import change, ensure, ignore
 from ._settings import Settings, Token, load_tls, parse_endpoints
 from ._transport import Request, Transports, quote
@@ -179,12 +179,16 @@ class Basin:
         transport = self._transports.current()
         if await ensure(transport, Request("POST", "/basins", {}, body), get_config, list_streams):
             return
-
-        def decode(existing: Any) -> Guarantees:
-            return Guarantees.existing(existing["default_stream_config"], existing["stream_cipher"])
-
         requested = Guarantees.requested(fields.get("default_stream_config"), fields.get("stream_cipher"))
-        await requested.check(f"basin {self.name}", lambda: query(transport, get_config, decode))
+
+        async def read_existing() -> Guarantees:
+            existing: dict[str, Any] = await query(transport, get_config, dict)
+            defaults = existing.get("default_stream_config") or {}
+            if requested.is_in_object_storage:
+                defaults["storage_class"] = await real_class(transport, defaults.get("storage_class"))
+            return Guarantees.existing(defaults, existing.get("stream_cipher"))
+
+        await requested.check(f"basin {self.name}", read_existing)
 
     async def delete(self) -> None:
         """Starts deleting the basin with all its streams and consumers. Its name stays in use until that is complete.

@@ -40,6 +40,10 @@ async fn run_command(client: &Client, basin: &BasinClient, words: &[&str]) -> An
         ["revoke-alone", id] => client.revoke_token_keeping_issued(id).await?,
         ["ensure-basin", name] => drop(client.ensure_basin(name, basin_config()).await?),
         ["ensure-basin", name, "plain"] => drop(client.ensure_basin(name, BasinConfig::default()).await?),
+        ["require-basin", name, class] => {
+            let defaults = StreamConfig::default().with_storage_class(class);
+            client.ensure_basin(name, BasinConfig::default().with_default_stream_config(defaults)).await?;
+        }
         ["delete-basin", name] => client.delete_basin(name).await?,
         ["ensure", name] => drop(basin.ensure_stream(name, StreamConfig::default()).await?),
         ["ensure", name, model] => drop(basin.ensure_stream(name, basin.stream(model).config().await?).await?),
