@@ -54,6 +54,14 @@ def test_a_terminal_is_asked_before_a_stricter_limit(cli, basin, change):
     assert stream.send("GET").json() != before
 
 
+def test_a_terminal_is_asked_before_another_compaction(cli, basin):
+    stream = basin.create_stream({"compaction": {"key_header": "id"}})
+    stream.append("a")
+    change = ["--config", '{"compaction":{"key_header":"tenant"}}']
+    status, shown = cli.on_terminal("stream", "configure", address(stream), *change, typed=b"n\n")
+    assert status == 1 and b"Another key header" in shown, shown
+
+
 def test_harmless_changes_and_scripts_are_not_asked(cli, basin):
     stream = basin.create_stream()
     configure = ["stream", "configure", address(stream), "--retention"]

@@ -24,14 +24,15 @@ pub(super) async fn check_existing(session: &mut Session, name: &str, named: &Va
     if !Guarantees::are_named(&config, &Value::Null) && !COMPACTION_TIMES.iter().any(|it| named.contains_key(it)) {
         return Ok(());
     }
-    let hint = "change it with `millrace topic configure`, or omit the setting to accept it as it is";
+    let remedy = "change its limits with `millrace topic configure`; another storage class needs a new topic";
     for partition in await_topic(session, name).await?.partitions {
         let label = format!("partition {} of {}", partition.partition, topic_label(name));
         let guarantees = Guarantees::of_stream(&describe_stream(session, &partition).await?);
-        guarantees.check(&label, &config, &Value::Null).map_err(|error| error.hint(hint))?;
+        guarantees.check(&label, &config, &Value::Null, remedy)?;
     }
     if let Some(setting) = shorter_compaction_time(&values(&session.settings(name).await?), named) {
         let message = format!("{} already exists, but has a shorter {setting}", topic_label(name));
+        let hint = "change it with `millrace topic configure`, or omit the setting to accept it as it is";
         return Err(CommandError::new(message).hint(hint).into());
     }
     Ok(())

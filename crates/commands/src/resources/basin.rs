@@ -118,7 +118,9 @@ async fn check_existing(manager: &mut Manager, basin: &BasinName, named: &Value)
         locations = manager.call("list the storage classes", &Request::get("/v1/locations")).await.unwrap_or_default();
     }
     let guarantees = Guarantees::of_basin(&config, &locations[0]);
-    Ok(guarantees.check(&format!("basin {basin}"), defaults, &named["stream_cipher"])?)
+    let remedy = "`millrace basin configure` changes its new streams, and `millrace stream configure --prefix` the \
+                  limits of its existing ones";
+    Ok(guarantees.check(&format!("basin {basin}"), defaults, &named["stream_cipher"], remedy)?)
 }
 
 /// Prints when records expire. Only the server knows its default, so `request` reads the configuration of the basin.

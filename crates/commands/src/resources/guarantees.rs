@@ -55,8 +55,9 @@ impl Guarantees {
         fields.into_iter().any(|field| !field.is_null())
     }
 
-    /// Fails if the resource `label` gives less than a stream configuration and a cipher name.
-    pub(crate) fn check(&self, label: &str, config: &Value, cipher: &Value) -> Result<(), CommandError> {
+    /// Fails if the resource `label` gives less than a stream configuration and a cipher name. `remedy` tells the
+    /// user how to change the resource.
+    pub(crate) fn check(&self, label: &str, config: &Value, cipher: &Value, remedy: &str) -> Result<(), CommandError> {
         let mut shortfalls = Vec::new();
         if !config["retention_policy"].is_null() && self.retention.0 < retention(config).0 {
             shortfalls.push(format!("a retention of {} instead of {}", self.retention, retention(config)));
@@ -76,7 +77,7 @@ impl Guarantees {
             return Ok(());
         }
         let message = format!("{label} already exists, but has {}", shortfalls.join(", and "));
-        Err(CommandError::new(message).hint("change it with `configure`, or omit the option to accept it as it is"))
+        Err(CommandError::new(message).hint(format!("{remedy}. To accept it as it is, omit the option")))
     }
 }
 
@@ -87,6 +88,9 @@ pub(super) fn describe_removal(description: &Value, changes: &Value) -> Option<S
     let mut effects = removals(description, changes);
     if ["retention_policy", "retention_bytes", "compaction"].into_iter().any(is_reset) {
         effects.push("The basin's defaults may delete records.".to_owned());
+    }
+    if !changes["compaction"].is_null() && Guarantees::of_stream(description).is_compacted {
+        effects.push("Another key header or a shorter lag lets compaction delete more records.".to_owned());
     }
     let size = format_bytes(description["stored_bytes"].as_u64().unwrap_or(0));
     let warning = format!("The stream has up to {} ({size}). {}", format_count(span, "record"), effects.join(" "));

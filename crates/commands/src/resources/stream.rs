@@ -163,7 +163,8 @@ async fn check_existing(manager: &mut Manager, stream: &StreamAddress, named: &V
         return Ok(());
     }
     let guarantees = Guarantees::of_stream(&fetch_description(manager, stream).await?);
-    Ok(guarantees.check(&format!("stream {stream}"), named, &Value::Null)?)
+    let remedy = "change its limits with `millrace stream configure`; another storage class needs a new stream";
+    Ok(guarantees.check(&format!("stream {stream}"), named, &Value::Null, remedy)?)
 }
 
 /// Changes the configuration of a stream, and prints and returns the result.
