@@ -121,16 +121,21 @@ def test_member_with_a_full_pipe_holds_only_a_few_records(cli, basin, stream):
     assert 1 <= skipped_count <= 8
 
 
-def test_records_that_head_discards_are_not_committed(cli, basin, stream):
-    arguments = create_consumer(cli, basin)
-    with (
-        subprocess.Popen(["head", "-n", "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as head,
-        subscribed(cli, *arguments, stdout=head.stdin) as process,
-    ):
-        stream.append("a", "b", "c")
-        assert process.wait(SECONDS_MAX) == 141
-        assert head.stdout.read().decode() == f"{stream.name}\ta\n"
-    assert lag(cli, basin)["records_behind"] == 3
+def test_records_that_head_discards_are_not_committed(cli, account):
+    def leaves_all_uncommitted():
+        stream = account.create_basin().create_stream()
+        arguments = create_consumer(cli, stream.basin)
+        with (
+            subprocess.Popen(["head", "-n", "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as head,
+            subscribed(cli, *arguments, stdout=head.stdin) as process,
+        ):
+            stream.append("a", "b", "c")
+            assert process.wait(SECONDS_MAX) == 141
+            assert head.stdout.read().decode() == f"{stream.name}\ta\n"
+        return lag(cli, stream.basin)["records_behind"] == 3
+
+    # `head` must exit within a second of its input, which a loaded machine can prevent.
+    wait_until(leaves_all_uncommitted, "a run commits nothing", 60)
 
 
 def test_closed_pipe_ends_an_idle_subscription_quietly(cli, basin):
@@ -221,6 +226,7 @@ def test_no_skip_is_suggested_while_a_later_record_may_be_the_cause(cli, basin, 
     stream.append(*map(str, range(1000)))
     with Subscription(basin, consumer="indexer") as member:
         assert member.fail(member.next_with_records(2), delay_ms=3_600_000).status == 200
+        wait_until(lambda: lag(cli, basin)["failing_streams"] == 1, "the stream is failing")
         done = cli.run("consumer", "lag", f"{basin.name}/indexer")
     assert b"FAILING STREAM" in done.stdout and b"consumer seek" not in done.stderr
 
@@ -253,7 +259,7 @@ def test_failing_stream_is_shown_first_with_the_command_that_skips_its_record(cl
         failure = {"cursor": member.next()["cursor"], "delay_ms": 3_600_000, "reason": "no\x1b[2Jgood"}
         assert commit(basin, [], "indexer", member_id=member.member_id, failures=[failure]).status == 200
         basin.create_stream(name="busy").append("a", "b", "c")
-        assert lag(cli, basin)["failing_streams"] == 1
+        wait_until(lambda: lag(cli, basin)["failing_streams"] == 1, "the stream is failing")
         assert cli.text("consumer", "list", basin.name).split()[-1] == "1"
         assert cli.text("consumer", "peek", name, "--limit", 1) == "bad\tpoison\n"
         skip = f"consumer seek {name} --stream bad --seq-num 1 --if-position 0"

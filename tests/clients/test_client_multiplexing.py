@@ -204,7 +204,7 @@ def test_stalled_group_holds_back_no_other_and_leaves_connections_free(stack, co
     server.environment = bucket.environment
     config = AUTO_CREATION | {"default_stream_config": {"storage_class": "standard"}}
     basin = raw_http.Account(stack.enter_context(server).target).create_basin(config)
-    basin.create_stream({"storage_class": "express"}, "fast")
+    basin.create_stream({"storage_class": "native"}, "fast")
     relay = stack.enter_context(Relay(server.target))
     client = connect(relay.target, basin, "--retry-secs", "600")
     client.run(*to_each_stream(300, "a"), "append fast fast a")

@@ -1,5 +1,7 @@
 """The offsets of idle consumer groups stay until their memory is full."""
 
+import re
+
 import confluent_kafka
 
 from harness.kafka.kafka_clients import TIMEOUT_SECONDS
@@ -28,7 +30,6 @@ def test_a_full_pool_removes_and_logs_the_groups_that_have_been_idle_longest(sta
     node.restart()
     wait_until(lambda: commit_large_offsets(node, "new", topic) == 0, "a new group finds memory")
     node.producer({"transactional.id": "new"}).init_transactions(TIMEOUT_SECONDS)
-    assert node.committed_offset("oldest", topic) == confluent_kafka.OFFSET_INVALID
+    wait_until(lambda: node.committed_offset("oldest", topic) == confluent_kafka.OFFSET_INVALID, "the oldest is gone")
     assert node.committed_offset(f"filler-{filled // 2}", topic) == 1
-    wait_until(lambda: "removed an idle consumer group" in node.log(), "the removal is logged")
-    assert "oldest" in node.log()
+    wait_until(lambda: re.search("removed an idle consumer group.*oldest", node.log()), "the removal is logged")

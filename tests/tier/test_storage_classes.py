@@ -195,7 +195,6 @@ def test_delete_on_empty_leaves_no_listing_gap_and_no_claim(server):
     wait_until(lambda: metric(server, "streams", 0) == 4, "the remaining claims are removed without any request", 90)
 
 
-@pytest.mark.smoke
 def test_deletion_of_an_incarnation_frees_the_name_and_spares_the_next_stream(server):
     basin = basin_of(server, "express")
     stream = basin.create_stream()
@@ -206,6 +205,7 @@ def test_deletion_of_an_incarnation_frees_the_name_and_spares_the_next_stream(se
     assert Cli(server.target).json("stream", "delete", "--prefix", f"{basin.name}/*", "--yes")["changed"] == 1
 
 
+@pytest.mark.smoke
 def test_class_with_missing_buckets_is_not_treated_as_empty(server, tmp_path):
     stream = basin_of(server, "express").create_stream()
     assert stream.append("first").status == 200
