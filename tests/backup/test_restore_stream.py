@@ -185,6 +185,7 @@ def test_a_restore_fences_the_holder_of_the_lease_and_repeats_no_generation(serv
             assert stream.send("PUT", "/lease", {"token": lease["token"]}).code == "lease_lost"
     assert acquire(copy).json()["generation"] > lost["generation"]
     assert acquire(source).code == source.append("x").code == "lease_held", "the holder does not know of the restore"
+    assert source.append("x", fencing_token="").code == "lease_held", "an empty token is no token"
 
 
 def test_a_compacted_stream_keeps_its_gaps_and_is_compacted_further(server, tmp_path):

@@ -77,6 +77,8 @@ def test_a_token_from_before_the_finalization_has_no_known_issuer(tmp_path, driv
         install(server, THIS).start()
         as_lead = f"--token={issue('lead')}"
         issue("early", as_lead)
+        issue("rotated")
+        Cli(server.target).run("token", "revoke", "rotated", "--keep-issued", "--yes")
         succeeded(finalize(server, "--yes"))
         issue("late", as_lead)
         cli = Cli(server.target)

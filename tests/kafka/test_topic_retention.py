@@ -135,3 +135,14 @@ def test_configure_asks_on_a_terminal_before_it_removes_records(node):
     assert asks("--reset", "cleanup.policy"), "the retention would come into force"
     cli.run("topic", "configure", topic, "--set", "cleanup.policy=delete")
     assert applied(node, topic, 1) == {"age": 7200}
+
+
+@pytest.mark.filterwarnings("ignore:alter_configs")
+def test_a_topic_with_a_size_limit_of_0_can_be_restored(start_node, tmp_path):
+    node = start_node()
+    node.create_topic(name="tiny")
+    replace_settings(node.admin(), "tiny", {"retention.bytes": "0"})
+    back_up(node, tmp_path / "backups")
+    restore = ["restore-topic", "tiny", "--to", "copy", "--from", tmp_path / "backups", "--json"]
+    succeeded(finish(spawn(*restore, "--endpoint", node.target)))
+    assert node.stream("copy", 0).send("GET").json()["retention_bytes"] == 0

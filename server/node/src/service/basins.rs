@@ -116,14 +116,12 @@ impl Caller<'_> {
 impl Services {
     /// Refuses `allow_multiple_keys` before finalization. Every basin has false then, so that value is left out.
     async fn check_key_option(&self, option: &mut Option<bool>) -> Result<(), Failure> {
-        let Some(is_allowed) = *option else { return Ok(()) };
-        match Box::pin(self.require_feature(Feature::KeyChecks)).await {
-            Err(Failure::Rejected(_)) if !is_allowed => {
-                *option = None;
-                Ok(())
-            }
-            result => result,
+        match *option {
+            Some(true) => self.require_feature(Feature::KeyChecks).await?,
+            Some(false) if !self.has_feature(Feature::KeyChecks).await? => *option = None,
+            Some(false) | None => {}
         }
+        Ok(())
     }
 
     /// Creates a basin, or replaces the configuration of an existing one as in [`BasinInfo::with_replaced_config`].

@@ -6,17 +6,25 @@ use model::{Failure, Feature, Rejected};
 use super::Services;
 
 impl Services {
-    /// Checks that the deployment's feature level enables `feature`. Returns at once if this node knows that it does.
+    /// Returns true if the deployment's feature level enables `feature`. Returns at once if this node knows that it does.
+    ///
+    /// # Errors
+    /// If the metadata group has no leader.
+    pub(super) async fn has_feature(&self, feature: Feature) -> Result<bool, Failure> {
+        let is_enabled = || self.router.cluster_directory().feature_level().enables(feature);
+        if !is_enabled() {
+            // A finalization may have just completed through another node.
+            Box::pin(self.refresh_metadata(None)).await?;
+        }
+        Ok(is_enabled())
+    }
+
+    /// Checks that the deployment's feature level enables `feature`.
     ///
     /// # Errors
     /// [`Rejected::Invalid`] names the command that enables the feature. Also fails if the metadata group has no leader.
     pub async fn require_feature(&self, feature: Feature) -> Result<(), Failure> {
-        let is_enabled = || self.router.cluster_directory().feature_level().enables(feature);
-        if !is_enabled() {
-            // A finalization may have just completed through another node.
-            self.refresh_metadata(None).await?;
-        }
-        if is_enabled() {
+        if self.has_feature(feature).await? {
             return Ok(());
         }
         let reason = format!(
@@ -27,7 +35,7 @@ impl Services {
         Err(Rejected::Invalid(reason).into())
     }
 
-    /// Lets tests reach the gate, which no request needs yet: the creation of the basin `next-feature-level` passes it.
+    /// Lets tests reach the gate: the creation of the basin `next-feature-level` passes it.
     #[cfg(feature = "faults")]
     pub(super) async fn require_test_level(&self, basin: &model::BasinName) -> Result<(), Failure> {
         if basin.as_str() != "next-feature-level" {

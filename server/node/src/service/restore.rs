@@ -19,7 +19,7 @@ use model::lease::InvalidLease;
 use model::limits::STORAGE_CLASS_BYTES_MAX;
 use model::resource::ResourceKind;
 use model::token::{AccessTarget, Operation};
-use model::{Failure, Feature, ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
+use model::{Feature, ResolvedStreamConfig, StreamConfig, StreamId, StreamName};
 use peers::identity::random;
 use registry::{
     ConfigEdit, DEFAULT_RETENTION, RefusalReason, RegistryRefusal, RegistryRequest, RegistryResponse, Topic,
@@ -77,7 +77,7 @@ impl Restore<'_> {
             }
             RestoreStep::Protect { destination, stream_id, key_rule, lease_generation, lease } => {
                 let new = self.resolve(&destination)?;
-                self.require_protection().await?;
+                self.caller.services.require_feature(PROTECTION).await?;
                 let held = lease.map(|(holder, duration_ms)| parse_grant(&holder, duration_ms)).transpose();
                 let held = held.map_err(|error| invalid(error.to_string()))?;
                 let lease = Lease { generation: lease_generation, held, has_expired: false };
@@ -111,18 +111,9 @@ impl Restore<'_> {
         let RestoreProgress { stream, tail, is_complete } = self.caller.shard_client().request(begin).await?;
         let seq_num = tail.seq_num;
         let timestamp = tail.timestamp;
-        let can_protect = match self.require_protection().await {
-            Ok(()) => true,
-            Err(Failure::Rejected(_)) => false,
-            Err(failure) => return Err(failure.into()),
-        };
+        let can_protect = self.caller.services.has_feature(PROTECTION).await?;
         let basin_id = self.basin.id.0;
         Ok(StreamProgress { name, basin_id, stream_id: stream.0, seq_num, timestamp, is_complete, can_protect })
-    }
-
-    async fn require_protection(self) -> Result<(), Failure> {
-        self.caller.services.require_feature(Feature::KeyChecks).await?;
-        self.caller.services.require_feature(Feature::ExclusiveLeases).await
     }
 
     async fn reserve_topic(
@@ -245,8 +236,14 @@ fn parse_config(config: &Value) -> Result<ResolvedStreamConfig, ApiError> {
     if class.is_some() {
         others["storage_class"] = Value::Null;
     }
+    // A request cannot name a size limit of 0, but a partition or a stream of an earlier version can have one.
+    let retention_bytes = config["retention_bytes"].as_u64();
+    if retention_bytes.is_some() {
+        others["retention_bytes"] = Value::Null;
+    }
     let others = json::parse_ensure_stream(others.to_string().as_bytes())?;
-    Ok(StreamConfig { storage_class: class.map(Into::into), ..others }.resolve(&StreamConfig::default()))
+    let config = StreamConfig { storage_class: class.map(Into::into), retention_bytes, ..others };
+    Ok(config.resolve(&StreamConfig::default()))
 }
 
 fn parse_grant(holder: &str, duration_ms: u64) -> Result<LeaseGrant, InvalidLease> {
@@ -272,6 +269,9 @@ fn invalid(message: impl Into<String>) -> ApiError {
 
 /// The time for which one request waits for a published topic to become visible.
 const PUBLISH_WAIT: Duration = Duration::from_secs(3);
+
+/// The feature that [`RestoreStep::Protect`] needs. Its level also has [`Feature::ExclusiveLeases`].
+const PROTECTION: Feature = Feature::KeyChecks;
 
 #[cfg(test)]
 mod tests {

@@ -85,8 +85,7 @@ impl Caller<'_> {
         self.access.authorize(Operation::RevokeAccessToken, AccessTarget::principal(id.as_str()))?;
         let last_administrator = self.services.authenticator.last_administrator_policy();
         // At a lower level no token has a known issuer, so every revocation keeps the other tokens.
-        let has_issuers = self.services.router.cluster_directory().feature_level().enables(Feature::TokenIssuers);
-        let op = if query.keep_issued && has_issuers {
+        let op = if query.keep_issued && self.services.has_feature(Feature::TokenIssuers).await? {
             Op::RevokeTokenAlone { id, last_administrator }
         } else {
             Op::RevokeToken { id, last_administrator }
