@@ -135,6 +135,49 @@ def test_a_token_for_one_prefix_does_not_see_the_consumers_of_another(secured):
     assert root.send("DELETE", f"/basins/{root.name}").status == 202
 
 
+@pytest.mark.parametrize("operation", ["account-metrics", "consume", "manage-consumers"])
+def test_a_token_for_one_prefix_cannot_issue_one_that_sees_all_consumers(secured, operation):
+    scope = {"basins": {"exact": "shared-basin"}, "consumers": {"prefix": ""}, "ops": [operation]}
+    own = scope | {"ops": [operation, "issue-access-token"], "access_tokens": {"prefix": ""}}
+    team = TokenClient(secured.target, "shared-basin", issue(secured, streams={"prefix": "a."}, **own))
+    monitor = TokenClient(secured.target, "shared-basin", issue(secured, **own))
+
+    def pass_on(issuer, **more):
+        return issuer.send("POST", "/access-tokens", {"id": raw_http.unique("child"), "scope": scope | more})
+
+    refused = pass_on(team)
+    assert refused.status == 403 and "name streams within those" in refused.json()["message"], refused
+    assert pass_on(team, streams={"prefix": "a.b"}).status == pass_on(monitor).status == 201
+
+
+@pytest.mark.ci
+def test_a_corrupt_stream_is_named_only_to_a_token_that_reaches_it(tmp_path, driver):
+    with Millrace(tmp_path / "data", driver, [*SMALL, "--root-token", ROOT, "--cache-bytes-max", "16MiB"]) as server:
+        root = TokenClient(server.target, "shared-basin", ROOT)
+        assert root.send("PUT", f"/basins/{root.name}").status == 201
+        stream = root.create_stream(name="b.secret")
+        assert stream.append("to be corrupted").status == 200
+        # These records displace it from the cache.
+        assert all(stream.append("x" * 900_000).status == 200 for _ in range(24))
+        with open(min(server.data.rglob("*.seg")), "r+b") as segment:
+            segment.seek(segment.read().index(b"to be corrupted"))
+            segment.write(b"T")
+            segment.flush()
+            os.fsync(segment.fileno())
+        assert stream.read(seq_num=0, count=1).code == "storage"
+
+        scope = {"basins": {"prefix": ""}, "ops": ["account-metrics"]}
+        monitor, team = issue(server, **scope), issue(server, streams={"prefix": "a."}, **scope)
+        for path in ("/metrics", "/v1/admin/cluster"):
+
+            def page(token, path=path):
+                return raw_http.request(server.target, "GET", path, {"authorization": f"Bearer {token}"}).body
+
+            wait_until(lambda: b"b.secret" in page(monitor), f"{path} names the stream", 60, 0.5)
+            assert b"b.secret" not in page(team)
+        assert b"corrupt record 0 of a stream" in get(server, "cluster", team).body
+
+
 def test_settings_have_their_sources_and_no_secret(secured):
     response = get(secured, "settings", ROOT)
     settings = {setting.pop("name"): setting for setting in response.json()["settings"]}

@@ -1,5 +1,6 @@
 """Tests the admin API's listings of topics, groups and transactions. Responses must match the OpenAPI document."""
 
+import re
 import struct
 
 import pytest
@@ -132,7 +133,7 @@ def test_groups_are_paged_in_the_order_of_their_ids(broker):
 
 
 def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
-    with KafkaNode(tmp_path, driver, root_token=ROOT) as server:
+    with KafkaNode(tmp_path, driver, ["--kafka-lag-interval", "1s"], root_token=ROOT) as server:
         server.client_settings = {"sasl.username": "root", "sasl.password": ROOT}
         for topic in ("mine", "secret"):
             server.create_topic(2, name=topic)
@@ -157,6 +158,14 @@ def test_token_learns_nothing_outside_its_scope(tmp_path, driver):
         assert {partition["topic"] for partition in get(basin, "groups/shared")["partitions"]} == {"mine"}
         assert basin.send("GET", "/admin/kafka/topics/secret").code == "topic_not_found"
         assert basin.send("GET", "/admin/kafka/groups/hidden").code == "permission_denied"
+
+        def lag_series(client):
+            headers = {"authorization": f"Bearer {client.token}"}
+            page = raw_http.request(server.target, "GET", "/metrics", headers).body.decode()
+            return set(re.findall(r'consumer_group="([^"]+)",topic="([^"]+)"', page))
+
+        wait_until(lambda: len(lag_series(server.basin())) == 3, "the metrics have the lag of both groups")
+        assert lag_series(client(ops=["read", "account-metrics"])) == {("shared", "mine")}
 
         assert get(basin, "aborted/mine%2F0")["ranges"] == []
         assert basin.send("GET", "/admin/kafka/aborted/secret%2F0").code == "permission_denied"

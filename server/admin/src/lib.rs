@@ -6,6 +6,7 @@
 
 mod cluster_commands;
 mod kafka;
+mod redaction;
 mod schemas;
 mod state;
 
@@ -69,9 +70,10 @@ async fn serve(
     let body = match route {
         AdminRoute::Identity => identity(admin, worker, connection, parts).await?,
         AdminRoute::Cluster => {
-            authorize().await?;
+            let access = authorize().await?;
             admin.discard_status_below(worker.services.router.cluster_directory().stored_level()).await;
-            admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await
+            let status = admin.cluster_status.get(cluster_status(Rc::clone(worker), admin.address)).await;
+            redaction::status_for(&access, status).await
         }
         AdminRoute::ClusterCommands => {
             cluster_commands::reject_web_page(parts)?;

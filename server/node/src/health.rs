@@ -1,7 +1,7 @@
 //! The health of a node, shared by the HTTP, gRPC and peer endpoints.
 
 pub mod caught_up;
-mod corruption;
+pub mod corruption;
 mod disk_stall;
 mod drives;
 pub(crate) mod event_log;

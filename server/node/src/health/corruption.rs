@@ -79,7 +79,7 @@ fn named_ranges(node: &Node) -> Vec<NamedRange> {
 
 fn describe(NamedRange { problem, basin, stream, seq_nums }: NamedRange) -> String {
     let records = name_records(seq_nums.start..=seq_nums.end - 1);
-    let subject = format!("{records} of stream `{stream}` in basin `{basin}`");
+    let subject = format!("{records}{BEFORE_STREAM}{stream}{BEFORE_BASIN}{basin}`");
     match problem {
         Problem::NoCopy => format!(
             "no intact copy exists of corrupt {subject}. {BLOCKED} `millrace cluster mark-lost` gives records up. \
@@ -97,8 +97,34 @@ fn describe(NamedRange { problem, basin, stream, seq_nums }: NamedRange) -> Stri
     }
 }
 
+/// Returns a condition without the names of its stream and basin, or `None` if it names no stream. It takes text,
+/// because the conditions of other nodes arrive as such.
+#[must_use]
+pub fn without_names(condition: &str) -> Option<String> {
+    let (start, names) = condition.split_once(BEFORE_STREAM)?;
+    // The name of a stream can contain any text, but that of a basin has no backtick.
+    let end = names.rsplit_once(BEFORE_BASIN).and_then(|(_, rest)| rest.split_once('`')).map_or("", |(_, end)| end);
+    Some(format!("{start} of a stream{end}"))
+}
+
+const BEFORE_STREAM: &str = " of stream `";
+const BEFORE_BASIN: &str = "` in basin `";
 const BLOCKED: &str = "Reads, consumers and key compaction stop there, backups have a hole, and new replicas of the \
                        stream's Raft group may not catch up.";
 const GUIDE: &str = "docs/guides/restore.md#repair-corrupt-records";
 /// The number of ranges that have a condition of their own.
 const NAMED_RANGES_MAX: usize = 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_part_of_a_name_remains_in_a_condition() {
+        let stream = "secret` in basin `secret` secret".to_owned();
+        let range = NamedRange { problem: Problem::Repairing, basin: "secret".to_owned(), stream, seq_nums: 1..2 };
+        let expected = format!("corrupt data in record 1 of a stream is being repaired. If this lasts, see {GUIDE}");
+        assert_eq!(without_names(&describe(range)), Some(expected));
+        assert_eq!(without_names("the log is full"), None);
+    }
+}

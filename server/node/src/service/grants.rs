@@ -14,6 +14,7 @@ use model::{Grant, Operation, Principal};
 use registry::{RefusalReason, RegistryRequest, RegistryResponse};
 
 use super::Caller;
+use crate::auth::reach::Reach;
 use crate::time_slice::pace;
 
 impl Caller<'_> {
@@ -100,6 +101,13 @@ impl Caller<'_> {
         if let Some((operation, on)) = self.access.first_missing(grant) {
             let reason = format!("{context}: {}", self.access.denial_message(operation, on));
             return Err(self.access.deny_because(operation, on, reason));
+        }
+        if let Some(operation) = Reach::exceeded_by(self.access, grant) {
+            let reason = format!(
+                "{context}: this client has `{}` only for the consumers of some streams; name streams within those",
+                operation.as_str()
+            );
+            return Err(self.access.deny_because(operation, AccessTarget::default(), reason));
         }
         // Each grantor has a limit, which it must not be able to multiply by appointing more grantors.
         if grant.operations.has(Operation::AlterGrants) && !self.manages_all_grants() {

@@ -44,6 +44,7 @@ impl MetricsView {
         }
         self.reach.covers(&basin, "")
             || (label("stream").is_none_or(|stream| self.reach.covers(&basin, stream))
+                && label("topic").is_none_or(|topic| self.reach.covers(&basin, &format!("{topic}/")))
                 && label("consumer").is_none_or(|name| self.shows_consumer(&basin, name))
                 && label("consumer_group").is_none_or(|id| self.shows_group(&basin, id)))
     }
