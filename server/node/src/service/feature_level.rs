@@ -6,7 +6,7 @@ use model::{Failure, Feature, Rejected};
 use super::Services;
 
 impl Services {
-    /// Returns true if the deployment's feature level enables `feature`. Returns at once if this node knows that it does.
+    /// Returns true if the deployment's feature level enables `feature`, at once if this node knows that it does.
     ///
     /// # Errors
     /// If the metadata group has no leader.
@@ -22,7 +22,7 @@ impl Services {
     /// Checks that the deployment's feature level enables `feature`.
     ///
     /// # Errors
-    /// [`Rejected::Invalid`] names the command that enables the feature. Also fails if the metadata group has no leader.
+    /// [`Rejected::Invalid`] names the command that enables the feature. See also [`Self::refresh_metadata`].
     pub async fn require_feature(&self, feature: Feature) -> Result<(), Failure> {
         if self.has_feature(feature).await? {
             return Ok(());
