@@ -6,7 +6,7 @@ import pytest
 
 from harness.commands.client_command import Cli
 from harness.protocols import raw_http
-from harness.servers.millrace_process import Millrace
+from harness.servers.millrace_process import Millrace, wait_until
 
 pytestmark = [pytest.mark.millrace_only, pytest.mark.smoke]
 
@@ -67,3 +67,18 @@ def test_the_commands_report_the_real_class(server):
     for resource in (["basin", "create", "old-basin"], ["stream", "create", "old-basin/old"]):
         error = cli.error(*resource, "--if-not-exists", "--storage-class", "standard")
         assert "the storage class native instead of standard" in error
+
+
+def test_an_init_file_fails_the_start_only_for_a_new_basin(tmp_path, driver):
+    """Later, the same entries must not stop a restart, because a client can cause them to name the class anew."""
+    basin = {"name": "init-basin", "config": DEFAULTS, "streams": [{"name": "s", "config": STANDARD}, {"name": "t"}]}
+    (tmp_path / "init.json").write_text(json.dumps({"basins": [basin]}))
+    server = Millrace(tmp_path / "data", driver, ["--init-file", str(tmp_path / "init.json")])
+    server.spawn()
+    assert server.process.wait(60) == 73 and "`storage-class-fallback`" in server.log()
+    with Millrace(tmp_path / "data", driver) as plain:
+        raw_http.Account(plain.target).create_basin(name="init-basin")
+        plain.terminate()
+    with server:
+        wait_until(lambda: "1 created, 0 updated, 0 unchanged, 2 REFUSED" in server.log(), "the summary")
+        assert raw_http.Basin(server.target, "init-basin").stream("s").send("GET").status == 404

@@ -42,7 +42,7 @@ def eventually(fetch, expected):
 
 @pytest.fixture
 def server(tmp_path):
-    with millrace_process.Millrace(tmp_path / "data") as server:
+    with millrace_process.Millrace(tmp_path / "data", arguments=["--storage-class-fallback"]) as server:
         yield server
 
 

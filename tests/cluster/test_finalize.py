@@ -61,7 +61,8 @@ def is_marked(data):
 
 
 def use_feature(node):
-    return RetryingBasin(node.target, "unused").send("POST", "/basins", {"basin": "next-feature-level"})
+    request = {"basin": "next-feature-level", "config": {"allow_multiple_keys": True}}
+    return RetryingBasin(node.target, "unused").send("POST", "/basins", request)
 
 
 def finalize_with_tier(server):

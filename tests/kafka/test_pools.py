@@ -74,7 +74,8 @@ class Scenario:
         self.root = root
 
     def free(self, clients, handles):
-        for client in clients:
+        # A revocation also removes the tokens that the client has issued, which come later in the list.
+        for client in reversed(clients):
             assert self.root.http.send("DELETE", f"/access-tokens/{client.name}").status == 204
 
 

@@ -3,10 +3,14 @@
 //! The format is S2's resource spec, which the S2 CLI's `apply` command also takes. Every start applies each basin and
 //! stream as a PUT request would. Applying the file is therefore idempotent, and resources that it does not list are
 //! left alone. If a resource cannot be created, the start fails, unless the deployment is halted.
+//!
+//! A storage class without buckets fails the start only for a new basin. Otherwise that entry is skipped: the file may
+//! be unchanged, and a client may have deleted the stream or removed its class since the previous start.
 
 use std::fmt;
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -33,12 +37,15 @@ pub struct InitSummary {
     created: usize,
     updated: usize,
     unchanged: usize,
+    /// The entries that name a storage class without buckets.
+    refused: usize,
 }
 
 impl fmt::Display for InitSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { path, created, updated, unchanged } = self;
-        write!(f, "init file {}: {created} created, {updated} updated, {unchanged} unchanged", path.display())
+        let Self { path, created, updated, unchanged, refused } = self;
+        write!(f, "init file {}: {created} created, {updated} updated, {unchanged} unchanged", path.display())?;
+        if *refused > 0 { write!(f, ", {refused} REFUSED (see the log)") } else { Ok(()) }
     }
 }
 
@@ -49,6 +56,11 @@ impl InitSummary {
             Provision::Updated(_) => self.updated += 1,
             Provision::Noop => self.unchanged += 1,
         }
+    }
+
+    fn count_refusal(&mut self, (resource, error): &ApplyError) {
+        tracing::error!(%resource, %error, "skipped an entry of the init file");
+        self.refused += 1;
     }
 }
 
@@ -81,7 +93,7 @@ impl InitFile {
     /// A message for the operator that names the resource that failed, and the reason.
     pub async fn apply(self, services: &Services) -> anyhow::Result<InitSummary> {
         let Self { path, resources } = self;
-        let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0 };
+        let mut summary = InitSummary { path, created: 0, updated: 0, unchanged: 0, refused: 0 };
         for basin in resources.basins {
             match apply_basin(services, basin, &mut summary).await {
                 Ok(()) => {}
@@ -105,12 +117,34 @@ async fn apply_basin(services: &Services, basin: BasinResource, summary: &mut In
     let BasinResource { name, config, streams } = basin;
     let client = services.shard_client.authorized(&Access::INTERNAL);
     let ensured = with_retries(|| services.ensure_basin(client, name.clone(), config.clone())).await;
-    let (basin, provision) = ensured.map_err(|error| (format!("basin `{name}`"), error))?;
-    summary.count(provision);
+    let is_refusal = |class, (_, error): &ApplyError| {
+        services.unavailable_class(class).is_some() && matches!(error, Failure::Rejected(Rejected::Invalid(_)))
+    };
+    let mut is_new = false;
+    let basin = match ensured.map_err(|error| (format!("basin `{name}`"), error)) {
+        Ok((basin, provision)) => {
+            summary.count(provision);
+            is_new = provision == Provision::Created;
+            Arc::new(basin)
+        }
+        Err(error) => match services.router.basin(&name).filter(|_| is_refusal(config.storage_class(), &error)) {
+            Some(basin) => {
+                summary.count_refusal(&error);
+                basin
+            }
+            None => return Err(error),
+        },
+    };
     for batch in streams.chunks(CONCURRENT_STREAMS_MAX) {
-        let requests = batch.iter().map(|stream| apply_stream(services, &basin, stream));
-        for provision in join_all(requests).await {
-            summary.count(provision?);
+        let results = join_all(batch.iter().map(|stream| apply_stream(services, &basin, stream))).await;
+        for (stream, result) in batch.iter().zip(results) {
+            match result {
+                Ok(provision) => summary.count(provision),
+                Err(error) if !is_new && is_refusal(stream.config.storage_class.as_deref(), &error) => {
+                    summary.count_refusal(&error);
+                }
+                Err(error) => return Err(error),
+            }
         }
     }
     Ok(())

@@ -54,8 +54,6 @@ impl Caller<'_> {
         self.check_location(spec.location.as_deref())?;
         self.services.check_basin_class(&spec.basin, spec.config.storage_class()).await?;
         self.services.check_key_option(&mut spec.config.allow_multiple_keys).await?;
-        #[cfg(feature = "faults")]
-        self.services.require_test_level(&spec.basin).await?;
         let request_key = token.map(|token| request_key(token, &json::basin_config(&spec.config)));
         let holder = self.access.holder();
         let create = call::CreateBasin { basin: spec.basin, config: spec.config, request_key, holder };

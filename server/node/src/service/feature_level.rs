@@ -34,13 +34,4 @@ impl Services {
         );
         Err(Rejected::Invalid(reason).into())
     }
-
-    /// Lets tests reach the gate: the creation of the basin `next-feature-level` passes it.
-    #[cfg(feature = "faults")]
-    pub(super) async fn require_test_level(&self, basin: &model::BasinName) -> Result<(), Failure> {
-        if basin.as_str() != "next-feature-level" {
-            return Ok(());
-        }
-        Box::pin(self.require_feature(Feature::PieceKindChecksums)).await
-    }
 }

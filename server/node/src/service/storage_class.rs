@@ -52,7 +52,8 @@ impl Services {
         if has_class { Ok(()) } else { Err(refusal(class)) }
     }
 
-    fn unavailable_class<'a>(&self, class: Option<&'a str>) -> Option<&'a str> {
+    /// Returns `class` if a request may not newly name it.
+    pub(crate) fn unavailable_class<'a>(&self, class: Option<&'a str>) -> Option<&'a str> {
         class.filter(|class| !self.allows_native_fallback && !self.storage_classes.iter().any(|name| name == class))
     }
 }
