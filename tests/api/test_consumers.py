@@ -255,7 +255,7 @@ def test_any_node_manages_consumers_while_another_is_down(tmp_path, driver):
         for down, up in zip(cluster.nodes, cluster.nodes[1:] + cluster.nodes[:1]):
             basin = Basin(up.target, name)
             down.kill()
-            wait_until(lambda basin=basin: create(basin, "c").status == 201, "the creation succeeds", 60)
+            wait_until(lambda basin=basin: create(basin, "c", start="now").status == 201, "the creation succeeds", 60)
             assert basin.create_stream().append("a").status == 200
             down.start()
             cluster.wait_until_healthy()
