@@ -13,6 +13,7 @@ pytestmark = pytest.mark.one_driver
 
 ARGUMENTS = ["--shards", "1", "--workers", "1", "--raft-groups", "2", "--log-bytes-max", "128MiB"]
 DAY_SECONDS = 86_400
+ONE_WEEK = {"retention_policy": {"age": 7 * DAY_SECONDS}}
 
 
 class Deployment:
@@ -53,7 +54,7 @@ def has_first_record(stream):
 def test_a_brief_step_expires_credentials_but_no_records(deployment):
     target = deployment.nodes[0].target
     basin = RetryingBasin.create(target)
-    stream = basin.create_stream()
+    stream = basin.create_stream(ONE_WEEK)
     assert days_ahead(stream) == 0
     tomorrow = datetime.datetime.now(datetime.UTC) + datetime.timedelta(1)
     token = {"id": "brief", "expires_at": tomorrow.isoformat(), "scope": {"ops": ["list-locations"]}}
@@ -75,7 +76,7 @@ def test_a_brief_step_expires_credentials_but_no_records(deployment):
 
 def test_a_lasting_step_takes_effect_and_so_does_its_correction(deployment):
     basin = RetryingBasin.create(deployment.nodes[0].target)
-    stream = basin.create_stream()
+    stream = basin.create_stream(ONE_WEEK)
     assert days_ahead(stream) == 0
     deployment.ahead.touch()
     deployment.wait_for_log("clock step detected")
