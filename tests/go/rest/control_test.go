@@ -47,7 +47,7 @@ func TestBasinsAreCreatedListedConfiguredAndDeleted(t *testing.T) {
 	config = must(s.Basins.Reconfigure(ctx, s2.ReconfigureBasinArgs{
 		Basin: name, Config: s2.BasinReconfiguration{ClearDefaultStreamConfig: true},
 	}))(t)
-	if config.DefaultStreamConfig != nil && config.DefaultStreamConfig.RetentionPolicy != nil {
+	if defaults := config.DefaultStreamConfig; defaults.StorageClass != nil || defaults.RetentionPolicy.Infinite == nil {
 		t.Fatalf("not cleared: %+v", config.DefaultStreamConfig)
 	}
 
