@@ -1,7 +1,7 @@
 //! The peer encoding of the parameters of encryption, and of the basin settings that include them.
 //!
-//! The fields of feature level 5 are prefixes: a marker byte and a value, ahead of the encoding of protocol 13. They are
-//! absent unless a basin or a stream uses that level.
+//! The fields of feature level 5 are prefixes: a marker byte and a value, ahead of the encoding of protocol 13. They
+//! are absent unless a basin or a stream uses that level.
 
 use model::config::{BasinConfig, BasinReconfiguration, Cipher, StreamCipher};
 use model::key_check::{KeyCheck, KeyRule};

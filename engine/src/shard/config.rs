@@ -218,6 +218,11 @@ impl ShardConfig {
 }
 
 impl ShardConfig {
+    /// Returns the retention of the basins that are created at `level`.
+    pub(crate) fn default_retention_at(&self, level: FeatureLevel) -> RetentionPolicy {
+        self.default_retention.unwrap_or(RetentionPolicy::default_at(level))
+    }
+
     /// Returns the storage class that a stream requests, or the default class if it requests none. Outside a class
     /// shard, the stream is stored as Native whatever it requests.
     pub(crate) fn class_of(&self, config: &ResolvedStreamConfig) -> MeteredClass {

@@ -60,8 +60,8 @@ pub enum CopyError {
 /// Returns the lease of a restored copy of `row`. The copy has no fencing token, so no earlier holder can append.
 ///
 /// The original may have granted leases after the backup, so the generation jumps, by half of what a later rewind
-/// skips. If the copy `takes_name` of the original, the holder may believe that it still has the lease, and the next one
-/// must wait for its expiry.
+/// skips. If the copy `takes_name` of the original, the holder may believe that it still has the lease, and the next
+/// one must wait for its expiry.
 #[must_use]
 pub fn restored_lease(row: &Stream, takes_name: bool) -> Lease {
     let lease = row.lease.as_deref();

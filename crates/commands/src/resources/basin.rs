@@ -28,8 +28,8 @@ enum BasinCommand {
         /// The name: 8 to 48 lowercase letters, digits and hyphens
         #[arg(value_parser = parse_basin)]
         basin: BasinName,
-        /// Succeed without a change if the basin exists, unless it has a shorter retention, a smaller size limit, a weaker
-        /// storage class or no cipher
+        /// Succeed without a change if the basin exists, unless it has a shorter retention, a smaller size limit, a
+        /// weaker storage class or no cipher
         #[arg(long)]
         if_not_exists: bool,
         #[command(flatten)]

@@ -34,7 +34,8 @@ impl Guarantees {
         }
     }
 
-    /// Reads the configuration of a basin. `location` has the server's storage classes, and is null if they are unknown.
+    /// Reads the configuration of a basin. `location` has the server's storage classes, and is null if they are
+    /// unknown.
     pub(super) fn of_basin(config: &Value, location: &Value) -> Self {
         let defaults = &config["default_stream_config"];
         let class = defaults["storage_class"].as_str().or_else(|| location["default_storage_class"].as_str());

@@ -4,7 +4,7 @@
 use coordinators::consumer_groups::{self, GroupRequest};
 use coordinators::transactions::{self, TransactionOp, TransactionRequest};
 use coordinators::{CoordinatorRequest, CoordinatorResponse};
-use model::{GroupId, Holder, Rejected, RetentionPolicy, Unavailable};
+use model::{GroupId, Holder, Rejected, Unavailable};
 use registry::store::RowStore;
 use registry::{RegistryRequest, Time, retention_of_new_topics, shortens_retention};
 use replication::control::{ClusterRequest, ClusterResponse, Refusal};
@@ -52,7 +52,7 @@ impl Dispatcher {
         let (host, applied) = host_of(&mut step.groups[slot]);
         let work = match request {
             CoordinatorRequest::Registry(mut request) => {
-                let of_basins = step.cx.config.default_retention.unwrap_or(RetentionPolicy::default_at(level));
+                let of_basins = step.cx.config.default_retention_at(level);
                 request.set_default_retention(retention_of_new_topics(level, of_basins));
                 host.call_registry(applied, time, limits.writer, to, request)
             }

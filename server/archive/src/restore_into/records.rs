@@ -127,7 +127,8 @@ impl Sender<'_> {
     }
 }
 
-/// Returns the key rule of the copy. A check value is salted with its stream, so the copy needs another for the same key.
+/// Returns the key rule of the copy. A check value is salted with its stream, so the copy needs another for the same
+/// key.
 fn new_key_rule(original: KeyRule, ciphers: &[[RecordCipher; 2]]) -> anyhow::Result<KeyRule> {
     let KeyRule::Only(check) = original else { return Ok(original) };
     let found = ciphers.iter().find(|[old, _]| old.key_check() == check);

@@ -8,8 +8,8 @@
 //! The envelope of a record is `nonce | ciphertext | tag`, with a nonce from the system random number generator.
 //! [`RecordCipher::associated_data`] defines the associated data.
 //!
-//! A stream that accepts only one key stores a [`KeyCheck`]. It reveals no more than the tag of any record does: whether
-//! a guessed key is the right one.
+//! A stream that accepts only one key stores a [`KeyCheck`]. It reveals no more than the tag of any record does:
+//! whether a guessed key is the right one.
 
 use std::fmt;
 

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use model::config::{BasinConfig, BasinReconfiguration, RetentionPolicy, StreamConfig, StreamReconfiguration};
+use model::config::{BasinConfig, BasinReconfiguration, StreamConfig, StreamReconfiguration};
 use model::omitted_limits::OmittedLimits;
 use model::planted_bugs::planted;
 use model::pool::Occupancy;
@@ -248,8 +248,7 @@ impl Dispatcher {
         }
         let (pending, applied) = step.groups.metadata_mut().pending_and_applied();
         let id = pending.basins.allocate(&applied.metadata);
-        let default_retention =
-            step.cx.config.default_retention.unwrap_or(RetentionPolicy::default_at(step.cx.feature_level));
+        let default_retention = step.cx.config.default_retention_at(step.groups.metadata().feature_level(step.cx));
         let info = BasinInfo { default_retention, holder, ..BasinInfo::new(id, name, step.now.wall_ms) };
         step.stage_basin(info.with_config(config), request_key, to, Provision::Created);
     }

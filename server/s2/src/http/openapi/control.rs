@@ -100,8 +100,8 @@ pub(super) fn streams(method: &Method) -> OperationSpec {
 }
 
 pub(super) fn incarnation(method: &Method) -> OperationSpec {
-    let description = "Like the request to `/v1/streams/{stream}`, but fails with `resource_already_exists` if the name \
-         belongs to a stream that was created at another time. Not part of the S2 API.";
+    let description = "Like the request to `/v1/streams/{stream}`, but fails with `resource_already_exists` if the \
+         name belongs to a stream that was created at another time. Not part of the S2 API.";
     let operation = if method == Method::PATCH {
         OperationSpec::new(STREAMS, "reconfigure_incarnation", "Reconfigure a stream on a condition", description)
             .json("StreamReconfiguration")
