@@ -42,7 +42,7 @@ def test_the_config_tool_alters_and_describes(cluster, tool):
     ]
 
     def run_config_tool(*arguments):
-        return tool("ConfigCommand", *arguments, package="kafka.admin")
+        return tool("ConfigCommand", *arguments)
 
     run_config_tool("--alter", "--topic", topic, *changes)
     explicit = re.findall(r"^ +(\S+=\S*) sensitive", run_config_tool("--describe", "--topic", topic), re.M)

@@ -35,9 +35,9 @@ def compile_java(name, folder):
     return f"{folder}/classes:{jars}"
 
 
-def run_tool(name, *arguments, stdin="", check=True, package="org.apache.kafka.tools"):
+def run_tool(name, *arguments, stdin="", check=True):
     """Runs a command line tool, and returns its standard output."""
-    command = java(f"{package}.{name}", *arguments)
+    command = java(f"org.apache.kafka.tools.{name}", *arguments)
     result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=300, check=False)
     assert not check or result.returncode == 0, result.stdout + result.stderr
     return result.stdout
