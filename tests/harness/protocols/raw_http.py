@@ -9,8 +9,12 @@ import http.client
 import json
 import socket
 import ssl
+import time
 import urllib.parse
 import uuid
+
+REWINDING = b"a restore or recovery is still completing"
+REWIND_SECONDS_MAX = 5
 
 # ---------------------------------------------------------------- HTTP
 
@@ -75,12 +79,20 @@ class Account:
         self.target = target
 
     def send(self, method, path, value=None, headers=None, body=None, **options):
-        """Sends a request with `value` encoded as JSON, or with the raw `body`."""
+        """Sends a request with `value` encoded as JSON, or with the raw `body`.
+
+        A restored or recovered server is healthy shortly before its rewind is complete. The request waits for that.
+        """
         headers = {"authorization": f"Bearer {self.token}", **(headers or {})}
         if value is not None:
             body = json.dumps(value).encode()
             headers.setdefault("content-type", "application/json")
-        return request(self.target, method, "/v1" + path, headers, body, **options)
+        deadline = time.monotonic() + REWIND_SECONDS_MAX
+        while True:
+            response = request(self.target, method, "/v1" + path, headers, body, **options)
+            if response.status != 502 or REWINDING not in response.body or time.monotonic() > deadline:
+                return response
+            time.sleep(0.05)
 
     def create_basin(self, config=None, name=None):
         name = name or unique("basin")
