@@ -120,19 +120,19 @@ def test_if_not_exists_fails_if_the_topic_gives_less(start_node):
 def test_configure_asks_on_a_terminal_before_it_removes_records(node):
     cli, admin, topic = Cli(node.target), node.admin(), node.create_topic(2)
 
-    def asks(*options):
+    def prompts(*options):
         status, shown = cli.on_terminal("topic", "configure", topic, *options, typed=b"n\n")
         assert status == (b"The topic has up to 3 records" in shown), shown
         return status == 1
 
-    assert not asks("--set", "retention.ms=3600000"), "the topic is empty"
+    assert not prompts("--set", "retention.ms=3600000"), "the topic is empty"
     node.produce(topic, [{"key": b"k", "value": b"v"}] * 3, partition=1)
     for setting in ("retention.ms=30", "retention.bytes=0", "cleanup.policy=compact"):
-        assert asks("--set", setting)
+        assert prompts("--set", setting)
     assert reported(admin, topic) == ("3600000", False)
-    assert not asks("--set", "retention.ms=7200000", "--set", "segment.ms=1000")
-    assert not asks("--set", "cleanup.policy=compact", "--yes")
-    assert asks("--reset", "cleanup.policy"), "the retention would come into force"
+    assert not prompts("--set", "retention.ms=7200000", "--set", "segment.ms=1000")
+    assert not prompts("--set", "cleanup.policy=compact", "--yes")
+    assert prompts("--reset", "cleanup.policy"), "the retention would come into force"
     cli.run("topic", "configure", topic, "--set", "cleanup.policy=delete")
     assert applied(node, topic, 1) == {"age": 7200}
 

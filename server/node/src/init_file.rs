@@ -58,8 +58,8 @@ impl InitSummary {
         }
     }
 
-    fn count_refusal(&mut self, (resource, error): &ApplyError) {
-        tracing::error!(%resource, %error, "skipped an entry of the init file");
+    fn count_refusal(&mut self, refusal: &ApplyError) {
+        tracing::error!(resource = %refusal.resource, error = %refusal.failure, "skipped an entry of the init file");
         self.refused += 1;
     }
 }
@@ -97,11 +97,11 @@ impl InitFile {
         for basin in resources.basins {
             match apply_basin(services, basin, &mut summary).await {
                 Ok(()) => {}
-                Err((resource, Failure::Unavailable(Unavailable::Halted(_)))) => {
+                Err(ApplyError { resource, failure: Failure::Unavailable(Unavailable::Halted(_)) }) => {
                     tracing::warn!(%resource, "skipped the rest of the init file, because this deployment is halted");
                     break;
                 }
-                Err((resource, error)) => {
+                Err(ApplyError { resource, failure: error }) => {
                     bail!("cannot create or update {resource} from the init file {}: {error}", summary.path.display());
                 }
             }
@@ -110,18 +110,22 @@ impl InitFile {
     }
 }
 
-/// A description of the resource that could not be applied, and the failure.
-type ApplyError = (String, Failure);
+/// An entry that could not be applied.
+struct ApplyError {
+    /// A description of the basin or stream.
+    resource: String,
+    failure: Failure,
+}
 
 async fn apply_basin(services: &Services, basin: BasinResource, summary: &mut InitSummary) -> Result<(), ApplyError> {
     let BasinResource { name, config, streams } = basin;
     let client = services.shard_client.authorized(&Access::INTERNAL);
     let ensured = with_retries(|| services.ensure_basin(client, name.clone(), config.clone())).await;
-    let is_refusal = |class, (_, error): &ApplyError| {
-        services.unavailable_class(class).is_some() && matches!(error, Failure::Rejected(Rejected::Invalid(_)))
+    let is_refusal = |class, error: &ApplyError| {
+        services.unavailable_class(class).is_some() && matches!(error.failure, Failure::Rejected(Rejected::Invalid(_)))
     };
     let mut is_new = false;
-    let basin = match ensured.map_err(|error| (format!("basin `{name}`"), error)) {
+    let basin = match ensured.map_err(|failure| ApplyError { resource: format!("basin `{name}`"), failure }) {
         Ok((basin, provision)) => {
             summary.count(provision);
             is_new = provision == Provision::Created;
@@ -159,7 +163,7 @@ async fn apply_stream(
     let client = services.shard_client.authorized(&Access::INTERNAL);
     match with_retries(|| services.ensure_stream(client, basin, name.clone(), config)).await {
         Ok((_, provision)) => Ok(provision),
-        Err(error) => Err((format!("stream `{name}` of basin `{}`", basin.name), error)),
+        Err(failure) => Err(ApplyError { resource: format!("stream `{name}` of basin `{}`", basin.name), failure }),
     }
 }
 

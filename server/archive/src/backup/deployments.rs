@@ -65,7 +65,7 @@ impl Deployments {
         Err(self.several(location).hint(hint))
     }
 
-    /// Checks that the backups `names` may be deleted by somebody who means the deployment with the label `meant`.
+    /// Checks that the backups `names` may be deleted, if the operator has named the deployment `meant`.
     pub(super) fn check_deletion(
         &self,
         location: &BackupLocation,

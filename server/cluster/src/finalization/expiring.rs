@@ -1,5 +1,5 @@
 //! The basins and topics whose records expire, which `millrace cluster finalize` lists. Those of earlier versions keep
-//! their retention of seven days, although nobody may have asked for it.
+//! their retention of seven days, which may be only the former default.
 
 use model::{NamePrefix, RetentionPolicy};
 use node::shard_client::router::Router;

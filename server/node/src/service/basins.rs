@@ -135,9 +135,8 @@ impl Services {
         check_not_reserved(&basin)?;
         self.check_basin_class(&basin, config.storage_class()).await?;
         self.check_key_option(&mut config.allow_multiple_keys).await?;
-        if !self.router.cluster_directory().feature_level().enables(Feature::RetentionForEver) {
+        if !self.has_feature(Feature::RetentionForEver).await? {
             // The leader may reset every omitted field. Filling them in here misses only a concurrent change.
-            self.refresh_metadata(None).await?;
             if let Some(current) = self.router.basin(&basin).filter(|current| current.deleted_at_ms.is_none()) {
                 config = current.with_replaced_config(config).config;
             }

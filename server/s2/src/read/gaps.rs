@@ -5,7 +5,7 @@ use api::query::ReadQuery;
 use api::{ApiError, Code};
 use engine::event::ReadReply;
 
-/// What a read does at records that were trimmed, have expired or are marked as lost.
+/// The behaviour of a read at records that were trimmed, have expired or are marked as lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GapRule {
     /// It continues after them, as in S2.
