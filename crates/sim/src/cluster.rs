@@ -71,6 +71,7 @@ mod divergence;
 mod drive_faults;
 mod drives;
 mod durable_log;
+mod erasure;
 mod faults;
 mod finish;
 mod formats;
@@ -285,6 +286,7 @@ struct Cluster {
     followed_streams: Vec<FollowedStream>,
     streams: Vec<StreamOutcomes>,
 
+    census: erasure::StreamCensus,
     oracle: ClusterOracle,
     check_interval: CheckInterval,
     /// A violation that was found just before a crash, and that ends the run after the current event.
@@ -343,6 +345,7 @@ impl Cluster {
             standard: None,
             followed_streams: Vec::new(),
             streams: (0..scenario.streams_count()).map(|_| StreamOutcomes::default()).collect(),
+            census: erasure::StreamCensus::default(),
             oracle: ClusterOracle::new(&initial_members, map, level),
             check_interval,
             violation: None,

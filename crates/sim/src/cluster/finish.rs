@@ -46,7 +46,8 @@ impl Cluster {
         self.verify_cluster()?;
         self.verify_standard_streams()?;
         self.verify_each_replica()?;
-        self.verify_restore()
+        self.verify_restore()?;
+        self.verify_erasure()
     }
 
     fn end_faults(&mut self) {

@@ -411,6 +411,7 @@ impl Cluster {
         self.tick_forwarder(node)?;
         self.refresh_statuses(node)?;
         self.tick_agent(node);
+        self.take_stream_census();
         self.check_halt()
     }
 }

@@ -68,7 +68,7 @@ impl Cluster {
     }
 
     /// Releases the objects from before the latest rewind, as `millrace tier confirm-restore` does.
-    fn confirm_restore(&mut self) {
+    pub(super) fn confirm_restore(&mut self) {
         if !self.are_copies_at_rest() || self.has_lost_nodes() || !self.is_tier_current() {
             return;
         }

@@ -132,6 +132,12 @@ impl Shard {
         })
     }
 
+    /// Returns the trim point of each stream of a group, including the parts of bases.
+    pub fn trim_points(&self, group: GroupId) -> impl Iterator<Item = (model::StreamId, u64)> + '_ {
+        let streams = self.groups.slot(group).map(|slot| &self.groups[slot].applied.streams);
+        streams.into_iter().flat_map(|it| it.streams_from_slot(0)).map(|(_, stream)| (stream.id, stream.trim_point))
+    }
+
     /// Returns the feature level that this shard's replica of the metadata group stores, or 0.
     pub(crate) fn feature_level(&self) -> u32 {
         self.groups.slot(GroupId::METADATA).map_or(0, |slot| self.groups[slot].stored_level())
