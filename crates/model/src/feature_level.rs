@@ -42,6 +42,8 @@ pub enum Feature {
     RetentionForEver,
     /// A leader sends how often a record itself has failed, and whether it was alone in the event that has failed.
     FailureCounts,
+    /// An operation moves a Standard or Express stream without a claim to the lost-and-found basin.
+    LostAndFound,
 }
 
 /// The feature levels that a node stores in its data directory. They differ only during a finalization.
@@ -91,7 +93,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -103,6 +105,7 @@ impl Feature {
         Self::TokenIssuers,
         Self::RetentionForEver,
         Self::FailureCounts,
+        Self::LostAndFound,
     ];
 
     /// Returns the first level that has the feature.
@@ -116,6 +119,7 @@ impl Feature {
             | Self::ExclusiveLeases
             | Self::KeyChecks
             | Self::TokenIssuers
+            | Self::LostAndFound
             | Self::FailureCounts
             | Self::RetentionForEver => FeatureLevel(5),
         }
@@ -137,6 +141,7 @@ impl Feature {
             Self::TokenIssuers => {
                 "a record of each new token's issuer. Revoking a token then REVOKES THE TOKENS that it issued"
             }
+            Self::LostAndFound => "the basin millrace-lost-found, for streams that a restore has left without a name",
             Self::ExclusiveLeases => "the refusal of appends without a fencing token while a lease is held",
             Self::KeyChecks => "the check that a new encrypted stream has one key, with its option allow_multiple_keys",
             Self::PieceKindChecksums => "a more complete checksum in the checkpoints on the local disks",

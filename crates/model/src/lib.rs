@@ -20,6 +20,7 @@ pub mod key_check;
 pub mod lease;
 pub mod limits;
 pub mod lineage;
+pub mod lost_found;
 pub mod name;
 pub mod network_policy;
 mod node_id;

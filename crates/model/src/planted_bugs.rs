@@ -139,6 +139,7 @@ macro_rules! mutations {
                     self,
                     Self::FencedOwnerReplies | Self::SessionOutlivesOwner | Self::ClaimReleasedEarly | Self::CreateTokenReused | Self::HintOutlivesStream
                         | Self::ClaimNotUploaded | Self::RetryOvertakesNote | Self::OwnCreateNotRecognized
+                        | Self::HiddenStreamReturns | Self::HiddenStreamKept | Self::ClaimsReportedEarly | Self::AbandonmentKeepsOldClaim
                 )
             }
 
@@ -558,6 +559,11 @@ mutations! {
     SkipTimesIgnoreLevel, "skip-times-ignore-level", "engine/src/stream/checkpoint_row.rs", "A stream's row has the times of its skips before the upgrade is finalized";
     LevelCommittedEarly, "level-committed-early", "engine/src/tasks/finalization.rs", "A finalization commits the feature level before the members require it";
     AdoptionSkipsFence, "adoption-skips-fence", "engine/src/shard/dispatch/history/rewind.rs", "A rewind commits the feature level of the tier before any node requires it";
+    HiddenStreamReturns, "hidden-stream-returns", "engine/src/storage_class/routing.rs", "A new claim leads to the stream that a rewind has left without one";
+    HiddenStreamKept, "hidden-stream-kept", "engine/src/storage_class/sweep.rs", "A stream that a rewind has left without a claim stays unreachable";
+    ClaimsReportedEarly, "claims-reported-early", "engine/src/shard/groups/lost_found.rs", "A group reports its claims before it has adopted those in the tier";
+    AbandonmentKeepsOldClaim, "abandonment-keeps-old-claim", "engine/src/shard/recovery/adoption/names.rs", "The claim of a deleted stream keeps its name from a stream of another class";
+    RecoveryRevivesStream, "recovery-revives-stream", "engine/src/shard/recovery/adoption.rs", "A survivor keeps a stream whose deletion the tier records";
 }
 
 #[cfg(feature = "mutations")]

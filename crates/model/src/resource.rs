@@ -255,6 +255,8 @@ pub struct AccessTarget<'a> {
 impl<'a> AccessTarget<'a> {
     /// Every basin, including future ones.
     pub const ALL_BASINS: Self = Self { basins: Some(Names::Prefix("")), names: None };
+    /// Every stream of every basin, including future ones.
+    pub const ALL_STREAMS: Self = Self { names: Some((ResourceKind::Stream, Names::Prefix(""))), ..Self::ALL_BASINS };
 
     /// Returns the target for a basin.
     #[must_use]
