@@ -19,15 +19,20 @@ use crate::row_codec::{decode, encode};
 pub struct Block(Arc<[u8; BLOCK_BYTES]>);
 
 impl Block {
-    /// Verifies and parses block `number` of a table.
-    pub(crate) fn parse(table: TableId, number: u32, bytes: &[u8], fence: &Fence) -> Result<Self, TableDecodeError> {
+    /// Verifies and parses block `number` of a table. `fence` is absent if the table's tail is lost.
+    pub(crate) fn parse(
+        table: TableId,
+        number: u32,
+        bytes: &[u8],
+        fence: Option<&Fence>,
+    ) -> Result<Self, TableDecodeError> {
         let bytes: &[u8; BLOCK_BYTES] =
             bytes.try_into().map_err(|_| TableDecodeError::Corrupt("table block is not 4 KiB"))?;
         if u32_at(bytes, 0) != crc(table, number, &bytes[4..]) {
             return Err(TableDecodeError::Corrupt("table block checksum mismatch"));
         }
         let computed = validate_rows(bytes).ok_or(TableDecodeError::Corrupt("table block contains invalid rows"))?;
-        if computed != *fence {
+        if fence.is_some_and(|fence| computed != *fence) {
             return Err(TableDecodeError::Corrupt("table block does not match its fence"));
         }
         Ok(Self(Arc::new(*bytes)))
@@ -267,7 +272,7 @@ mod tests {
 
     fn is_parsable(rows: impl IntoIterator<Item = Row>) -> bool {
         let (bytes, fence) = block(rows);
-        Block::parse(TableId(1), 0, &bytes, &fence).is_ok()
+        Block::parse(TableId(1), 0, &bytes, Some(&fence)).is_ok()
     }
 
     #[test]
@@ -282,7 +287,7 @@ mod tests {
     #[test]
     fn block_that_does_not_match_its_fence_is_rejected() {
         let (bytes, fence) = block([row(3), row(4)]);
-        let parse = |fence| Block::parse(TableId(1), 0, &bytes, &fence).is_ok();
+        let parse = |fence| Block::parse(TableId(1), 0, &bytes, Some(&fence)).is_ok();
         let mut later = fence;
         let mut newer = fence;
         later.max_timestamp = 1;

@@ -131,6 +131,13 @@ impl TableCursor {
         }
     }
 
+    /// Moves the cursor past a block that it needs and that cannot be read. Does nothing if it needs another block.
+    pub(crate) fn skip_block(&mut self, at: BlockId) {
+        if self.needed_block(None) == Some(at) {
+            self.state = self.block_from(at.block + 1, None).map_or(CursorState::End, CursorState::Block);
+        }
+    }
+
     fn first_block(&self, seek: Option<&Seek>) -> Option<u32> {
         self.block_from(seek.map_or(0, |seek| self.table.search(&seek.key())), seek)
     }

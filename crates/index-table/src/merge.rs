@@ -32,6 +32,11 @@ impl MergingCursor {
         self.0.iter().filter_map(|cursor| cursor.needed_block(None))
     }
 
+    /// Continues without the rows of the block that the previous step has requested.
+    pub fn skip_block(&mut self, at: BlockId) {
+        self.0.iter_mut().for_each(|cursor| cursor.skip_block(at));
+    }
+
     /// Returns the next row that passes `keep`.
     ///
     /// `blocks` supplies fetched blocks, and must have at least the block that the previous step requested. Each
@@ -99,6 +104,11 @@ impl Merge {
     /// Returns the blocks that are needed next. See [`MergingCursor::needed_blocks`].
     pub fn needed_blocks(&self) -> impl Iterator<Item = BlockId> {
         self.rows.needed_blocks()
+    }
+
+    /// See [`MergingCursor::skip_block`].
+    pub fn skip_block(&mut self, at: BlockId) {
+        self.rows.skip_block(at);
     }
 
     /// Continues the merge. Rows for which `keep` returns false are dropped: their records were trimmed, or their

@@ -5,7 +5,7 @@ use crate::footer::{
     BLOCK_BYTES, FOOTER_BYTES, Fence, FileStats, Footer, INDEX_ENTRY_BYTES, TableDecodeError, TableSummary, tail_bytes,
 };
 use crate::manifest::TableInfo;
-use crate::row::Key;
+use crate::row::{FileId, Key};
 use crate::seek::Seek;
 
 /// The metadata of a table. Its blocks are fetched separately.
@@ -13,7 +13,7 @@ use crate::seek::Seek;
 pub struct Table {
     info: TableInfo,
     summary: TableSummary,
-    /// One fence per block, in key order.
+    /// One fence per block, in key order. Empty if the tail is lost.
     fences: Box<[Fence]>,
     /// Statistics per file, in file order.
     files: Box<[FileStats]>,
@@ -59,6 +59,21 @@ impl Table {
         }
     }
 
+    /// Returns a table whose tail is lost. Its intact blocks can be read, but a search must read them all in order.
+    ///
+    /// `files` are the files that its rows may point into, in order. Each counts as having one row.
+    #[must_use]
+    pub fn without_tail(info: TableInfo, files: impl IntoIterator<Item = FileId>) -> Self {
+        let files = files.into_iter().map(|file| FileStats { rows_count: 1, ..FileStats::new(file) }).collect();
+        Self { info, summary: TableSummary::EMPTY, fences: Box::default(), files }
+    }
+
+    /// Returns false for the result of [`Self::without_tail`].
+    #[must_use]
+    pub const fn has_tail(&self) -> bool {
+        !self.fences.is_empty()
+    }
+
     /// Returns the table's manifest entry.
     #[must_use]
     pub const fn info(&self) -> &TableInfo {
@@ -96,9 +111,10 @@ impl Table {
     ///
     /// Fails if the bytes are corrupt or belong to another block.
     pub fn block(&self, number: u32, bytes: &[u8]) -> Result<Block, TableDecodeError> {
-        let fence =
-            self.fences.get(number as usize).ok_or(TableDecodeError::Corrupt("table block number is out of range"))?;
-        Block::parse(self.info.id, number, bytes, fence)
+        if number >= self.info.blocks_count {
+            return Err(TableDecodeError::Corrupt("table block number is out of range"));
+        }
+        Block::parse(self.info.id, number, bytes, self.fences.get(number as usize))
     }
 
     /// Returns the block that contains the last row not greater than `key`, or the first block if there is no such row.
@@ -111,6 +127,9 @@ impl Table {
 
     /// Returns the first block, starting at `from`, that may contain a match for `seek`.
     pub(crate) fn next_matching_block(&self, from: u32, seek: &Seek) -> Option<u32> {
+        if !self.has_tail() {
+            return (from < self.info.blocks_count).then_some(from);
+        }
         let stream_end = Key { first_seq_num: u64::MAX, ..seek.key() };
         let fences = self.fences.get(from as usize..)?.iter().take_while(|fence| fence.first_key() <= stream_end);
         (from..).zip(fences).find(|(_, fence)| seek.may_match_block(fence)).map(|(number, _)| number)

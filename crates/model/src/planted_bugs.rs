@@ -564,6 +564,10 @@ mutations! {
     ClaimsReportedEarly, "claims-reported-early", "engine/src/shard/groups/lost_found.rs", "A group reports its claims before it has adopted those in the tier";
     AbandonmentKeepsOldClaim, "abandonment-keeps-old-claim", "engine/src/shard/recovery/adoption/names.rs", "The claim of a deleted stream keeps its name from a stream of another class";
     RecoveryRevivesStream, "recovery-revives-stream", "engine/src/shard/recovery/adoption.rs", "A survivor keeps a stream whose deletion the tier records";
+    RebuildIndexesOverwritten, "rebuild-indexes-overwritten", "engine/src/shard/index/tables/rebuild/frames.rs", "The rebuild of an index table takes the oldest frame with a record, which may be of an overwritten entry";
+    RebuildOmitsRows, "rebuild-omits-rows", "engine/src/log/index_job.rs", "A corrupt index table is replaced without the rows of its lost blocks";
+    CorruptTableKept, "corrupt-table-kept", "engine/src/shard/index/tables/rebuild.rs", "A corrupt index table is never rebuilt";
+    CorruptTableFreesSegments, "corrupt-table-frees-segments", "engine/src/shard/index/tables/liveness.rs", "The segments of a corrupt index table count as empty";
 }
 
 #[cfg(feature = "mutations")]
