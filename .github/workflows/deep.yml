@@ -26,6 +26,7 @@ jobs:
           - storage
           - cluster
           - upgrade
+          - drill
           - kafka
           - applications
           - foreign
