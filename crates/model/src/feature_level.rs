@@ -42,6 +42,9 @@ pub enum Feature {
     RetentionForEver,
     /// A leader sends how often a record itself has failed, and whether it was alone in the event that has failed.
     FailureCounts,
+    /// Erasure replaces corrupt records in the log with `LOST` frames. Enabling it counts as a deletion, because
+    /// earlier versions have kept trimmed records in partly trimmed frames.
+    ExactErasure,
     /// An operation moves a Standard or Express stream without a claim to the lost-and-found basin.
     LostAndFound,
 }
@@ -93,7 +96,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -105,6 +108,7 @@ impl Feature {
         Self::TokenIssuers,
         Self::RetentionForEver,
         Self::FailureCounts,
+        Self::ExactErasure,
         Self::LostAndFound,
     ];
 
@@ -121,6 +125,7 @@ impl Feature {
             | Self::TokenIssuers
             | Self::LostAndFound
             | Self::FailureCounts
+            | Self::ExactErasure
             | Self::RetentionForEver => FeatureLevel(5),
         }
     }
@@ -138,6 +143,7 @@ impl Feature {
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
             Self::FailureCounts => "the count of a record's own failures, by which a consumer's handler gives up on it",
+            Self::ExactErasure => "the erasure of deleted data beside corrupt records, and of what 0.8.0 has missed",
             Self::TokenIssuers => {
                 "a record of each new token's issuer. Revoking a token then REVOKES THE TOKENS that it issued"
             }

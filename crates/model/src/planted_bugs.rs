@@ -568,6 +568,10 @@ mutations! {
     RebuildOmitsRows, "rebuild-omits-rows", "engine/src/log/index_job.rs", "A corrupt index table is replaced without the rows of its lost blocks";
     CorruptTableKept, "corrupt-table-kept", "engine/src/shard/index/tables/rebuild.rs", "A corrupt index table is never rebuilt";
     CorruptTableFreesSegments, "corrupt-table-frees-segments", "engine/src/shard/index/tables/liveness.rs", "The segments of a corrupt index table count as empty";
+    CleanerKeepsJoinedRecords, "cleaner-keeps-joined-records", "engine/src/shard/index/cleaner/erasure.rs", "The cleaner copies a frame with its trimmed records until all of them are trimmed";
+    RewriteKeepsTrimmedRecords, "rewrite-keeps-trimmed-records", "engine/src/read/chunk_writer.rs", "The rewrite of a chunk keeps a frame with its trimmed records until all of them are trimmed";
+    FollowersSkipErasure, "followers-skip-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A shard erases its disk only while it leads all of its groups";
+    CorruptionStopsErasure, "corruption-stops-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A record without an intact copy keeps the deleted data of its segment indefinitely";
 }
 
 #[cfg(feature = "mutations")]
