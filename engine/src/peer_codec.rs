@@ -22,6 +22,7 @@ use model::claim::{Claim, CreateToken, Redirect};
 use model::config::{Cipher, MeteredClass, PartitionBinding, Patch, ResolvedStreamConfig};
 use model::kafka::{ErrorCode, Marker, ProducerEpoch, TopicId, TransactionOutcome};
 use model::lease::{LeaseDuration, LeaseHolder};
+use model::lost_found::FormerName;
 use model::network_policy::PolicyRef;
 use model::{
     AccessToken, BasinId, BasinInfo, BasinName, Failure, FeatureLevel, FencingToken, GroupId, Halt, Holder, LeaseInfo,
@@ -273,8 +274,20 @@ choices!(Op {
     100 Cluster(request);
     101 Replica(command);
 });
-choices!(GroupQuery { 1 Statuses { streams, aborted_from }; 2 Storage(scope); 3 Lineage; });
-choices!(ClassRequest { 1 CreateToken; 2 Streams { basin_id, names }; 3 Storage(of); });
+choices!(GroupQuery {
+    1 Statuses { streams, aborted_from };
+    2 Storage(scope);
+    3 Lineage;
+    10 Claims { class, basin_id, names };
+    11 Basin(id);
+});
+choices!(ClassRequest {
+    1 CreateToken;
+    2 Streams { basin_id, names };
+    3 Storage(of);
+    10 SetAside { former, created_ms };
+});
+fields!(FormerName { basin_id, basin, stream });
 choices!(LeadershipCommand { 1 Drain(is_drained); 2 Transfer(group, to); 3 LackKafkaListener(is_lacking); });
 
 /// Implements [`Wire`] for types that are never forwarded. A node refuses to decode them.

@@ -275,6 +275,10 @@ async fn serve(
         }
         let worker = Rc::clone(&worker);
         if !worker.services.shard_client.classes().is_empty() {
+            let own = Rc::clone(&worker);
+            spawn_essential("claim sweep", async move { own.services.sweep_classes().await });
+            let own = Rc::clone(&worker);
+            spawn_essential("lost and found", async move { own.services.report_lost_found(&own.health).await });
             spawn_essential("claim cleanup", async move { worker.services.release_orphaned_claims().await });
         }
     }

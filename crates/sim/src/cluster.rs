@@ -66,6 +66,7 @@ mod consumers;
 mod convergence;
 mod copies;
 mod corruption;
+mod deleted_stream;
 mod disk_full;
 mod divergence;
 mod drive_faults;
@@ -258,6 +259,7 @@ struct Cluster {
     step_trigger: StepTrigger,
     backup: BackupStep,
     loss: LossStep,
+    deleted_stream: deleted_stream::DeletedStream,
     copies: CopyStep,
     upgrade: Upgrade,
 
@@ -325,6 +327,7 @@ impl Cluster {
             step_trigger: StepTrigger::new(&mut rng),
             backup: BackupStep::Idle,
             loss: LossStep::Serving,
+            deleted_stream: deleted_stream::DeletedStream::Absent,
             copies: CopyStep::Idle,
             upgrade: Upgrade::new(seed, level),
             basin: None,

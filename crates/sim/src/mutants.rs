@@ -303,7 +303,8 @@ const RACE_BUGS: [Mutation; 11] = [
     Mutation::TransferBeforeDemotionSkipped,
 ];
 /// The bugs that need the recovery of a lost quorum, with a tier.
-const RECOVERY_BUGS: [Mutation; 4] = [
+const RECOVERY_BUGS: [Mutation; 5] = [
+    Mutation::RecoveryRevivesStream,
     Mutation::RecoveryKeepsStaleChunks,
     Mutation::RecoveryForgetsClaims,
     Mutation::RecoveryReusesSeqNums,

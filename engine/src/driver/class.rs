@@ -345,6 +345,8 @@ impl ClassShardOwner {
                 for request in self.waiting.drain(..) {
                     if let Op::Class { request: ClassRequest::Storage(_), .. } = request.op {
                         self.in_flight.reply(request.reply_to, Reply::StorageUsage(Vec::new()));
+                    } else if let Op::ListGroupStreams { .. } = request.op {
+                        self.in_flight.reply(request.reply_to, Reply::GroupStreams(Vec::new(), false));
                     } else if let Op::Consumer(_) = request.op {
                         self.in_flight.reply(request.reply_to, Reply::Consumer(ConsumerReply::UnusedClass));
                     } else {

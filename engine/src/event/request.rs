@@ -339,6 +339,18 @@ pub enum GroupQuery {
     Storage(UsageScope),
     /// The group's relation to the tier, in `Reply::Lineage`. Only the leader knows it.
     Lineage,
+    /// The claims for a class shard among one page of names, in `Reply::Streams`. Only a leader replies, and only if
+    /// its group has nothing left to adopt from the tier.
+    Claims {
+        /// The group of the class shard.
+        class: GroupId,
+        /// The basin.
+        basin_id: BasinId,
+        /// The stream names.
+        names: Vec<StreamName>,
+    },
+    /// Like [`Self::Claims`], for a basin in group 0. Replies with `Reply::Basin`, or `Reply::Done` if there is none.
+    Basin(BasinId),
 }
 
 /// A read for a replica that need not lead (Ongaro's dissertation, section 6.4).
@@ -366,6 +378,13 @@ pub enum ClassRequest {
     },
     /// The equivalent of [`Op::MeterStorage`].
     Storage(UsageScope),
+    /// Moves a stream to the lost-and-found basin, and replies with its new row in `Reply::Streams`. It is idempotent.
+    SetAside {
+        /// The stream's name.
+        former: Box<model::lost_found::FormerName>,
+        /// Its creation time in Unix milliseconds, which distinguishes it from a later stream of that name.
+        created_ms: u64,
+    },
 }
 
 /// A command about the placement of leaders.

@@ -283,6 +283,12 @@ pub struct AdoptionJob {
     pub(crate) chunks: ChunkList,
     /// The group's streams, without the parts of bases.
     pub(crate) streams: Arc<Vec<SurvivingStream>>,
+    /// The time of the request, in Unix seconds.
+    pub(crate) now_s: u32,
+    /// In group 0, the basins that are not being deleted.
+    pub(crate) basins: Arc<[Arc<BasinInfo>]>,
+    /// In group 0, the keys and values of the rows of topics.
+    pub(crate) topic_rows: Arc<[(Bytes, Bytes)]>,
 }
 
 /// One stream in an [`AdoptionJob`].
@@ -293,6 +299,8 @@ pub(crate) struct SurvivingStream {
     pub(crate) name: StreamName,
     /// The class shard that holds the stream, if the row is a claim.
     pub(crate) claimed_by: Option<GroupId>,
+    /// A time at or before its last append, or its creation, in Unix seconds. It precedes the rewind.
+    pub(crate) written_s: u32,
     /// The sequence numbers that the stream stores itself: from its trim point to its tail.
     pub(crate) stored: Range<u64>,
     /// The parts of its base, each with its sequence numbers that are not trimmed.
@@ -317,6 +325,12 @@ pub enum AdoptedChange {
         /// The first sequence number that remains.
         up_to: u64,
     },
+    /// Deletes a stream, because the lost history has deleted it.
+    DeleteStream(StreamId, StreamName),
+    /// The same for a basin.
+    DeleteBasin(Arc<BasinInfo>),
+    /// The same for a topic.
+    DeleteTopic(Arc<registry::Topic>),
     /// Creates the claim of a Standard or Express stream.
     Claim(AdoptedClaim),
     /// Creates a basin.

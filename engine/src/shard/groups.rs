@@ -4,6 +4,7 @@
 //! streams and basins, and stage new operations in the log.
 
 pub(crate) mod bases;
+mod basins;
 mod claims;
 pub(crate) mod client_locality;
 pub(crate) mod committed;
@@ -18,6 +19,7 @@ mod lineage;
 pub(crate) mod lineage_work;
 pub(crate) mod lookup;
 mod lost;
+pub(crate) mod lost_found;
 mod passes;
 mod pending_consumers;
 pub(crate) mod pending_records;
@@ -42,7 +44,7 @@ use std::sync::Arc;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
 use model::pool::Occupancy;
-use model::{BasinId, BasinName, GroupId, Holder, Pool, StreamId};
+use model::{BasinId, GroupId, Holder, Pool, StreamId};
 use smallvec::SmallVec;
 
 use crate::event::{BasinChange, Effect, Effects, Now, Reply, ReplyTo, SessionId, Target, TokenChange};
@@ -160,28 +162,6 @@ impl Group {
         });
     }
 
-    fn put_basin(&mut self, basin: Basin, index: u64) -> ApplyEffects {
-        let name = basin.info.name.clone();
-        let info = Arc::clone(&basin.info);
-        let metadata = &mut self.applied.metadata;
-        let grown = isize::from(metadata.get(&name).is_none());
-        if let Some(leader_state) = &mut self.leader_state {
-            leader_state.basin_deletions.add(&basin);
-            leader_state.pending.basins.on_applied(&name, index, grown);
-        }
-        metadata.put(basin);
-        ApplyEffects { published: Some(BasinChange::Put(info)), ..ApplyEffects::default() }
-    }
-
-    fn purge_basin(&mut self, name: &BasinName, index: u64) -> ApplyEffects {
-        let removed = self.applied.metadata.remove(name);
-        if let Some(leader_state) = &mut self.leader_state {
-            removed.iter().for_each(|basin| leader_state.basin_deletions.remove(basin));
-            leader_state.pending.basins.on_applied(name, index, -isize::from(removed.is_some()));
-        }
-        ApplyEffects { published: Some(BasinChange::Removed(name.clone())), ..ApplyEffects::default() }
-    }
-
     fn change_token(&mut self, change: &TokenChange, index: u64) -> ApplyEffects {
         let grown = self.applied.tokens.apply(change);
         if let Some(leader_state) = &mut self.leader_state {
@@ -228,6 +208,7 @@ impl Group {
             ControlOp::PutLease { held, generation, .. } => self.grant_lease(id, held, *generation),
             ControlOp::SetLease { lease, .. } => self.set_lease(id, lease.clone()),
             ControlOp::SetKeyRule { rule, .. } => streams.set_key_rule(id, *rule),
+            ControlOp::SetAside { name, .. } => self.set_aside(id, name.clone(), &mut change),
             ControlOp::PurgeStream { .. } => self.remove_stream(id, &mut change),
             ControlOp::DropBasin { .. }
             | ControlOp::PutBasin { .. }
@@ -602,6 +583,7 @@ impl Groups {
             | ControlOp::SwitchBase { id, .. }
             | ControlOp::SetLease { id, .. }
             | ControlOp::SetKeyRule { id, .. }
+            | ControlOp::SetAside { id, .. }
             | ControlOp::PutLease { id, .. } => self.groups[slot].apply_to_stream(*id, op, index),
             ControlOp::DropBasin { basin } => {
                 if self.groups[slot].drop_basin(*basin, index) {

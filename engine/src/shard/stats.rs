@@ -10,6 +10,8 @@ use crate::shard::step_budget::LongestSteps;
 pub struct ShardStats {
     /// The number of streams.
     pub streams_count: u64,
+    /// True if the shard has streams in the lost-and-found basin.
+    pub has_set_aside_streams: bool,
     /// The usage of `streams-max`, which includes the reserved positions of consumers.
     pub pooled_streams_count: u64,
     /// Streams that this node created or reconfigured with the class Standard or Express, but stores as Native.

@@ -72,7 +72,10 @@ impl StepKind {
                 | Op::ListGroupStreams { .. }
                 | Op::DescribeStream { .. }
                 | Op::MeterStorage(_)
-                | Op::QueryGroup { query: GroupQuery::Storage(_), .. }
+                | Op::QueryGroup {
+                    query: GroupQuery::Storage(_) | GroupQuery::Claims { .. } | GroupQuery::Basin(_),
+                    ..
+                }
                 | Op::Backup(_)
                 | Op::Class { .. } => Self::List,
                 Op::OpenSession { .. }

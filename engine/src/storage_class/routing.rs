@@ -4,7 +4,9 @@
 //! ```text
 //! name's group: claimed   -> send to the class shard with the create token -> reply
 //!               pending   -> let the group upload the claim to the tier -> retry
-//!               unclaimed, and the request creates the stream -> get a token from the class -> write a claim -> retry
+//!               unclaimed, and the request creates the stream -> get a token from the class -> look the name up there
+//!                 -> no stream: write a claim -> retry
+//!                 -> a stream that a rewind has left without a claim: set it aside -> retry
 //! class shard:  vacant    -> delete the claim -> not found, or retry
 //! ```
 //!
@@ -15,8 +17,9 @@ use std::sync::Arc;
 
 use model::claim::{Claim, CreateToken, Redirect};
 use model::planted_bugs::planted;
-use model::{Failure, GroupId, Rejected, ResolvedStreamConfig, Slot};
+use model::{Failure, Feature, FeatureLevel, GroupId, Rejected, ResolvedStreamConfig, Slot, StreamInfo, StreamName};
 
+use super::claim_check::ClaimCheck;
 use crate::event::{ClassRequest, Op, Reply, StreamSpec, Target};
 
 /// The routing state machine of one request.
@@ -26,6 +29,10 @@ pub struct ClassRouter {
     op: Op,
     stage: RoutingStage,
     has_claimed: bool,
+    level: FeatureLevel,
+    /// The creation time of the stream that the class had at the previous attempt to claim the name.
+    rival_created_ms: Option<u64>,
+    set_aside: Option<StreamName>,
 }
 
 /// The next action for the caller of a [`ClassRouter`].
@@ -49,6 +56,10 @@ enum RoutingStage {
     NameOwner,
     /// A create token was requested from this class.
     CreateToken(GroupId),
+    /// This class, which has issued the token, is looking the name up.
+    Rival(GroupId, CreateToken),
+    /// The class has a stream of this name, which is being set aside.
+    SettingAside(Box<ClaimCheck>),
     /// A claim was sent to the group that owns the name.
     Claim,
     /// The group that owns the name is uploading a pending claim.
@@ -62,16 +73,17 @@ enum RoutingStage {
 
 impl ClassRouter {
     /// Starts routing, and returns the first operation to send. `hint` is the class that served the previous request
-    /// for this name. A wrong hint only costs time.
+    /// for this name. A wrong hint only costs time. `level` is that of the deployment.
     ///
     /// # Panics
     ///
     /// If `op` does not target a stream.
     #[must_use]
-    pub fn begin(op: Op, hint: Option<GroupId>) -> (Self, Op) {
+    pub fn begin(op: Op, hint: Option<GroupId>, level: FeatureLevel) -> (Self, Op) {
         // A deletion needs the stream's claim, so it must start at the name's group.
         let hint = hint.filter(|_| !matches!(op, Op::DeleteStream { .. }));
-        let router = Self { op, stage: hint.map_or(RoutingStage::NameOwner, RoutingStage::Hinted), has_claimed: false };
+        let stage = hint.map_or(RoutingStage::NameOwner, RoutingStage::Hinted);
+        let router = Self { op, stage, has_claimed: false, level, rival_created_ms: None, set_aside: None };
         let first =
             hint.map_or_else(|| router.op.clone(), |group| router.readdressed_op(group, CreateToken::default()));
         (router, first)
@@ -113,22 +125,34 @@ impl ClassRouter {
                 self.request_create_token(class, shards_count())
             }
             (RoutingStage::CreateToken(group), Ok(Reply::CreateToken(create_token))) => {
-                self.stage = RoutingStage::Claim;
-                let spec =
-                    StreamSpec { config: Arc::new(ResolvedStreamConfig::for_pending_claim(group)), cipher: None };
-                RoutingStep::Send(Op::CreateStream {
-                    target: self.target().clone(),
-                    spec,
-                    request_key: Some(create_token.0),
-                })
+                self.stage = RoutingStage::Rival(group, create_token);
+                let Target { basin_id, stream, .. } = self.target();
+                let request = ClassRequest::Streams { basin_id: *basin_id, names: vec![stream.clone()] };
+                RoutingStep::Send(Op::Class { group, request })
             }
-            (RoutingStage::CreateToken(_), Ok(reply)) => {
-                unreachable!("unexpected reply to a create token request: {reply:?}")
+            (RoutingStage::Rival(group, create_token), Ok(Reply::Streams(mut rows, _))) => {
+                let rival = rows.pop().filter(|row| row.deleted_at_ms.is_none());
+                match planted!(rival, HiddenStreamReturns => None) {
+                    Some(rival) => self.on_rival(group, rival),
+                    None => self.claim(group, create_token),
+                }
+            }
+            (RoutingStage::SettingAside(mut check), Ok(reply)) => {
+                self.set_aside = check.on_reply(reply);
+                self.continue_check(check)
+            }
+            (RoutingStage::CreateToken(_) | RoutingStage::Rival(..), Ok(reply)) => {
+                unreachable!("unexpected reply of a class shard: {reply:?}")
             }
             (RoutingStage::NameOwner, result)
-            | (RoutingStage::CreateToken(_) | RoutingStage::Claim | RoutingStage::Note, result @ Err(_)) => {
-                RoutingStep::Done(result, None)
-            }
+            | (
+                RoutingStage::CreateToken(_)
+                | RoutingStage::Rival(..)
+                | RoutingStage::SettingAside(_)
+                | RoutingStage::Claim
+                | RoutingStage::Note,
+                result @ Err(_),
+            ) => RoutingStep::Done(result, None),
             (RoutingStage::Class(claim), result) => self.on_class_result(claim, result),
             (RoutingStage::Release(next), _) => *next,
         }
@@ -142,6 +166,43 @@ impl ClassRouter {
     #[must_use]
     pub const fn target(&self) -> &Target {
         self.op.target().expect("the operation targets a stream")
+    }
+
+    /// Returns the new name of the stream that the last step has set aside, if it has.
+    pub const fn take_set_aside(&mut self) -> Option<StreamName> {
+        self.set_aside.take()
+    }
+
+    fn claim(&mut self, class: GroupId, create_token: CreateToken) -> RoutingStep {
+        self.stage = RoutingStage::Claim;
+        let spec = StreamSpec { config: Arc::new(ResolvedStreamConfig::for_pending_claim(class)), cipher: None };
+        RoutingStep::Send(Op::CreateStream { target: self.target().clone(), spec, request_key: Some(create_token.0) })
+    }
+
+    /// Handles a stream that the class has although its name was free. A new claim would lead to its records.
+    fn on_rival(&mut self, class: GroupId, rival: StreamInfo) -> RoutingStep {
+        // Usually another request has just created it. It has no claim only if the name is free a second time.
+        if self.rival_created_ms.replace(rival.created_at_ms) != Some(rival.created_at_ms) {
+            return RoutingStep::Send(self.op.clone());
+        }
+        let Target { group, basin_id, basin, stream, .. } = self.target();
+        if !self.level.enables(Feature::LostAndFound) {
+            let message = format!(
+                "stream `{stream}` cannot be created in this storage class, which still has a stream of that name \
+                 from before a restore; choose another name, or have an administrator finalize the upgrade with \
+                 `millrace cluster finalize`"
+            );
+            return RoutingStep::Done(Err(Rejected::Invalid(message).into()), None);
+        }
+        let mut check = Box::new(ClaimCheck::new(class, *basin_id, Some(basin.clone())));
+        check.add(rival, Some(*group));
+        self.continue_check(check)
+    }
+
+    fn continue_check(&mut self, check: Box<ClaimCheck>) -> RoutingStep {
+        let Some(op) = check.next_op() else { return RoutingStep::Send(self.op.clone()) };
+        self.stage = RoutingStage::SettingAside(check);
+        RoutingStep::Send(op)
     }
 
     fn request_create_token(&mut self, class: GroupId, shards_count: u8) -> RoutingStep {

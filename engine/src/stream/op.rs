@@ -144,6 +144,13 @@ pub enum ControlOp {
         /// The new rule.
         rule: KeyRule,
     },
+    /// Class shard: moves a stream, or a part of its base, to the lost-and-found basin.
+    SetAside {
+        /// The stream.
+        id: StreamId,
+        /// Its name in that basin. A part keeps its name.
+        name: Option<StreamName>,
+    },
     /// Metadata group: creates a basin, or changes its configuration or state.
     PutBasin {
         /// The new state of the basin.
@@ -205,6 +212,7 @@ impl ControlOp {
             | Self::SwitchBase { id, .. }
             | Self::SetLease { id, .. }
             | Self::SetKeyRule { id, .. }
+            | Self::SetAside { id, .. }
             | Self::PutLease { id, .. } => Some(*id),
             Self::DropBasin { .. }
             | Self::PutBasin { .. }
@@ -239,6 +247,7 @@ impl ControlOp {
             | Self::PutLease { .. }
             | Self::SetLease { .. }
             | Self::SetKeyRule { .. }
+            | Self::SetAside { .. }
             | Self::PutBasin { .. }
             | Self::ChangeToken(_)
             | Self::ChangeChunks { .. }
@@ -306,6 +315,9 @@ impl ControlOp {
             Self::ChangeLineage(change) => change.encode(w.u8(60)),
             Self::SetLease { id, lease } => lease.encode(w.u8(80).u64(id.0)),
             Self::SetKeyRule { id, rule } => put_key_rule(w.u8(81).u64(id.0), *rule),
+            Self::SetAside { id, name } => {
+                w.u8(85).u64(id.0).bytes(name.as_ref().map_or("", StreamName::as_str).as_bytes());
+            }
             Self::MarkLost { id, ranges } => put_lost(w.u8(70).u64(id.0), ranges),
             Self::CreateBase(new) => new.encode(w.u8(30)),
             Self::SwitchBase { id, link } => link.encode(w.u8(if link.is_divided() { 32 } else { 31 }).u64(id.0)),
@@ -370,6 +382,11 @@ impl ControlOp {
             60 => Self::ChangeLineage(LineageOp::decode(&mut r)?),
             80 => Self::SetLease { id: StreamId(r.u64()?), lease: Lease::decode(&mut r)? },
             81 => Self::SetKeyRule { id: StreamId(r.u64()?), rule: get_key_rule(&mut r)? },
+            85 => {
+                let id = StreamId(r.u64()?);
+                let name = Some(r.str()?).filter(|name| !name.is_empty()).map(StreamName::try_from);
+                Self::SetAside { id, name: name.transpose().map_err(|_| Malformed)? }
+            }
             70 => Self::MarkLost { id: StreamId(r.u64()?), ranges: get_lost(&mut r)? },
             _ => return Err(Malformed),
         };
@@ -610,6 +627,8 @@ mod tests {
                 generation: 3,
             },
             ControlOp::SetLease { id, lease: Lease { generation: 3, ..Lease::default() } },
+            ControlOp::SetAside { id, name: None },
+            ControlOp::SetAside { id, name: StreamName::try_from("standard/1/.2/s").ok() },
             ControlOp::SetKeyRule { id, rule: KeyRule::First },
             ControlOp::SetKeyRule { id, rule: KeyRule::Only(KeyCheck([7; 5])) },
             ControlOp::DropBasin { basin: BasinId(5) },

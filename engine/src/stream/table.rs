@@ -10,9 +10,10 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use model::config::ResolvedStreamConfig;
+use model::lost_found::{self, FormerName};
 use model::planted_bugs::planted;
 use model::pool::Usage;
-use model::{BasinId, FeatureLevel, NamePrefix, StreamId, StreamName};
+use model::{BasinId, FeatureLevel, GroupId, NamePrefix, StreamId, StreamName};
 
 use self::backlogs::Backlogs;
 use self::producers::{ProducerTotals, Senders};
@@ -207,9 +208,12 @@ impl StreamTable {
     /// Indexes all loaded streams in bulk. Inserting a million names one at a time would dominate the startup time.
     ///
     /// The rows of a checkpoint have different ages. A stream that was purged after its row was written may share its
-    /// name with a stream in a later row, in which case only the later stream is kept.
-    pub(crate) fn finish_load(&mut self) {
+    /// name with a stream in a later row, in which case only the later stream is kept. In a class shard, the earlier
+    /// stream may have been set aside instead. It therefore moves to the lost-and-found basin, where the replay of the
+    /// log renames or purges it.
+    pub(crate) fn finish_load(&mut self, group: GroupId) {
         assert!(self.names.is_empty(), "a checkpoint is loaded into an empty stream table");
+        let mut displaced = Vec::new();
         let loaded = self.slots.iter().flatten();
         let mut names: Vec<_> = loaded.map(|stream| (stream.basin, stream.name.clone(), stream.id)).collect();
         // The generation is the high half of an ID, so later streams sort last.
@@ -217,7 +221,7 @@ impl StreamTable {
         names.dedup_by(|later, earlier| {
             let is_same = (later.0, &later.1) == (earlier.0, &earlier.1);
             if is_same {
-                self.slots[slot_of(earlier.2) as usize] = None;
+                displaced.extend(self.slots[slot_of(earlier.2) as usize].take().filter(|_| group.is_class_group()));
                 earlier.2 = later.2;
             }
             is_same
@@ -246,6 +250,12 @@ impl StreamTable {
             }
         }
         self.deadlines = deadlines.into_iter().collect();
+        for mut stream in displaced.into_iter().filter(|stream| !stream.is_base) {
+            let former = FormerName { basin_id: stream.basin, basin: None, stream: stream.name.clone() };
+            stream.name = former.set_aside(group, generation_of(stream.id));
+            stream.basin = lost_found::BASIN_ID;
+            self.insert(stream);
+        }
     }
 
     /// Returns a shared copy of `config`, so that equal configurations are stored once.
@@ -654,11 +664,25 @@ mod tests {
         for (generation, slot, name) in [(9, 0, "a"), (3, 2, "a"), (4, 3, "b"), (7, 5, "b")] {
             streams.load(named(id(generation, slot), name));
         }
-        streams.finish_load();
+        streams.finish_load(GroupId(1));
         streams.check();
         let found = ["a", "b"].map(|name| streams.find(BasinId(1), &StreamName::try_from(name).expect("valid")));
         assert_eq!(found, [Some(StreamId(id(9, 0))), Some(StreamId(id(7, 5)))]);
         assert_eq!((streams.len(), streams.generation()), (2, 9));
         assert_eq!(streams.free().iter().copied().collect::<Vec<_>>(), [1, 2, 3, 4]);
+    }
+
+    #[test]
+    fn a_class_shard_keeps_the_earlier_of_two_rows_with_the_same_name() {
+        let name = |name| StreamName::try_from(name).expect("valid");
+        let ids = [stream_id(3, 0), stream_id(9, 1)];
+        let mut streams = StreamTable::default();
+        for id in ids {
+            streams.load(Box::new(Stream::new(id, BasinId(1), name("a"), Arc::default(), 0)));
+        }
+        streams.finish_load(GroupId::STANDARD);
+        streams.check();
+        assert_eq!(streams.find(lost_found::BASIN_ID, &name("standard/3/.1/a")), Some(ids[0]));
+        assert_eq!(streams.find(BasinId(1), &name("a")), Some(ids[1]));
     }
 }

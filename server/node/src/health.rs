@@ -52,6 +52,7 @@ pub struct Health {
     /// The latest result of the monitor of each drive.
     writes: Arc<Mutex<Vec<WriteHealth>>>,
     free_space: Arc<FreeSpaceMonitor>,
+    lost_found_condition: Arc<Mutex<Option<String>>>,
 }
 
 impl Health {
@@ -78,6 +79,7 @@ impl Health {
             events,
             writes,
             free_space,
+            lost_found_condition: Arc::default(),
         }
     }
 
@@ -218,6 +220,16 @@ impl Health {
     #[must_use]
     pub fn corruption_conditions(&self) -> Vec<String> {
         self.node.upgrade().map(|node| corruption::conditions(&node)).unwrap_or_default()
+    }
+
+    /// Returns the condition for the lost-and-found basin. It names streams too.
+    #[must_use]
+    pub fn lost_found_condition(&self) -> Option<String> {
+        self.lost_found_condition.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set_lost_found_condition(&self, condition: Option<String>) {
+        *self.lost_found_condition.lock().unwrap_or_else(PoisonError::into_inner) = condition;
     }
 
     /// Returns one line for each other condition that needs an operator's attention. Empty if the node is healthy.

@@ -16,6 +16,7 @@ mod incarnation;
 pub mod leases;
 mod lineage;
 mod listing;
+mod lost_found;
 pub mod metrics_view;
 mod network_policies;
 mod rate_limits;

@@ -616,7 +616,8 @@ async fn serve_control_plane(
     access.check()?;
     let metered = operation::metered_operation(&route, &parts.method);
     let resolve_basin = || {
-        let basin = worker.services.router.basin_named(basin.as_ref().expect("the route has a basin"))?;
+        let operations = operation::required_operations(&route, &parts.method);
+        let basin = worker.services.router.basin_for(operations, basin.as_ref().expect("the route has a basin"))?;
         if !metered.is_extension() {
             worker.services.meters.record_basin(basin.id, &basin.name, Meter::operation(metered), 1);
         }

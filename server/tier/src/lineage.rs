@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use engine::driver::TierRequest;
 use engine::event::{Abandonment, AdoptedChange, AdoptionJob, History, HistoryCheck, LeaderId, TierDone};
+use model::GroupId;
 use tiering::chunk_name;
 
 use super::TierContext;
@@ -53,11 +54,25 @@ impl TierContext {
         if let Err(error) = &result {
             tracing::warn!(raft_group = group.0, %error, "a recovery is waiting for the tier; retrying");
         }
-        for change in result.iter().flatten() {
-            if let AdoptedChange::Trim { name, up_to, .. } = change {
-                tracing::warn!(raft_group = group.0, stream = %name, up_to, "repeating a trim of the lost replicas");
-            }
-        }
+        result.iter().flatten().for_each(|change| report_removal(group, change));
         request.complete(TierDone::Adopted(job.leader, result));
+    }
+}
+
+/// Logs an adopted change that removes records.
+fn report_removal(GroupId(raft_group): GroupId, change: &AdoptedChange) {
+    const DELETION: &str = "repeating a deletion of the lost replicas";
+    match change {
+        AdoptedChange::Trim { name, up_to, .. } => {
+            tracing::warn!(raft_group, stream = %name, up_to, "repeating a trim of the lost replicas");
+        }
+        AdoptedChange::DeleteStream(_, name) => tracing::warn!(raft_group, stream = %name, "{DELETION}"),
+        AdoptedChange::DeleteBasin(info) => tracing::warn!(raft_group, basin = %info.name, "{DELETION}"),
+        AdoptedChange::DeleteTopic(topic) => tracing::warn!(raft_group, topic = %topic.name, "{DELETION}"),
+        AdoptedChange::AddChunk(_)
+        | AdoptedChange::RemoveChunk(_)
+        | AdoptedChange::Claim(_)
+        | AdoptedChange::Basin(_)
+        | AdoptedChange::FeatureLevel(_) => {}
     }
 }

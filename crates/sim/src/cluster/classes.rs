@@ -8,6 +8,7 @@
 //!   failure;
 //! - every stream has a claim, and a claim without a stream is removed once a client requests that name;
 //! - once an append to a class is acknowledged, a restore from the tier has the stream's claim and its basin;
+//! - after a start on an old copy, no stream is hidden, and none returns under a recreated name (see [`rivals`]);
 //! - a deleted basin leaves nothing behind.
 //!
 //! The shards, [`engine::storage_class`] and the tier are the production code. The journal is modelled by its contract:
@@ -23,6 +24,7 @@ mod names;
 mod owners;
 mod records;
 mod restorable;
+mod rivals;
 mod sequential;
 
 use std::collections::BTreeMap;
@@ -192,7 +194,8 @@ impl ClassSim {
         self.create_basin()?;
         self.run_with_faults(minutes * 60_000_000)?;
         self.verify_names()?;
-        self.verify_deletion()
+        self.verify_deletion()?;
+        self.verify_rivals()
     }
 
     /// Runs clients and faults for `for_us`, then waits until every request has a reply.

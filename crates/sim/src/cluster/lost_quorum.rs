@@ -48,10 +48,14 @@ pub(super) enum LossStep {
 impl Cluster {
     /// Performs one step. Returns the delay before the next one, in microseconds.
     pub(super) fn continue_loss(&mut self) -> u64 {
+        if let Err(problem) = self.check_deleted_stream() {
+            self.violation = Some(problem);
+        }
         let (next, after_us) = match std::mem::replace(&mut self.loss, LossStep::Serving) {
             LossStep::Serving if self.has_faults && self.are_copies_at_rest() => {
                 self.restore_all_nodes();
                 self.mount_drives();
+                self.create_streams_to_delete();
                 (LossStep::Preparing { until_us: self.now_us + PATIENCE_US }, POLL_US)
             }
             LossStep::Preparing { until_us } if self.has_faults && self.now_us < until_us => {
@@ -62,6 +66,7 @@ impl Cluster {
                 (if is_due { self.isolate_member(group) } else { LossStep::Aborting { group, until_us } }, POLL_US)
             }
             LossStep::Doomed { group, from_us } if self.has_faults && self.now_us < from_us + PATIENCE_US => {
+                self.delete_stream_in(group);
                 let lost = (self.now_us >= from_us).then(|| self.lose_quorum(group)).flatten();
                 lost.map_or((LossStep::Doomed { group, from_us }, POLL_US), |lost| (lost, LAST_REPLY_US))
             }
@@ -74,6 +79,7 @@ impl Cluster {
                 let has_controller = kept.iter().all(|(group, _)| *group != GroupId::METADATA);
                 kept.into_iter().for_each(|(group, index)| self.forget_entries_after(group, index));
                 self.isolation = None;
+                self.observe_deleted_stream();
                 (if has_controller { LossStep::Recovering(lost) } else { LossStep::RecoveringMetadata(lost) }, POLL_US)
             }
             LossStep::RecoveringMetadata(lost) if self.recover_metadata() => (LossStep::Recovering(lost), POLL_US),

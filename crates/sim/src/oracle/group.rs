@@ -387,6 +387,9 @@ impl GroupOracle {
                 Ok(())
             }
             ControlOp::SetKeyRule { id, rule } => self.existing(id, "given a key")?.set_key_rule(rule),
+            ControlOp::SetAside { id, .. } => {
+                violated(Rule::DeleteLawful, format!("stream {} was set aside outside a class shard", id.0))
+            }
             ControlOp::DropBasin { basin } => {
                 let ids: Vec<_> = self.streams.iter().filter(|(_, s)| s.basin == basin).map(|(id, _)| *id).collect();
                 for id in ids {

@@ -4,7 +4,7 @@
 use model::planted_bugs::planted;
 use model::{Feature, Unavailable};
 
-use crate::event::{Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
+use crate::event::{ClassRequest, Effect, Effects, Event, LeaseRequest, Now, Op, Reply, ReplyTo, Request};
 use crate::shard::config::CONTROL_BYTES_MAX;
 use crate::shard::dispatch::resources::restore::restore_bytes_max;
 use crate::shard::dispatch::resources::tokens::{Descendants, revocation_bytes_max};
@@ -12,6 +12,7 @@ use crate::shard::dispatch::storage::compaction::compaction_bytes_max;
 use crate::shard::groups::Groups;
 use crate::shard::groups::consumers::CONSUMER_CHANGE_BYTES_MAX;
 use crate::shard::groups::lookup::merge_lists;
+use crate::shard::groups::lost_found::SET_ASIDE_BYTES_MAX;
 use crate::shard::groups::step::Step;
 use crate::shard::log::Log;
 use crate::shard::step_budget::{LIST_COST, StepKind};
@@ -426,6 +427,7 @@ pub(super) fn log_bytes_max(groups: &Groups, op: &Op) -> usize {
         | Op::DeleteBasin { .. }
         | Op::RevokeTokenAlone { .. } => CONTROL_BYTES_MAX,
         Op::RevokeToken { .. } => revocation_bytes_max(groups),
+        Op::Class { request: ClassRequest::SetAside { .. }, .. } => SET_ASIDE_BYTES_MAX,
         // An expired token may have to be removed first. That takes little, and leaves space for a SCRAM verifier
         // and the issuers.
         Op::IssueToken { .. } => 4 * CONTROL_BYTES_MAX,

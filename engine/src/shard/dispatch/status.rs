@@ -70,6 +70,8 @@ impl Shard {
             oldest_transaction_s: led.filter_map(StreamTable::oldest_transaction_s).min(),
             writers_count: self.groups.iter().map(|group| group.applied.streams.writers_count() as u64).sum(),
             streams_count: self.groups.streams_count() as u64,
+            has_set_aside_streams: self.cx.config.class_group().is_some()
+                && self.groups.iter().any(|it| it.applied.streams.basin_streams_count(model::lost_found::BASIN_ID) > 0),
             pooled_streams_count: self.groups.pooled_streams_count() as u64,
             keyed_rows_bytes: self.groups.keyed_rows_bytes() as u64,
             readers_count: reader.waiting_count() as u64,

@@ -46,7 +46,8 @@ impl Groups {
                 return Err((Unavailable::NotLeader.into(), ApplyPoint::Immediate));
             }
             let has_valid_token = || self.create_tokens.valid.contains(&target.create_token);
-            return if found.is_some() || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
+            let needs_no_claim = found.is_some() || target.basin_id == model::lost_found::BASIN_ID;
+            return if needs_no_claim || has_valid_token() { Ok(found) } else { Err(vacant_failure()) };
         }
         let Some(stream_ref) = found else { return Ok(None) };
         let stream = self.stream(stream_ref);
@@ -129,6 +130,7 @@ impl Step<'_> {
                 let found = names.iter().filter_map(|name| streams.get(streams.find(basin_id, name)?));
                 self.effects.reply(to, Reply::Streams(found.map(|stream| stream.info()).collect(), false));
             }
+            ClassRequest::SetAside { former, created_ms } => self.stage_set_aside(slot, to, &former, created_ms),
             ClassRequest::Storage(scope) => self.meter_storage(to, scope, None),
         }
     }

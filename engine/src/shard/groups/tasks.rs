@@ -128,6 +128,9 @@ impl Step<'_> {
                 self.groups[slot].leader_state().pending.streams.drop_basin(basin, index);
                 self.stage_control(slot, ControlOp::DropBasin { basin }, None);
             }
+            // A rewind has replaced the basin with a later one of that name.
+            BackgroundTask::PurgeBasin(name)
+                if self.groups[slot].basin(&name).is_some_and(|(basin, _)| basin.info.deleted_at_ms.is_none()) => {}
             BackgroundTask::PurgeBasin(name) => {
                 let index = self.groups[slot].next_index();
                 let (pending, applied) = self.groups[slot].pending_and_applied();

@@ -12,14 +12,21 @@
 //!   replace all earlier records.
 //! - **Nowhere**, because it was trimmed, or its stream was deleted. The group repeats that much of the trim.
 //!
+//! A survivor also repeats the deletions of streams, basins and topics that the catalog records.
+//!
 //! Standard and Express streams lose nothing in a rewind, so the group also takes their claims and basins. The adopted
 //! objects may have the formats of a higher feature level, so the first change is always that level.
 //! See docs/contributors/design/recovery.md#rewinds.
 
 mod chunks;
 mod copy;
+mod deletions;
 mod holes;
 mod names;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use model::planted_bugs::planted;
 use model::{FeatureLevel, GroupId};
@@ -31,7 +38,7 @@ use crate::log::tier_job::{AdoptedChange, AdoptionJob, SurvivingStream};
 use crate::shard::checkpoint::delta::apply::CATALOG_FORMAT;
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::{check_catalog_level, decode_catalog};
-use crate::stream::state::Stream;
+use crate::stream::state::{Stream, seconds};
 
 impl AdoptionJob {
     /// Performs the job. It holds one catalog and two chunks in memory, and passes each new object to `upload`.
@@ -46,15 +53,23 @@ impl AdoptionJob {
         compression: Compression,
         upload: impl FnMut(ChunkId, Vec<u8>) -> F,
     ) -> Result<Vec<AdoptedChange>, TierError> {
-        let NewestCatalog { position, level, page: catalog } = self.newest_catalog(store).await?;
+        let NewestCatalog { position, level, age, page: catalog } = self.newest_catalog(store).await?;
         let mut changes = Vec::from_iter((level > FeatureLevel::BASE).then_some(AdoptedChange::FeatureLevel(level)));
+        let records_deletions = planted!(deletions::continues_history(self, position), RecoveryRevivesStream => false);
         if self.leader.group == GroupId::METADATA {
+            let deleted = if records_deletions { deletions::deleted_metadata(self, &catalog) } else { Vec::new() };
             changes.extend(names::find_basins(store, catalog).await?);
+            changes.extend(deleted);
             return Ok(changes);
         }
+        let deleted = if records_deletions { deletions::deleted_streams(self, &catalog, age) } else { Vec::new() };
+        changes.extend(deleted.iter().map(|stream| AdoptedChange::DeleteStream(stream.id, stream.name.clone())));
         let is_newer = Some(position) > self.rewind.kept && catalog.group.is_some();
         if planted!(is_newer, RecoveryKeepsStaleChunks => false) {
-            changes.extend(ChunkAdoption::new(self, store, compression, upload).run(&catalog).await?);
+            let deleted: BTreeSet<_> = deleted.iter().map(|stream| stream.id).collect();
+            let remaining = self.streams.iter().filter(|stream| !deleted.contains(&stream.id));
+            let job = Self { streams: Arc::new(remaining.cloned().collect()), ..self.clone() };
+            changes.extend(ChunkAdoption::new(&job, store, compression, upload).run(&catalog).await?);
         }
         let claims = names::find_claims(self, store, position.0, catalog).await?;
         changes.extend(planted!(claims, RecoveryForgetsClaims => Vec::new()));
@@ -78,7 +93,7 @@ impl AdoptionJob {
         let Some((object, bytes, _)) = newest.intact else { return Ok(NewestCatalog::default()) };
         let level = check_catalog_level(group, &bytes).map_err(TierError::Unavailable)?;
         let page = decode_catalog(group, &bytes).map_err(TierError::Lost)?;
-        Ok(NewestCatalog { position: object.position(), level, page })
+        Ok(NewestCatalog { position: object.position(), level, age: object.age, page })
     }
 }
 
@@ -98,6 +113,7 @@ struct NewestCatalog {
     /// The term and the index at which it was started.
     position: (u64, u64),
     level: FeatureLevel,
+    age: Duration,
     page: SnapshotPage,
 }
 
@@ -109,6 +125,8 @@ impl SurvivingStream {
             basin: stream.basin,
             name: stream.name.clone(),
             claimed_by: stream.config.claimed_by(),
+            // The rewind itself appends a fence record to a stream with a lease.
+            written_s: if stream.lease.is_some() { seconds(stream.created_ms) } else { stream.written_s },
             parts: stream.base.iter().flat_map(|link| link.ranges()).collect(),
             has_aborted_pages: !stream.aborted_in(stored.clone()).pages.is_empty(),
             stored,

@@ -69,6 +69,7 @@ impl FormatReport {
             | Feature::ExactErasure
             | Feature::PieceKindChecksums
             | Feature::TokenIssuers
+            | Feature::LostAndFound
             | Feature::RetentionForEver => false,
         };
         self.level = Feature::ALL.into_iter().filter(is_used).map(Feature::level).fold(self.level, Ord::max);

@@ -134,7 +134,7 @@ impl Replayer {
                 state[slot].applied.streams.load(stream);
             }
         }
-        state.iter_mut().for_each(|group| group.applied.streams.finish_load());
+        state.iter_mut().for_each(|group| group.applied.streams.finish_load(group.id));
         if let Some(slot) = state.slot(GroupId::METADATA) {
             let Group { applied, basins_as_of, .. } = &mut state[slot];
             for (info, request_key) in loaded.basins {

@@ -8,6 +8,7 @@
 //! See docs/contributors/design/tier.md and docs/contributors/design/recovery.md#restore-from-the-tier.
 
 mod adopt;
+mod basins;
 pub(crate) mod final_frames;
 pub(crate) mod log_builder;
 pub(crate) mod producers;
@@ -39,6 +40,7 @@ use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::checkpoint::rows::put_tiered;
 use crate::shard::config::ShardConfig;
 use crate::shard::recovery::restore::adopt::{AdoptedRows, Candidate, Losses, adopt};
+pub use crate::shard::recovery::restore::basins::noted_basins;
 use crate::shard::recovery::restore::final_frames::FinalFrames;
 pub use crate::shard::recovery::restore::final_frames::Skip;
 use crate::shard::recovery::restore::log_builder::LogBuilder;
@@ -116,26 +118,6 @@ impl RowEncoder {
         w.u32(self.group.0).u64(self.index).u32(std::mem::take(&mut self.count)).raw(&rows);
         to.push(PieceKind::Rows, w);
     }
-}
-
-/// Returns the basins of the streams in the groups' notes, which may be newer than the metadata catalog. If several
-/// basins had the same name, returns the latest.
-///
-/// Notes from before an earlier restore count too, because the metadata group may not have written a catalog since. If
-/// it has, that catalog covers the IDs of their basins, and [`restore`] ignores them.
-///
-/// # Errors
-/// Fails if a note is corrupt.
-pub fn noted_basins(groups: &[TieredGroup]) -> Result<Vec<BasinInfo>, String> {
-    let mut basins = BTreeMap::new();
-    for group in groups {
-        for note in group.earlier_notes.iter().chain(&group.notes) {
-            let page = decode_catalog(group.id, note)?;
-            basins.extend(page.basins.into_iter().map(|(info, _)| (info.id, info)));
-        }
-    }
-    let by_name: BTreeMap<_, _> = basins.into_values().map(|info| (info.name.clone(), info)).collect();
-    Ok(by_name.into_values().collect())
 }
 
 /// Returns the level of a deployment that is restored from `groups`: the highest of their catalogs and notes.
@@ -229,12 +211,8 @@ pub fn restore(
         );
         if id == GroupId::METADATA {
             // Add the basins that appear only in notes, with default settings. A basin that reuses the name of a
-            // deleted one is written after it and so replaces it.
-            let known = page.known_basin_id.unwrap_or(0);
-            let is_new = |info: &&BasinInfo| {
-                let is_older = |existing: &BasinInfo| existing.id < info.id || existing.name != info.name;
-                info.id.0 > known && page.basins.iter().all(|(existing, _)| is_older(existing))
-            };
+            // deleted one is written after it and so replaces it, and so does a deletion.
+            let is_new = |info: &&BasinInfo| basins::is_newer_than(&page.basins, page.known_basin_id, info);
             // Groups may hold streams of unknown basins. New basins must not reuse their IDs.
             let last_id = noted.iter().map(|info| info.id.0).chain([page.last_basin_id]).max().unwrap_or(0);
             let basins = basins_payload(index, last_id + BASIN_IDS_SKIPPED, noted.iter().filter(is_new));

@@ -50,7 +50,7 @@ fn noted_names(rig: &Rig) -> BTreeSet<String> {
 
 /// Serves a request as a worker does.
 fn route(names: &mut Rig, class: &mut Rig, op: Op) -> Result<Reply, Failure> {
-    let (mut router, mut op) = ClassRouter::begin(op, None);
+    let (mut router, mut op) = ClassRouter::begin(op, None, model::FeatureLevel::LATEST);
     loop {
         let shard = if op.group() == Some(CLASS) { &mut *class } else { &mut *names };
         let reply = request_and_wait(shard, op);

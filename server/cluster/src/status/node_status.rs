@@ -101,7 +101,12 @@ fn local_status(key: Fingerprint, health: &Health, router: &Router) -> NodeStatu
         serving_count: leading_count(&shards),
         lag_entries: lag_entries(&shards),
         is_drained: shards.iter().any(|shard| shard.groups.is_drained),
-        conditions: [health.conditions(), health.corruption_conditions()].concat(),
+        conditions: [
+            health.conditions(),
+            health.corruption_conditions(),
+            Vec::from_iter(health.lost_found_condition()),
+        ]
+        .concat(),
         not_ready: health.readiness.check().err().map(|reason| reason.to_string()),
         not_ready_secs: health.readiness.not_ready_secs(),
         tier: health.tier().bucket_identity(),

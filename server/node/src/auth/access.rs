@@ -360,7 +360,8 @@ impl Access {
     }
 
     /// Like [`Self::require_any`], for the basin and stream that a request names. A read of the audit log needs
-    /// `read-audit-log` instead of `operations`. Use this before `Router::basin_for`.
+    /// `read-audit-log` instead of `operations`. The lost-and-found basin has streams of any basin, so it needs the
+    /// operation on all streams. Use this before `Router::basin_for`.
     ///
     /// # Errors
     /// See [`Self::permit_any`].
@@ -372,6 +373,8 @@ impl Access {
     ) -> Result<Self, ApiError> {
         if basin.is_some_and(|basin| audit::is_read(operations, basin)) {
             self.require_any(&[Operation::ReadAuditLog], AccessTarget::default())
+        } else if basin.is_some_and(|basin| model::lost_found::is_addressed(operations, basin)) {
+            self.require_any(operations, AccessTarget::ALL_STREAMS)
         } else {
             self.require_any(operations, AccessTarget::of(basin, stream))
         }

@@ -171,8 +171,10 @@ pub async fn auto_create_basin(client: AuthorizedClient<'_>, basin: BasinName) -
 }
 
 fn check_not_reserved(basin: &BasinName) -> Result<(), Failure> {
-    if basin.as_str() == crate::audit::BASIN {
-        return Err(Rejected::Invalid(format!("the name `{basin}` is reserved for the audit log; use another")).into());
-    }
-    Ok(())
+    let purpose = match basin.as_str() {
+        crate::audit::BASIN => "the audit log",
+        model::lost_found::BASIN => "the streams that a restore sets aside",
+        _ => return Ok(()),
+    };
+    Err(Rejected::Invalid(format!("the name `{basin}` is reserved for {purpose}; use another")).into())
 }

@@ -24,6 +24,7 @@ use http::{HeaderMap, HeaderName};
 use model::config::{Cipher, StreamCipher};
 use model::encrypted::{self, DecryptError};
 use model::key_check::KeyCheck;
+use model::lost_found::{self, FormerName};
 use model::writer::{AppendWriter, WriterTag};
 use model::{Batch, Failure, StreamId};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
@@ -292,12 +293,18 @@ impl fmt::Debug for RecordCipher {
 
 /// Returns the permanently unique identity of a stream: its names and its IDs (docs/contributors/formats.md).
 fn identity(cipher: Cipher, target: &Target, stream: StreamId) -> Vec<u8> {
+    // The records of a stream that was set aside are bound to its former name.
+    let former = (target.basin_id == lost_found::BASIN_ID).then(|| FormerName::parse(&target.stream)).flatten();
+    let (basin_id, basin, name) = match &former {
+        Some(FormerName { basin_id, basin: Some(basin), stream }) => (*basin_id, basin, stream),
+        Some(_) | None => (target.basin_id, &target.basin, &target.stream),
+    };
     let mut identity = b"millrace record 1\0".to_vec();
-    for part in [cipher_name(cipher), target.basin.as_str(), target.stream.as_str()] {
+    for part in [cipher_name(cipher), basin.as_str(), name.as_str()] {
         identity.extend_from_slice(&u32::try_from(part.len()).expect("names are short").to_le_bytes());
         identity.extend_from_slice(part.as_bytes());
     }
-    identity.extend_from_slice(&target.basin_id.0.to_le_bytes());
+    identity.extend_from_slice(&basin_id.0.to_le_bytes());
     identity.extend_from_slice(&stream.0.to_le_bytes());
     identity
 }

@@ -6,7 +6,7 @@
 use engine::call;
 use engine::event::StreamInfo;
 use futures_util::future::join_all;
-use model::{BasinId, Failure, GroupId, NamePrefix};
+use model::{BasinId, Failure, GroupId, NamePrefix, lost_found};
 
 use super::Services;
 use crate::shard_client::AuthorizedClient;
@@ -18,6 +18,8 @@ pub(super) enum ListingSource {
     Local,
     /// The leader of each group.
     Leaders,
+    /// The class shards, which have the streams of the lost-and-found basin.
+    Classes,
 }
 
 /// The names that one page of a listing covers.
@@ -49,8 +51,14 @@ impl Rows {
 
 impl Services {
     /// Returns a source that has every stream whose creation has been acknowledged.
-    pub(super) fn linearizable_listing_source(&self) -> ListingSource {
-        if self.shard_client.has_peers() { ListingSource::Leaders } else { ListingSource::Local }
+    pub(super) fn linearizable_listing_source(&self, basin: BasinId) -> ListingSource {
+        if basin == lost_found::BASIN_ID {
+            ListingSource::Classes
+        } else if self.shard_client.has_peers() {
+            ListingSource::Leaders
+        } else {
+            ListingSource::Local
+        }
     }
 
     /// Returns the rows of a page.
@@ -61,6 +69,10 @@ impl Services {
         basin_id: BasinId,
         range: PageRange<'_>,
     ) -> Result<Rows, Failure> {
+        let list = |group, start_after, limit| {
+            let request = call::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
+            async move { client.request_leader(request).await.map(rows_of) }
+        };
         match source {
             ListingSource::Local => {
                 let prefix = range.prefix.clone();
@@ -76,14 +88,11 @@ impl Services {
                 page.keep_first(range.limit);
                 Ok(page)
             }
-            ListingSource::Leaders => {
-                let list = |group, start_after, limit| {
-                    let request =
-                        call::ListGroupStreams { group, basin_id, prefix: range.prefix.clone(), start_after, limit };
-                    async move { client.request_leader(request).await.map(rows_of) }
-                };
-                merge_groups(self.router.data_groups(), range, list).await
+            ListingSource::Leaders => merge_groups(self.router.data_groups(), range, list).await,
+            ListingSource::Classes if self.has_lost_found() => {
+                merge_groups(client.known_classes().into_iter(), range, list).await
             }
+            ListingSource::Classes => Ok(Rows::default()),
         }
     }
 }

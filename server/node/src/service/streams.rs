@@ -151,7 +151,7 @@ impl Caller<'_> {
                 (ListQuery { prefix: name, start_after: NamePrefix::empty(), limit: 1 }, true)
             }
         };
-        let source = self.services.linearizable_listing_source();
+        let source = self.services.linearizable_listing_source(basin.id);
         let mut found = Vec::new();
         let mut next = Some(start_after);
         // Claims without a stream can leave a page short, so continue until it is full.

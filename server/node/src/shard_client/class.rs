@@ -10,7 +10,7 @@ use engine::event::{Op, Reply, Target};
 use engine::storage_class::{ClassRouter, RoutingStep};
 use futures_util::TryFutureExt as _;
 use model::claim::Redirect;
-use model::{Failure, GroupId, Unavailable};
+use model::{Failure, GroupId, StreamName, Unavailable, lost_found};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -93,7 +93,8 @@ impl AuthorizedClient<'_> {
         Box::pin(async move {
             let hints = &self.client.0.hints;
             let hint = op.target().and_then(|target| hints.get(target));
-            let (mut search, mut op) = ClassRouter::begin(op, hint);
+            let level = self.client.0.router.cluster_directory().feature_level();
+            let (mut search, mut op) = ClassRouter::begin(op, hint, level);
             let mut until = None;
             let (result, found) = loop {
                 let class = op.group().filter(|group| group.is_class_group());
@@ -101,7 +102,9 @@ impl AuthorizedClient<'_> {
                     Ok(()) => self.request_leader_op(op).await,
                     Err(failure) => Err(failure),
                 };
-                op = match search.on_result(result, || self.placement_shards_count()) {
+                let step = search.on_result(result, || self.placement_shards_count());
+                search.take_set_aside().iter().for_each(report_set_aside);
+                op = match step {
                     RoutingStep::Send(op) => op,
                     RoutingStep::SendAfterDelay(op) => {
                         if Instant::now() > *until.get_or_insert_with(|| Instant::now() + CONFLICT_TIME_MAX) {
@@ -152,6 +155,11 @@ impl AuthorizedClient<'_> {
     fn check_class(self, group: GroupId) -> Result<(), Failure> {
         self.client.0.router.try_shard(group).map(drop).ok_or_else(|| Redirect::Unclaimed(group).into())
     }
+}
+
+/// Logs that a stream has moved to the lost-and-found basin, where it has this name.
+pub(crate) fn report_set_aside(name: &StreamName) {
+    tracing::warn!(basin = lost_found::BASIN, stream = %name, "set aside a stream that has lost its name in a rewind");
 }
 
 /// Time for which a creation is retried while other requests claim and release the same name.

@@ -10,6 +10,7 @@ use model::claim::CreateToken;
 use model::kafka::TopicId;
 use model::{
     BasinId, BasinName, GroupId, Holder, Operation, Rejected, Routes, ShardId, Slot, StreamConfig, StreamName,
+    lost_found,
 };
 use registry::{RegistryView, Topic};
 use replication::control::ClusterMap;
@@ -225,31 +226,40 @@ impl Router {
     /// Looks up a basin by name.
     ///
     /// # Errors
-    /// 404 `basin_not_found`, or 403 `permission_denied` for the basin of the audit log.
+    /// 404 `basin_not_found`, or 403 `permission_denied` for the basin of the audit log and the lost-and-found basin.
     pub fn basin_named(&self, name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
         self.basin(name).ok_or_else(|| {
             if name.as_str() == audit::BASIN {
                 ApiError::new(Code::PermissionDenied, "clients can only read the records of the audit log")
+            } else if name.as_str() == lost_found::BASIN {
+                let message = "the streams of this basin can only be listed, read, reconfigured and deleted";
+                ApiError::new(Code::PermissionDenied, message)
             } else {
                 Rejected::BasinNotFound(name.clone()).into()
             }
         })
     }
 
-    /// Like [`Self::basin_named`], for a request that needs one of `operations`. A read also finds the basin of the
-    /// audit log, so the caller must have passed the same arguments to `Access::require_on_names`.
+    /// Like [`Self::basin_named`], for a request that needs one of `operations`. Some also find the basin of the
+    /// audit log or the lost-and-found basin, so the caller must have passed the same arguments to
+    /// `Access::require_on_names`.
     ///
     /// # Errors
     /// See [`Self::basin_named`].
     pub fn basin_for(&self, operations: &[Operation], name: &BasinName) -> Result<Arc<BasinInfo>, ApiError> {
-        self.basin_named(name).or_else(|error| audit::is_read(operations, name).then(audit::basin).ok_or(error))
+        self.basin_named(name).or_else(|error| {
+            let lost_found = || lost_found::is_addressed(operations, name).then(|| Arc::new(lost_found::basin()));
+            audit::is_read(operations, name).then(audit::basin).or_else(lost_found).ok_or(error)
+        })
     }
 
     /// Returns the target that addresses a stream.
     #[must_use]
     pub fn target(&self, basin: &BasinInfo, stream: StreamName) -> Target {
+        let stated = if basin.id == lost_found::BASIN_ID { lost_found::group_of(&stream) } else { None };
+        let class = stated.filter(|group| self.classes().iter().any(|(class, _)| class == group));
         Target {
-            group: self.routes.group(Slot::of(&basin.name, &stream)),
+            group: class.unwrap_or_else(|| self.routes.group(Slot::of(&basin.name, &stream))),
             basin_id: basin.id,
             basin: basin.name.clone(),
             stream,

@@ -140,8 +140,8 @@ pub(crate) fn full_stream_name(access: &Access, name: &str) -> Result<StreamName
 fn locate_operations(basin: &str, intent: Intent) -> &'static [Operation] {
     use Operation::{Append, CheckTail, Fence, Read, Trim};
     match intent {
-        // Only a read finds the basin of the audit log.
-        _ if basin == audit::BASIN && intent != Intent::Append => &[Read],
+        // Only a read finds the basin of the audit log, and the lost-and-found basin.
+        _ if matches!(basin, audit::BASIN | model::lost_found::BASIN) && intent != Intent::Append => &[Read],
         Intent::Unspecified => &[CheckTail, Read, Append, Trim, Fence],
         Intent::Append => &[Append, Trim, Fence, Read, CheckTail],
         Intent::Read => &[Read, CheckTail, Append, Trim, Fence],

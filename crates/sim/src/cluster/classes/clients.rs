@@ -123,7 +123,8 @@ impl ClassSim {
                 Op::DeleteStream { target }
             }
         };
-        let (search, op) = ClassRouter::begin(op, self.clients[client].hints.get(&name).copied());
+        let hint = self.clients[client].hints.get(&name).copied();
+        let (search, op) = ClassRouter::begin(op, hint, self.feature_level);
         self.send(OutgoingRequest(Requester::Search(client_op, Box::new(search)), op));
     }
 
@@ -389,7 +390,7 @@ pub(super) fn basin_name() -> BasinName {
 pub(super) const NAMES_COUNT: usize = 7;
 /// Number of names whose streams are never deleted, and so grow long.
 const PERMANENT_NAMES_COUNT: usize = 3;
-const CLASSES: [MeteredClass; 3] = [MeteredClass::Standard, MeteredClass::Express, MeteredClass::Native];
+pub(super) const CLASSES: [MeteredClass; 3] = [MeteredClass::Standard, MeteredClass::Express, MeteredClass::Native];
 const THINK_US: u64 = 30_000;
 /// Longer than the time until a deleted name becomes free.
 const STALL_US: u64 = 1_500_000;

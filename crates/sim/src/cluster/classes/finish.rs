@@ -87,7 +87,7 @@ impl ClassSim {
         Ok((rows(NAME_SHARD.group)?, class_rows))
     }
 
-    fn await_reply(&mut self) -> Result<Result<Reply, Failure>, ScenarioViolation> {
+    pub(super) fn await_reply(&mut self) -> Result<Result<Reply, Failure>, ScenarioViolation> {
         let until_us = self.now_us + QUIESCE_US;
         while self.now_us < until_us {
             self.run_for(1_000)?;

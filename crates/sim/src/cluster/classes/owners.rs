@@ -36,6 +36,8 @@ pub(super) struct SimJournal {
     epoch: u64,
     /// Committed contents of the journal.
     files: Disk,
+    /// True if the next start abandons the history in the tier, as `--accept-data-loss` does.
+    accepts_data_loss: bool,
 }
 
 pub(super) struct SimOwner {
@@ -94,7 +96,7 @@ type Confirms = bool;
 
 impl SimJournal {
     pub(super) fn new() -> Self {
-        Self { owner: 0, epoch: 0, files: Disk::new(SEGMENT_BYTES) }
+        Self { owner: 0, epoch: 0, files: Disk::new(SEGMENT_BYTES), accepts_data_loss: false }
     }
 }
 
@@ -131,6 +133,19 @@ impl ClassSim {
             self.close_shard(id);
         }
         self.run_for(2 * OPEN_US)
+    }
+
+    /// Returns a copy of the disk that has the names.
+    pub(super) fn copy_name_shard(&mut self) -> Disk {
+        self.journal(NAME_SHARD).files.clone()
+    }
+
+    /// Restarts the shard that has the names on an old copy of its disk, and keeps that history.
+    pub(super) fn rewind_name_shard(&mut self, copy: Disk) {
+        self.close_shard(NAME_SHARD);
+        let journal = self.journal(NAME_SHARD);
+        journal.files = copy;
+        journal.accepts_data_loss = true;
     }
 
     pub(super) fn deliver(&mut self, id: SimOwnerId, request: Request) {
@@ -268,7 +283,8 @@ impl ClassSim {
     }
 
     fn open(&mut self, id: SimOwnerId, effects: &mut Effects) -> Result<(), ScenarioViolation> {
-        let config = self.shard_config(id);
+        let accept_data_loss = std::mem::take(&mut self.journal(id).accepts_data_loss);
+        let config = ShardConfig { accept_data_loss, ..self.shard_config(id) };
         let now = self.now(id.node);
         let journal = self.journal(id);
         journal.epoch += 1;

@@ -16,11 +16,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::config::ResolvedStreamConfig;
 use model::planted_bugs::planted;
-use model::{BasinInfo, FeatureLevel, GroupId, Position, StreamId};
+use model::{BasinId, BasinInfo, FeatureLevel, GroupId, Position, StreamId};
+use registry::store::RowKind;
+use registry::{Time, Topic, TopicChange};
 
 use crate::event::{AdoptedChange, AdoptedClaim, AdoptionJob, Effect, LeaderId, TierJob};
 use crate::format::frame::FRAME_HEADER_BYTES;
 use crate::format::lineage::{LineageOp, Rewind, RewindStage};
+use crate::keyed_rows::KeyedRows;
+use crate::keyed_rows::pending::RowWriter;
 use crate::log::tier_job::SurvivingStream;
 use crate::metadata::Basin;
 use crate::read::raw_frames::skip_frames;
@@ -160,6 +164,7 @@ impl Dispatcher {
         let slice: Vec<_> = changes.drain(..changes.len().min(CHANGES_MAX)).collect();
         let slice_count = slice.len();
         let postponed: Vec<_> = slice.into_iter().filter(|change| !stage_change(step, slot, rewind, change)).collect();
+        self.stage_row_writes(step);
         let has_progress = postponed.len() < slice_count;
         changes.extend(postponed);
         if has_progress {
@@ -206,11 +211,25 @@ fn describe_streams(
         return Some(step.now.mono_us);
     }
     let leader = LeaderId { group: group.id, term: group.replica.term() };
-    let job =
-        AdoptionJob { leader, rewind, chunks: group.applied.tiered.chunks.snapshot(), streams: Arc::new(streams) };
+    let basins = group.applied.metadata.iter().map(|basin| Arc::clone(&basin.info));
+    let basins: Arc<[_]> = basins.filter(|info| info.deleted_at_ms.is_none()).collect();
+    let job = AdoptionJob {
+        leader,
+        rewind,
+        chunks: group.applied.tiered.chunks.snapshot(),
+        streams: Arc::new(streams),
+        now_s: now_s(step.now),
+        topic_rows: basins.iter().flat_map(|info| topic_rows(&group.applied.keyed_rows, info.id)).collect(),
+        basins,
+    };
     group.leader_state().lineage.awaits_job = true;
     step.effects.push(Effect::Tier(TierJob::Adopt(job)));
     None
+}
+
+fn topic_rows(rows: &KeyedRows, basin: BasinId) -> Vec<(Bytes, Bytes)> {
+    let prefix = RowKind::Topic.prefix(basin).try_into().expect("a prefix is a kind and a basin");
+    rows.with_prefix(&prefix).map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 
 /// Returns the level that this node must store before it stages any of `changes`, if it does not have that yet.
@@ -248,6 +267,13 @@ fn stage_change(step: &mut Step<'_>, slot: GroupSlot, rewind: Rewind, change: &A
                 step.stage_control(slot, ControlOp::ChangeLineage(LineageOp::NoteTrim(*stream)), None);
             }
         }
+        AdoptedChange::DeleteStream(id, _) => {
+            if step.groups[slot].view(*id).is_some_and(|view| view.status() == PendingStatus::Active) {
+                step.stage_delete(StreamRef { slot, id: *id }, None);
+            }
+        }
+        AdoptedChange::DeleteBasin(info) => stage_basin_deletion(step, info),
+        AdoptedChange::DeleteTopic(topic) => return queue_topic_deletion(step, slot, topic),
         AdoptedChange::Claim(claim) => return stage_claim(step, slot, claim),
         AdoptedChange::Basin(info) => stage_basin(step, rewind, info),
         AdoptedChange::FeatureLevel(level) => return stage_feature_level(step, slot, *level),
@@ -301,6 +327,29 @@ fn stage_basin(step: &mut Step<'_>, rewind: Rewind, info: &BasinInfo) {
     if info.id.0 > group.applied.metadata.last_id() && is_name_free {
         step.stage_put_basin(Basin { info: Arc::new(info.clone()), request_key: None }, None);
     }
+}
+
+/// Stages the deletion of a basin, unless a later one of its name has replaced it.
+fn stage_basin_deletion(step: &mut Step<'_>, info: &BasinInfo) {
+    let current = step.groups.metadata().basin(&info.name).map(|(basin, _)| &basin.info);
+    if current.is_some_and(|current| current.id == info.id && current.deleted_at_ms.is_none()) {
+        let info = Arc::new(BasinInfo { deleted_at_ms: Some(step.now.wall_ms), ..info.clone() });
+        step.stage_put_basin(Basin { info, request_key: None }, None);
+    }
+}
+
+/// Queues the write that marks a topic as deleted. Returns false until that is applied. The reconciler does the rest.
+fn queue_topic_deletion(step: &mut Step<'_>, slot: GroupSlot, topic: &Topic) -> bool {
+    let group = &mut step.groups[slot];
+    let time = Time { mono_ms: step.now.mono_us / 1000, wall_ms: step.now.wall_ms, term: group.replica.term() };
+    let rows = &mut group.leader_state.as_mut().expect("only a leader adopts").coordinators.rows;
+    let mut transaction = rows.begin(&group.applied.keyed_rows, RowWriter::UNLIMITED);
+    registry::handle(&mut transaction, time, topic.request(TopicChange::Delete, false));
+    let changes = transaction.finish();
+    rows.push(changes);
+    let is_applied = rows.last_applied() >= rows.last_write();
+    step.groups.row_schedule.queued.insert(slot);
+    is_applied
 }
 
 /// A step continues a rewind only while its work is below this.

@@ -22,6 +22,14 @@ impl Dispatcher {
                 self.reader.watch(step, to, Watch { streams, mode });
             }
             GroupQuery::Storage(scope) => step.meter_storage(to, scope, Some(group)),
+            GroupQuery::Claims { class, basin_id, names } => {
+                let claims = step.find_claims(group, class, basin_id, &names);
+                step.effects.reply(to, claims.unwrap_or_else(|reason| Reply::Failed(reason.into())));
+            }
+            GroupQuery::Basin(id) => {
+                let basin = step.find_basin(group, id);
+                step.effects.reply(to, basin.unwrap_or_else(|reason| Reply::Failed(reason.into())));
+            }
             GroupQuery::Lineage => {
                 let led = step.groups.slot(group).filter(|slot| step.groups[*slot].leader_state.is_some());
                 let status = led.map(|slot| Box::new(self.tier.lineage_status(step, slot)));

@@ -23,8 +23,9 @@ pub(super) struct ChunkAdoption<'a, S, U> {
     store: &'a S,
     compression: Compression,
     upload: U,
-    /// The ID of the next copy.
+    /// The ID of the next copy of a chunk, and of the next copy of a base.
     next_id: ChunkId,
+    next_base_id: ChunkId,
     /// The records that no chunk in `listed` has.
     holes: Holes,
     /// The chunks that the group will list, apart from the copies of bases.
@@ -56,7 +57,8 @@ where
 {
     pub(super) fn new(job: &'a AdoptionJob, store: &'a S, compression: Compression, upload: U) -> Self {
         let next_id = ChunkId { term: job.rewind.term, number: 1 };
-        Self { job, store, compression, upload, next_id, holes: Holes::default(), listed: Vec::new() }
+        let next_base_id = ChunkId { number: BASE_NUMBER_MIN, ..next_id };
+        Self { job, store, compression, upload, next_id, next_base_id, holes: Holes::default(), listed: Vec::new() }
     }
 
     /// Returns the changes in an order that lets a later leader continue after any of them.
@@ -64,7 +66,11 @@ where
         let own = ids_of(self.job.chunks.iter());
         let current = ids_of(&catalog.chunks);
         let is_safe = |chunk: &Chunk| current.contains(&chunk.id) || chunk.id.term >= self.job.rewind.term;
-        let (safe, dropped): (Vec<Chunk>, Vec<Chunk>) = self.job.chunks.iter().copied().partition(is_safe);
+        // An earlier leader may have listed only some copies of a base. They would fill the hole that shows which
+        // records the base replaces, so they are made again.
+        let is_base = |chunk: &Chunk| chunk.id.term == self.job.rewind.term && chunk.id.number >= BASE_NUMBER_MIN;
+        let others = self.job.chunks.iter().copied().filter(|chunk| !is_base(chunk));
+        let (safe, dropped): (Vec<Chunk>, Vec<Chunk>) = others.partition(is_safe);
         if dropped.is_empty() {
             return Ok(Vec::new());
         }
@@ -102,9 +108,14 @@ where
     /// Continues after the chunk IDs that earlier attempts have used.
     async fn skip_used_ids(&mut self) -> Result<(), TierError> {
         let objects = self.store.list_chunks(self.job.leader.group).await?;
-        let used = objects.iter().filter(|(id, _)| id.term == self.next_id.term).map(|(id, _)| id.number);
-        self.next_id.number = used.max().unwrap_or(0) + 1;
+        let term = self.job.rewind.term;
+        objects.iter().filter(|(id, _)| id.term == term).for_each(|(id, _)| self.mark_used(*id));
         Ok(())
+    }
+
+    fn mark_used(&mut self, id: ChunkId) {
+        let next = if id.number < BASE_NUMBER_MIN { &mut self.next_id } else { &mut self.next_base_id };
+        next.number = next.number.max(id.number + 1);
     }
 
     /// Finds the records that are in none of the `safe` chunks.
@@ -242,8 +253,9 @@ where
                         targets_of(part).filter_map(|id| FrameCopy::into_holes(&self.holes, id, seq_nums.clone()));
                     copies.collect::<Vec<_>>()
                 };
-                let copy =
-                    |frames: Bytes| copy_chunk(self.job.leader.group, self.next_id, self.compression, &frames, select);
+                let copy = |frames: Bytes| {
+                    copy_chunk(self.job.leader.group, self.next_base_id, self.compression, &frames, select)
+                };
                 let Some(copy) = TierError::unless_lost(frames.and_then(copy))? else { continue };
                 copies.extend(self.store_copy(copy).await?);
                 for row in &rows {
@@ -308,7 +320,7 @@ where
     async fn store_copy(&mut self, copy: Option<(Chunk, Vec<u8>)>) -> Result<Option<Chunk>, TierError> {
         let Some((chunk, object)) = copy else { return Ok(None) };
         (self.upload)(chunk.id, object).await?;
-        self.next_id.number += 1;
+        self.mark_used(chunk.id);
         Ok(Some(chunk))
     }
 }
@@ -334,3 +346,5 @@ fn base_ranges(streams: &CatalogStreams<'_>, id: StreamId) -> impl Iterator<Item
 
 /// The number of chunks whose indexes are in memory at once.
 const INDEXES_MAX: usize = 32;
+/// The chunks of an adoption with this or a higher number are copies of bases.
+const BASE_NUMBER_MIN: u32 = 1 << 30;

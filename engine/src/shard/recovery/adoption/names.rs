@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use model::GroupId;
 use model::lineage::restores_between;
+use model::planted_bugs::planted;
 use tiering::TierError;
 use tiering::catalogs::CatalogObject;
 use tiering::inventory::InventoryStore;
 
 use super::unusable_objects;
-use crate::log::tier_job::{AdoptedChange, AdoptedClaim, AdoptionJob};
+use crate::log::tier_job::{AdoptedChange, AdoptedClaim, AdoptionJob, SurvivingStream};
 use crate::shard::checkpoint::page::SnapshotPage;
 use crate::shard::recovery::restore::{decode_catalog, keep_newest};
 use crate::stream::state::Lifecycle;
@@ -42,9 +43,13 @@ pub(super) async fn find_claims(
     for (_, row) in rows.iter().filter(|(_, row)| row.lifecycle == Lifecycle::Active) {
         let Some(class_group) = row.config.claimed_by() else { continue };
         let rival = own.get(&(row.basin, &row.name));
-        // Generations order the streams of one history only. After an abandonment, the local stream keeps its name.
-        let is_newer = |id| job.rewind.kept.is_some() && generation_of(row.id) >= generation_of(id);
-        if rival.is_none_or(|rival| rival.claimed_by != Some(class_group) && is_newer(rival.id)) {
+        let yields_name = |rival: &SurvivingStream| match job.rewind.kept {
+            Some(_) => generation_of(row.id) >= generation_of(rival.id),
+            // Generations order the streams of one history only. A Native stream keeps its name, and the other one is
+            // set aside. The class shards have followed the history in the tier, so a local claim is the older one.
+            None => planted!(rival.claimed_by.is_some(), AbandonmentKeepsOldClaim => false),
+        };
+        if rival.is_none_or(|rival| rival.claimed_by != Some(class_group) && yields_name(rival)) {
             claims.push(AdoptedChange::Claim(AdoptedClaim {
                 basin: row.basin,
                 name: row.name.clone(),

@@ -97,6 +97,7 @@ pub(super) fn removes_name(op: &ControlOp) -> bool {
         | ControlOp::PutLease { .. }
         | ControlOp::SetLease { .. }
         | ControlOp::SetKeyRule { .. }
+        | ControlOp::SetAside { .. }
         | ControlOp::PutBasin { .. }
         | ControlOp::ChangeChunks { .. }
         | ControlOp::ChangeLineage(_)
