@@ -1,7 +1,7 @@
 //! The erasure scenario: for weeks, users of one shard come and go, and their bytes must disappear in time.
 //!
 //! The shard crashes, recycles its segments, and is restored from its tier. Some seeds have no tier, and some are
-//! finalized during the run. The clock skips most of the time. The rules:
+//! finalized during the run. One record becomes corrupt. The clock skips most of the time. The rules:
 //!
 //! - After the deadline, no segment, checkpoint or chunk has a deleted record or the name of a deleted stream.
 //! - Every other record stays readable.
@@ -57,6 +57,9 @@ pub(crate) fn run(seed: u64) -> Result<(), ScenarioViolation> {
         }
         scenario.check_erased()?;
         scenario.disturb()?;
+        if day == CORRUPTION_DAY && scenario.finalized_us.is_some() {
+            scenario.corrupt_neighbour()?;
+        }
     }
     scenario.erase_replayed_trim()?;
     scenario.check_live()
@@ -106,15 +109,36 @@ impl ErasureScenario {
             (_, 2) => self.write_and_trim_bulk(),
             _ => {
                 let stream = existing.unwrap_or_else(|| self.next_tag());
-                (0..3).try_for_each(|_| self.append_record(stream))
+                // Frames with several records stand for those in which a copy has joined appends.
+                let sizes: &[usize] = if stream.is_multiple_of(2) { &[3] } else { &[1, 1, 1] };
+                sizes.iter().try_for_each(|count| self.append_records(stream, *count))
             }
         }
     }
 
-    fn append_record(&mut self, stream: Tag) -> Result<(), ScenarioViolation> {
-        let tag = self.next_tag();
-        let seq_num = self.append(&text(stream), record(text(tag).into_bytes()))?;
-        self.streams.entry(stream).or_default().insert(seq_num, tag);
+    fn append_records(&mut self, stream: Tag, count: usize) -> Result<(), ScenarioViolation> {
+        let tags: Vec<_> = (0..count).map(|_| self.next_tag()).collect();
+        let bodies: String = tags.iter().copied().map(text).collect();
+        let first_seq_num = self.append(&text(stream), records(bodies.into_bytes(), count))?;
+        self.streams.entry(stream).or_default().extend((first_seq_num..).zip(tags));
+        Ok(())
+    }
+
+    /// Trims a record, and flips a bit in the next one on the disk. Without a tier, that one has no other copy.
+    fn corrupt_neighbour(&mut self) -> Result<(), ScenarioViolation> {
+        let stream = self.next_tag();
+        (0..2).try_for_each(|_| self.append_records(stream, 1))?;
+        let body = text(self.last_tag);
+        self.trim_first_record(stream)?;
+        self.streams.remove(&stream);
+        // A single server cannot replay a corrupt extent, so a checkpoint must cover it first.
+        (0..6).try_for_each(|_| self.tick())?;
+        let disk = self.node.disk_mut();
+        for segment in disk.segments() {
+            let file = disk.bytes_mut(segment).expect("the segment exists");
+            let found = tag_offsets(file).find(|(_, tag)| text(*tag) == body);
+            found.into_iter().for_each(|(at, _)| file[at] ^= 1);
+        }
         Ok(())
     }
 
@@ -136,7 +160,7 @@ impl ErasureScenario {
     fn write_and_trim_bulk(&mut self) -> Result<(), ScenarioViolation> {
         let mut last = 0;
         for _ in 0..self.rng.between(1, 8) {
-            last = self.append("bulk", record(vec![0; 900_000]))?;
+            last = self.append("bulk", records(vec![0; 900_000], 1))?;
         }
         self.append("bulk", payload::batch(0, &[RecordSpec::Trim(last + 2)], None)).map(drop)
     }
@@ -163,7 +187,7 @@ impl ErasureScenario {
     /// erase the same segment.
     fn erase_replayed_trim(&mut self) -> Result<(), ScenarioViolation> {
         let stream = self.next_tag();
-        self.append_record(stream)?;
+        self.append_records(stream, 1)?;
         self.trim_first_record(stream)?;
         self.crash_for(DOWN_DAYS * DAY_US)?;
         for _ in 0..=(u64::from(DEADLINE_DAYS) - DOWN_DAYS) * TICKS_PER_DAY {
@@ -286,17 +310,28 @@ fn text(tag: Tag) -> String {
 
 /// Returns the tags whose text occurs in a file.
 fn tags_in(file: &[u8]) -> BTreeSet<Tag> {
+    tag_offsets(file).map(|(_, tag)| tag).collect()
+}
+
+/// Returns each occurrence of a tag's text, with its offset.
+fn tag_offsets(file: &[u8]) -> impl Iterator<Item = (usize, Tag)> {
     const BLOCK_BYTES: usize = 512;
     let blocks = file.chunks(BLOCK_BYTES).enumerate().filter(|(_, block)| block.contains(&TAG_PREFIX.as_bytes()[0]));
     let offsets = blocks.flat_map(|(number, block)| number * BLOCK_BYTES..number * BLOCK_BYTES + block.len());
-    let digits = offsets.filter_map(|offset| file[offset..].strip_prefix(TAG_PREFIX.as_bytes())?.get(..TAG_DIGITS));
-    digits.filter_map(|digits| str::from_utf8(digits).ok()?.parse().ok()).collect()
+    offsets.filter_map(|offset| {
+        let digits = file[offset..].strip_prefix(TAG_PREFIX.as_bytes())?.get(..TAG_DIGITS)?;
+        Some((offset, str::from_utf8(digits).ok()?.parse().ok()?))
+    })
 }
 
-fn record(body: Vec<u8>) -> Batch {
-    let span = Span::new(0, body.len()).expect("the body is small");
-    let mut batch = BatchBuilder::new(body.into());
-    batch.push(None, Span::default(), span).expect("the record is valid");
+/// Splits `bodies` into `count` records of equal size.
+fn records(bodies: Vec<u8>, count: usize) -> Batch {
+    let body_bytes = bodies.len() / count;
+    let mut batch = BatchBuilder::new(bodies.into());
+    for number in 0..count {
+        let span = Span::new(number * body_bytes, body_bytes).expect("the body is small");
+        batch.push(None, Span::default(), span).expect("the record is valid");
+    }
     batch.finish().expect("it has a record")
 }
 
@@ -310,6 +345,7 @@ const TAG_PREFIX: &str = "#tag-";
 const TAG_DIGITS: usize = 6;
 const DEADLINE_DAYS: u32 = 6;
 const DAYS: u32 = 30;
+const CORRUPTION_DAY: u32 = 15;
 /// The longest outage after a deletion that leaves the two days which an erasure may take.
 const DOWN_DAYS: u64 = 4;
 const DAY_US: u64 = 86_400_000_000;

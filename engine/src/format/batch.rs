@@ -42,9 +42,7 @@ pub enum UnsupportedBatch {
 impl fmt::Display for UnsupportedBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::PayloadKind(LOST) => f.write_str(
-                "no records, because they were corrupt on all replicas before they were uploaded to the tier",
-            ),
+            Self::PayloadKind(LOST) => f.write_str("no records, because they had no intact copy when it was written"),
             Self::PayloadKind(TIERED) => {
                 f.write_str("no local records, because they are in the tier and this server has no tier configured")
             }

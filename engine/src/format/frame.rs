@@ -75,8 +75,8 @@ pub const FLAG_FIRST_COPY: u16 = 1;
 /// In a [`FrameKind::Relocated`] frame: the copy completes its relocation, whose copies now replace their originals.
 pub const FLAG_LAST_COPY: u16 = 2;
 
-/// The payload kind of a frame that stands for records without an intact copy. It has no records, and occurs only in
-/// chunks and in responses to `FetchRecords`.
+/// The payload kind of a frame that stands for records without an intact copy. It has no records. It occurs in chunks,
+/// in responses to `FetchRecords`, and as a moved frame where erasure has removed a corrupt copy.
 pub const LOST: u8 = u8::MAX;
 
 /// The payload kind of a placeholder: a moved frame without records, in the log of a replica that has those records
@@ -195,8 +195,8 @@ impl FrameHeader {
         self.payload_kind == PayloadKind::Kafka as u8
     }
 
-    /// Returns whether the frame is a Kafka batch, or is sparse and has records. A shard never cuts or merges such a
-    /// frame, so it has the same boundaries on every replica and in the tier.
+    /// Returns whether the frame is a Kafka batch, or is sparse and has records. A shard never merges such a frame, and
+    /// cuts only trimmed S2 records from it, so it has the same end on every replica and in the tier.
     #[must_use]
     pub const fn is_indivisible(&self) -> bool {
         let is_sparse_run = self.payload_kind == PayloadKind::Sequenced as u8 && self.flags == FLAG_SPARSE;

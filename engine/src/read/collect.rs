@@ -18,6 +18,7 @@ use smallvec::SmallVec;
 use crate::event::{ReadBatch, ReadLimits, WholeFrames};
 use crate::format::batch::{BatchPayload, UnsupportedBatch};
 use crate::format::frame::{FLAG_SPARSE, FLAG_WRITER, FrameHeader};
+use crate::read::raw_frames::without_records_below;
 use crate::stream::index::ENTRY_GAP_S_MAX;
 
 /// Indicates whether the collector accepts more frames.
@@ -224,6 +225,12 @@ impl Collector {
         let must_be_whole = frame.is_kafka() || frame.is_indivisible() || (self.split_by_age && frame.is_gap());
         let follows_whole = !self.frames.list.is_empty();
         if must_be_whole || self.whole_frames || (follows_whole && !self.split_by_age) {
+            // A copy must not get trimmed records, whose erasure deadline would start again there.
+            if self.split_by_age
+                && let Some((rest, records)) = without_records_below(frame, payload, self.next)
+            {
+                return Ok(self.offer_whole(&rest, &records));
+            }
             if records_offset > 0 {
                 let records = payload.slice(records_offset..);
                 return Ok(self.offer_whole(&without_writer(frame, &records), &records));

@@ -9,7 +9,8 @@ use model::{GroupId, Position, StreamId};
 use table::Row;
 
 use crate::event::ReadBatch;
-use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
+use crate::format::batch::BatchPayload;
+use crate::format::frame::{FLAG_WRITER, FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{Geometry, Lsn};
 use crate::read::frame_iter::{FrameIter, FrameStep};
 use crate::stream::index::IndexEntry;
@@ -61,8 +62,8 @@ pub(crate) fn select_row_frames(
 }
 
 /// Converts the result of a read with `split_by_age`, from sequence number `from` up to `end`, into frames for another
-/// log. Each frame is a header and its payload runs. An indivisible frame stays as it is, so the first frame may start
-/// before `from`.
+/// log. Each frame is a header and its payload runs. A Kafka batch stays as it is, so the first frame may start before
+/// `from`.
 ///
 /// Returns `None` if a batch cannot be converted, so that its records are not mistaken for a gap.
 pub(crate) fn batches_to_frames<'a>(
@@ -89,6 +90,42 @@ pub(crate) fn batches_to_frames<'a>(
     }
     frames.extend(gap_frames(group, stream, next, end).map(without_payload));
     Some(frames)
+}
+
+/// Returns the rest of a frame of S2 records from `seq_num` on. Copies join many appends into one frame, so erasure
+/// cannot wait until all of it is trimmed.
+///
+/// Returns `None` if the frame must stay as it is: `seq_num` is not within it, or it has no S2 records. The payload
+/// must have been verified, because the result has a new checksum.
+pub(crate) fn without_records_below(
+    frame: &FrameHeader,
+    payload: &Bytes,
+    seq_num: u64,
+) -> Option<(FrameHeader, Bytes)> {
+    let is_within = frame.first_seq_num < seq_num && seq_num < frame.end_seq_num();
+    if !is_within || payload.is_empty() || frame.is_kafka() {
+        return None;
+    }
+    let mut rest = FrameHeader {
+        flags: frame.flags & !FLAG_WRITER,
+        first_seq_num: seq_num,
+        numbers_count: u32::try_from(frame.end_seq_num() - seq_num).ok()?,
+        ..*frame
+    };
+    let mut offset = BatchPayload::parse(frame, payload).ok()?.records_offset;
+    for record in StoredRecords::new(&payload[offset..]) {
+        let record = record.ok()?;
+        rest.first_timestamp = record.position.timestamp;
+        if record.position.seq_num >= seq_num {
+            break;
+        }
+        offset += record.stored_bytes;
+        rest.metered_bytes = rest.metered_bytes.saturating_sub(u32::try_from(record.metered_bytes).ok()?);
+    }
+    let records = payload.slice(offset..);
+    rest.payload_bytes = u32::try_from(records.len()).ok()?;
+    rest.payload_crc = crc32c::crc32c(&records);
+    Some((rest, records))
 }
 
 /// Returns the part of a gap that lies between two sequence numbers, or `None` if there is none.
@@ -165,6 +202,24 @@ fn batch_to_frame(group: GroupId, stream: StreamId, batch: &ReadBatch) -> Option
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::read::test_frames::{kafka, plain, sparse, timestamp_of};
+
+    #[test]
+    fn the_rest_of_a_frame_equals_a_frame_that_never_had_the_earlier_records() {
+        let (header, payload) = plain(3..9, 20);
+        assert_eq!(without_records_below(&header, &payload, 5), Some(plain(5..9, 20)));
+        assert_eq!([3, 9].map(|seq_num| without_records_below(&header, &payload, seq_num)), [None, None]);
+    }
+
+    #[test]
+    fn a_sparse_frame_is_cut_between_its_records_and_a_kafka_batch_never() {
+        let (header, payload) = sparse(0..10, &[2, 7, 9], 20);
+        let (rest, records) = without_records_below(&header, &payload, 4).expect("the frame has earlier records");
+        assert_eq!((rest.first_seq_num..rest.end_seq_num(), rest.first_timestamp), (4..10, timestamp_of(7)));
+        assert_eq!(records, sparse(4..10, &[7, 9], 20).1);
+        let (header, payload) = kafka(0..10, 20, model::kafka::Compression::None);
+        assert_eq!(without_records_below(&header, &payload, 4), None);
+    }
 
     #[test]
     fn a_large_gap_is_split_into_several_frames() {

@@ -4,7 +4,11 @@
 //! most of the deadline, so that one rewrite serves all deletions of that period. The rest is the margin in which the
 //! work is done. See docs/contributors/design/log-space.md#erasure.
 
+use std::collections::BTreeMap;
+
 use model::{Feature, FeatureLevel};
+
+use crate::log::SegmentNo;
 
 /// The erasure deadline of a shard. All times are in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +23,23 @@ pub(crate) struct ErasureState {
     pub(crate) deletions_total: u64,
     /// True until a checkpoint begins that stores the first marks, or frees a due segment.
     pub(crate) needs_checkpoint: bool,
+    /// The due segments that are kept only for records without an intact copy, and since when.
+    held_since_us: BTreeMap<SegmentNo, u64>,
+}
+
+impl ErasureState {
+    /// Records the segments that are `held` now. Returns those that have been held for `wait_us` without a break.
+    pub(crate) fn overdue(
+        &mut self,
+        held: impl Iterator<Item = SegmentNo>,
+        now_us: u64,
+        wait_us: u64,
+    ) -> Vec<SegmentNo> {
+        let with_time = |segment| (segment, self.held_since_us.get(&segment).copied().unwrap_or(now_us));
+        self.held_since_us = held.map(with_time).collect();
+        let overdue = self.held_since_us.iter().filter(|(_, since_us)| now_us - **since_us >= wait_us);
+        overdue.map(|(segment, _)| *segment).collect()
+    }
 }
 
 impl ErasureDeadline {
@@ -66,6 +87,12 @@ impl ErasureDeadline {
     /// Returns the interval at which a shard looks for due segments and continues their erasure, in microseconds.
     pub(crate) fn poll_us(self) -> u64 {
         u64::from(self.step_s().min(POLL_S_MAX)) * 1_000_000
+    }
+
+    /// Returns the time for which a due segment is kept because its corrupt records may turn out to be readable, in
+    /// microseconds. It ends before the delay raises an alert.
+    pub(crate) fn corruption_wait_us(self) -> u64 {
+        u64::from((self.margin_s() / 4).min(DAY_S / 4)) * 1_000_000
     }
 
     fn step_s(self) -> u32 {

@@ -227,6 +227,10 @@ impl Repairs {
     /// Adds a range, unless it is listed.
     pub(crate) fn list(&mut self, step: &Step<'_>, found: RecordLocation) {
         if let Some(at) = self.ranges.iter().position(|it| it.location.records.overlaps(&found.records)) {
+            if found.segment_in(step.log).is_some() && self.ranges[at].location.segment_in(step.log).is_none() {
+                // Erasure relocates a hole with its row.
+                self.ranges[at].location.local = self.ranges[at].location.local.and(found.local);
+            }
             // Reads still use an evicted segment until it is recycled.
             let is_evicted = found.local.is_some() && found.segment_in(step.log).is_none();
             if self.ranges[at].state != RepairState::Repaired || is_evicted {

@@ -161,6 +161,11 @@ impl RestoreNode {
         &self.disk
     }
 
+    #[cfg(any(test, feature = "mutations"))]
+    pub(crate) const fn disk_mut(&mut self) -> &mut Disk {
+        &mut self.disk
+    }
+
     #[cfg(test)]
     pub(crate) const fn uploaded_bytes(&self) -> u64 {
         self.bucket.counts.uploaded_bytes

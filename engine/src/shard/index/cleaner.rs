@@ -14,15 +14,18 @@
 //! ```
 
 mod destination;
+mod erasure;
 mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use model::planted_bugs::planted;
-use model::{Feature, GroupId, Position};
+use model::{Feature, GroupId};
 use table::{FileOffset, Key, Row};
 
+use self::erasure::{intact_ranges, replace_trimmed_records};
 use crate::event::{Effect, Now, ReadFailure};
 use crate::format::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
@@ -157,12 +160,16 @@ pub(crate) struct Cleaner {
     newest_corrupt: Option<SegmentNo>,
     /// Segments whose erasure is due. They are cleaned however much of them is live, as far as free space allows.
     due: BTreeSet<SegmentNo>,
+    /// The due segments whose corrupt records are replaced with `LOST` frames, because erasure can wait no longer.
+    overdue: BTreeSet<SegmentNo>,
     /// The due segments that the next choice of victims may include.
     affordable: BTreeSet<SegmentNo>,
     /// The rate at which they are cleaned in time.
     due_bytes_per_s: u64,
     /// A row and its frames, as fetched from another replica.
     fetched: Option<(Row, Vec<(FrameHeader, Bytes)>)>,
+    /// The intact records of the row that is being fetched. `None` if the device has failed to read it.
+    intact: Option<Vec<Range<u64>>>,
     packing: Packing,
 }
 
@@ -433,6 +440,8 @@ impl Indexer {
                 self.cleaner.queue.pop();
                 continue;
             }
+            // A frame that is cut at the trim point becomes a gap and a shorter frame.
+            let bytes = bytes + FRAME_HEADER_BYTES;
             if bytes > step.log.writer().frames_bytes_max() || row.span_bytes > SPAN_BYTES_MAX {
                 self.skip_unmovable_row(step.cx, &row);
                 continue;
@@ -448,7 +457,7 @@ impl Indexer {
                 return None;
             }
             if let Some((_, frames)) = self.cleaner.fetched.take_if(|(fetched_row, _)| *fetched_row == row) {
-                if frames.is_empty() {
+                if !self.cleaner.may_replace(&row, &frames) {
                     self.skip_unmovable_row(step.cx, &row);
                 } else {
                     self.cleaner.queue.pop();
@@ -466,14 +475,18 @@ impl Indexer {
                 self.read_for_cleaner(step, &row);
                 return None;
             };
-            match read_row_frames(&row, base, buffer, step.log.geometry(), &mut frames_budget) {
+            let frames = read_row_frames(&row, base, buffer.clone(), step.log.geometry(), &mut frames_budget);
+            match frames.filter(|frames| !frames.iter().any(|(header, _)| header.is_lost())) {
                 Some(frames) => {
                     self.cleaner.queue.pop();
                     bytes_budget = bytes_budget.saturating_sub(bytes);
                     self.move_row(step, row, frames);
                 }
-                // The segment has been reused, or is corrupt.
-                None => return Some(self.await_fetched_row(row)),
+                // The segment has been reused or is corrupt, or a copy of missing records may have appeared.
+                None => {
+                    let intact = intact_ranges(&row, base, buffer, step.log.geometry());
+                    return Some(self.await_fetched_row(row, Some(intact)));
+                }
             }
         }
         self.cleaner.queue = Vec::new();
@@ -482,7 +495,8 @@ impl Indexer {
     }
 
     /// Pauses the cleaner until another replica has supplied the frames of `row`, and returns that row.
-    fn await_fetched_row(&mut self, row: Row) -> Row {
+    fn await_fetched_row(&mut self, row: Row, intact: Option<Vec<Range<u64>>>) -> Row {
+        self.cleaner.intact = intact;
         self.cleaner.is_reading = true;
         self.cleaner.buffer = None;
         row
@@ -543,7 +557,7 @@ impl Indexer {
     fn move_row(&mut self, step: &mut Step<'_>, row: Row, mut frames: Vec<(FrameHeader, Bytes)>) {
         let Step { cx, log, groups, .. } = step;
         if planted!(cx.feature_level.enables(Feature::LocalErasure), CleanerCopiesTrimmedFrames => false) {
-            replace_trimmed_frames(&mut frames, self.retained_from(groups, &row).unwrap_or(0));
+            replace_trimmed_records(&mut frames, self.retained_from(groups, &row).unwrap_or(0));
         }
         let mut start = None;
         let mut end = 0;
@@ -612,7 +626,7 @@ impl Indexer {
             Err(ReadFailure::Transient(_)) => self.cleaner.retry_at_us = Some(now.mono_us + RETRY_US),
             Err(ReadFailure::Device(_)) => {
                 if let Some(row) = self.cleaner.queue.last().copied() {
-                    return Some(self.await_fetched_row(row));
+                    return Some(self.await_fetched_row(row, None));
                 }
             }
         }
@@ -641,27 +655,6 @@ impl Indexer {
         let pause_us = if log.is_space_low() { 0 } else { due_pause_us }.clamp(LOW_SPACE_PAUSE_US, PAUSE_US);
         (self.cleaner.sealed_us + pause_us).max(self.cleaner.credit.1 + LOW_SPACE_PAUSE_US)
     }
-
-    /// Makes the cleaner empty the segments whose erasure is due, well within `margin_s` seconds.
-    pub(crate) fn relocate_for_erasure(&mut self, log: &Log, due: BTreeSet<SegmentNo>, margin_s: u32) {
-        let due_bytes = due.len() as u64 * log.geometry().segment_bytes;
-        let time_s = u64::from(margin_s / ERASURE_SPEEDUP).max(1);
-        let bytes_per_s = (due_bytes / time_s).clamp(self.cleaner.due_bytes_per_s, LOW_SPACE_BYTES_PER_S);
-        self.cleaner.due_bytes_per_s = if due.is_empty() { 0 } else { bytes_per_s };
-        self.cleaner.due = due;
-    }
-}
-
-/// Replaces the leading frames of a row that end before `retained_from` with a gap, so that their records are erased.
-/// The row must keep its key, or it would not supersede the original.
-fn replace_trimmed_frames(frames: &mut Vec<(FrameHeader, Bytes)>, retained_from: u64) {
-    let trimmed_count = frames.partition_point(|(header, _)| header.end_seq_num() <= retained_from);
-    let Some(((first, _), (last, _))) = frames.first().zip(frames[..trimmed_count].last()) else { return };
-    let start = Position { seq_num: first.first_seq_num, timestamp: first.first_timestamp };
-    let end = Position { seq_num: last.end_seq_num(), timestamp: last.last_timestamp };
-    let gap = FrameHeader { arrived_s: last.arrived_s, ..FrameHeader::new(FrameKind::Moved, first.group) };
-    let gap = gap.gap(first.stream, start, end);
-    frames.splice(..trimmed_count, [(gap, Bytes::new())]);
 }
 
 /// Returns true if a closed segment holds an entry that is durable here but not yet committed. Neither that segment
@@ -713,8 +706,6 @@ const FRAMES_SCANNED_MAX: u32 = 2048;
 /// MiB/s. `LOW_SPACE_BYTES_PER_S` applies when space is low.
 const BYTES_PER_S: u64 = 2 << 20;
 const LOW_SPACE_BYTES_PER_S: u64 = 64 << 20;
-/// The due segments are cleaned at a rate that finishes them in the erasure margin divided by this.
-const ERASURE_SPEEDUP: u32 = 16;
 /// The rate limiter's maximum balance. `CREDIT_BYTES_MIN` is the balance needed to start a row.
 const CREDIT_BYTES_MAX: i64 = 256 << 10;
 const CREDIT_BYTES_MIN: i64 = 8 << 10;

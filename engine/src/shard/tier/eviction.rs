@@ -136,6 +136,18 @@ impl Tier {
         self.eviction.evict(step, segment)
     }
 
+    /// Returns true if eviction passes over a segment because of corrupt records.
+    pub(crate) fn keeps_as_corrupt(&self, segment: SegmentNo) -> bool {
+        self.eviction.corrupt.contains(&segment)
+    }
+
+    /// Like [`Self::evict_if_uploaded`], for a segment whose corrupt records may be given up.
+    pub(crate) fn evict_despite_corruption(&mut self, step: &mut Step<'_>, segment: SegmentNo) {
+        if self.has_uploaded(segment) {
+            self.eviction.evict(step, segment);
+        }
+    }
+
     /// Returns true if all groups have uploaded their records in a segment.
     pub(crate) fn has_uploaded(&self, segment: SegmentNo) -> bool {
         !self.eviction.may_be_pending(segment)

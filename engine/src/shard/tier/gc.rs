@@ -50,6 +50,9 @@ pub(super) struct GarbageCollector {
     round_due_since_us: Option<u64>,
     /// The time since which erasure has been behind as of the last round, or else the end of that round.
     behind_since_us: Option<u64>,
+    /// The highest [`PurgeSchedule::inherited_delay_s`] in the current round, and in the last one.
+    round_inherited_delay_s: u32,
+    inherited_delay_s: u32,
 }
 
 /// Unlisted objects that await deletion.
@@ -110,6 +113,11 @@ impl GarbageCollector {
         self.round_due_since_us = Some(self.round_due_since_us.map_or(since_us, |other_us| other_us.min(since_us)));
     }
 
+    fn note_schedule(&mut self, purge: &PurgeSchedule) {
+        self.note_unfinished(purge.due_since_us());
+        self.round_inherited_delay_s = self.round_inherited_delay_s.max(purge.inherited_delay_s());
+    }
+
     /// Like [`Self::note_unfinished`], for work that may have failed in earlier rounds too.
     fn note_failure(&mut self) {
         self.behind_since_us.into_iter().for_each(|since_us| self.note_unfinished(since_us));
@@ -167,6 +175,7 @@ impl Tier {
                 let dropped_us = led.map(|dropped| dropped.since_us).min();
                 garbage.note_unfinished(dropped_us.unwrap_or(step.now.mono_us));
                 garbage.behind_since_us = garbage.round_due_since_us.take();
+                garbage.inherited_delay_s = std::mem::take(&mut garbage.round_inherited_delay_s);
                 garbage.at_us = step.now.mono_us + ROUND_US;
                 return None;
             };
@@ -185,7 +194,7 @@ impl Tier {
             };
             self.garbage.next = Some((group.id, position + 1));
             let live_ref = self.per_group[slot].live_refs.get(&chunk.id).copied();
-            live_ref.into_iter().for_each(|live_ref| self.garbage.note_unfinished(live_ref.purge.due_since_us()));
+            live_ref.into_iter().for_each(|live_ref| self.garbage.note_schedule(&live_ref.purge));
             let phase = match live_ref
                 .filter(|live_ref| needed_from(step.groups, indexer, slot, live_ref.stream, live_ref.end).is_some())
             {
@@ -228,7 +237,9 @@ impl Tier {
             return 0;
         }
         let since_us = *self.garbage.behind_since_us.get_or_insert(step.now.mono_us);
-        step.now.mono_us.saturating_sub(since_us + USUAL_DELAY_US) / 1_000_000
+        let since_us = since_us.min(self.journal_erasure.due_since_us().unwrap_or(u64::MAX));
+        let delay_s = step.now.mono_us.saturating_sub(since_us + USUAL_DELAY_US) / 1_000_000;
+        delay_s.max(self.garbage.inherited_delay_s.into())
     }
 
     /// Takes the check in progress. Returns `None` if this node no longer leads the group in the same term.
@@ -374,6 +385,7 @@ impl Tier {
         let has_all =
             leader_state.as_ref().is_some_and(|leader_state| leader_state.start_index <= applied.tiered.up_to);
         if !has_all && group.has_records_to_upload() {
+            self.per_group[slot].may_have_orphans |= orphans.iter().any(|id| !listed.contains(*id));
             return None;
         }
         self.check_listing(step.groups, slot, term, orphans, Vec::new())

@@ -15,10 +15,19 @@ use crate::shard::tier::Tier;
 pub(super) struct JournalErasure {
     /// The time of the next step. `None` before the first call, and on shards that have no journal.
     pub(super) at_us: Option<u64>,
+    /// The time since which the current round has been due.
+    due_since_us: Option<u64>,
     /// The last segment that the round in progress removes.
     last_segment: Option<SegmentNo>,
     /// The result of [`changes_total`] when the last round started. An unchanged journal needs no further round.
     changes_total: Option<u64>,
+}
+
+impl JournalErasure {
+    /// Returns the time since which a round has been due. It may be in the future.
+    pub(super) fn due_since_us(&self) -> Option<u64> {
+        self.due_since_us.or(self.at_us)
+    }
 }
 
 impl Tier {
@@ -46,6 +55,7 @@ impl Tier {
     /// Sets the time of the next round, or of the next step of the one in progress.
     pub(crate) fn schedule_journal_erasure(&mut self, now: Now, is_done: bool) {
         let erasure = &mut self.journal_erasure;
+        erasure.due_since_us = erasure.due_since_us().filter(|_| !is_done);
         erasure.at_us = Some(now.mono_us + if is_done { PERIOD_US } else { POLL_US });
         erasure.last_segment = erasure.last_segment.filter(|_| !is_done);
     }

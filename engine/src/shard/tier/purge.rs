@@ -32,6 +32,19 @@ pub(super) struct PurgeSchedule {
     pub(super) mark: Option<PurgeMark>,
     /// The time since which the chunk has been waiting for a check or a rewrite to succeed.
     due_since_us: u64,
+    history: CheckHistory,
+}
+
+/// The results of a leader's checks of one chunk. They show whether it knows since when the rewrite has been due.
+#[derive(Debug, Clone, Copy)]
+enum CheckHistory {
+    Unchecked,
+    /// The first check has ordered a rewrite.
+    DueAtFirst,
+    /// That rewrite has failed. Earlier leaders may have failed for this many seconds.
+    StillDue(u32),
+    /// A check has found nothing due.
+    Known,
 }
 
 impl ChunkUsage {
@@ -61,7 +74,7 @@ impl PurgeSchedule {
     pub(super) fn new(now: Now, deadline: ErasureDeadline) -> Self {
         let interval_us = micros(FIRST_CHECK_S.min(deadline.period_s()));
         let check_at_us = now.mono_us + interval_us;
-        Self { check_at_us, interval_us, mark: None, due_since_us: check_at_us }
+        Self { check_at_us, interval_us, mark: None, due_since_us: check_at_us, history: CheckHistory::Unchecked }
     }
 
     pub(super) const fn is_due(&self, now: Now) -> bool {
@@ -73,6 +86,12 @@ impl PurgeSchedule {
         self.due_since_us
     }
 
+    /// Returns the time by which the rewrite may be late although this leader has not tried for that long, in seconds.
+    /// Restarts and elections would otherwise hide a rewrite that keeps failing.
+    pub(super) const fn inherited_delay_s(&self) -> u32 {
+        if let CheckHistory::StillDue(delay_s) = self.history { delay_s } else { 0 }
+    }
+
     /// Records the result of a check and schedules the next one. Returns true if the chunk must be rewritten now.
     pub(super) fn decide_rewrite(
         &mut self,
@@ -82,7 +101,7 @@ impl PurgeSchedule {
         usage: &ChunkUsage,
     ) -> bool {
         self.interval_us = (2 * self.interval_us).min(micros(DAY_S.min(deadline.period_s())));
-        // A partly trimmed batch survives a rewrite, and must not cause another one.
+        // A partly trimmed Kafka batch survives a rewrite, and must not cause another one.
         let is_changed = |mark: &PurgeMark| mark.live_records == 0 || usage.live_records < mark.live_records;
         let is_mostly_dead = 2 * usage.live_bytes < chunk.frames_bytes.into();
         let wait_s = self.mark.filter(|mark| usage.is_partly_deleted() && is_changed(mark)).map(|mark| {
@@ -96,6 +115,16 @@ impl PurgeSchedule {
         if !is_due {
             self.due_since_us = self.check_at_us;
         }
+        let age_s = self.mark.map_or(0, |mark| now_s(now).saturating_sub(mark.at_s));
+        self.history = match self.history {
+            CheckHistory::Unchecked if is_due => CheckHistory::DueAtFirst,
+            CheckHistory::DueAtFirst | CheckHistory::StillDue(_) if is_due => {
+                CheckHistory::StillDue(age_s.saturating_sub(deadline.period_s()))
+            }
+            CheckHistory::Unchecked | CheckHistory::DueAtFirst | CheckHistory::StillDue(_) | CheckHistory::Known => {
+                CheckHistory::Known
+            }
+        };
         is_due
     }
 }
@@ -107,3 +136,26 @@ fn micros(seconds: u32) -> u64 {
 const FIRST_CHECK_S: u32 = 600;
 /// The longest wait before a failed rewrite is repeated.
 const RETRY_S: u32 = 3600;
+
+#[cfg(test)]
+mod tests {
+    use tiering::ChunkId;
+
+    use super::*;
+
+    #[test]
+    fn a_new_leader_reports_the_age_of_a_rewrite_that_fails_again() {
+        let deadline = ErasureDeadline::from_days(3);
+        let now = Now { mono_us: 0, wall_ms: 10 * u64::from(DAY_S) * 1000 };
+        let id = ChunkId { term: 1, number: 1 };
+        let chunk = Chunk { id, bytes: 0, frames_bytes: 100, tail_bytes: 0, arrived_s: (0, 0) };
+        let mut usage = ChunkUsage::default();
+        usage.add(&StreamRange { stream: StreamId(1), first_seq_num: 0, end_seq_num: 10, bytes: 100 }, Some(1));
+        let mark = Some(PurgeMark { at_s: 4 * DAY_S, live_records: 0 });
+        let mut schedule = PurgeSchedule { mark, ..PurgeSchedule::new(now, deadline) };
+        for delay_s in [0, 5 * DAY_S] {
+            assert!(schedule.decide_rewrite(now, deadline, &chunk, &usage));
+            assert_eq!(schedule.inherited_delay_s(), delay_s);
+        }
+    }
+}

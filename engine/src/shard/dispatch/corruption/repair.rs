@@ -160,7 +160,7 @@ impl Dispatcher {
         match purpose {
             Purpose::Relocation(row) => {
                 step.cx.stats.repaired_rows_total += u64::from(is_repaired);
-                self.indexer.on_row_salvaged(row, if is_repaired { frames } else { Vec::new() });
+                self.indexer.on_row_salvaged(row, if is_complete { frames } else { Vec::new() });
             }
             Purpose::Upload(row) => {
                 step.cx.stats.repaired_rows_total += u64::from(is_repaired);

@@ -8,10 +8,14 @@
 //!
 //! Each poll advances every due segment by one of these steps. The checkpoint also replaces the one that names the
 //! deleted streams. No part of a segment is overwritten before all of it is free.
+//!
+//! Records without an intact copy hold their segment back for some hours. Their corrupt bytes are then erased with it,
+//! and they remain a hole that a later copy can fill.
 
 use std::collections::BTreeSet;
 
-use model::Feature;
+use model::planted_bugs::planted;
+use model::{Feature, FeatureLevel};
 
 use crate::log::SegmentNo;
 use crate::shard::Dispatcher;
@@ -43,6 +47,15 @@ impl Dispatcher {
         }
     }
 
+    /// Makes the whole log due once if `level` ends the time in which an earlier version may have run. Its erasure has
+    /// kept the trimmed records of partly trimmed frames.
+    pub(crate) fn erase_again_at_level(&mut self, step: &mut Step<'_>, level: FeatureLevel) {
+        if level.enables(Feature::ExactErasure) && !step.cx.feature_level.enables(Feature::ExactErasure) {
+            step.log.record_deletion(now_s(step.now));
+            self.erasure.needs_checkpoint |= step.log.deleted_bytes().is_some();
+        }
+    }
+
     /// Advances the erasure of the due segments if a poll is due, and reports how late erasure is.
     pub(crate) fn poll_erasure(&mut self, step: &mut Step<'_>) {
         if self.erasure.poll_at_us.take_if(|at_us| *at_us <= step.now.mono_us).is_none() {
@@ -56,7 +69,9 @@ impl Dispatcher {
         let local_delay_s = (now_s - oldest_s).saturating_sub(deadline.period_s());
         step.cx.stats.erasure_delay_seconds = self.tier.erasure_delay_s(step).max(local_delay_s.into());
         // The disks of a halted node may hold the only copy of some records.
-        if step.cx.halt.is_some() || step.cx.is_draining {
+        let is_stopped = step.cx.halt.is_some() || step.cx.is_draining;
+        if planted!(is_stopped, FollowersSkipErasure => is_stopped || step.groups.iter().any(|it| it.leader_state.is_none()))
+        {
             return;
         }
         let due: BTreeSet<_> = step.log.deleted_bytes().into_iter().flat_map(DeletedBytes::due).collect();
@@ -85,10 +100,27 @@ impl Dispatcher {
             // A scan finds the segments whose rows have all died, and the oldest record that remains.
             self.indexer.request_urgent_scan();
         }
+        planted!(self.release_corrupt_segments(step, &in_use, deadline), CorruptionStopsErasure => ());
         if step.cx.config.has_tier {
             in_use.into_iter().take(EVICTIONS_MAX).for_each(|segment| self.tier.evict_if_uploaded(step, segment));
         } else {
             self.indexer.relocate_for_erasure(step.log, in_use, deadline.margin_s());
+        }
+    }
+
+    /// Gives up the corrupt bytes that have held due segments back for long enough.
+    fn release_corrupt_segments(&mut self, step: &mut Step<'_>, due: &BTreeSet<SegmentNo>, deadline: ErasureDeadline) {
+        let has_tier = step.cx.config.has_tier;
+        let held = due.iter().copied().filter(|segment| match has_tier {
+            true => self.tier.keeps_as_corrupt(*segment) && self.repairs.may_give_up(*segment),
+            false => self.indexer.is_stuck(*segment),
+        });
+        for segment in self.erasure.overdue(held, step.now.mono_us, deadline.corruption_wait_us()) {
+            if has_tier {
+                self.tier.evict_despite_corruption(step, segment);
+            } else {
+                self.indexer.retry_for_erasure(segment, step.cx.feature_level.enables(Feature::ExactErasure));
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use crate::log::SegmentNo;
 use crate::shard::index::Indexer;
 
 impl Indexer {
-    /// Receives the frames that replace the next row. If there are none, the row and its segment stay where they are.
+    /// Receives the frames that replace the next row. If they are incomplete, the row usually stays where it is.
     pub(crate) fn on_row_salvaged(&mut self, row: Row, frames: Vec<(FrameHeader, Bytes)>) {
         self.cleaner.is_reading = false;
         self.cleaner.fetched = Some((row, frames));
