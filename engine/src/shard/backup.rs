@@ -9,6 +9,7 @@
 mod ancestry;
 mod copy;
 mod cut;
+mod holes;
 mod index;
 mod log_writer;
 mod objects;

@@ -115,7 +115,9 @@ async fn take(args: &BackupArgs, to: &str) -> anyhow::Result<()> {
     location.commit(&name, &manifest).await?;
     if !manifest.holes.is_empty() {
         let holes = manifest.describe_holes();
-        let error = format!("backup {name} has everything except these records, which have no intact copy:\n{holes}");
+        let error = format!(
+            "backup {name} has everything except these records, which have no intact copy or are unavailable:\n{holes}"
+        );
         let hint = "keep your earlier backups, which may have the records. A restore uses this one only if you name \
                     it. See docs/guides/restore.md#repair-corrupt-records";
         return Err(CommandError::new(error).hint(hint).into());

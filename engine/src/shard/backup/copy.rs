@@ -21,10 +21,11 @@ use crate::format::frame::FrameHeader;
 use crate::format::peer::{RecordRange, SnapshotCursor};
 use crate::read::raw_frames::lost_frames;
 use crate::shard::backup::cut::{CutRange, CutStream, GroupCut, is_live, take_cut};
+use crate::shard::backup::holes::find_hole;
 use crate::shard::backup::index::{Index, StoredRange, covered_bytes, encode_index};
 use crate::shard::backup::objects::{BackupChunk, BackupGroup, build_chunk, chunk_id};
 use crate::shard::backup::reuse::{ParentBackup, keep_continued, keep_needed_chunks};
-use crate::shard::backup::source::{ATTEMPTS_MAX, BackupError, BackupIo, Page, WantedRanges, fetch_hole, for_each};
+use crate::shard::backup::source::{ATTEMPTS_MAX, BackupError, BackupIo, Page, WantedRanges, for_each};
 use crate::shard::recovery::restore::RowEncoder;
 use crate::shard::repair::merged;
 use crate::stream::lost::LostRange;
@@ -41,19 +42,24 @@ pub struct Backup {
     pub bytes: u64,
     /// The metadata group and all data groups, in order.
     pub groups: Vec<BackupGroup>,
-    /// The records that the backup lacks, in the order of their streams.
+    /// The records that the backup lacks, group by group.
     pub holes: Vec<BackupHole>,
 }
 
-/// Consecutive records of which the server had no intact copy. A restored stream has a gap in their place.
+/// Consecutive records that the server could not read. A restored stream has a gap in their place.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupHole {
     /// The name of the basin.
     pub basin: String,
     /// The name of the stream.
     pub stream: String,
-    /// The sequence numbers of the records.
+    /// The sequence numbers of the records, or [`Self::WHOLE_STREAM`].
     pub seq_nums: Range<u64>,
+}
+
+impl BackupHole {
+    /// The range of a stream that the backup lacks entirely, because its storage class was unavailable.
+    pub const WHOLE_STREAM: Range<u64> = 0..u64::MAX;
 }
 
 /// Copies all groups, except for the records that it can reuse from `parent`. Each of `ios` serves one group at a time.
@@ -179,14 +185,21 @@ impl GroupCopy {
     }
 
     /// Follows a stream whose records were unavailable to its current row, until a row's records are all stored.
+    /// Records that the current row still has are unreadable, and become holes.
     async fn complete_stream<I: BackupIo>(&mut self, io: &mut I, stream: &mut CutStream) -> Result<(), I::Error> {
         let mut attempts = 1;
+        let mut suspected = None::<(StreamId, LostRange)>;
         while let Some(missing) = self.first_missing(stream) {
             let current = stream.fetch_current(io).await?;
             let seq_num = missing.numbers.start;
             let is_same = |range: CutRange| (range.id, range.numbers.start) == (missing.id, seq_num);
             if current.as_ref().is_some_and(|current| self.missing_ranges(current).any(is_same)) {
-                self.skip_hole(io, stream, missing).await?;
+                // Since the search, one more read has failed, and the row has shown that no trim was the cause.
+                match suspected.take().filter(|(id, hole)| (*id, hole.seq_nums.start) == (missing.id, seq_num)) {
+                    Some((id, hole)) => self.add_hole(stream, id, hole),
+                    None => suspected = Some((missing.id, find_hole(io, stream, &missing).await?)),
+                }
+                self.copy_records(io, std::iter::once(&*stream)).await?;
                 continue;
             }
             if stream.is_transactional() || current.as_ref().is_some_and(CutStream::is_transactional) {
@@ -213,42 +226,27 @@ impl GroupCopy {
         Ok(())
     }
 
-    /// Stores a gap for the first records of `missing`, which still exist but are unreadable, and copies the others.
-    async fn skip_hole<I: BackupIo>(
-        &mut self,
-        io: &mut I,
-        stream: &CutStream,
-        missing: CutRange,
-    ) -> Result<(), I::Error> {
-        let Range { start, end } = missing.numbers;
-        let hole = fetch_hole(io, stream.source, missing.source_id, start).await;
-        if let Some(hole) = hole {
-            let timestamp = hole.last_timestamp.min(stream.row.tail.timestamp);
-            let seq_nums = start..hole.end_seq_num().min(end);
-            let lost = LostRange { seq_nums: seq_nums.clone(), timestamp, arrived_s: hole.arrived_s, aborted: None };
-            lost_frames(self.group.id, missing.id, &lost, seq_nums)
-                .for_each(|gap| self.add_frame(stream, gap, Bytes::new()));
-            self.holes.entry(stream.id).or_default().push(lost);
+    /// Stores a gap in place of unreadable records. `id` is that of the stream, or of a part of its base.
+    fn add_hole(&mut self, stream: &CutStream, id: StreamId, hole: LostRange) {
+        for gap in lost_frames(self.group.id, id, &hole, hole.seq_nums.clone()) {
+            self.add_frame(stream, gap, Bytes::new());
         }
-        self.copy_records(io, std::iter::once(stream)).await?;
-        if self.stored_end(missing.id) > start {
-            return Ok(());
-        }
-        Err(BackupError::Unreadable { group: stream.source, stream: stream.row.name.to_string(), seq_num: start }
-            .into())
+        self.holes.entry(stream.id).or_default().push(hole);
     }
 
     /// Returns the holes in the streams of the final cut. Their rows list them too, if `level` allows that.
     fn mark_holes(&mut self, basins: &BTreeMap<BasinId, BasinName>, level: FeatureLevel) -> Vec<BackupHole> {
-        let mut all = Vec::new();
+        let name = |row: &Stream, seq_nums| {
+            let basin = basins.get(&row.basin).map(BasinName::to_string).unwrap_or_default();
+            BackupHole { basin, stream: row.name.to_string(), seq_nums }
+        };
+        let mut all: Vec<_> = self.cut.unresolved.iter().map(|claim| name(claim, BackupHole::WHOLE_STREAM)).collect();
         for CutStream { id, row, .. } in &mut self.cut.streams {
             let mut holes = self.holes.remove(id).unwrap_or_default();
             let first_seq_num = row.first_seq_num();
             holes.retain(|hole| hole.seq_nums.end > first_seq_num);
-            for seq_nums in merged(holes.iter().map(|hole| hole.seq_nums.clone())) {
-                let basin = basins.get(&row.basin).map(BasinName::to_string).unwrap_or_default();
-                all.push(BackupHole { basin, stream: row.name.to_string(), seq_nums });
-            }
+            let ranges = merged(holes.iter().map(|hole| hole.seq_nums.clone()));
+            all.extend(ranges.into_iter().map(|seq_nums| name(row, seq_nums)));
             for hole in holes.iter().filter(|_| level.enables(Feature::LostRecords)) {
                 row.lost.insert(hole, first_seq_num);
             }

@@ -22,8 +22,8 @@ use model::{BasinId, BasinName, FeatureLevel, GroupId, StreamId};
 use registry::RegistryView;
 
 use crate::consumers::Installations;
-use crate::event::InstallState;
-use crate::format::peer::SnapshotCursor;
+use crate::event::{BackupMessage, InstallState};
+use crate::format::peer::{SnapshotCursor, SnapshotMessage};
 use crate::shard::backup::source::{BackupError, BackupIo, Page, for_each};
 use crate::stream::state::{Lifecycle, Stream};
 use crate::stream::table::{generation_of, slot_of, stream_id};
@@ -40,6 +40,8 @@ pub(super) struct GroupCut {
     pub(super) feature_level: FeatureLevel,
     /// The streams without their bases, in the order of their slots.
     pub(super) streams: Vec<CutStream>,
+    /// The claims whose storage class was unavailable.
+    pub(super) unresolved: Vec<Stream>,
     /// The applied index at which the last page of streams was read.
     pub(super) applied_index: u64,
     /// The coordinator's report from before the rows were read.
@@ -118,7 +120,12 @@ async fn read_data_groups<I: BackupIo>(ios: &mut [I], groups: &mut [GroupCut], p
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.read_head(io, |_, _| {}).await).await?;
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.read_streams(io).await).await?;
     let claims = groups.iter().flat_map(|group| &group.streams).filter_map(|stream| stream.row.config.claimed_by());
-    let mut classes: Vec<_> = claims.collect::<BTreeSet<_>>().into_iter().map(GroupCut::new).collect();
+    let mut classes = Vec::new();
+    for group in claims.collect::<BTreeSet<_>>() {
+        let message = SnapshotMessage::FetchRows(SnapshotCursor::Start);
+        let response = ios[0].try_fetch(BackupMessage { group, message, frames: Vec::new() }).await?;
+        classes.extend(response.map(|_| GroupCut::new(group)));
+    }
     for_each(ios, &mut classes, async |io: &mut I, class: &mut GroupCut| class.read_head(io, |_, _| {}).await).await?;
     for_each(ios, &mut classes, async |io: &mut I, class: &mut GroupCut| class.read_streams(io).await).await?;
     for_each(ios, groups, async |io: &mut I, group: &mut GroupCut| group.resume_commits(io).await).await?;
@@ -142,6 +149,7 @@ async fn pause_commits<I: BackupIo>(ios: &mut [I], groups: &mut [GroupCut], paus
 }
 
 /// Replaces each claim with its stream. Every stream has a claim, but a claim may outlive or precede its stream.
+/// `classes` are the available ones.
 fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
     let key = |class: GroupId, row: &Stream| (class, row.basin, row.name.clone());
     let mut by_name = BTreeMap::new();
@@ -151,6 +159,10 @@ fn resolve_claims(groups: &mut [GroupCut], classes: Vec<GroupCut>) {
         installed.insert(id, consumers);
     }
     for group in groups {
+        let is_unresolved = |stream: &mut CutStream| {
+            stream.row.config.claimed_by().is_some_and(|class| !installed.contains_key(&class))
+        };
+        group.unresolved = group.streams.extract_if(.., is_unresolved).map(|claim| claim.row).collect();
         let consumers = &group.consumers;
         let resolve = |claim: CutStream| {
             let Some(class) = claim.row.config.claimed_by() else { return Some(claim) };
@@ -178,6 +190,7 @@ impl GroupCut {
             basins: BTreeMap::new(),
             feature_level: FeatureLevel::BASE,
             streams: Vec::new(),
+            unresolved: Vec::new(),
             applied_index: 0,
             status: None,
             is_consistent: false,

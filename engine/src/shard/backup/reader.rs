@@ -17,6 +17,7 @@ use crate::format::codec::Malformed;
 use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::keyed_rows::RowChange;
+use crate::read::raw_frames::without_records_below;
 use crate::shard::backup::cut::ranges_of;
 use crate::shard::backup::index::{Index, decode_index};
 use crate::shard::backup::objects::{BackupChunk, BackupGroup, chunk_id};
@@ -160,7 +161,7 @@ impl RecordReader {
     }
 
     /// Returns the wanted frames of the next chunk, with their payloads. Each continues the frames with the same ID.
-    /// The first one with an ID may start before the wanted records.
+    /// The first one with an ID may start before the wanted records, if it is a gap or a Kafka batch.
     ///
     /// # Errors
     ///
@@ -181,7 +182,8 @@ impl RecordReader {
                 return Err(cursor.mismatch());
             }
             cursor.next = end;
-            frames.push((frame, bytes.slice_ref(payload)));
+            let payload = bytes.slice_ref(payload);
+            frames.push(without_records_below(&frame, &payload, cursor.numbers.start).unwrap_or((frame, payload)));
         }
         Ok(frames)
     }

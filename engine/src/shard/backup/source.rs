@@ -26,6 +26,10 @@ pub trait BackupIo {
 
     /// Sends a request to the leader of its group.
     fn fetch(&mut self, request: BackupMessage) -> impl Future<Output = Result<BackupMessage, Self::Error>>;
+    /// Like [`Self::fetch`], for data without which the backup can continue. Returns `None` if the server is reachable
+    /// but remains unable to serve the request, as in an outage of its bucket.
+    fn try_fetch(&mut self, request: BackupMessage)
+    -> impl Future<Output = Result<Option<BackupMessage>, Self::Error>>;
     /// Pauses the commits of a group's transaction coordinator for up to `duration_ms`, or resumes them if that is 0.
     fn pause_commits(
         &mut self,
@@ -49,20 +53,6 @@ pub enum BackupError {
     /// The server has finalized an upgrade to a later version than that of the command.
     #[error("cannot back up the server's data: {0}")]
     UnsupportedLevel(UnsupportedLevel),
-    /// The leader cannot read records that it should have.
-    #[error(
-        "the leader of Raft group {} cannot read stream `{stream}` from sequence number {seq_num}, and cannot tell \
-         which records are affected. Check `millrace cluster status`, and run the command again",
-        .group.0
-    )]
-    Unreadable {
-        /// The stream's group.
-        group: GroupId,
-        /// The stream's name.
-        stream: String,
-        /// The first unreadable record.
-        seq_num: u64,
-    },
     /// The records of this stream were removed during every attempt to copy them.
     #[error(
         "key compaction or trims removed records of stream `{0}` during each of {ATTEMPTS_MAX} attempts to copy it. \
@@ -152,8 +142,14 @@ impl WantedRanges {
     ) -> Result<Option<Vec<(FrameHeader, Bytes)>>, I::Error> {
         let Some(&(group, _)) = self.0.keys().next() else { return Ok(None) };
         let of_group = self.0.iter().take_while(|((other, _), _)| *other == group).map(|(_, range)| *range);
-        let message = SnapshotMessage::FetchRanges(of_group.take(RANGES_MAX).collect());
-        let response = io.fetch(BackupMessage { group, message, frames: Vec::new() }).await?;
+        let ranges: Vec<_> = of_group.take(RANGES_MAX).collect();
+        let message = SnapshotMessage::FetchRanges(ranges.clone());
+        let Some(response) = io.try_fetch(BackupMessage { group, message, frames: Vec::new() }).await? else {
+            for range in ranges {
+                self.0.remove(&(group, range.stream));
+            }
+            return Ok(Some(Vec::new()));
+        };
         Ok(Some(self.accept(group, response).ok_or(BackupError::InvalidResponse)?))
     }
 
@@ -177,20 +173,6 @@ impl WantedRanges {
         }
         (!frames.is_empty() || self.0.len() < ranges_count).then_some(frames)
     }
-}
-
-/// Returns the `LOST` frame for the records from `seq_num` on of which the server finds no intact copy. Returns `None`
-/// if it can read the first one after all, or cannot tell.
-pub(super) async fn fetch_hole<I: BackupIo>(
-    io: &mut I,
-    group: GroupId,
-    stream: StreamId,
-    seq_num: u64,
-) -> Option<FrameHeader> {
-    let message = SnapshotMessage::FetchRecords(stream, seq_num);
-    let response = io.fetch(BackupMessage { group, message, frames: Vec::new() }).await.ok()?;
-    let frame = FrameHeader::decode(response.frames.first()?).ok()?;
-    (frame.is_lost() && frame.first_seq_num == seq_num && frame.numbers_count > 0).then_some(frame)
 }
 
 /// Calls `work` for every item. Each of `ios` works on one item at a time.

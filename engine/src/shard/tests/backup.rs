@@ -3,6 +3,7 @@
 mod cut;
 mod incremental;
 mod tiered;
+mod unreadable;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -70,12 +71,20 @@ impl<F: FnMut(&mut Rig, &SnapshotMessage)> BackupIo for Source<'_, F> {
     type Error = BackupError;
 
     async fn fetch(&mut self, request: BackupMessage) -> Result<BackupMessage, BackupError> {
+        Ok(self.try_fetch(request).await?.expect("rows are available"))
+    }
+
+    async fn try_fetch(&mut self, request: BackupMessage) -> Result<Option<BackupMessage>, BackupError> {
+        if request.group.is_class_group() && self.rig.shard.groups.slot(request.group).is_none() {
+            return Ok(None);
+        }
         (self.interfere)(self.rig, &request.message);
         let token = self.rig.send(Op::Backup(Box::new(request)));
         loop {
             self.rig.settle();
             match self.rig.replies.remove(&token) {
-                Some(Reply::Backup(response)) => return Ok(BackupMessage::decode(&response.encode().into())?),
+                Some(Reply::Backup(response)) => return Ok(Some(BackupMessage::decode(&response.encode().into())?)),
+                Some(Reply::Failed(Failure::Unavailable(_))) => return Ok(None),
                 Some(other) => panic!("{other:?}"),
                 None => self.rig.advance_time(1),
             }
@@ -247,6 +256,10 @@ impl<I: BackupIo> BackupIo for Stalled<I> {
 
     async fn fetch(&mut self, request: BackupMessage) -> Result<BackupMessage, I::Error> {
         self.0.fetch(request).await
+    }
+
+    async fn try_fetch(&mut self, request: BackupMessage) -> Result<Option<BackupMessage>, I::Error> {
+        self.0.try_fetch(request).await
     }
 
     async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> Result<CommitStatus, I::Error> {

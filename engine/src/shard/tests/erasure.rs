@@ -1,12 +1,14 @@
 //! Tests of the erasure deadline, on the local disk and in the tier.
 
 use model::config::RetentionPolicy;
-use model::{FeatureLevel, Halt, StreamConfig};
+use model::{Failure, FeatureLevel, Halt, StreamConfig};
 use tiering::{ChunkId, Compression};
 
+use super::backup::back_up_while;
+use super::read_repair::{BODY, corrupt_body};
 use super::replication::Pair;
 use super::tier::tiered;
-use crate::event::{Append, Event, Op, Reply, StreamSpec};
+use crate::event::{Append, Event, Op, ReadStart, Reply, StreamSpec};
 use crate::shard::test_harness::{MemoryDisk, Rig, append_op, batch, command, config, target};
 use crate::shard::{ErasureDeadline, ShardConfig};
 
@@ -119,10 +121,79 @@ fn one_deletion_causes_one_erasure() {
 fn the_cleaner_does_not_relocate_the_trimmed_batches_of_a_row() {
     let (mut rig, _) = rig_with_secret(config());
     append(&mut rig, NAME, b"live");
-    rig.request(Op::Append(append_op(NAME, command("trim", &1_u64.to_be_bytes()))));
+    trim(&mut rig, 1);
     pass_days(&mut rig, 28);
     assert!(!disk_has(&rig.disk, SECRET));
     assert_eq!(restart(rig).read_all(NAME, 0)[0].1, b"live");
+}
+
+fn trim(rig: &mut Rig, up_to: u64) {
+    rig.request(Op::Append(append_op(NAME, command("trim", &up_to.to_be_bytes()))));
+}
+
+#[test]
+fn a_trimmed_append_is_erased_although_a_backup_has_joined_it_with_a_live_one() {
+    for config in [config(), tiered()] {
+        let mut original = Rig::new();
+        append(&mut original, NAME, SECRET);
+        append(&mut original, NAME, b"live");
+        let restored = back_up_while(&mut original, |_, _| {}).expect("the server is idle").restore();
+        let mut rig = Rig::recover_with(config, restored.disk).expect("the log is intact").0;
+        rig.packing.compression = Compression::None;
+        rig.advance_time(20_000);
+        trim(&mut rig, 1);
+        pass_days(&mut rig, 28);
+        assert!(!disk_has(&rig.disk, SECRET) && !tier_has(&rig.disk, SECRET), "{}", rig.shard.debug_state());
+        assert_eq!(restart(rig).read_all(NAME, 0)[0].1, b"live");
+    }
+}
+
+/// Returns a server with a deleted stream, whose segment also has the only copy of a corrupt record of `s`.
+fn rig_with_a_hole(config: ShardConfig) -> Rig {
+    let config = ShardConfig { cache_bytes_max: 0, erasure_deadline: Some(ErasureDeadline::from_days(3)), ..config };
+    let (mut rig, _) = rig_with_secret(config);
+    rig.is_tier_down = true;
+    for body in [b"before", BODY, b"after"] {
+        append(&mut rig, "s", body);
+    }
+    delete(&mut rig);
+    corrupt_body(&mut rig);
+    rig.is_tier_down = false;
+    rig
+}
+
+#[test]
+fn a_record_without_a_copy_stays_a_hole_and_does_not_stop_erasure() {
+    for config in [config(), tiered()] {
+        let mut rig = rig_with_a_hole(config);
+        pass_days(&mut rig, 3);
+        assert!(!disk_has(&rig.disk, SECRET), "{}", rig.shard.debug_state());
+        let mut rig = restart(rig);
+        assert!(matches!(rig.read("s", ReadStart::SeqNum(1)), Reply::Failed(Failure::Corrupt(_))));
+        assert_eq!(rig.read_all("s", 2)[0].1, b"after");
+        rig.advance_time(5_000);
+        assert_eq!(rig.shard.corrupt_ranges()[0].holes, std::slice::from_ref(&(1..2)));
+    }
+}
+
+#[test]
+fn before_the_finalization_a_corrupt_record_delays_erasure_until_it_is_trimmed() {
+    let mut rig = rig_with_a_hole(ShardConfig { feature_level: FeatureLevel::PREVIOUS, ..config() });
+    pass_days(&mut rig, 3);
+    assert!(disk_has(&rig.disk, SECRET) && rig.shard.stats().erasure_delay_seconds > 86_400);
+    rig.request(Op::Append(append_op("s", command("trim", &2_u64.to_be_bytes()))));
+    pass_days(&mut rig, 2);
+    assert!(!disk_has(&rig.disk, SECRET), "{}", rig.shard.debug_state());
+}
+
+#[test]
+fn the_finalization_makes_the_log_due_once_more() {
+    let (mut rig, _) = rig_with_secret(ShardConfig { feature_level: FeatureLevel::PREVIOUS, ..config() });
+    let marked_count = |rig: &Rig| rig.shard.log.deleted_bytes().map(|deleted| deleted.marked().count());
+    assert_eq!(marked_count(&rig), Some(0));
+    rig.step(Event::FeatureLevel(FeatureLevel::LATEST));
+    rig.advance_time(1000);
+    assert_eq!(marked_count(&restart(rig)), Some(1));
 }
 
 #[test]

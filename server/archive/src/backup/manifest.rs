@@ -38,7 +38,7 @@ pub(crate) struct Manifest {
     pub(crate) segment_bytes: u64,
     /// The metadata group and the data groups, in order.
     groups: Vec<GroupEntry>,
-    /// The records that the backup lacks, because they were corrupt. Such a backup is restored only by its name.
+    /// The records that the backup lacks, because they were unreadable. Such a backup is restored only by its name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) holes: Vec<HoleEntry>,
 }
@@ -55,7 +55,9 @@ pub(crate) struct HoleEntry {
 impl fmt::Display for HoleEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { basin, stream, first_seq_num, last_seq_num } = self;
-        write!(f, "{} of {}/{}", name_records(*first_seq_num..=*last_seq_num), escape(basin), escape(stream))
+        let is_whole_stream = (*first_seq_num..last_seq_num.saturating_add(1)) == BackupHole::WHOLE_STREAM;
+        let records = if is_whole_stream { "all".to_owned() } else { name_records(*first_seq_num..=*last_seq_num) };
+        write!(f, "{records} of {}/{}", escape(basin), escape(stream))
     }
 }
 

@@ -20,7 +20,7 @@ impl BackupLocation {
     ) -> anyhow::Result<Option<FoundBackup>> {
         let found = self.select(wanted, target).await?;
         if let Some(FoundBackup { name, manifest, .. }) = found.as_ref().filter(|it| !it.manifest.holes.is_empty()) {
-            warn(&format!("backup {name} has gaps in place of these corrupt records:\n{}", manifest.describe_holes()));
+            warn(&format!("backup {name} lacks these records, which were unreadable:\n{}", manifest.describe_holes()));
         }
         Ok(found)
     }

@@ -28,6 +28,8 @@ use super::parent;
 pub(super) struct Transfer<'a> {
     /// True once the server has sent a valid response, which shows that the endpoint is right.
     has_responded: Cell<bool>,
+    /// True once records or a storage class have been unavailable for [`OUTAGE_MAX`]. Others then get no such wait.
+    has_outage: Cell<bool>,
     location: &'a BackupLocation,
     folder: &'a str,
     writes: Mutex<Writes>,
@@ -51,7 +53,14 @@ struct Connection<'a> {
 impl<'a> Transfer<'a> {
     pub(super) fn new(location: &'a BackupLocation, folder: &'a str) -> Self {
         let progress = progress::bytes("backing up", None);
-        Self { has_responded: Cell::new(false), location, folder, writes: Mutex::default(), progress }
+        Self {
+            has_responded: Cell::new(false),
+            has_outage: Cell::new(false),
+            location,
+            folder,
+            writes: Mutex::default(),
+            progress,
+        }
     }
 
     /// Copies the server at `endpoint`, whose URL is `source`, and waits until the copy is durable. Unless `is_full`,
@@ -117,24 +126,29 @@ pub(super) async fn report_completion(endpoint: &Endpoint, started_ms: u64) {
 impl Connection<'_> {
     /// Returns the ID of the deployment, or `None` from a node before version 0.9.0, which does not know the request.
     async fn identify(&mut self) -> anyhow::Result<Option<NodeId>> {
-        match self.post(&BackupRequest::Identify).await {
+        match self.post(&BackupRequest::Identify, OUTAGE_MAX).await {
             Ok(response) => Ok(Some(response.json()?)),
             Err(error) if error.downcast_ref().and_then(HttpError::code) == Some(Code::Invalid) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn post(&mut self, request: &BackupRequest) -> anyhow::Result<Response> {
-        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode())).await;
+    async fn read(&mut self, request: BackupMessage, retry_time: Duration) -> anyhow::Result<BackupMessage> {
+        let response = self.post(&BackupRequest::Read(request), retry_time).await?;
+        Ok(BackupMessage::decode(&response.body).map_err(BackupError::from)?)
+    }
+
+    async fn post(&mut self, request: &BackupRequest, retry_time: Duration) -> anyhow::Result<Response> {
+        let response = self.call(&Request::post(BACKUP_PATH).body(CONTENT_TYPE, request.encode()), retry_time).await;
         let response = response.with_context(|| CommandError::new("cannot back up the server"))?;
         self.transfer.has_responded.set(true);
         self.transfer.progress.inc(response.body.len() as u64);
         Ok(response)
     }
 
-    /// Sends a request, and repeats it across elections and restarts.
-    async fn call(&mut self, request: &Request) -> Result<Response, HttpError> {
-        let mut backoff = Backoff::new(OUTAGE_MAX);
+    /// Sends a request, and repeats it for `retry_time`, across elections and restarts.
+    async fn call(&mut self, request: &Request, retry_time: Duration) -> Result<Response, HttpError> {
+        let mut backoff = Backoff::new(retry_time);
         let mut has_warned = false;
         loop {
             let error = match self.client.call(request).await {
@@ -146,7 +160,7 @@ impl Connection<'_> {
                 return Err(error);
             }
             if !std::mem::replace(&mut has_warned, true) {
-                warn(&format!("{error}; retrying for up to {} s", OUTAGE_MAX.as_secs()));
+                warn(&format!("{error}; retrying for up to {} s", retry_time.as_secs()));
             }
         }
     }
@@ -156,12 +170,23 @@ impl BackupIo for Connection<'_> {
     type Error = anyhow::Error;
 
     async fn fetch(&mut self, request: BackupMessage) -> anyhow::Result<BackupMessage> {
-        let response = self.post(&BackupRequest::Read(request)).await?;
-        Ok(BackupMessage::decode(&response.body).map_err(BackupError::from)?)
+        self.read(request, OUTAGE_MAX).await
+    }
+
+    async fn try_fetch(&mut self, request: BackupMessage) -> anyhow::Result<Option<BackupMessage>> {
+        let retry_time = if self.transfer.has_outage.get() { Duration::ZERO } else { OUTAGE_MAX };
+        match self.read(request, retry_time).await {
+            // If the whole server is unavailable, the next request for rows ends the backup.
+            Err(error) if error.downcast_ref().is_some_and(HttpError::is_transient) => {
+                self.transfer.has_outage.set(true);
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 
     async fn pause_commits(&mut self, group: GroupId, duration_ms: u32) -> anyhow::Result<CommitStatus> {
-        let response = self.post(&BackupRequest::PauseCommits { group, duration_ms }).await?;
+        let response = self.post(&BackupRequest::PauseCommits { group, duration_ms }, OUTAGE_MAX).await?;
         Ok(response.json::<CommitStatus>().map_err(|_| BackupError::InvalidResponse)?)
     }
 
@@ -190,5 +215,5 @@ impl BackupIo for Connection<'_> {
 const CONNECTIONS_COUNT: usize = 4;
 /// Objects that are written at a time. Each is in memory until its write completes.
 const WRITES_MAX: usize = 4;
-/// The time for which one request may keep failing before the backup fails.
+/// The time for which one request may keep failing before the backup fails, or continues without its records.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
