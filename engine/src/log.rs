@@ -2,6 +2,7 @@
 //! (docs/contributors/formats.md).
 
 pub mod buffer;
+pub mod chunk_check;
 pub mod extent;
 pub(crate) mod extent_walk;
 pub mod frame_directory;

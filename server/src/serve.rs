@@ -450,6 +450,7 @@ fn node_config(settings: &Settings) -> NodeConfig {
     config.pin_threads = settings.pin_threads;
     config.segment_bytes = settings.segment_bytes.0;
     config.log_bytes_max = (settings.log_bytes_max.0 > 0).then_some(settings.log_bytes_max.0);
+    config.verifies_tier = settings.tier_verify;
     config.tier_flush_us = settings.tier_flush.as_micros();
     config.scrub_interval_s = settings.scrub_interval.as_secs_u32();
     let erasure_secs = Some(settings.erasure_deadline.as_secs_u32()).filter(|secs| *secs > 0);

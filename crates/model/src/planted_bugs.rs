@@ -101,6 +101,10 @@ macro_rules! mutations {
                         | Self::OutageIgnored
                         | Self::NoDeadBand
                         | Self::FollowerSkipsRecords
+                        | Self::EvictionSkipsVerification
+                        | Self::OmittedRecordsEvicted
+                        | Self::ChunkReportNotSent
+                        | Self::FollowerGivesUpHole
                         | Self::ZombieChunkCounted
                         | Self::StaleListTrusted
                         | Self::DuplicateAfterFailover
@@ -119,6 +123,10 @@ macro_rules! mutations {
                         | Self::ChunkOmitsFrame
                         | Self::FlushSkipsRecords
                         | Self::FollowerSkipsRecords
+                        | Self::EvictionSkipsVerification
+                        | Self::OmittedRecordsEvicted
+                        | Self::ChunkReportNotSent
+                        | Self::FollowerGivesUpHole
                         | Self::PendingRecordsNotInCheckpoint
                         | Self::ErasureEvictsPending
                         | Self::MergePostponesPurge
@@ -572,6 +580,10 @@ mutations! {
     RewriteKeepsTrimmedRecords, "rewrite-keeps-trimmed-records", "engine/src/read/chunk_writer.rs", "The rewrite of a chunk keeps a frame with its trimmed records until all of them are trimmed";
     FollowersSkipErasure, "followers-skip-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A shard erases its disk only while it leads all of its groups";
     CorruptionStopsErasure, "corruption-stops-erasure", "engine/src/shard/dispatch/storage/erasure.rs", "A record without an intact copy keeps the deleted data of its segment indefinitely";
+    EvictionSkipsVerification, "eviction-skips-verification", "engine/src/shard/tier/eviction.rs", "A segment is evicted without a verification of its chunks";
+    OmittedRecordsEvicted, "omitted-records-evicted", "engine/src/shard/dispatch/corruption/verification.rs", "A replica evicts the only copy of records that an upload has left out";
+    ChunkReportNotSent, "chunk-report-not-sent", "engine/src/shard/dispatch/corruption/verification.rs", "A follower does not tell its leader of a corrupt chunk";
+    FollowerGivesUpHole, "follower-gives-up-hole", "engine/src/shard/dispatch/corruption/repair.rs", "A follower with a full log evicts the only readable copy of records that the tier lacks";
 }
 
 #[cfg(feature = "mutations")]

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use engine::event::{Effect, Event, LogReadId, ReadFailure, TierDone, TierJob, VerifiedFrames};
+use engine::log::chunk_check::verify_in_memory;
 use tiering::TierError;
 
 use crate::bucket::{Bucket, slow_down_error};
@@ -126,6 +127,8 @@ impl Disk {
             TierJob::ListStreams(group, chunk, after) => {
                 TierDone::StreamsListed(fail_if(fails, list_chunk_streams(&tier.chunks, group, &chunk, after)))
             }
+            TierJob::Verify(group, chunk) if fails => TierDone::Verified(group, chunk.id, Err(slow_down_error())),
+            TierJob::Verify(group, chunk) => verify_in_memory(&tier.chunks, group, &chunk),
             TierJob::ReadHeader(group, chunk) => TierDone::HeaderRead(fail_if(
                 fails,
                 tier.chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64),

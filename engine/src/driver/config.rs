@@ -131,6 +131,8 @@ pub struct NodeConfig {
     pub tier: Option<TierHandle>,
     /// Handle to the journals of the storage classes. Requires a tier.
     pub journals: Option<JournalHandle>,
+    /// See [`ShardConfig::verifies_tier`].
+    pub verifies_tier: bool,
     /// See [`ShardConfig::tier_flush_us`].
     pub tier_flush_us: u64,
     /// See [`ShardConfig::scrub_interval_s`].
@@ -177,6 +179,7 @@ impl NodeConfig {
             blocking_write_bytes_max: 128 << 10,
             tier: None,
             journals: None,
+            verifies_tier: true,
             tier_flush_us: 60_000_000,
             scrub_interval_s: 0,
             erasure_deadline: None,
@@ -280,6 +283,7 @@ impl NodeConfig {
             checkpoint_log_bytes: self.limits.checkpoint_log_bytes,
             scrub_interval_s: self.scrub_interval_s,
             has_tier: self.tier.is_some(),
+            verifies_tier: self.verifies_tier,
             tier_flush_us: self.tier_flush_us,
             erasure_deadline: self.erasure_deadline,
             base_catalog_bytes_min: ShardConfig::BASE_CATALOG_BYTES_MIN,

@@ -10,6 +10,7 @@
 //! 21 fetch ranges     count u16, (stream u64, from_seq_num u64, end_seq_num u64)*
 //! 22 ranges           first: stream u64, from_seq_num u64; count u16, unavailable: the same pair*
 //! 33 readers waiting  no fields; protocol 10
+//! 34 corrupt chunk    term u64, number u32; feature level 5
 //! cursor  1 start | 2 basins, after name bytes (empty: all) | 3 tokens, after id bytes (empty: all)
 //!         | 4 streams, from slot u64 | 5 chunks, index u64, position u64
 //!         | 6 keyed rows, after key bytes (empty: all)
@@ -18,6 +19,7 @@
 use bytes::Bytes;
 use model::{BasinName, StreamId, TokenId};
 use replication::Message;
+use tiering::ChunkId;
 
 use crate::format::codec::{Malformed, Reader, Writer};
 
@@ -30,6 +32,8 @@ pub enum PeerMessage {
     Snapshot(SnapshotMessage),
     /// The sender serves readers as a follower, and requests each new commit index at once for the next few seconds.
     ReadersWaiting,
+    /// The sender has found this chunk corrupt or missing, and asks the leader to repair it.
+    CorruptChunk(ChunkId),
 }
 
 /// A request or response of a snapshot transfer. A response identifies its request, because it may be delayed or
@@ -147,6 +151,7 @@ impl PeerMessage {
         match self {
             Self::Raft(message) => return message.encode(),
             Self::ReadersWaiting => drop(w.u8(READERS_WAITING)),
+            Self::CorruptChunk(chunk) => drop(w.u8(CORRUPT_CHUNK).u64(chunk.term).u32(chunk.number)),
             Self::Snapshot(SnapshotMessage::FetchRows(from)) => from.put(w.u8(FETCH_ROWS)),
             Self::Snapshot(SnapshotMessage::Rows { from, next, applied_index, pieces }) => {
                 from.put(w.u8(ROWS));
@@ -185,6 +190,10 @@ impl PeerMessage {
         let mut r = Reader::new(bytes);
         let snapshot = match r.u8()? {
             READERS_WAITING => return if r.is_empty() { Ok(Self::ReadersWaiting) } else { Err(Malformed) },
+            CORRUPT_CHUNK => {
+                let chunk = ChunkId { term: r.u64()?, number: r.u32()? };
+                return if r.is_empty() { Ok(Self::CorruptChunk(chunk)) } else { Err(Malformed) };
+            }
             FETCH_ROWS => SnapshotMessage::FetchRows(SnapshotCursor::get(&mut r)?),
             ROWS => {
                 let from = SnapshotCursor::get(&mut r)?;
@@ -223,6 +232,7 @@ const RECORDS: u8 = 19;
 const FETCH_RANGES: u8 = 21;
 const RANGES: u8 = 22;
 const READERS_WAITING: u8 = 33;
+const CORRUPT_CHUNK: u8 = 34;
 
 #[cfg(test)]
 mod tests {

@@ -296,14 +296,18 @@ impl SegmentManager {
     /// Evicts a segment whose records are in the tier, although rows still point into it. Returns false if it is still
     /// needed locally.
     pub fn evict(&mut self, segment: SegmentNo) -> bool {
-        let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
-        let Some(rows) = self.rows.get_mut(&segment).filter(|_| !is_in_use && self.live.get(&segment) == Some(&0))
-        else {
-            return false;
-        };
+        let can_evict = self.can_evict(segment);
+        let Some(rows) = self.rows.get_mut(&segment).filter(|_| can_evict) else { return false };
         self.evicted.insert(segment, std::mem::take(rows));
         self.reclassify(segment);
         true
+    }
+
+    /// Returns true if only the rows of tables keep a segment.
+    #[must_use]
+    pub fn can_evict(&self, segment: SegmentNo) -> bool {
+        let is_in_use = Some(segment) == self.current || Some(segment) == self.pinned;
+        !is_in_use && self.rows.contains_key(&segment) && self.live.get(&segment) == Some(&0)
     }
 
     /// Returns the evicted segments, each with its row count.

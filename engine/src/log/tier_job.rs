@@ -18,6 +18,7 @@ use crate::format::extent::verify_frames_from;
 use crate::format::frame::FrameHeader;
 use crate::format::lineage::{Abandonment, Rewind, TierWriter};
 use crate::format::lsn::{Geometry, Lsn, SegmentNo};
+use crate::log::chunk_check::OmittedRecords;
 use crate::log::frame_directory::FrameDirectory;
 
 /// A job for the tier.
@@ -34,6 +35,8 @@ pub enum TierJob {
     UpdateChunks(GroupId, ChunkListUpdate),
     /// List the streams that have records in a chunk, after the given stream. Returns at most a few thousand.
     ListStreams(GroupId, Chunk, Option<StreamId>),
+    /// Download a whole chunk, and verify it with [`crate::log::chunk_check::check_chunk`].
+    Verify(GroupId, Chunk),
     /// Read the header of a chunk.
     ReadHeader(GroupId, ChunkId),
     /// List the objects of a group that are so old that their uploader has either committed them to the group or never
@@ -68,6 +71,7 @@ impl TierJob {
             Self::Read(id, _) => TierDone::Read(*id, Err(error)),
             Self::Survey(job) => TierDone::Surveyed(job.id, Err(error)),
             Self::ListStreams(..) => TierDone::StreamsListed(Err(error)),
+            Self::Verify(group, chunk) => TierDone::Verified(*group, chunk.id, Err(error)),
             Self::ReadHeader(..) => TierDone::HeaderRead(Err(error)),
             Self::ListGcCandidates(_) => TierDone::GcCandidatesListed(Err(error)),
             Self::Catalog(_) => TierDone::CatalogWritten(Err(error)),
@@ -109,6 +113,8 @@ pub enum TierDone {
     Surveyed(u64, Result<Coverage, TierError>),
     /// The result of [`TierJob::ListStreams`].
     StreamsListed(Result<ChunkStreams, TierError>),
+    /// The result of [`TierJob::Verify`].
+    Verified(GroupId, ChunkId, Result<OmittedRecords, TierError>),
     /// The result of [`TierJob::ReadHeader`].
     HeaderRead(Result<Bytes, TierError>),
     /// The result of [`TierJob::ListGcCandidates`].
@@ -141,12 +147,6 @@ pub struct VerifiedFrames {
 }
 
 impl VerifiedFrames {
-    /// Returns the number of records that the frames lack, because they had no intact copy.
-    #[must_use]
-    pub fn lost_records_count(&self) -> u64 {
-        self.frames.iter().filter(|(frame, _)| frame.is_lost()).map(|(frame, _)| u64::from(frame.numbers_count)).sum()
-    }
-
     /// Verifies the frames in `bytes`. Returns `None` if any is corrupt or there are none.
     #[must_use]
     pub fn verify(bytes: &Bytes) -> Option<Self> {

@@ -73,6 +73,8 @@ pub struct ShardConfig {
     pub scrub_interval_s: u32,
     /// True if a tier is configured. Records are then uploaded, after which the log may evict their segments.
     pub has_tier: bool,
+    /// True if the chunks with the records of a segment are verified before its eviction.
+    pub verifies_tier: bool,
     /// The age in microseconds at which records are uploaded to the tier, however few there are.
     pub tier_flush_us: u64,
     /// The time within which deleted data is erased, or `None` for the default of the feature level.
@@ -127,6 +129,7 @@ impl ShardConfig {
             checkpoint_log_bytes: 1 << 20,
             scrub_interval_s: 0,
             has_tier: false,
+            verifies_tier: true,
             tier_flush_us: 5_000_000,
             erasure_deadline: None,
             base_catalog_bytes_min: 300,

@@ -3,6 +3,7 @@
 //! This file applies committed operations. Normal operation and recovery use the same code. The submodules look up
 //! streams and basins, and stage new operations in the log.
 
+pub(crate) mod arrivals;
 pub(crate) mod bases;
 mod basins;
 mod claims;
@@ -80,6 +81,7 @@ pub(crate) struct Groups {
     pending_removals: VecDeque<(GroupSlot, BasinId)>,
     /// False without a tier, in which case the groups record no upload progress.
     tracks_uploads: bool,
+    undated: arrivals::UndatedSegments,
     /// The time at which the shard started. It dates the entries that recovery has left unapplied.
     started_us: u64,
     /// The number of changes since recovery that may have deleted records, streams, basins or replicas.
@@ -302,6 +304,7 @@ impl Groups {
             tombstones: _,
             pending_removals,
             tracks_uploads: _,
+            undated: _,
             started_us: _,
             deletions_total,
             create_tokens: _,
@@ -477,7 +480,7 @@ impl Groups {
         indexing: IndexingParams,
     ) -> ApplyEffects {
         let mut change = ApplyEffects::default();
-        let Group { applied, leader_state, overwritten_to, sizes, uploads, .. } = &mut self.groups[slot];
+        let Group { applied, leader_state, overwritten_to, sizes, uploads, arrivals, .. } = &mut self.groups[slot];
         sizes.add_batch(op);
         let streams = &mut applied.streams;
         if let Some(event) =
@@ -512,6 +515,9 @@ impl Groups {
                 let is_first = before != Some(segment);
                 let arrived_s = stream.index.entries().last().and_then(IndexEntry::local_arrival_s);
                 change.retained = Some(NewIndexEntry { stream: op.stream, lsn, is_first, arrived_s });
+            }
+            if self.tracks_uploads && stream.index.entries().last().is_some_and(|last| !last.is_placeholder()) {
+                arrivals.record(segment, op.arrived_s);
             }
         }
         if let Some(to) = trimmed {

@@ -123,7 +123,7 @@ struct ListedRange {
 pub(crate) struct AttemptResult<'a> {
     pub(crate) state: RepairState,
     pub(crate) holes: &'a [Hole],
-    /// True if the attempt began after the upload of the range, and found no record that this node can add to the tier.
+    /// True if the attempt began after the upload of the range, and found no copy of a record that the tier lacks.
     pub(crate) is_tier_settled: bool,
 }
 
@@ -226,7 +226,12 @@ impl Repairs {
 
     /// Adds a range, unless it is listed.
     pub(crate) fn list(&mut self, step: &Step<'_>, found: RecordLocation) {
-        if let Some(at) = self.ranges.iter().position(|it| it.location.records.overlaps(&found.records)) {
+        // A hole in the tier can span several segments, and each is kept only for a range of its own.
+        let is_same = |listed: &ListedRange| {
+            listed.location.records.overlaps(&found.records)
+                && found.segment_in(step.log).is_none_or(|segment| listed.is_in(segment))
+        };
+        if let Some(at) = self.ranges.iter().position(is_same) {
             if found.segment_in(step.log).is_some() && self.ranges[at].location.segment_in(step.log).is_none() {
                 // Erasure relocates a hole with its row.
                 self.ranges[at].location.local = self.ranges[at].location.local.and(found.local);
@@ -367,7 +372,7 @@ impl Repairs {
     /// Returns true if a corrupt segment may be evicted for lack of space, although its ranges are not repaired.
     ///
     /// A read error may be transient, so the records that an upload has left out are read once more before that. If
-    /// the leader can then read any of them, it keeps the segment until the tier has them, even if the log stays full.
+    /// a replica can then read any of them, it keeps the segment until the tier has them, even if the log stays full.
     pub(crate) fn may_give_up(&self, segment: SegmentNo) -> bool {
         self.unrepaired().filter(|range| range.is_in(segment)).all(|range| range.is_tier_settled)
     }

@@ -136,6 +136,10 @@ pub struct ShardStats {
     pub tier_deleted_total: u64,
     /// Index rows of which an upload left out records, because it found no intact copy.
     pub tier_lost_rows_total: u64,
+    /// Chunks that were downloaded for a verification, whatever its result.
+    pub tier_verified_chunks_total: u64,
+    /// Segments that were evicted for lack of space, although their verification could not complete.
+    pub tier_unverified_evictions_total: u64,
     /// Appends whose acknowledgement was delayed because tier uploads were falling behind.
     pub tier_throttled_appends_total: u64,
     /// Reads that needed records from the tier.

@@ -482,6 +482,13 @@ impl Rig {
                 let page = ChunkStreams { streams: page.0, has_more: page.1 };
                 self.step(Event::Tier(TierDone::StreamsListed(Ok(page))));
             }
+            TierJob::Verify(..) if self.is_tier_down => {
+                let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));
+                self.step(Event::Tier(failed.expect("this job has a result")));
+            }
+            TierJob::Verify(group, chunk) => {
+                self.step(Event::Tier(crate::log::chunk_check::verify_in_memory(&self.disk.tier, group, &chunk)));
+            }
             TierJob::ReadHeader(group, chunk) => {
                 let header = self.disk.tier.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);
                 self.step(Event::Tier(TierDone::HeaderRead(header)));

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! segment closed and indexed -> upload job for each group led here -> chunks stored -> ChangeChunks entry
-//!   -> the groups with records in it have uploaded it -> evicted when space is low -> checkpoint -> recycled
+//!   -> the groups with records in it have uploaded it -> space is low -> verified, evicted -> recycled
 //! ```
 //!
 //! A [`flush`] uploads a prefix of the open segment in the same way, and the segment's upload then has only the rest.
@@ -26,6 +26,7 @@ mod merge;
 mod next_upload;
 mod purge;
 mod unsaved;
+mod verification;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -59,6 +60,7 @@ use crate::shard::tier::gc::{GarbageCollector, LiveRef};
 use crate::shard::tier::journal_erasure::JournalErasure;
 use crate::shard::tier::merge::{ChunkMerger, MergeBackoff};
 use crate::shard::tier::unsaved::Unsaved;
+use crate::shard::tier::verification::Verifier;
 use crate::stream::op::ControlOp;
 
 /// The local tier state of one group. The replicated state is in the group's `TieredState`.
@@ -94,6 +96,7 @@ pub(crate) struct Tier {
     /// The last segment up to which the tier has the entries of all groups.
     uploaded_through: SegmentNo,
     eviction: Eviction,
+    pub(crate) verifier: Verifier,
     /// The uploads in progress. A few groups upload at a time, with one job each. A job's result names only the group's
     /// ID, so a job of a removed replica stays here until it ends, and delays the uploads of that group's next replica.
     uploads: BTreeMap<GroupId, UploadState>,
@@ -173,6 +176,7 @@ impl Tier {
             per_group: groups.slots().map(|slot| (slot, GroupTier::default())).collect(),
             uploaded_through,
             eviction: Eviction::new(uploaded_through),
+            verifier: Verifier::default(),
             uploads: BTreeMap::new(),
             retry_at_us: None,
             flush_at_us: None,
@@ -205,6 +209,7 @@ impl Tier {
             // These end their job when they find the group missing.
             catalogs: _,
             merger: _,
+            verifier: _,
             // These refer to no slot.
             uploaded_through: _,
             eviction: _,
@@ -267,6 +272,7 @@ impl Tier {
             self.garbage.next_us(),
             self.catalogs.next_us(),
             self.merger.next_us(),
+            self.verifier.next_us(),
             self.journal_erasure.at_us,
             self.claim_notes.next_us(groups, is_draining),
             self.backpressure.next_us(),
@@ -362,6 +368,7 @@ impl Tier {
         self.idle_check_us = None;
         self.per_group.values_mut().for_each(|state| *state = GroupTier::default());
         self.merger.stop();
+        self.verifier.stop();
         self.journal_erasure = JournalErasure::default();
     }
 
@@ -403,6 +410,7 @@ impl Tier {
                 group.uploads.set_last_entry(current, Some(group.applied_index));
             }
             group.uploads.advance(group.applied.tiered.up_to, indexed_through);
+            group.arrivals.prune(log);
         }
         self.eviction.check(log, groups, indexed_through);
         let slowest = groups.iter().map(|group| group.uploads.uploaded_through()).min();

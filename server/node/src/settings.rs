@@ -319,6 +319,10 @@ settings! {
     /// Compression for records uploaded to the tier, used only where it saves space. Existing objects stay readable
     /// whatever the setting
     tier_compression: TierCompression = TierCompression::Zstd, "tier-compression", "MILLRACE_TIER_COMPRESSION";
+    /// Download and verify the tier's copy of records before a node evicts its own, so that a corrupt object can still
+    /// be repaired. Each replica downloads each record once. Turn it off only if downloads cost too much
+    #[arg(num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    tier_verify: bool = true, "tier-verify", "MILLRACE_TIER_VERIFY";
     /// Age after which an orphaned tier object, such as one from an interrupted upload, may be deleted. At least 5m
     tier_orphan_age: Period = Period::from_days(1), "tier-orphan-age", "MILLRACE_TIER_ORPHAN_AGE";
     /// JSON file in S2's resource spec format. At every start, the server creates or reconfigures the basins and

@@ -15,6 +15,7 @@ mod ownership;
 pub mod rebuild;
 pub mod takeover;
 mod upload;
+mod verify;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -252,6 +253,7 @@ impl Tier {
                 TierJob::ListStreams(group, chunk, after) => {
                     threads.spawn(context.list_chunk_streams(group, chunk, after, request))
                 }
+                TierJob::Verify(group, chunk) => threads.spawn(context.verify(group, chunk, request)),
                 TierJob::ReadHeader(group, chunk) => threads.spawn(context.read_header(group, chunk, request)),
                 TierJob::ListGcCandidates(group) => threads.spawn(context.list(group, request)),
                 TierJob::Catalog(part) => threads.spawn(context.catalog(part, request)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use bytes::Bytes;
-use engine::event::VerifiedFrames;
+use engine::log::chunk_check::check_chunk;
 use engine::shard::{CATALOG_FORMAT, load_recent_batches};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use model::GroupId;
@@ -225,16 +225,12 @@ impl GroupListing {
 ///
 /// Returns the number of records that the chunk lacks because they had no intact copy when it was uploaded.
 pub async fn verify_chunk(bucket: &Bucket, group: GroupId, id: ChunkId) -> Result<u64, TierError> {
-    let mut memory = MemoryChunkStore::default();
-    memory.put(group, id, bucket.get_object(&chunk_name(group, id)).await?);
-    let corrupt = || TierError::Lost(format!("{}: frame checksum mismatch", chunk_name(group, id)));
-    let mut omitted_count = 0;
-    for (chunk, _) in memory.load_chunks(group)? {
-        let verified = VerifiedFrames::verify(&memory.read_frames(group, &chunk)?).ok_or_else(corrupt)?;
-        omitted_count += verified.lost_records_count();
-        memory.verify_unit_directory(group, &chunk)?;
-    }
-    Ok(omitted_count)
+    let name = chunk_name(group, id);
+    let object = bucket.get_object(&name).await?;
+    let open = OpenChunk::from_suffix(id, object.len() as u64, &object).ok().flatten();
+    let open = open.ok_or_else(|| TierError::Lost(format!("{name}: object is not a valid chunk")))?;
+    let omitted = check_chunk(group, open.chunk(), object)?;
+    Ok(omitted.iter().map(|(_, seq_nums)| seq_nums.end - seq_nums.start).sum())
 }
 
 /// Returns the groups of the storage-class shards that have journals in a bucket.

@@ -554,6 +554,11 @@ impl SingleNodeSim {
                 let listing = list_chunk_streams(&self.nodes[node].shards[at].disk.tier.chunks, group, &chunk, after);
                 self.enqueue_event(node, shard, Event::Tier(TierDone::StreamsListed(listing)));
             }
+            DiskJob::Tier(TierJob::Verify(group, chunk)) => {
+                let chunks = &self.nodes[node].shards[at].disk.tier.chunks;
+                let verified = engine::log::chunk_check::verify_in_memory(chunks, group, &chunk);
+                self.enqueue_event(node, shard, Event::Tier(verified));
+            }
             DiskJob::Tier(TierJob::ReadHeader(group, chunk)) => {
                 let chunks = &self.nodes[node].shards[at].disk.tier.chunks;
                 let header = chunks.get_range(group, chunk, 0..tiering::HEADER_BYTES as u64);

@@ -4,3 +4,4 @@
 mod mark_lost;
 mod read_repair;
 mod repair;
+mod verification;

@@ -165,6 +165,7 @@ impl Dispatcher {
 
     fn start(&mut self, step: &mut Step<'_>) {
         step.groups.start_groups(&step.cx.config, step.now, step.effects);
+        step.groups.start_undated(step.log);
         step.groups.start_keyed_rows(step.effects);
         step.groups.iter().for_each(|group| self.timer.note_consumers(group, step.now));
         self.replicator.start_outcome_cache(step);
@@ -304,6 +305,9 @@ impl Dispatcher {
             Op::MarkLost(request) => self.mark_lost(step, to, *request),
             Op::StartScrub => {
                 self.scrubber.start_pass(step, &mut self.inspector);
+                if step.cx.config.has_tier {
+                    self.tier.verifier.start_scrub(step.groups);
+                }
                 step.effects.reply(to, Reply::Done);
             }
             Op::Lease { target, request } => self.handle_lease(step, to, &target, request),

@@ -26,6 +26,7 @@ use crate::metadata::pending::{PendingBasins, PendingTokens};
 use crate::metadata::tokens::AccessTokens;
 use crate::metadata::{Basin, Metadata};
 use crate::shard::group_slot::GroupSlot;
+use crate::shard::groups::arrivals::SegmentArrivals;
 use crate::shard::groups::client_locality::ClientLocality;
 use crate::shard::groups::coordinator_host::CoordinatorHost;
 use crate::shard::groups::early_ack::EarlyAcks;
@@ -87,6 +88,7 @@ pub(crate) struct Group {
     /// not be durable yet. The LSN is that of their first extent.
     pub(crate) revivable: Option<(u64, Lsn)>,
     pub(crate) uploads: UploadProgress,
+    pub(crate) arrivals: SegmentArrivals,
     pub(crate) sizes: GroupSizes,
     /// Present only while this replica is the serving leader.
     pub(crate) leader_state: Option<LeaderState>,
@@ -389,6 +391,7 @@ impl Group {
             overwritten_range: None,
             revivable: None,
             uploads,
+            arrivals: SegmentArrivals::default(),
             sizes: GroupSizes::default(),
             leader_state: None,
             published_leader: (None, 0),

@@ -402,7 +402,7 @@ impl Indexer {
         self.write_table_list_if_ready(step.log, step.effects);
         self.update_compaction_reserve(&step.cx.config, step.log, step.groups);
         if self.is_liveness_scan_due(step.log, step.now) {
-            self.start_liveness_scan(step.now, step.effects);
+            self.start_liveness_scan(step.groups, step.now, step.effects);
         }
     }
 

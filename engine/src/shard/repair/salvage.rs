@@ -36,6 +36,8 @@ pub(crate) enum Purpose {
     Attempt(Attempt),
     /// The [inspector](super::inspector) needs no result, because the reads list what they find corrupt.
     Inspection,
+    /// A verified chunk lacks these records. As in an inspection, the reads list them.
+    Omission,
     /// An administrator wants to mark records as lost.
     Loss(Box<LossCheck>),
 }
@@ -246,7 +248,7 @@ impl Salvage {
         match &self.purpose {
             Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Loss(_) => true,
             Purpose::Attempt(attempt) => attempt.tier_holes.iter().flatten().any(|hole| hole.marker.is_some()),
-            Purpose::Inspection => false,
+            Purpose::Inspection | Purpose::Omission => false,
         }
     }
 

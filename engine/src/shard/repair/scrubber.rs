@@ -105,12 +105,13 @@ impl Scrubber {
         self.next_us = step.now.mono_us;
     }
 
-    /// Takes the next step if it is due.
+    /// Takes the next step if it is due. The pass does not end while it `has_chunks` to verify in the tier.
     pub(crate) fn poll(
         &mut self,
         step: &mut Step<'_>,
         indexer: &mut Indexer,
         inspector: &mut Inspector,
+        has_chunks: bool,
     ) -> Option<ScrubFinding> {
         self.next_us(step).filter(|at_us| *at_us <= step.now.mono_us)?;
         match &self.phase {
@@ -128,7 +129,9 @@ impl Scrubber {
                 let len = piece_bytes(table.info().image_bytes() - offset);
                 self.read = Some((step.log.read_table(step.cx, table.info().id, *offset, len, step.effects), len));
             }
-            Phase::Inspection if inspector.first_suspect().is_none() && indexer.rewrite_table_list(step) => {
+            Phase::Inspection
+                if !has_chunks && inspector.first_suspect().is_none() && indexer.rewrite_table_list(step) =>
+            {
                 let ScrubStatus { started_ms, .. } = self.status;
                 self.status = ScrubStatus { completed_ms: step.now.wall_ms, verified_ms: started_ms, ..<_>::default() };
                 self.phase = Phase::Idle;

@@ -139,7 +139,10 @@ fn find_sent(rig: &Rig, kind: MessageKind) -> (GroupId, Message, Vec<u8>) {
     let outgoing = rig.to_peers.iter().filter(|(to, ..)| to.0 < 3);
     let mut outgoing = outgoing.filter_map(|(_, group, message, frames)| match message {
         PeerMessage::Raft(message) if message.kind == kind => Some((*group, message.clone(), frames.clone())),
-        PeerMessage::Raft(_) | PeerMessage::Snapshot(_) | PeerMessage::ReadersWaiting => None,
+        PeerMessage::Raft(_)
+        | PeerMessage::Snapshot(_)
+        | PeerMessage::ReadersWaiting
+        | PeerMessage::CorruptChunk(_) => None,
     });
     outgoing.next().expect("a message of this kind was sent")
 }

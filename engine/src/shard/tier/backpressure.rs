@@ -4,6 +4,8 @@
 //! limited to a byte rate, which halves with every further percent. The log therefore settles where the total append
 //! rate matches the upload rate. Streams below the limit are acknowledged immediately.
 //!
+//! The same applies if verification falls behind, and the log uses up the space that eviction keeps free.
+//!
 //! Old segments that stay on disk for a stalled group count as a smaller log, because throttling cannot free them.
 
 use std::collections::BTreeMap;
@@ -64,6 +66,11 @@ impl Tier {
         backlog_percent(config, log, self.eviction.last_uploaded(), self.eviction.held_count())
     }
 
+    /// Returns the backlog that determines the throttling.
+    fn throttling_percent(&self, config: &ShardConfig, log: &Log) -> u64 {
+        self.upload_backlog_percent(config, log).max(self.verification_backlog_percent(config, log))
+    }
+
     /// Returns true if the upload backlog is large enough to postpone other tier work.
     pub(super) fn is_upload_urgent(&self, config: &ShardConfig, log: &Log) -> bool {
         self.upload_backlog_percent(config, log) >= URGENT_PERCENT
@@ -77,7 +84,7 @@ impl Tier {
         // Send the due replies first, so that this one overtakes none of its stream.
         self.release_throttled_acks(step, replicator);
         let percent = if step.cx.config.has_tier && !step.cx.is_draining {
-            self.upload_backlog_percent(&step.cx.config, step.log)
+            self.throttling_percent(&step.cx.config, step.log)
         } else {
             0
         };
@@ -99,7 +106,7 @@ impl Tier {
             return;
         }
         let is_throttling =
-            !step.cx.is_draining && self.upload_backlog_percent(&step.cx.config, step.log) >= THROTTLE_PERCENT;
+            !step.cx.is_draining && self.throttling_percent(&step.cx.config, step.log) >= THROTTLE_PERCENT;
         let up_to_us = if is_throttling { step.now.mono_us } else { u64::MAX };
         if !is_throttling {
             self.backpressure.paid_until_us = BTreeMap::new();

@@ -376,6 +376,19 @@ const TIER: &[ShardMetric] = &[
         |s| s.tier_lost_rows_total,
     ),
     metric(
+        "millrace_shard_tier_verified_chunks_total",
+        Counter,
+        "Chunks that were downloaded and verified, before an eviction or for `millrace cluster scrub`.",
+        |s| s.tier_verified_chunks_total,
+    ),
+    metric(
+        "millrace_shard_tier_unverified_evictions_total",
+        Counter,
+        "Log segments that were evicted without a verification of their chunks, because the log needed the space while \
+         the bucket was unreachable or an index table was corrupt.",
+        |s| s.tier_unverified_evictions_total,
+    ),
+    metric(
         "millrace_shard_tier_throttled_appends_total",
         Counter,
         "Appends whose acknowledgement was delayed because tier uploads were behind (backpressure).",

@@ -2,6 +2,7 @@
 //! `crate::shard::repair`.
 
 use bytes::Bytes;
+use model::planted_bugs::planted;
 use table::Row;
 
 use crate::event::ReadFailure;
@@ -11,6 +12,7 @@ use crate::log::tier_job::ChunkPatch;
 use crate::read::chunk_writer::repair_frames;
 use crate::shard::Dispatcher;
 use crate::shard::deadline::earliest;
+use crate::shard::dispatch::corruption::verification::ask_leader_to_repair;
 use crate::shard::groups::step::Step;
 use crate::shard::read::search::{Copies, Hole, ReadMode};
 use crate::shard::repair::inspector::InspectorStep;
@@ -53,7 +55,8 @@ impl Dispatcher {
         let has_budget =
             |step: &Step<'_>| step.cx.work.last().0 != StepKind::Checkpoint && step.cx.work.units() < REPAIR_WORK_MAX;
         if has_budget(step) {
-            let finding = self.scrubber.poll(step, &mut self.indexer, &mut self.inspector);
+            let finding =
+                self.scrubber.poll(step, &mut self.indexer, &mut self.inspector, self.tier.verifier.is_scrubbing());
             self.on_scrub_finding(step, finding);
             self.poll_inspector(step);
         }
@@ -105,7 +108,7 @@ impl Dispatcher {
         }
     }
 
-    fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
+    pub(super) fn keep_corrupt_segments(&mut self, step: &Step<'_>) {
         // The journal of a storage class must stay short, and its bucket has the intact copy.
         if step.cx.config.has_tier && step.cx.config.class_group().is_none() {
             let corrupt = self.repairs.corrupt_segments(step.log);
@@ -185,6 +188,7 @@ impl Dispatcher {
                 Copies::All => self.on_copies_checked(step, &attempt, &frames, &holes),
             },
             Purpose::Inspection => self.poll_inspector(step),
+            Purpose::Omission => {}
             Purpose::Loss(check) => self.on_loss_checked(step, check, records, failure),
         }
     }
@@ -228,7 +232,7 @@ impl Dispatcher {
 
     fn on_copies_checked(
         &mut self,
-        step: &Step<'_>,
+        step: &mut Step<'_>,
         attempt: &Attempt,
         frames: &[(FrameHeader, Bytes)],
         holes: &[Hole],
@@ -250,12 +254,25 @@ impl Dispatcher {
         let led_slot =
             step.groups.slot(attempt.location.records.group).filter(|slot| step.groups[*slot].leader_state.is_some());
         let patch = led_slot.zip(patches.next());
-        let is_tier_settled = attempt.tier_holes.is_some() && patch.is_none();
+        let recoverable = attempt.tier_holes.as_ref().map(|tier_holes| first_recoverable(tier_holes, holes));
+        let is_tier_settled =
+            planted!(recoverable == Some(None), FollowerGivesUpHole => recoverable.is_some() && patch.is_none());
+        if let Some(seq_num) = recoverable.flatten() {
+            ask_leader_to_repair(step, &attempt.location.records, seq_num);
+        }
         if let Some((slot, (chunk, patch))) = patch {
             self.tier.queue_patch(slot, chunk, patch);
         }
         self.repairs.end_attempt(step, attempt.range_id, AttemptResult { state, holes, is_tier_settled });
     }
+}
+
+/// Returns the first record that the tier lacks, but of which a copy was found. `holes` are sorted.
+fn first_recoverable(tier_holes: &[Hole], holes: &[Hole]) -> Option<u64> {
+    let skip = |seq_num, hole: &Hole| if hole.seq_nums.contains(&seq_num) { hole.seq_nums.end } else { seq_num };
+    tier_holes.iter().find_map(|Hole { seq_nums, .. }| {
+        Some(holes.iter().fold(seq_nums.start, skip)).filter(|seq_num| *seq_num < seq_nums.end)
+    })
 }
 
 /// Returns the patch for a row that stands for missing records, if `frames` cover that row and have any of them.

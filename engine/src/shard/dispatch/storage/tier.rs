@@ -44,10 +44,12 @@ impl Dispatcher {
         self.confirm_orphans(step, orphans);
         self.tier.merge_chunks(step);
         let checkpoint_interval_bytes = self.checkpointer.interval_bytes(&step.cx.config, step.log);
-        self.tier.give_up_corrupt_if_full(step.log, |segment| self.repairs.may_give_up(segment));
+        self.tier.give_up_corrupt_if_full(step, |segment| self.repairs.may_give_up(segment));
         self.tier.evict_uploaded_segments(step, checkpoint_interval_bytes);
         step.cx.evictable_segments_count = self.tier.cached_segments_count(&step.cx.config, step.log);
         self.erase_journal(step);
+        self.poll_verification(step);
+        self.send_chunk_reports(step);
         self.tier.uploaded_groups().into_iter().for_each(|slot| self.commit_uploaded_chunks(step, slot));
         let idle_groups = self.tier.poll_idle_groups(step, &self.indexer);
         self.mark_fully_tiered(step, idle_groups);
@@ -105,6 +107,7 @@ impl Dispatcher {
                     self.tier.stage_chunk_removal(step, slot, chunk);
                 }
             }
+            TierDone::Verified(group, chunk, result) => self.on_chunk_verified(step, group, chunk, result),
             TierDone::HeaderRead(result) => self.tier.on_chunk_header(step, result),
             TierDone::GcCandidatesListed(result) => {
                 let orphans = self.tier.on_bucket_listed(step, result);

@@ -15,6 +15,7 @@ use crate::event::{Effects, Now, ReadFailure};
 use crate::log::{BLOCK_BYTES, SegmentNo};
 use crate::shard::config::ShardConfig;
 use crate::shard::groups::Groups;
+use crate::shard::groups::arrivals::DatingScan;
 use crate::shard::groups::step::Step;
 use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
@@ -53,6 +54,7 @@ pub(super) struct LivenessScan {
     /// The number of segments that this scan is the first to cover.
     new_segments_count: u64,
     compacted_bytes: CompactedBytes,
+    dating: Option<DatingScan>,
     pub(super) is_waiting: bool,
 }
 
@@ -135,13 +137,20 @@ impl Indexer {
         self.tables.request_urgent_scan();
     }
 
+    /// Requests a scan that dates the segments from before the start, unless one is running.
+    pub(crate) fn request_dating(&mut self) {
+        if self.tables.scan.is_none() {
+            self.tables.request_urgent_scan();
+        }
+    }
+
     /// Records that a replica was created in `segment`, which has no table yet.
     pub(crate) fn add_group(&mut self, group: GroupId, segment: SegmentNo) {
         self.tables.first_segments.insert(group, segment);
         planted!(self.cleaner.forget_relocated(group, segment), LateRelocationReachesSuccessor => ());
     }
 
-    pub(super) fn start_liveness_scan(&mut self, now: Now, effects: &mut Effects) {
+    pub(super) fn start_liveness_scan(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
         let dead_bytes = std::mem::take(&mut self.tables.dead_bytes);
         self.tables.last_scan_us = (now.mono_us, now.mono_us);
         self.tables.is_scan_urgent = false;
@@ -169,6 +178,7 @@ impl Indexer {
             coalesced_bytes: 0,
             new_segments_count: self.tables.unscanned_segments_count,
             compacted_bytes: CompactedBytes::default(),
+            dating: groups.begin_dating(),
             is_waiting: false,
         }));
         self.yield_step(effects);
@@ -186,6 +196,9 @@ impl Indexer {
                 CursorStep::Found(row) => self.scan_row(&step.cx.config, step.log, step.groups, &mut scan, &row),
                 CursorStep::Done => {
                     finish_scanned_stream(step.groups, &mut scan);
+                    if let Some(dating) = scan.dating.take().filter(|_| scan.skipped_tables.is_empty()) {
+                        dating.finish(step.groups, scan.through);
+                    }
                     step.cx.work.add(scan.live.len() as u64);
                     return self.finish_liveness_scan(&step.cx.config, step.log, step.now, *scan);
                 }
@@ -253,6 +266,7 @@ impl Indexer {
         }
         if is_live {
             current.last = current.last.max(segment);
+            scan.dating.iter_mut().for_each(|dating| dating.offer_row(log, groups, row));
             if row.is_coalesced() {
                 scan.coalesced_bytes += u64::from(row.frames_bytes.max(row.metered_bytes));
             } else if log.segments().is_only_in_tier(segment) {
