@@ -154,6 +154,10 @@ impl MutantScenario {
             Self::Cluster(operated(Procedure::Grow))
         } else if mutation == Mutation::HeartbeatCommitClamped {
             Self::Cluster(operated(Procedure::Backups))
+        } else if mutation == Mutation::CleanerKeepsJoinedRecords {
+            Self::Cluster(Scenario { has_tier: false, ..cluster })
+        } else if mutation == Mutation::FollowersSkipErasure {
+            Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure
         } else if mutation.needs_drives() {
@@ -331,7 +335,9 @@ const SCALE_BUGS: [Mutation; 13] = [
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
 /// The bugs that leave deleted bytes beyond the erasure deadline.
-const ERASURE_BUGS: [Mutation; 4] = [
+const ERASURE_BUGS: [Mutation; 6] = [
+    Mutation::CorruptionStopsErasure,
+    Mutation::RewriteKeepsTrimmedRecords,
     Mutation::LeftoversForgotten,
     Mutation::ReplayedDeletionPostponed,
     Mutation::CleanerCopiesTrimmedFrames,

@@ -23,6 +23,8 @@ pub(crate) struct ErasureState {
     pub(crate) deletions_total: u64,
     /// True until a checkpoint begins that stores the first marks, or frees a due segment.
     pub(crate) needs_checkpoint: bool,
+    /// True once a finalization during this process has been counted as a deletion.
+    pub(crate) has_counted_finalization: bool,
     /// The due segments that are kept only for records without an intact copy, and since when.
     held_since_us: BTreeMap<SegmentNo, u64>,
 }

@@ -14,8 +14,8 @@
 
 use std::collections::BTreeSet;
 
+use model::Feature;
 use model::planted_bugs::planted;
-use model::{Feature, FeatureLevel};
 
 use crate::log::SegmentNo;
 use crate::shard::Dispatcher;
@@ -34,6 +34,13 @@ impl Dispatcher {
             step.log.start_erasure(now_s(step.now));
             self.erasure.needs_checkpoint = true;
         }
+        // Version 0.8.0, which may have run until now, has kept the trimmed records of partly trimmed frames.
+        let was_finalized = step.cx.feature_level.enables(Feature::ExactErasure)
+            && !step.cx.config.feature_level.enables(Feature::ExactErasure);
+        if is_covered && was_finalized && !std::mem::replace(&mut self.erasure.has_counted_finalization, true) {
+            step.groups.count_deletion();
+            self.erasure.needs_checkpoint = true;
+        }
         let has_deletions = self.erasure.deletions_total != step.groups.deletions_total();
         if has_deletions {
             step.log.record_deletion(now_s(step.now));
@@ -44,15 +51,6 @@ impl Dispatcher {
         }
         if self.erasure.poll_at_us.is_none() && (is_covered || step.cx.config.has_tier) {
             self.erasure.poll_at_us = Some(step.now.mono_us + step.cx.erasure_deadline().poll_us());
-        }
-    }
-
-    /// Makes the whole log due once if `level` ends the time in which an earlier version may have run. Its erasure has
-    /// kept the trimmed records of partly trimmed frames.
-    pub(crate) fn erase_again_at_level(&mut self, step: &mut Step<'_>, level: FeatureLevel) {
-        if level.enables(Feature::ExactErasure) && !step.cx.feature_level.enables(Feature::ExactErasure) {
-            step.log.record_deletion(now_s(step.now));
-            self.erasure.needs_checkpoint |= step.log.deleted_bytes().is_some();
         }
     }
 
