@@ -171,6 +171,8 @@ def _parts(path: pathlib.Path, data: bytes, live: set[int]) -> dict[str, Sequenc
     if path.suffix == ".chunk":
         index_start = stored.chunk_index_start(data)
         parts = {"header": header, "frames": range(len(header), index_start), "index": range(index_start, len(data))}
+    elif path.suffix == ".tbl":
+        parts["block"] = range(stored.table_blocks_bytes(data))
     elif path.suffix == ".seg":
         segment = stored.Segment.read(path)
         labels = [offset for number, offset in segment.labels.items() if number in live]

@@ -112,7 +112,10 @@ class Deployment:
         return raw_http.Basin(self.entrance.target, BASIN)
 
     def status(self) -> dict:
-        return raw_http.request(self.entrance.target, "GET", "/v1/admin/cluster").json()
+        response = raw_http.request(self.entrance.target, "GET", "/v1/admin/cluster")
+        if response.status != 200:
+            raise http.client.HTTPException(response)
+        return response.json()
 
     def conditions(self) -> list[str]:
         return [each["message"] for each in self.status()["conditions"]]
@@ -167,7 +170,7 @@ class Deployment:
     def _describe(self) -> str:
         try:
             return " ".join([self.status()["summary"], *self.conditions()[:2]])
-        except (*NETWORK_ERRORS, KeyError, ValueError):
+        except NETWORK_ERRORS:
             return "There is no status."
 
 

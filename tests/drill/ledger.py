@@ -63,7 +63,8 @@ class Ledger:
                 for at, (name, numbers) in enumerate(batches)
             ]
             response = raw_http.Account(deployment.entrance.target).send("POST", "/appends", {"entries": entries})
-            for result in filter(lambda each: "ack" in each, map(json.loads, response.body.splitlines())):
+            results = map(json.loads, response.body.splitlines()) if response.status == 200 else []
+            for result in filter(lambda each: "ack" in each, results):
                 name, numbers = batches[result["id"]]
                 self.streams[name].records.update(enumerate(numbers, result["ack"]["start"]["seq_num"]))
                 self.streams[name].doubtful.difference_update(numbers)

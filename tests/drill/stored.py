@@ -1,4 +1,4 @@
-"""Reads the layouts of segments and chunks (docs/contributors/formats.md), and finds the drill's records in them.
+"""Reads the layouts of segments, tables and chunks (docs/contributors/formats.md), and finds records in them.
 
 Each record has a label with its number. The drill thus finds its copies without the server's indexes.
 """
@@ -69,6 +69,11 @@ def written_segments(data: pathlib.Path) -> list[pathlib.Path]:
             if _starts_extent(path, BLOCK_BYTES, file.read(HEADER_BYTES)):
                 written.append(path)
     return written
+
+
+def table_blocks_bytes(table: bytes) -> int:
+    (blocks_count,) = struct.unpack_from("<I", table, len(table) - TABLE_FOOTER_BYTES + 28)
+    return blocks_count * BLOCK_BYTES
 
 
 def chunk_index_start(chunk: bytes) -> int:

@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 import time
+import traceback
 from collections.abc import Callable
 
 import damage
@@ -81,6 +82,9 @@ class Trial:
                 self._take(step)
         except Stalled as stall:
             self.outcome.defects.append(f"the drill could not continue: {stall}")
+        except Exception:
+            # The other faults of a long run must still be reported.
+            self.outcome.defects.append(f"the drill has failed: {traceback.format_exc(limit=-2)}")
         finally:
             self.deployment.kill()
         self._count_losses()
@@ -234,7 +238,7 @@ class Trial:
         self.deployment.wait(self._read, "the streams are read")
 
     def read_as_leader(self) -> None:
-        self._check_records(self.node, [0, *DATA_GROUPS])
+        self._check_records(self.node, [0, *DATA_GROUPS] if self.kind.place is Place.NODE else DATA_GROUPS)
 
     def read_elsewhere(self) -> None:
         self._check_records(self.deployment.nodes[self.node.number % 3], DATA_GROUPS)
