@@ -46,6 +46,8 @@ enum TierCommand {
     /// List the objects, size and age of each Raft group's data
     List(TierUrl),
     /// Download all objects and verify their checksums. Takes as long, and costs as much, as reading the whole tier
+    ///
+    /// The command changes nothing. To repair the chunks that it names, run `millrace cluster scrub --wait`.
     Verify(TierUrl),
     /// List orphaned objects, which running servers delete automatically
     Orphans(TierUrl),

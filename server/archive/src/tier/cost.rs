@@ -51,6 +51,8 @@ pub(super) async fn estimate(bucket: &Bucket, prices: &Prices) -> anyhow::Result
          reads:   {reads_cost:.4} per day for {reads:.0} read requests\n\
          total:   {total:.4} per day, {monthly:.2} per month\n\
          amounts are in US dollars, unless you passed prices in another currency\n\
+         transfer is not included; once its log is full, each replica downloads every record once, unless the \
+         server has --tier-verify=false\n\
          requests are extrapolated from an uptime of {}; use at least an hour, because startup requests inflate the \
          estimate",
         format_age(uptime)

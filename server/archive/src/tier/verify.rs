@@ -42,6 +42,9 @@ pub(super) async fn verify(bucket: &Arc<Bucket>) -> anyhow::Result<Report> {
         1 => Some(anyhow!("1 object is corrupt or missing")),
         _ => Some(anyhow!("{lost} objects are corrupt or missing")),
     };
+    if failure.is_some() {
+        note(REPAIR_HINT);
+    }
     let json = json!({ "verified_count": count, "corrupt_or_missing_count": lost });
     Ok(Report { json, text: format!("{} verified", pluralize(count as u64, "object")), failure })
 }
@@ -59,6 +62,9 @@ pub(super) async fn verify_adopted(bucket: &Arc<Bucket>, chunks: Vec<(GroupId, C
     let results = for_each_concurrently(chunks, CHUNK_READ_CONCURRENCY, read).await;
     progress.finish_and_clear();
     let lost_count: usize = results?.0.iter().map(|(_, lost)| lost).sum();
+    if lost_count > 0 {
+        note(REPAIR_HINT);
+    }
     ensure!(
         lost_count == 0,
         "nothing was confirmed: verification failed for {}, and the retained objects may hold the only intact copy of \
@@ -120,3 +126,6 @@ async fn was_deleted(bucket: &Bucket, group: GroupId, id: ChunkId) -> bool {
             && !listing.objects.iter().any(|(existing, _)| *existing == id)
     })
 }
+
+const REPAIR_HINT: &str = "if the deployment is running, `millrace cluster scrub --wait` repairs its chunks from the \
+                           disks, and names the records that have no intact copy";

@@ -163,6 +163,9 @@ enum Command {
     /// Each node does this by itself every --scrub-interval. A pass reads slowly and yields to appends. It
     /// continues if this command is interrupted or the node restarts. With --wait, the exit status is 1 if something
     /// could not be repaired. The command works on a single server too.
+    ///
+    /// Unlike a scheduled pass, this one also verifies the tier. Each node DOWNLOADS ALL CHUNKS of the Raft groups that
+    /// it leads, and repairs the corrupt and missing ones from the disks. A restart ends that part.
     Scrub(ScrubArgs),
     /// Give up corrupt records that have no intact copy, so that readers, backups and new replicas can pass them
     ///
