@@ -158,7 +158,7 @@ enum Command {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Verify the checksums of all records and index tables on the local disks now, and repair what is corrupt
+    /// Verify the checksums of all records, index tables and chunks now, and repair what is corrupt
     ///
     /// Each node does this by itself every --scrub-interval. A pass reads slowly and yields to appends. It
     /// continues if this command is interrupted or the node restarts. With --wait, the exit status is 1 if something
