@@ -46,7 +46,7 @@ fn log_change(context: &ShardContext, before: Option<&CorruptRange>, range: &Cor
     let first_seq_num = range.seq_nums.start;
     let last_seq_num = range.seq_nums.end - 1;
     if before.is_none_or(|before| before.state == RepairState::Repaired) {
-        let file = range.segment.map_or_else(|| "(tier)".to_owned(), file_name);
+        let file = range.segment.map_or_else(|| "(tier or index)".to_owned(), file_name);
         tracing::error!(shard, basin, stream, first_seq_num, last_seq_num, file, "found corrupt records");
     }
     match range.state {

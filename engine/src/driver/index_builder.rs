@@ -5,6 +5,8 @@
 //!
 //! Guarantee: a table gets its final name only once it is fully durable, and the table list names only such tables.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -125,16 +127,11 @@ impl IndexBuilderState {
     }
 
     fn merge(&self, job: &MergeJob) -> io::Result<TableDone> {
-        let open = |table: &Arc<Table>| {
-            let file = File::open(self.log.table(table.info().id))?;
-            Ok((table.info().id, TableReadahead::new(file)))
-        };
-        let mut inputs = job.inputs.iter().map(open).collect::<io::Result<Vec<_>>>()?;
+        let mut inputs = TableFiles::new(&self.log);
         let mut out = self.create(job.id)?;
         let read = |table: &Table, at: BlockId| {
             let _operation = self.inbox.io_watch.begin();
-            let reader = inputs.iter_mut().find(|(id, _)| *id == at.table).map(|(_, reader)| reader);
-            reader.expect("a merge reads only its input tables").block(table, at)
+            inputs.block(table, at)
         };
         let built = job.perform(read, |bytes| {
             if self.inbox.stop.load(Ordering::Acquire) {
@@ -217,19 +214,39 @@ impl TableFileWriter {
     }
 }
 
+/// Reads blocks of tables. It opens a file only for its first block, because that of a corrupt table may be missing.
+pub(super) struct TableFiles<'a> {
+    log: &'a LogDir,
+    open: BTreeMap<TableId, TableReadahead>,
+}
+
+impl<'a> TableFiles<'a> {
+    pub(super) const fn new(log: &'a LogDir) -> Self {
+        Self { log, open: BTreeMap::new() }
+    }
+
+    pub(super) fn block(&mut self, table: &Table, at: BlockId) -> io::Result<Block> {
+        let reader = match self.open.entry(at.table) {
+            Entry::Occupied(reader) => reader.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert(TableReadahead::new(File::open(self.log.table(at.table))?)),
+        };
+        reader.block(table, at)
+    }
+}
+
 /// A sequential table reader with readahead.
-pub(super) struct TableReadahead {
+struct TableReadahead {
     file: File,
     first: u32,
     bytes: Vec<u8>,
 }
 
 impl TableReadahead {
-    pub(super) const fn new(file: File) -> Self {
+    const fn new(file: File) -> Self {
         Self { file, first: 0, bytes: Vec::new() }
     }
 
-    pub(super) fn block(&mut self, table: &Table, at: BlockId) -> io::Result<Block> {
+    fn block(&mut self, table: &Table, at: BlockId) -> io::Result<Block> {
         let buffered_offset = |reader: &Self| {
             let start = at.block.checked_sub(reader.first)? as usize * BLOCK_BYTES;
             (start + BLOCK_BYTES <= reader.bytes.len()).then_some(start)
@@ -239,7 +256,11 @@ impl TableReadahead {
             None => {
                 let blocks = (table.info().blocks_count - at.block).min(READAHEAD_BLOCKS) as usize;
                 self.bytes.resize(blocks * BLOCK_BYTES, 0);
-                self.file.read_exact_at(&mut self.bytes, table.offset(at.block))?;
+                if self.file.read_exact_at(&mut self.bytes, table.offset(at.block)).is_err() {
+                    // Only a later block may be unreadable.
+                    self.bytes.truncate(BLOCK_BYTES);
+                    self.file.read_exact_at(&mut self.bytes, table.offset(at.block))?;
+                }
                 self.first = at.block;
                 0
             }

@@ -15,10 +15,10 @@ use bytes::Bytes;
 use model::{FeatureLevel, Halt, ShardId};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
-use table::{Block, BlockId, Table, TableId};
+use table::{Block, BlockId, Table};
 use tiering::{ChunkOptions, TierError};
 
-use super::index_builder::TableReadahead;
+use super::index_builder::TableFiles;
 use super::io::limit::IoLimit;
 use super::io::segment_files::{LogDir, OpenMode, SegmentFiles, open_log_file};
 use super::mailbox::Inbox;
@@ -172,19 +172,8 @@ impl TierRequest {
 
     /// Returns a function that reads table blocks.
     fn block_reader(&self) -> impl FnMut(&Table, BlockId) -> Result<Block, TierError> {
-        let mut tables: Vec<(TableId, TableReadahead)> = Vec::new();
-        move |table: &Table, at: BlockId| {
-            let open = tables.iter().position(|(id, _)| *id == at.table);
-            let open = open.map_or_else(
-                || {
-                    let file = File::open(self.log.table(at.table))?;
-                    tables.push((at.table, TableReadahead::new(file)));
-                    Ok(tables.len() - 1)
-                },
-                Ok,
-            );
-            open.and_then(|open| tables[open].1.block(table, at)).map_err(|error: io::Error| self.read_error(&error))
-        }
+        let mut tables = TableFiles::new(&self.log);
+        move |table: &Table, at: BlockId| tables.block(table, at).map_err(|error| self.read_error(&error))
     }
 
     fn read_error(&self, error: &io::Error) -> TierError {

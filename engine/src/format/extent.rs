@@ -119,6 +119,13 @@ impl ExtentHeader {
         };
         Some((header, crc))
     }
+
+    /// Returns true if `bytes` fail the checksum of a header, but still have the magic number or the position `lsn`.
+    /// That distinguishes a corrupt last extent from the unused end of a segment.
+    #[must_use]
+    pub fn is_corrupt_at(bytes: &[u8], lsn: Lsn) -> bool {
+        Self::decode(bytes).is_none() && (bytes.starts_with(MAGIC) || bytes.get(16..24) == Some(&lsn.0.to_le_bytes()))
+    }
 }
 
 /// The reason why an extent's frames fail verification.

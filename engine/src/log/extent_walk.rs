@@ -32,6 +32,16 @@ enum Expected {
     },
 }
 
+/// Something that a walk has passed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Walked {
+    Extent(ExtentHeader),
+    /// The intact header of a frame, whose payload may be corrupt.
+    Frame(FrameHeader),
+    /// Corruption that may hide frames.
+    Hidden,
+}
+
 impl ExtentWalk {
     /// Starts a walk at a block boundary.
     pub(crate) const fn new(start: Lsn) -> Self {
@@ -46,6 +56,16 @@ impl ExtentWalk {
     /// Verifies a piece that starts at [`Self::next_block`], and adds the ranges that are certainly corrupt to
     /// `corrupt`. Returns the number of frames.
     pub(crate) fn advance(&mut self, piece: &[u8], corrupt: &mut Vec<Range<Lsn>>) -> u64 {
+        self.advance_with(piece, corrupt, |_, _| {})
+    }
+
+    /// Like [`Self::advance`], and passes the headers to `visit`, each with its position.
+    pub(crate) fn advance_with(
+        &mut self,
+        piece: &[u8],
+        corrupt: &mut Vec<Range<Lsn>>,
+        mut visit: impl FnMut(Lsn, Walked),
+    ) -> u64 {
         let base = self.next_block();
         let mut frames_count = 0;
         loop {
@@ -53,10 +73,11 @@ impl ExtentWalk {
             match self.expected {
                 Expected::Frame { frames_end } if self.at >= frames_end => self.skip_to_block(frames_end),
                 Expected::Extent | Expected::Frame { .. } if rest.len() < FRAME_HEADER_BYTES => return frames_count,
-                Expected::Extent => self.verify_extent_header(rest, corrupt),
+                Expected::Extent => self.verify_extent_header(rest, corrupt, &mut visit),
                 Expected::Frame { frames_end } => {
                     frames_count += 1;
-                    self.verify_frame_header(rest, frames_end, corrupt);
+                    let start = self.at;
+                    visit(start, self.verify_frame_header(rest, frames_end, corrupt));
                 }
                 Expected::Payload { frames_end, start, header, crc } => {
                     let end = start.plus(header.frame_bytes() as u64);
@@ -87,30 +108,44 @@ impl ExtentWalk {
         self.unverified_from.filter(|start| *start < end).map(|start| start..end)
     }
 
-    fn verify_extent_header(&mut self, bytes: &[u8], corrupt: &mut Vec<Range<Lsn>>) {
+    fn verify_extent_header(
+        &mut self,
+        bytes: &[u8],
+        corrupt: &mut Vec<Range<Lsn>>,
+        visit: &mut impl FnMut(Lsn, Walked),
+    ) {
         match ExtentHeader::decode(bytes).filter(|(header, _)| header.lsn == self.at) {
             Some((header, _)) => {
-                corrupt.extend(self.unverified_from.take().map(|start| start..self.at).filter(|it| !it.is_empty()));
+                if let Some(start) = self.unverified_from.take().filter(|start| *start < self.at) {
+                    corrupt.push(start..self.at);
+                    visit(start, Walked::Hidden);
+                }
+                visit(self.at, Walked::Extent(header));
                 self.at = self.at.plus(EXTENT_HEADER_BYTES as u64);
                 self.expected = Expected::Frame { frames_end: self.at.plus(header.frames_bytes.into()) };
             }
             None => {
+                if self.unverified_from.is_none() && ExtentHeader::is_corrupt_at(bytes, self.at) {
+                    visit(self.at, Walked::Hidden);
+                }
                 self.unverified_from.get_or_insert(self.at);
                 self.at = self.at.plus(BLOCK_BYTES as u64);
             }
         }
     }
 
-    fn verify_frame_header(&mut self, bytes: &[u8], frames_end: Lsn, corrupt: &mut Vec<Range<Lsn>>) {
+    fn verify_frame_header(&mut self, bytes: &[u8], frames_end: Lsn, corrupt: &mut Vec<Range<Lsn>>) -> Walked {
         let start = self.at;
         match FrameHeader::decode(bytes).ok().filter(|header| start.plus(header.frame_bytes() as u64) <= frames_end) {
             Some(header) => {
                 self.at = start.plus(FRAME_HEADER_BYTES as u64);
                 self.expected = Expected::Payload { frames_end, start, header, crc: 0 };
+                Walked::Frame(header)
             }
             None => {
                 corrupt.push(start..frames_end);
                 self.skip_to_block(frames_end);
+                Walked::Hidden
             }
         }
     }

@@ -7,10 +7,16 @@ mod coalesce;
 mod dead_rows;
 mod first_segments;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use table::{Block, BlockId, BuiltTable, FileId, Merge, MergeProgress, Row, Table, TableBuilder, TableId};
+use model::planted_bugs::planted;
+use model::{GroupId, StreamId};
+use table::{
+    BLOCK_BYTES, Block, BlockId, BuiltTable, FileId, FileOffset, Key, Merge, MergeProgress, Row, Table, TableBuilder,
+    TableId,
+};
 
 use self::coalesce::Coalescer;
 pub use self::coalesce::TieredRows;
@@ -52,6 +58,17 @@ pub struct MergeJob {
     pub dead: Option<Arc<DeadRows>>,
     /// The rows to coalesce, if some of the input tables' segments are only in the tier.
     pub tiered: Option<TieredRows>,
+    /// The rows that the only input table lacks, if the merge replaces a corrupt one.
+    pub recovered: Option<Arc<RecoveredRows>>,
+}
+
+/// The result of the rebuild of one table.
+#[derive(Debug, Default)]
+pub struct RecoveredRows {
+    /// The numbers of the blocks that cannot be read.
+    pub lost_blocks: BTreeSet<u32>,
+    /// The rows for the live records that no other row covers, in any order.
+    pub rows: Vec<Row>,
 }
 
 /// The result of a successful table job.
@@ -101,7 +118,9 @@ impl MergeJob {
         let ends = self.tiered.iter().map(TieredRows::anchor).chain([self.inputs[0].info().first_file]);
         local.chain(ends).for_each(|file| builder.cover_file(file));
         let mut coalescer = self.tiered.as_ref().map(Coalescer::new);
-        let mut merge = Merge::new(self.inputs.iter().cloned(), builder);
+        let recovered = self.recovered_table();
+        let inputs = self.inputs.iter().chain(recovered.iter().map(|(table, _)| table));
+        let mut merge = Merge::new(inputs.cloned(), builder);
         let keep = |row: &Row| {
             self.files.binary_search(&row.location.file).is_ok()
                 && self.first_segments.is_current(row)
@@ -115,6 +134,15 @@ impl MergeJob {
             };
             let coalesce = |row| coalescer.as_mut().map_or(Some(row), |coalescer| coalescer.push(row));
             match merge.step_with(cached_block, keep, coalesce, &mut budget) {
+                MergeProgress::NeedBlock(at)
+                    if let Some((table, bytes)) = recovered.as_ref().filter(|_| at.table == self.id) =>
+                {
+                    let block = table.block(at.block, &bytes[at.block as usize * BLOCK_BYTES..][..BLOCK_BYTES]);
+                    fetched = Some((at, block.expect("the table was just built")));
+                }
+                MergeProgress::NeedBlock(at) if self.recovered.iter().any(|it| it.lost_blocks.contains(&at.block)) => {
+                    merge.skip_block(at);
+                }
                 MergeProgress::NeedBlock(at) => {
                     let table = self.inputs.iter().find(|table| table.info().id == at.table);
                     fetched = Some((at, read(table.expect("a merge reads only its input tables"), at)?));
@@ -130,6 +158,34 @@ impl MergeJob {
                 write(bytes)?;
             }
         }
+    }
+
+    /// Returns the recovered rows as a table in memory, with its bytes.
+    fn recovered_table(&self) -> Option<(Arc<Table>, Vec<u8>)> {
+        let recovered = self.recovered.as_ref()?;
+        let mut rows = planted!(recovered.rows.clone(), RebuildOmitsRows => recovered.rows[..0].to_vec());
+        // Recovery needs a table for these segments even if all of their records are dead, and a table needs a row.
+        let file = self.files.iter().find(|file| self.inputs[0].info().files().contains(file));
+        rows.extend(file.copied().map(dead_row));
+        let bytes = build(self.id, rows)?.bytes;
+        Some((Arc::new(Table::open(&bytes).expect("the table was just built")), bytes))
+    }
+}
+
+/// Returns a row of a group that does not exist.
+const fn dead_row(file: FileId) -> Row {
+    Row {
+        key: Key { group: GroupId(u32::MAX), stream: StreamId(0), first_seq_num: 0 },
+        end_seq_num: 1,
+        first_timestamp: 0,
+        last_timestamp: 0,
+        location: FileOffset { file, offset: 0 },
+        span_bytes: 1,
+        frames_bytes: 1,
+        frames_count: 1,
+        records_count: 0,
+        metered_bytes: 0,
+        arrived_s: 0,
     }
 }
 

@@ -14,7 +14,7 @@ mod unsaved;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use table::{Block, BlockId, Row};
+use table::{BlockId, Row};
 
 use crate::event::{LogReadId, ReadFailure};
 use crate::log::{Lsn, SegmentNo};
@@ -60,6 +60,8 @@ pub(crate) enum IndexRead {
     LivenessScan(BlockId),
     /// A range of the log for the cleaner, starting at this LSN.
     Cleaner(Lsn),
+    /// Table blocks or a range of the log for the rebuild of a table.
+    Rebuild,
 }
 
 impl Indexer {
@@ -117,18 +119,15 @@ impl Indexer {
             IndexRead::LivenessScan(first) => self.on_scan_blocks_read(step, first, result),
             IndexRead::Layout(search, at) => self.on_layout_block_read(step, search, at, result),
             IndexRead::Cleaner(base) => return self.on_cleaner_read(step.now, base, result),
-            IndexRead::Expiry(expiry, at) => {
-                match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
-                    Some(block) => self.advance_expiry_search(step, *expiry, Some((at, block))),
-                    None => self.abandon_expiry_search(expiry.stream_key),
-                }
-            }
-            IndexRead::Size(search, at) => {
-                match result.ok().and_then(|bytes| self.tables.verify_and_cache(at, &bytes).ok()) {
-                    Some(block) => self.advance_size_search(step, search, Some((at, block))),
-                    None => self.abandon_expiry_search(search.stream_key),
-                }
-            }
+            IndexRead::Rebuild => self.on_rebuild_read(step, result),
+            IndexRead::Expiry(expiry, at) => match self.verify_and_cache(at, result).ok() {
+                Some(block) => self.advance_expiry_search(step, *expiry, Some((at, block))),
+                None => self.abandon_expiry_search(expiry.stream_key),
+            },
+            IndexRead::Size(search, at) => match self.verify_and_cache(at, result).ok() {
+                Some(block) => self.advance_size_search(step, search, Some((at, block))),
+                None => self.abandon_expiry_search(search.stream_key),
+            },
         }
         None
     }
@@ -150,11 +149,6 @@ impl Indexer {
         self.tables.expect_rows(segment);
     }
 
-    /// Verifies a fetched block and adds it to the cache.
-    pub(crate) fn verify_and_cache(&mut self, at: BlockId, bytes: &[u8]) -> Result<Block, String> {
-        self.tables.verify_and_cache(at, bytes)
-    }
-
     /// Records that a snapshot, or the recovery of a corrupt log, has discarded records in `segment`.
     pub(crate) fn record_discard(&mut self, segment: SegmentNo) {
         self.unsaved.record_discard(segment);
@@ -167,7 +161,7 @@ impl Indexer {
 
     /// Returns the number of reads that this component has in flight.
     pub(crate) fn reads_count(&self) -> usize {
-        self.index_reads.len()
+        self.index_reads.len() + self.tables.rebuilder.surveys_count()
     }
 
     /// Panics if an invariant that holds between steps is violated.
@@ -183,7 +177,7 @@ impl Indexer {
                 IndexRead::Expiry(..) | IndexRead::Size(..) => expiries_count += 1,
                 IndexRead::LivenessScan(_) => scans_count += 1,
                 IndexRead::Cleaner(_) => cleaner_count += 1,
-                IndexRead::Layout(..) => {}
+                IndexRead::Layout(..) | IndexRead::Rebuild => {}
             }
         }
         assert_eq!(expiries_count, self.tables.expiries.len(), "every expiry search must wait for one read");

@@ -352,8 +352,12 @@ impl Reader {
                 (read, Some(segment), input)
             }
             ReadConsumer::Block(mut read, at) => {
-                let corrupt = |reason| ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0));
-                let block = result.and_then(|bytes| indexer.verify_and_cache(at, &bytes).map_err(corrupt));
+                let block = indexer.verify_and_cache(at, result).map_err(|failure| match failure {
+                    ReadFailure::Device(reason) => {
+                        ReadFailure::Device(format!("shard {} {reason}", step.cx.config.shard.0))
+                    }
+                    ReadFailure::Transient(_) => failure,
+                });
                 let input = match (block, read.table_rows.as_deref_mut().filter(|found| !found.entries.is_empty())) {
                     (Ok(block), _) => Ok(ReadInput::Block(at, block)),
                     (Err(failure), None) => Err(failure),

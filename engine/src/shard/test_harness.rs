@@ -419,8 +419,10 @@ impl Rig {
                     self.held_reads.as_mut().expect("checked by the guard").push(effect);
                 }
                 Effect::ReadTable { id, table, offset, len } => {
-                    let bytes = self.disk.tables[&table][offset as usize..][..len as usize].to_vec();
-                    self.step(Event::LogRead { id, result: Ok(bytes.into()) });
+                    let bytes =
+                        self.disk.tables.get(&table).and_then(|it| it.get(offset as usize..)?.get(..len as usize));
+                    let result = bytes.map(Bytes::copy_from_slice).ok_or(ReadFailure::Device("no such block".into()));
+                    self.step(Event::LogRead { id, result });
                 }
                 Effect::Table(job) if self.held_jobs.is_some() => {
                     self.held_jobs.as_mut().expect("checked by the guard").push(job)

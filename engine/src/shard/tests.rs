@@ -37,6 +37,7 @@ mod partition_retention;
 mod produce;
 mod read;
 mod read_repair;
+mod rebuild;
 mod replicas;
 mod replication;
 mod restored_transactions;

@@ -3,5 +3,6 @@
 
 mod mark_lost;
 mod read_repair;
+mod rebuild;
 mod repair;
 mod verification;

@@ -91,7 +91,9 @@ impl Shard {
             tables_corrupt_count: indexer.tables().corrupt_count() as u64,
             unrepaired_ranges_count: self.dispatcher.repairs.unrepaired_count(),
             scrub: self.dispatcher.scrubber.status(&self.cx.config),
-            scrub_state_version: self.dispatcher.scrubber.version() + self.dispatcher.repairs.version(),
+            scrub_state_version: self.dispatcher.scrubber.version()
+                + self.dispatcher.repairs.version()
+                + indexer.tables().rebuilder.version(),
             table_merges_total: indexer.tables().merges_total(),
             index_bytes_max: self.cx.config.index_bytes_max as u64,
             // The header of an empty open extent is not waiting to be written.
@@ -121,7 +123,9 @@ impl Shard {
     /// Returns the corrupt ranges that are not repaired, and those that have just been repaired.
     #[must_use]
     pub fn corrupt_ranges(&self) -> Vec<CorruptRange> {
-        self.dispatcher.repairs.describe(&self.groups)
+        let mut ranges = self.dispatcher.repairs.describe(&self.groups);
+        ranges.extend(self.dispatcher.unindexed_ranges(&self.groups));
+        ranges
     }
 
     /// Encodes the progress of the scrubber and the unrepaired ranges. The driver saves them whenever

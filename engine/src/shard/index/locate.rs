@@ -130,14 +130,12 @@ impl Indexer {
         at: BlockId,
         result: Result<Bytes, ReadFailure>,
     ) {
-        let block = match result {
-            Ok(bytes) => self.tables.verify_and_cache(at, &bytes),
-            Err(ReadFailure::Device(reason)) => Err(reason),
-            Err(ReadFailure::Transient(_)) => return step.effects.reply(search.to, retry_reply()),
-        };
-        match block {
+        match self.verify_and_cache(at, result) {
             Ok(block) => self.advance_layout_search(step, search, Some((at, block))),
-            Err(reason) => step.effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason))),
+            Err(ReadFailure::Device(reason)) if self.tables.rebuilder.is_stalled() => {
+                step.effects.reply(search.to, Reply::Failed(Failure::Corrupt(reason)));
+            }
+            Err(ReadFailure::Device(_) | ReadFailure::Transient(_)) => step.effects.reply(search.to, retry_reply()),
         }
     }
 

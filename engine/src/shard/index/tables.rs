@@ -14,6 +14,7 @@
 
 mod liveness;
 mod merge;
+pub(crate) mod rebuild;
 mod repair;
 mod rewrite;
 mod stream_list;
@@ -40,6 +41,7 @@ use crate::shard::groups::step::Step;
 use crate::shard::index::Indexer;
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::tables::liveness::LivenessScan;
+use crate::shard::index::tables::rebuild::Rebuilder;
 use crate::shard::index::tables::rewrite::RewritePlan;
 use crate::shard::index::tables::stream_list::StreamList;
 use crate::shard::log::Log;
@@ -94,13 +96,11 @@ pub(crate) struct Tables {
     /// True if a read to find dead data failed for lack of file descriptors or memory, and no scan has completed since.
     is_scan_blocked: bool,
     is_pausing: bool,
-    /// The tables with an unreadable block. The liveness of their segments is unknown, so those are kept until the
-    /// tables can be read.
+    /// The tables that may lack rows. The liveness of their segments is unknown, so those are kept until the rebuild.
     corrupt: BTreeSet<TableId>,
-    /// The tables whose tail is intact only in memory. A merge rewrites them.
+    /// The tables whose tail is corrupt on the disk. A merge rewrites them.
     corrupt_tails: BTreeSet<TableId>,
-    /// True if the next scan skips the corrupt tables, because the last scan failed on one.
-    skips_corrupt: bool,
+    pub(crate) rebuilder: Rebuilder,
     /// The streams with an expiry search in progress.
     pub(crate) expiries: BTreeSet<StreamKey>,
     merges_total: u64,
@@ -132,6 +132,8 @@ type NewList = (Manifest, Option<Table>, Option<SegmentNo>);
 impl Tables {
     pub(crate) fn new(set: TableSet, indexed_through: SegmentNo, cache_bytes_max: usize) -> Self {
         let has_tables = !set.manifest().tables().is_empty();
+        let listed = set.manifest().tables().iter().map(|info| info.id);
+        let without_tail: BTreeSet<_> = listed.filter(|id| set.table(*id).is_some_and(|it| !it.has_tail())).collect();
         Self {
             set,
             cache: BlockCache::new(cache_bytes_max),
@@ -158,9 +160,9 @@ impl Tables {
             grace_bytes: 0,
             is_scan_blocked: false,
             is_pausing: false,
-            corrupt: BTreeSet::new(),
-            corrupt_tails: BTreeSet::new(),
-            skips_corrupt: false,
+            corrupt: without_tail.clone(),
+            corrupt_tails: without_tail,
+            rebuilder: Rebuilder::default(),
             expiries: BTreeSet::new(),
             merges_total: 0,
             relocation_epoch: 0,
@@ -331,11 +333,6 @@ impl Tables {
         self.set.manifest().tables().len()
     }
 
-    /// Returns the number of active tables with an unreadable block.
-    pub(crate) fn corrupt_count(&self) -> usize {
-        self.ids().filter(|id| self.corrupt.contains(id)).count()
-    }
-
     pub(crate) const fn merges_total(&self) -> u64 {
         self.merges_total
     }
@@ -347,16 +344,6 @@ impl Tables {
     /// Starts a search for a stream's rows in these segments.
     pub(crate) fn lookup(&self, seek: Seek, segments: RangeInclusive<SegmentNo>) -> Lookup {
         self.set.lookup(seek, FileId(segments.start().0)..=FileId(segments.end().0))
-    }
-
-    /// Verifies a fetched block and adds it to the cache.
-    pub(crate) fn verify_and_cache(&mut self, at: BlockId, bytes: &[u8]) -> Result<Block, String> {
-        let corrupt =
-            |problem: &dyn std::fmt::Display| format!("table {:016x}.tbl, block {}: {problem}", at.table.0, at.block);
-        let Some(table) = self.set.table(at.table) else { return Err(corrupt(&"the table no longer exists")) };
-        let block = table.block(at.block, bytes).map_err(|unreadable| corrupt(&unreadable))?;
-        self.cache.insert(at, block.clone());
-        Ok(block)
     }
 
     /// Returns the active tables that have rows for a segment.
@@ -402,7 +389,7 @@ impl Indexer {
         self.write_table_list_if_ready(step.log, step.effects);
         self.update_compaction_reserve(&step.cx.config, step.log, step.groups);
         if self.is_liveness_scan_due(step.log, step.now) {
-            self.start_liveness_scan(step.groups, step.now, step.effects);
+            self.start_liveness_scan(step.log, step.groups, step.now, step.effects);
         }
     }
 
@@ -570,6 +557,7 @@ impl Indexer {
         if matches!(failed, TableJobState::Merging(_)) {
             // An input may be corrupt. A liveness scan will find out.
             self.tables.request_scan();
+            self.tables.rebuilder.on_merge_failed(step.now.mono_us);
         }
         if matches!(failed, TableJobState::Rows(..) | TableJobState::Building(_)) {
             self.tables.job = TableJobState::Discarding;
@@ -626,6 +614,7 @@ impl Indexer {
     ) {
         let tallies: Vec<_> = table.iter().flat_map(Table::files).map(|file| (file.file, file.rows_count)).collect();
         self.tables.set.install(manifest, table).expect("the new table was just built");
+        self.tables.rebuilder.on_list_installed(self.tables.set.manifest());
         self.tables.is_resource_exhausted = false;
         self.tables.needs_maintenance = true;
         match segment {
@@ -757,6 +746,8 @@ fn live_files(log: &Log) -> Vec<FileId> {
 /// The size of a table block, the unit of table reads.
 const TABLE_BLOCK_BYTES: u32 = 4096;
 const _: () = assert!(TABLE_BLOCK_BYTES as usize == table::BLOCK_BYTES && table::BLOCK_BYTES == BLOCK_BYTES);
+/// The number of blocks of one table that a scan reads at once.
+const READAHEAD_BLOCKS: u32 = 16;
 /// The number of rows in one batch, which takes a few hundred microseconds.
 const ROWS_MAX: usize = 1024;
 /// The number of rows that a scan visits in one batch.

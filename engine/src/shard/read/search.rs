@@ -38,6 +38,10 @@ pub(crate) struct CopySearch {
     pub(crate) end: Option<Position>,
     /// True if the tier should have the record.
     pub(crate) is_uploaded: bool,
+    /// True if the index has failed to locate the record, so that the tier need not have it.
+    pub(crate) is_unindexed: bool,
+    /// True if the rebuild of a corrupt table may make the local copy readable again.
+    pub(crate) awaits_rebuild: bool,
     /// See `PendingRead::is_piecewise`.
     pub(crate) is_piecewise: bool,
     pub(crate) has_queried_replicas: bool,

@@ -38,6 +38,8 @@ pub(crate) enum Purpose {
     Inspection,
     /// A verified chunk lacks these records. As in an inspection, the reads list them.
     Omission,
+    /// The rebuild of an index table has not found these records on the disk.
+    Rebuild,
     /// An administrator wants to mark records as lost.
     Loss(Box<LossCheck>),
 }
@@ -92,6 +94,12 @@ impl Salvages {
 
     pub(crate) fn purposes(&self) -> impl Iterator<Item = &Purpose> {
         self.jobs.values().map(|job| &job.purpose)
+    }
+
+    /// Returns true if a reply belongs to a read for [`Purpose::Rebuild`].
+    pub(crate) fn is_for_rebuild(&self, to: ReplyTo) -> bool {
+        to.worker == SALVAGE_WORKER
+            && self.jobs.get(&to.token).is_some_and(|job| matches!(job.purpose, Purpose::Rebuild))
     }
 
     /// Returns the time at which a salvage can continue.
@@ -246,7 +254,7 @@ impl Salvage {
 
     fn needs_frames(&self) -> bool {
         match &self.purpose {
-            Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Loss(_) => true,
+            Purpose::Relocation(_) | Purpose::Upload(_) | Purpose::Rebuild | Purpose::Loss(_) => true,
             Purpose::Attempt(attempt) => attempt.tier_holes.iter().flatten().any(|hole| hole.marker.is_some()),
             Purpose::Inspection | Purpose::Omission => false,
         }

@@ -1,7 +1,8 @@
 //! The scrubber finds corruption before anything needs the data, like the grid scrubber of TigerBeetle.
 //!
 //! ```text
-//! segments with live records, oldest first -> index tables -> the table list and the checkpoint are written again
+//! segments with live records, oldest first -> index tables -> gaps between their rows
+//!     -> the table list and the checkpoint are written again
 //! ```
 //!
 //! It reads sequentially, one small piece at a time, and preferably while no append is being written. It passes the
@@ -57,7 +58,7 @@ enum Phase {
     Tables(Option<TableId>),
     /// This table is being read from `offset` on. `tail_crc` covers the part of its tail before that.
     Table { table: Arc<Table>, offset: u64, tail_crc: u32 },
-    /// The pass ends when the inspector has read all suspects.
+    /// The pass ends when the inspector has read all suspects, and the index has been audited for gaps.
     Inspection,
 }
 
@@ -124,13 +125,19 @@ impl Scrubber {
             Phase::Tables(after) => {
                 let open = |table| Phase::Table { table, offset: 0, tail_crc: 0 };
                 self.phase = indexer.tables().next_table(*after).map_or(Phase::Inspection, open);
+                if matches!(self.phase, Phase::Inspection) {
+                    indexer.request_audit();
+                }
             }
             Phase::Table { table, offset, .. } => {
                 let len = piece_bytes(table.info().image_bytes() - offset);
                 self.read = Some((step.log.read_table(step.cx, table.info().id, *offset, len, step.effects), len));
             }
             Phase::Inspection
-                if !has_chunks && inspector.first_suspect().is_none() && indexer.rewrite_table_list(step) =>
+                if !has_chunks
+                    && inspector.first_suspect().is_none()
+                    && !indexer.tables().rebuilder.is_busy()
+                    && indexer.rewrite_table_list(step) =>
             {
                 let ScrubStatus { started_ms, .. } = self.status;
                 self.status = ScrubStatus { completed_ms: step.now.wall_ms, verified_ms: started_ms, ..<_>::default() };

@@ -108,6 +108,17 @@ fn new_leaders_entry_overwrites_an_uncommitted_one() {
 }
 
 #[test]
+fn the_rebuild_of_a_table_does_not_index_an_overwritten_entry() {
+    let mut disk = disk_after_crash();
+    overwrite(&mut disk, b"other", 0);
+    let mut rig = Rig::recover_with(super::scrubber::uncached(), disk).expect("the log is intact").0;
+    rig.fill_segment();
+    super::rebuild::corrupt_first_block(&mut rig);
+    super::scrubber::scrub(&mut rig);
+    assert_eq!(bodies(&mut rig, "s"), ["kept", "other"]);
+}
+
+#[test]
 fn committed_entry_is_not_overwritten() {
     let mut rig = Rig::recover(disk_after_crash()).expect("the log is intact").0;
     rig.append("s", &[b"later"]);

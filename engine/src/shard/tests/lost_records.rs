@@ -26,7 +26,7 @@ fn mark_op(stream: &str, seq_nums: Range<u64>, gone: &[u64]) -> Op {
     Op::MarkLost(Box::new(MarkLost { target: target(stream), seq_nums, gone }))
 }
 
-fn mark(rig: &mut Rig, stream: &str, seq_nums: Range<u64>) -> Result<(), String> {
+pub(super) fn mark(rig: &mut Rig, stream: &str, seq_nums: Range<u64>) -> Result<(), String> {
     let token = rig.send(mark_op(stream, seq_nums, &[]));
     rig.settle();
     rig.advance_time(20_000);

@@ -10,7 +10,7 @@ use crate::log::SegmentNo;
 use crate::shard::test_harness::*;
 use crate::shard::{RepairState, ShardConfig};
 
-fn uncached() -> ShardConfig {
+pub(super) fn uncached() -> ShardConfig {
     ShardConfig { cache_bytes_max: 0, ..config() }
 }
 
@@ -23,7 +23,7 @@ fn rig_with_a_table(config: ShardConfig) -> Rig {
     rig
 }
 
-fn scrub(rig: &mut Rig) {
+pub(super) fn scrub(rig: &mut Rig) {
     rig.request(Op::StartScrub);
     rig.advance_time(10_000);
     assert_eq!(rig.shard.stats().scrub.started_ms, 0, "the pass has ended: {}", rig.shard.debug_state());
@@ -127,14 +127,6 @@ fn a_pass_replaces_corrupt_tables_and_checkpoints_before_a_restart_needs_them() 
         scrub(&mut rig);
         assert_eq!(Rig::recover(rig.disk).expect("repaired").0.read_all("s", 0)[0].1, BODY, "{number}");
     }
-}
-
-#[test]
-fn a_pass_reports_a_corrupt_block_of_a_table() {
-    let mut rig = rig_with_a_table(uncached());
-    rig.disk.tables.values_mut().next().expect("the segment has a table")[9] ^= 1;
-    scrub(&mut rig);
-    assert_eq!(rig.shard.stats().tables_corrupt_count, 1);
 }
 
 #[test]

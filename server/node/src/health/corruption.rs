@@ -45,9 +45,8 @@ pub(super) fn conditions(node: &Node) -> Vec<String> {
     let tables_count: u64 = node.stats().iter().map(|stats| stats.tables_corrupt_count).sum();
     if tables_count > 0 {
         lines.push(format!(
-            "this node cannot read a block in {}. Reads of the records that it locates need another replica, and their \
-             space is not freed. Replace the node, or restore a single server. See {GUIDE}",
-            pluralize(tables_count, "index table")
+            "this node is rebuilding {}, whose records may be unreadable until then. If this lasts, see {GUIDE}",
+            pluralize(tables_count, "corrupt index table")
         ));
     }
     lines

@@ -38,8 +38,9 @@ impl Dispatcher {
     ) {
         step.cx.stats.corrupt_reads_total += 1;
         read.search().problem = problem;
-        // Without a segment, it is the index that is corrupt.
-        if let Some(location) = segment.and_then(|_| locate_next_record(step, &mut read)) {
+        if segment.is_none() {
+            self.on_unindexed(step, &mut read);
+        } else if let Some(location) = locate_next_record(step, &mut read) {
             self.repairs.list(step, location);
         }
         self.try_next_copy(step, read);
@@ -82,7 +83,7 @@ impl Dispatcher {
         if reason.is_some() && read.narrow() {
             return self.reader.fetch_from_tier(step, read);
         }
-        step.cx.stats.tier_corrupt_reads_total += u64::from(reason.is_some());
+        step.cx.stats.tier_corrupt_reads_total += u64::from(reason.is_some() && !read.search().is_unindexed);
         let problem = format!(
             "shard {}: the records from sequence number {} are corrupt or missing in the tier: {}",
             step.cx.config.shard.0,
@@ -93,13 +94,18 @@ impl Dispatcher {
             self.repairs.list(step, location);
         }
         let search = read.search();
-        search.problem = problem;
+        if !search.is_unindexed {
+            search.problem = problem;
+        }
         search.has_read_tier = true;
         self.try_next_copy(step, read);
     }
 
     /// Handles the result of a survey of the tier.
     pub(crate) fn on_tier_surveyed(&mut self, step: &mut Step<'_>, id: u64, result: Result<Coverage, TierError>) {
+        if self.indexer.tables().rebuilder.is_surveying(id) {
+            return self.indexer.on_gap_surveyed(step, result);
+        }
         let Some(mut read) = self.reader.end_tier_job(step, id) else { return };
         match result {
             Ok(Coverage::Covered(chunk, row)) => {
@@ -164,6 +170,9 @@ impl Dispatcher {
     /// Ends a read that has found no intact copy of its next record.
     fn end_search(&mut self, step: &mut Step<'_>, mut read: PendingRead) {
         let to = read.to();
+        if read.search().awaits_rebuild && self.should_await_rebuild(to) {
+            return step.effects.reply(to, busy_reply());
+        }
         let mut search = std::mem::take(read.search());
         let failure = Failure::Corrupt(std::mem::take(&mut search.problem));
         match search.into_hole(read.arrived_s()).filter(|_| read.mode() != ReadMode::Records) {

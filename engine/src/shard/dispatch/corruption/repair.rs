@@ -59,6 +59,7 @@ impl Dispatcher {
                 self.scrubber.poll(step, &mut self.indexer, &mut self.inspector, self.tier.verifier.is_scrubbing());
             self.on_scrub_finding(step, finding);
             self.poll_inspector(step);
+            self.poll_rebuild(step);
         }
         while has_budget(step)
             && let Some(next) = self.salvages.next_step(step.now, step.groups)
@@ -77,8 +78,13 @@ impl Dispatcher {
     pub(crate) fn next_repair_us(&self, step: &Step<'_>) -> Option<u64> {
         let is_waiting = self.inspector.has_work() || !self.verified_losses.is_empty();
         let poll_us = is_waiting.then_some(step.now.mono_us + POLL_US);
-        let next_us =
-            earliest(&[self.repairs.review_at_us(), self.salvages.next_us(), self.scrubber.next_us(step), poll_us]);
+        let next_us = earliest(&[
+            self.repairs.review_at_us(),
+            self.salvages.next_us(),
+            self.scrubber.next_us(step),
+            self.indexer.next_rebuild_us(step),
+            poll_us,
+        ]);
         next_us.map(|at_us| at_us.max(step.now.mono_us))
     }
 
@@ -189,6 +195,7 @@ impl Dispatcher {
             },
             Purpose::Inspection => self.poll_inspector(step),
             Purpose::Omission => {}
+            Purpose::Rebuild => self.indexer.on_gap_salvaged(step, frames.iter().map(|(header, _)| *header)),
             Purpose::Loss(check) => self.on_loss_checked(step, check, records, failure),
         }
     }

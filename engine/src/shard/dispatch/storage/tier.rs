@@ -90,6 +90,9 @@ impl Dispatcher {
     pub(crate) fn on_tier_done(&mut self, step: &mut Step<'_>, done: TierDone) {
         match done {
             TierDone::Uploaded(group, result) => {
+                if result.is_err() {
+                    self.indexer.suspect_tables();
+                }
                 if let (Err(TierError::Lost(_)), Some(slot)) = (&result, step.groups.slot(group)) {
                     self.recheck_tier(step, slot);
                 }

@@ -21,7 +21,7 @@ use crate::shard::index::cleaner::{RETRY_US, RelocationBatch, SegmentLiveness};
 use crate::shard::index::compaction_reserve::CompactedBytes;
 use crate::shard::index::row_search::RowSearch;
 use crate::shard::index::tables::rewrite::{RewritePlan, RewritePlanner};
-use crate::shard::index::tables::{SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES, is_usable};
+use crate::shard::index::tables::{READAHEAD_BLOCKS, SCAN_BATCH_ROWS, TABLE_BLOCK_BYTES, is_usable};
 use crate::shard::index::{IndexRead, Indexer};
 use crate::shard::log::Log;
 use crate::stream::StreamKey;
@@ -77,6 +77,10 @@ struct ScannedStream {
 }
 
 impl LivenessScan {
+    pub(super) fn skips_all(&self, tables: &BTreeSet<TableId>) -> bool {
+        tables.is_subset(&self.skipped_tables)
+    }
+
     /// Records that rows which this scan does not see will point to a segment.
     pub(super) fn skip_recount(&mut self, segment: SegmentNo) {
         self.unknown.insert(segment);
@@ -98,7 +102,9 @@ impl Indexer {
 
     /// Returns the time of the next scan, if one is only waiting for its pause to end.
     pub(crate) fn next_liveness_scan_us(&self, log: &Log) -> Option<u64> {
-        let wants_rows = self.cleaner.needs_scan(log) || self.row_search.as_ref().is_some_and(RowSearch::needs_scan);
+        // A search must not miss the rows of a corrupt table, so it waits for the rebuild.
+        let is_searching = self.row_search.as_ref().is_some_and(RowSearch::needs_scan) && !self.tables.has_corrupt();
+        let wants_rows = self.cleaner.needs_scan(log) || is_searching;
         if self.tables.scan.is_some() || (self.tables.dead_bytes == 0 && !wants_rows) {
             return None;
         }
@@ -118,6 +124,7 @@ impl Indexer {
         self.cleaner.forget_rows(is_discarded);
         // The stream may also return with a lower trim point, which revives its dead rows.
         self.tables.rewrites = None;
+        self.tables.rebuilder.restart();
         if let Some(scan) = &mut self.tables.scan {
             scan.rewrites.discard();
             scan.collected = RelocationBatch::default();
@@ -150,16 +157,20 @@ impl Indexer {
         planted!(self.cleaner.forget_relocated(group, segment), LateRelocationReachesSuccessor => ());
     }
 
-    pub(super) fn start_liveness_scan(&mut self, groups: &Groups, now: Now, effects: &mut Effects) {
+    pub(super) fn start_liveness_scan(&mut self, log: &Log, groups: &Groups, now: Now, effects: &mut Effects) {
         let dead_bytes = std::mem::take(&mut self.tables.dead_bytes);
         self.tables.last_scan_us = (now.mono_us, now.mono_us);
         self.tables.is_scan_urgent = false;
         self.row_search.iter_mut().for_each(RowSearch::on_scan_started);
-        let skips_corrupt = std::mem::take(&mut self.tables.skips_corrupt);
-        let skipped_tables = if skips_corrupt { self.tables.corrupt.clone() } else { BTreeSet::new() };
-        let corrupt_files =
-            skipped_tables.iter().filter_map(|id| self.tables.set.table(*id)).flat_map(|table| table.files());
-        let unknown = corrupt_files.map(|tally| SegmentNo(tally.file.0)).chain(self.tables.anchor).collect();
+        let skipped_tables = self.tables.corrupt.clone();
+        let skipped = self.tables.set.manifest().tables().iter().filter(|info| skipped_tables.contains(&info.id));
+        let skipped = skipped.map(|info| SegmentNo(info.first_file.0)..=SegmentNo(info.last_file.0));
+        let segments = log.segments();
+        let kept = skipped.flat_map(|range| {
+            segments.indexed_in(range.clone()).chain(segments.evicted().range(range).map(|(segment, _)| *segment))
+        });
+        let kept = kept.filter(|_| planted!(true, CorruptTableFreesSegments => false));
+        let unknown = kept.chain(self.tables.anchor).collect();
         let tables = self.tables.set.manifest().tables().iter().filter(|info| !skipped_tables.contains(&info.id));
         let open = tables.map(|info| self.tables.set.table(info.id).cloned().expect("listed tables are open"));
         self.tables.scan = Some(Box::new(LivenessScan {
@@ -293,7 +304,9 @@ impl Indexer {
         };
         let changed: Vec<_> = log.segments().rows().chain(evicted).filter_map(recount).collect();
         changed.into_iter().for_each(|(segment, rows_count)| log.set_segment_rows(segment, rows_count));
-        self.row_search.iter_mut().for_each(RowSearch::on_scan_finished);
+        if scan.skipped_tables.is_empty() {
+            self.row_search.iter_mut().for_each(RowSearch::on_scan_finished);
+        }
         self.tables.coalesced_bytes = scan.coalesced_bytes;
         let local = scan.live.iter().filter(|(segment, _)| log.segments().has_rows(**segment));
         self.tables.oldest_scanned_s = local.filter_map(|(segment, live)| Some((live.oldest_s?, *segment))).collect();
@@ -308,11 +321,6 @@ impl Indexer {
         } else {
             self.cleaner.enqueue_batch(scan.collected);
         }
-        if !scan.skipped_tables.is_empty() {
-            // The skipped tables may be readable next time.
-            self.tables.request_scan();
-        }
-        self.tables.corrupt = scan.skipped_tables;
         self.tables.last_scan_us.1 = now.mono_us;
         self.tables.is_scan_blocked = false;
         self.tables.grace_bytes = scan.grace_bytes;
@@ -345,8 +353,7 @@ impl Indexer {
             self.tables.record_dead(dead_bytes);
             self.tables.request_scan();
             if !is_resource_error {
-                self.tables.corrupt.insert(first.table);
-                self.tables.skips_corrupt = true;
+                self.on_corrupt_block(first.table);
             }
             return;
         }
@@ -375,8 +382,6 @@ fn finish_scanned_stream(groups: &mut Groups, scan: &mut LivenessScan) {
     }
 }
 
-/// The number of blocks of one table that a scan reads at once.
-const READAHEAD_BLOCKS: u32 = 16;
 /// The pause after a scan, as a multiple of its duration.
 const SCAN_PAUSE_FACTOR: u64 = 4;
 /// The interval between scans while there is dead data, unless the pause after a scan is longer.

@@ -15,7 +15,11 @@ use crate::shard::index::tables::{TableJobState, live_files};
 impl Indexer {
     /// Starts the next merge. Returns false if none is due.
     pub(super) fn begin_merge(&mut self, step: &mut Step<'_>) -> bool {
-        let rewrite = self.tables.next_rewrite();
+        // A crash could bring back a stream that a snapshot has purged, and whose lost rows were not recovered.
+        let replacement =
+            self.tables.rebuilder.next_replacement().filter(|_| !self.unsaved.affects(SegmentNo(u64::MAX)));
+        let rewrite = if replacement.is_none() { self.tables.next_rewrite() } else { None };
+        let rewrite = rewrite.filter(|(tables, _)| tables.iter().all(|info| !self.tables.corrupt.contains(&info.id)));
         let manifest = self.tables.set.manifest();
         let files = live_files(step.log);
         // Rewrite a table whose rows mostly refer to freed segments, or whose tail is corrupt.
@@ -28,7 +32,9 @@ impl Indexer {
                     || self.tables.corrupt_tails.contains(&info.id)
             })
         };
-        let (inputs, level, dead) = if let Some((tables, dead)) = rewrite {
+        let (inputs, level, dead) = if let Some((id, _)) = replacement {
+            (vec![id], self.tables.set.table(id).expect("listed tables are open").info().level, None)
+        } else if let Some((tables, dead)) = rewrite {
             // Levels never increase from older to newer tables.
             (tables.iter().map(|info| info.id).collect(), tables[0].level, Some(dead))
         } else if let Some(plan) = manifest.next_merge(|table| self.tables.corrupt.contains(&table)) {
@@ -42,7 +48,9 @@ impl Indexer {
         let tables: Vec<_> = inputs.iter().map(open).collect();
         let tiered = tiered_rows(step, &tables);
         let first_segments = self.tables.first_segments.clone();
-        let job = MergeJob { id: manifest.next_id(), level, inputs: tables, files, first_segments, dead, tiered };
+        let recovered = replacement.map(|(_, recovered)| recovered);
+        let job =
+            MergeJob { id: manifest.next_id(), level, inputs: tables, files, first_segments, dead, tiered, recovered };
         self.tables.anchor = job.tiered.as_ref().map(|tiered| SegmentNo(tiered.anchor().0));
         if let Some((scan, anchor)) = self.tables.scan.as_mut().zip(self.tables.anchor) {
             scan.skip_recount(anchor);

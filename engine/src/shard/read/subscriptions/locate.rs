@@ -66,7 +66,7 @@ impl Subscriptions {
         if self.attachment_mut(of.slot, of.member).is_none() {
             return;
         }
-        match result.ok().and_then(|bytes| indexer.verify_and_cache(at, &bytes).ok()) {
+        match indexer.verify_and_cache(at, result).ok() {
             Some(block) => self.advance_search(step, indexer, of, search, Some(&(at, block))),
             None => self.on_located(of, Place::Unknown),
         }

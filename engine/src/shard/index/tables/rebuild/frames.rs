@@ -1,0 +1,297 @@
+//! Finds the frames of gaps in the segments, and makes rows for them.
+//!
+//! Segments also have the frames of entries that were never committed. Such a frame always precedes the committed one
+//! with its sequence numbers, because a replica writes an entry only after the ones that it replaces. Moved frames are
+//! copies of committed ones. **The newest frame with a record is therefore the committed one**, and the search goes
+//! backwards through the log.
+//!
+//! That fails before a *blind spot*: a part of the log that is evicted or unreadable, and may have had the committed
+//! frame. The search then takes only the frames that cannot be uncommitted, and leaves the rest to the other copies.
+
+use std::collections::BTreeMap;
+
+use model::planted_bugs::planted;
+use table::{FileId, FileOffset, Key, Row};
+
+use crate::format::frame::{FrameHeader, FrameKind};
+use crate::log::extent_walk::{ExtentWalk, Walked};
+use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
+use crate::shard::groups::step::Step;
+use crate::shard::index::tables::rebuild::SLICE_ITEMS;
+use crate::shard::index::tables::rebuild::gaps::{Gaps, clip};
+use crate::stream::StreamKey;
+use crate::stream::index::ENTRY_GAP_S_MAX;
+
+/// A search of some segments.
+#[derive(Debug)]
+pub(super) struct FrameSearch {
+    /// The segments that are left, in order. The last one is next.
+    segments: Vec<SegmentNo>,
+    /// The position of the newest blind spot, or 0.
+    blind_at: Lsn,
+    /// True if a part of a segment was unreadable.
+    has_failed: bool,
+    current: Option<SegmentSearch>,
+}
+
+#[derive(Debug)]
+struct SegmentSearch {
+    segment: SegmentNo,
+    /// `None` once the segment has been read.
+    walk: Option<ExtentWalk>,
+    /// After a failed read, the blocks of that piece that have been read one by one.
+    blocks: Option<Vec<u8>>,
+    /// The frames of the streams with gaps, in the order of the log.
+    frames: Vec<FoundFrame>,
+    /// The highest epoch of the extents so far.
+    epoch: u32,
+    /// The end of the current extent. `None` if it is a leftover from before a restart.
+    extent_end: Option<Lsn>,
+    /// The position of the first checksum that has failed.
+    corrupt_at: Option<Lsn>,
+    /// For each stream, the position among the new rows of the one that the next older frame may extend.
+    open_rows: BTreeMap<StreamKey, usize>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct FoundFrame {
+    header: FrameHeader,
+    lsn: Lsn,
+    extent_end: Lsn,
+}
+
+/// The result of a slice of a [`FrameSearch`].
+pub(super) enum SearchProgress {
+    Paused,
+    /// This many bytes of the log must be read, from this position on.
+    NeedBytes(Lsn, u32),
+    Done,
+}
+
+impl FrameSearch {
+    /// Starts a search. Those of `segments` that have no rows on this disk are blind spots.
+    pub(super) const fn new(segments: Vec<SegmentNo>) -> Self {
+        Self { segments, blind_at: Lsn(0), has_failed: false, current: None }
+    }
+
+    /// Returns true if a part of a segment was unreadable, which may be transient.
+    pub(super) const fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Moves some records from `gaps` to `rows`. A row spans at most `window_bytes` of the log.
+    pub(super) fn advance(
+        &mut self,
+        step: &Step<'_>,
+        window_bytes: u32,
+        gaps: &mut Gaps,
+        rows: &mut Vec<Row>,
+    ) -> SearchProgress {
+        let geometry = step.log.geometry();
+        if gaps.is_empty() {
+            return SearchProgress::Done;
+        }
+        let Some(current) = &mut self.current else {
+            let Some(segment) = self.segments.pop() else { return SearchProgress::Done };
+            self.current = Some(SegmentSearch::new(segment, geometry));
+            return SearchProgress::Paused;
+        };
+        // The segment may also have been evicted and recycled during a read.
+        if !step.log.segments().has_rows(current.segment) {
+            self.blind_at = self.blind_at.max(geometry.start(current.segment));
+            self.current = None;
+            return SearchProgress::Paused;
+        }
+        if let Some((start, bytes)) = current.next_read(geometry) {
+            return SearchProgress::NeedBytes(start, bytes);
+        }
+        for _ in 0..SLICE_ITEMS {
+            let oldest = |frames: &mut Vec<FoundFrame>| (!frames.is_empty()).then(|| frames.remove(0));
+            let next: fn(&mut Vec<FoundFrame>) -> Option<FoundFrame> =
+                if planted!(false, RebuildIndexesOverwritten => true) { oldest } else { Vec::pop };
+            let Some(frame) = next(&mut current.frames) else {
+                self.current = None;
+                break;
+            };
+            // A single server overwrites no entry, but an interrupted write leaves frames that were never committed.
+            let is_complete = current.corrupt_at.is_none_or(|corrupt_at| frame.extent_end <= corrupt_at);
+            let is_committed = frame.lsn > self.blind_at
+                || frame.header.kind == FrameKind::Moved
+                || (is_complete && !step.cx.config.membership.has_peers);
+            let open_row = current.open_rows.remove(&frame.stream_key());
+            if is_committed && let Some(at) = add_rows(step, &frame, open_row, window_bytes, gaps, rows) {
+                current.open_rows.insert(frame.stream_key(), at);
+            }
+        }
+        SearchProgress::Paused
+    }
+
+    /// Takes the requested bytes, which are absent if the device has failed. Returns the number of frames in them.
+    pub(super) fn on_read(&mut self, geometry: Geometry, bytes: Option<&[u8]>, gaps: &Gaps) -> u64 {
+        let Some(current) = &mut self.current else { return 0 };
+        let Some((start, _)) = current.next_read(geometry) else { return 0 };
+        let mut blind_at = None;
+        let frames_count = match (current.blocks.take(), bytes) {
+            (None, Some(piece)) => current.walk_piece(geometry, piece, gaps, &mut blind_at),
+            (None, None) => {
+                current.blocks = Some(Vec::new());
+                0
+            }
+            (Some(mut blocks), block) => {
+                // Zeros fail the checksum of a payload, and so cost no other frame.
+                blocks.extend_from_slice(block.unwrap_or(&[0; BLOCK_BYTES]));
+                blind_at = block.is_none().then_some(start);
+                if current.next_piece(geometry).is_some_and(|(_, bytes)| blocks.len() < bytes as usize) {
+                    current.blocks = Some(blocks);
+                    0
+                } else {
+                    current.walk_piece(geometry, &blocks, gaps, &mut blind_at)
+                }
+            }
+        };
+        self.has_failed |= blind_at.is_some() || current.corrupt_at.is_some();
+        self.blind_at = self.blind_at.max(blind_at.unwrap_or(Lsn(0)));
+        frames_count
+    }
+}
+
+impl SegmentSearch {
+    fn new(segment: SegmentNo, geometry: Geometry) -> Self {
+        Self {
+            segment,
+            walk: Some(ExtentWalk::new(geometry.start(segment))),
+            blocks: None,
+            frames: Vec::new(),
+            epoch: 0,
+            extent_end: None,
+            corrupt_at: None,
+            open_rows: BTreeMap::new(),
+        }
+    }
+
+    fn next_piece(&self, geometry: Geometry) -> Option<(Lsn, u32)> {
+        let start = self.walk.as_ref()?.next_block();
+        let rest_bytes = geometry.end(self.segment).0.checked_sub(start.0).filter(|bytes| *bytes > 0)?;
+        Some((start, u32::try_from(rest_bytes).map_or(PIECE_BYTES, |bytes| bytes.min(PIECE_BYTES))))
+    }
+
+    fn next_read(&self, geometry: Geometry) -> Option<(Lsn, u32)> {
+        let (start, bytes) = self.next_piece(geometry)?;
+        Some(
+            self.blocks.as_ref().map_or((start, bytes), |blocks| (start.plus(blocks.len() as u64), SINGLE_BLOCK_BYTES)),
+        )
+    }
+
+    /// Collects the frames of the next piece, and raises `blind_at` to where it hides any. Returns their number.
+    fn walk_piece(&mut self, geometry: Geometry, piece: &[u8], gaps: &Gaps, blind_at: &mut Option<Lsn>) -> u64 {
+        let Some(mut walk) = self.walk.take() else { return 0 };
+        let is_last = walk.next_block().plus(piece.len() as u64) >= geometry.end(self.segment);
+        let mut corrupt = Vec::new();
+        let frames_count = walk.advance_with(piece, &mut corrupt, |lsn, walked| match walked {
+            Walked::Extent(extent) => {
+                self.extent_end = (extent.epoch >= self.epoch).then_some(extent.end());
+                self.epoch = self.epoch.max(extent.epoch);
+            }
+            Walked::Frame(header) => {
+                let has_records = matches!(header.kind, FrameKind::Batch | FrameKind::Moved);
+                if let Some(extent_end) = self.extent_end
+                    && has_records
+                    && gaps.has_stream((header.group, header.stream))
+                {
+                    self.frames.push(FoundFrame { header, lsn, extent_end });
+                }
+            }
+            Walked::Hidden => *blind_at = Some(lsn).max(*blind_at),
+        });
+        self.corrupt_at = self.corrupt_at.or(corrupt.first().map(|range| range.start));
+        self.walk = (!is_last).then_some(walk);
+        frames_count
+    }
+}
+
+impl FoundFrame {
+    const fn stream_key(&self) -> StreamKey {
+        (self.header.group, self.header.stream)
+    }
+}
+
+/// Returns the row of a single frame at `location`.
+pub(super) fn frame_row(header: &FrameHeader, location: FileOffset) -> Row {
+    let bytes = u32::try_from(header.frame_bytes()).unwrap_or(u32::MAX);
+    Row {
+        key: Key { group: header.group, stream: header.stream, first_seq_num: header.first_seq_num },
+        end_seq_num: header.end_seq_num(),
+        first_timestamp: header.first_timestamp,
+        last_timestamp: header.last_timestamp.max(header.first_timestamp),
+        location,
+        span_bytes: bytes,
+        frames_bytes: bytes,
+        frames_count: 1,
+        records_count: header.numbers_count,
+        metered_bytes: header.metered_bytes,
+        arrived_s: header.arrived_s,
+    }
+}
+
+/// Returns one row for two that are consecutive, unless it would be too coarse. It has the location of the first.
+pub(super) fn join(first: &Row, second: &Row, span_bytes: u32) -> Option<Row> {
+    let may_join = first.end_seq_num == second.key.first_seq_num
+        && second.end_seq_num - first.key.first_seq_num <= Row::NUMBERS_MAX
+        && first.arrived_s.abs_diff(second.arrived_s) <= ENTRY_GAP_S_MAX;
+    let metered_bytes = first.metered_bytes.checked_add(second.metered_bytes).filter(|_| may_join)?;
+    Some(Row {
+        end_seq_num: second.end_seq_num,
+        last_timestamp: first.last_timestamp.max(second.last_timestamp),
+        span_bytes,
+        frames_bytes: first.frames_bytes + second.frames_bytes,
+        frames_count: first.frames_count + second.frames_count,
+        records_count: first.records_count + second.records_count,
+        metered_bytes,
+        arrived_s: first.arrived_s.max(second.arrived_s),
+        ..*first
+    })
+}
+
+/// Moves the records of a committed frame from `gaps` to `rows`. Returns the row that an older frame may extend.
+///
+/// A read takes every frame of its stream in the span of a row. `open_row` is therefore the row of the stream's very
+/// next frame in the log.
+fn add_rows(
+    step: &Step<'_>,
+    FoundFrame { header, lsn, .. }: &FoundFrame,
+    open_row: Option<usize>,
+    window_bytes: u32,
+    gaps: &mut Gaps,
+    rows: &mut Vec<Row>,
+) -> Option<usize> {
+    let geometry = step.log.geometry();
+    let group = &step.groups[step.groups.slot(header.group).filter(|slot| *lsn >= step.groups[*slot].created_at)?];
+    let trim_point = group.applied.streams.get(header.stream)?.trim_point;
+    let whole = frame_row(header, FileOffset { file: FileId(geometry.segment(*lsn).0), offset: geometry.offset(*lsn) });
+    let mut extensible = None;
+    while let Some((start, gap)) = gaps.first_in(whole.key, whole.end_seq_num) {
+        // A row starts with its frame, unless another row has the live records before the gap.
+        let first_seq_num = if start.first_seq_num <= trim_point { 0 } else { start.first_seq_num };
+        let row = clip(&whole, &(first_seq_num..gap.end.seq_num));
+        gaps.cover(&row);
+        let may_join = row == whole && header.payload_bytes > 0;
+        let joined = open_row.filter(|_| may_join).and_then(|at| {
+            let next = &rows[at];
+            let distance = u32::try_from(next.location.offset.checked_sub(row.location.offset)?).ok()?;
+            let span_bytes = distance + next.span_bytes;
+            let is_near = span_bytes <= window_bytes && distance <= row.span_bytes + window_bytes / 4;
+            Some((at, join(&row, next, span_bytes).filter(|_| is_near)?))
+        });
+        match joined {
+            Some((at, joined)) => rows[at] = joined,
+            None => rows.push(row),
+        }
+        extensible = may_join.then(|| joined.map_or(rows.len() - 1, |(at, _)| at));
+    }
+    extensible
+}
+
+/// The size of a read. Its frames fit into the budget of one step.
+const PIECE_BYTES: u32 = 256 << 10;
+const SINGLE_BLOCK_BYTES: u32 = 4096;
+const _: () = assert!(SINGLE_BLOCK_BYTES as usize == BLOCK_BYTES);
