@@ -364,6 +364,11 @@ impl Repairs {
         self.review_at_us = Some(0);
     }
 
+    /// Returns true if a replica has records of a group that the tier should have, but lacks.
+    pub(crate) fn is_missing_from_tier(&self, group: GroupId) -> bool {
+        self.unrepaired().any(|it| it.state == RepairState::MissingFromTier && it.location.records.group == group)
+    }
+
     /// Returns true if a segment has a range that the tier does not serve.
     pub(crate) fn needs_segment(&self, segment: SegmentNo) -> bool {
         self.unrepaired().any(|range| range.is_in(segment) && range.state != RepairState::InTier)

@@ -488,6 +488,12 @@ impl Rig {
                 let failed = job.failure(TierError::Unavailable("503 slow down".to_owned()));
                 self.step(Event::Tier(failed.expect("this job has a result")));
             }
+            // Each rig has a bucket of its own, so a follower lacks the objects unless the test has copied them.
+            TierJob::Verify(group, chunk)
+                if self.shard.cx.config.membership.has_peers && !self.disk.tier.contains(group, chunk.id) =>
+            {
+                self.step(Event::Tier(TierDone::Verified(group, chunk.id, Ok(Vec::new()))));
+            }
             TierJob::Verify(group, chunk) => {
                 self.step(Event::Tier(crate::log::chunk_check::verify_in_memory(&self.disk.tier, group, &chunk)));
             }

@@ -55,6 +55,7 @@ mod stream_restore;
 mod tier;
 mod transactions;
 mod usage;
+mod verification;
 mod watch;
 mod writers;
 

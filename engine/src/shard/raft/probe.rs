@@ -45,7 +45,7 @@ impl Replicator {
     }
 
     /// Returns true if `node` is this node, or can be expected to respond right now.
-    pub(super) fn is_reachable(&self, config: &ShardConfig, now_us: u64, node: NodeId) -> bool {
+    pub(crate) fn is_reachable(&self, config: &ShardConfig, now_us: u64, node: NodeId) -> bool {
         node == config.membership.node() || self.health.links.is_responsive(now_us, node)
     }
 }

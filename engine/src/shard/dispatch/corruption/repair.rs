@@ -42,6 +42,7 @@ impl Dispatcher {
     pub(crate) fn poll_repairs(&mut self, step: &mut Step<'_>) {
         self.salvages.collect_replies(step.now, step.effects);
         if self.repairs.review(step) {
+            self.are_targets_due = true;
             self.keep_corrupt_segments(step);
             self.start_attempt(step);
             // A single server cannot start if it has to replay a corrupt extent.

@@ -4,6 +4,7 @@
 //! its own, which a follower accepts however full its log is. See docs/contributors/design/placement.md#membership.
 
 use replication::MembershipStep;
+use replication::membership::{Member, Role};
 
 use crate::shard::Dispatcher;
 use crate::shard::dispatch::writes::commit::WokenStreams;
@@ -34,6 +35,14 @@ impl Dispatcher {
                 }
                 None => return true,
             };
+        let is_leaving = |member: &Member| {
+            member.role == Role::Outgoing
+                && self.replicator.is_reachable(&step.cx.config, step.now.mono_us, member.store.node)
+        };
+        // That replica may have the only copy, and its successor would receive none. The next review tries again.
+        if configuration.members.iter().any(is_leaving) && self.repairs.is_missing_from_tier(group.id) {
+            return true;
+        }
         if step.log.stage().has_part(slot) {
             // The staged operations take the index for which this configuration was made.
             return step.log.writer().has_slot() && self.seal(step) && self.step_towards_target(step, slot);
