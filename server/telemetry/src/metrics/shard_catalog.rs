@@ -259,7 +259,7 @@ const INDEX: &[ShardMetric] = &[
     metric(
         "millrace_shard_tables_corrupt",
         Gauge,
-        "Corrupt index tables. The log segments that they cover cannot be reclaimed.",
+        "Corrupt index tables that are being rebuilt. The log segments that they cover are not reclaimed until then.",
         |s| s.tables_corrupt_count,
     ),
     metric(
