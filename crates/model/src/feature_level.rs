@@ -42,6 +42,8 @@ pub enum Feature {
     RetentionForEver,
     /// A leader sends how often a record itself has failed, and whether it was alone in the event that has failed.
     FailureCounts,
+    /// The recovery point has a checksum, and names the newest objects of each group, which its leader reports.
+    RecoveryPointObjects,
     /// A follower reports the corrupt chunks that it finds to its leader.
     ChunkReports,
     /// Erasure replaces corrupt records in the log with `LOST` frames. Enabling it counts as a deletion, because
@@ -98,7 +100,7 @@ impl FeatureLevel {
 
 impl Feature {
     /// All features above [`FeatureLevel::BASE`].
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::SkipTimes,
         Self::UploadPositions,
         Self::CatalogDeltas,
@@ -110,6 +112,7 @@ impl Feature {
         Self::TokenIssuers,
         Self::RetentionForEver,
         Self::FailureCounts,
+        Self::RecoveryPointObjects,
         Self::ChunkReports,
         Self::ExactErasure,
         Self::LostAndFound,
@@ -128,6 +131,7 @@ impl Feature {
             | Self::TokenIssuers
             | Self::LostAndFound
             | Self::FailureCounts
+            | Self::RecoveryPointObjects
             | Self::ChunkReports
             | Self::ExactErasure
             | Self::RetentionForEver => FeatureLevel(5),
@@ -147,6 +151,9 @@ impl Feature {
             Self::CatalogDeltas => "smaller uploads to the tier if there are many streams",
             Self::LostRecords => "`millrace cluster mark-lost`, for corrupt records without an intact copy",
             Self::ChunkReports => "the repair of a corrupt chunk that only a follower has noticed",
+            Self::RecoveryPointObjects => {
+                "a recovery point with which a restore notices that a newest object is missing"
+            }
             Self::FailureCounts => "the count of a record's own failures, by which a consumer's handler gives up on it",
             Self::ExactErasure => "the erasure of deleted data beside corrupt records, and of what 0.8.0 has missed",
             Self::TokenIssuers => {

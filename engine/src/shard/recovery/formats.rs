@@ -66,6 +66,7 @@ impl FormatReport {
             | Feature::LocalErasure
             | Feature::CatalogDeltas
             | Feature::FailureCounts
+            | Feature::RecoveryPointObjects
             | Feature::ChunkReports
             | Feature::ExactErasure
             | Feature::PieceKindChecksums
