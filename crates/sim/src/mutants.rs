@@ -158,6 +158,8 @@ impl MutantScenario {
             Self::Cluster(Scenario { has_tier: false, ..cluster })
         } else if mutation == Mutation::FollowersSkipErasure {
             Self::Cluster(Scenario { has_tier: true, ..cluster })
+        } else if INDEX_BUGS.contains(&mutation) {
+            Self::Cluster(Scenario { has_tier: true, ..cluster })
         } else if ERASURE_BUGS.contains(&mutation) {
             Self::Erasure
         } else if mutation.needs_drives() {
@@ -334,6 +336,13 @@ const SCALE_BUGS: [Mutation; 13] = [
 ];
 /// Maximum number of characters printed of a violation message.
 const MESSAGE_CHARS_MAX: usize = 140;
+/// The bugs that need a corrupt index table.
+const INDEX_BUGS: [Mutation; 4] = [
+    Mutation::RebuildIndexesOverwritten,
+    Mutation::RebuildOmitsRows,
+    Mutation::CorruptTableKept,
+    Mutation::CorruptTableFreesSegments,
+];
 /// The bugs that leave deleted bytes beyond the erasure deadline.
 const ERASURE_BUGS: [Mutation; 6] = [
     Mutation::CorruptionStopsErasure,
