@@ -514,6 +514,53 @@ def test_records_corrupt_on_one_node_are_uploaded_from_another_replica(tmp_path)
         assert first.metric("millrace_shard_tier_lost_rows_total") == 0
 
 
+def damage_chunks(bucket, damage):
+    """Damages the chunks with the first record, as soon as it is uploaded."""
+    find = lambda: [path for path in objects(bucket) if body_of(0)[:32] in path.read_bytes()]
+    for path in wait_until(find, "the first record is uploaded", 30):
+        content = bytearray(path.read_bytes())
+        content[content.index(body_of(0)[:32]) + 1000] ^= 1
+        if damage == "missing":
+            path.unlink()
+        else:
+            path.write_bytes(content)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("damage", ["bit", "missing"])
+def test_chunk_that_is_damaged_before_the_logs_fill_loses_no_record(tmp_path, damage):
+    arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "1s", "--tier-compression", "none"]
+    with Cluster(tmp_path, DRIVER, arguments) as cluster:
+        stream = new_stream(cluster.nodes[0])
+        append(stream, range(1))
+        damage_chunks(tmp_path / "bucket", damage)
+        append(stream, range(1, 2 * LOG_MIB), seconds_max=120)
+        wait_until(cluster.is_healthy, "the chunk is repaired", 90)
+        for node in cluster.nodes:
+            check(reopen(stream, node), 0, 2)
+            assert node.metric("millrace_shard_tier_unverified_evictions_total") == 0
+        wait_until_restorable(f"file:{tmp_path}/bucket", 2 * LOG_MIB)
+
+
+@pytest.mark.full
+def test_scrub_repairs_the_chunk_that_verify_names(tmp_path):
+    bucket = f"file:{tmp_path}/bucket"
+    run = lambda *arguments: subprocess.run(
+        [millrace_process.binary(), *arguments], capture_output=True, text=True, timeout=120, check=False
+    )
+    arguments = [*SMALL, "--tier", bucket, "--tier-flush", "1s", "--tier-compression", "none"]
+    with Millrace(tmp_path / "data", DRIVER, arguments) as server:
+        append(new_stream(server), range(1))
+        wait_until_restorable(bucket, 1)
+        damage_chunks(tmp_path / "bucket", "bit")
+        verified = run("tier", "verify", bucket)
+        assert verified.returncode != 0 and "millrace cluster scrub" in verified.stderr, verified
+        scrubbed = run("cluster", "scrub", "--wait", "--endpoint", server.target)
+        assert scrubbed.returncode == 0, scrubbed
+        # The corrupt object is deleted a minute after its replacement.
+        wait_until(lambda: run("tier", "verify", bucket).returncode == 0, "the tier is intact", 120, interval=1)
+
+
 @pytest.mark.full
 def test_new_node_needs_no_more_disk_space_than_the_others(tmp_path):
     arguments = [*SMALL, "--tier", f"file:{tmp_path}/bucket", "--tier-flush", "2s"]
