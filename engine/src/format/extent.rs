@@ -16,7 +16,7 @@
 use model::planted_bugs::planted;
 
 use crate::format::frame::{EXTENT_MAGIC_FIRST, FRAME_HEADER_BYTES, FrameDecodeError, FrameHeader};
-use crate::format::lsn::{LogEnd, Lsn, round_up};
+use crate::format::lsn::{BLOCK_BYTES, LogEnd, Lsn, round_up};
 
 /// The header of an extent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -175,5 +175,11 @@ pub(crate) fn verify_frames_from(bytes: &[u8], mut at: usize) -> Result<(Vec<Ver
 
 /// Size of an extent header in bytes.
 pub const EXTENT_HEADER_BYTES: usize = 64;
+/// A block that fails verification wherever it is, and never passes for the unused end of a segment.
+pub(crate) const CORRUPT_BLOCK: [u8; BLOCK_BYTES] = {
+    let mut block = [0; BLOCK_BYTES];
+    block.split_at_mut(MAGIC.len()).0.copy_from_slice(MAGIC);
+    block
+};
 const MAGIC: &[u8; 4] = b"MXT1";
 const _: () = assert!(MAGIC[0] == EXTENT_MAGIC_FIRST);

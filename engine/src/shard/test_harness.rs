@@ -572,7 +572,7 @@ impl Rig {
                         self.upload_read_bytes += len as u64;
                         Ok(Some(segments[&upload.segment][offset as usize..][..len].to_vec().into()))
                     };
-                    let (stored, object) = upload.perform(self.packing, block, log).expect("the segment is intact");
+                    let (stored, object) = upload.perform(self.packing, block, log)?;
                     if stored.chunk.is_some() {
                         tier.put(upload.group, upload.id, object);
                     }

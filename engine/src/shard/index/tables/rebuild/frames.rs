@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use model::planted_bugs::planted;
 use table::{FileId, FileOffset, Key, Row};
 
+use crate::format::extent::CORRUPT_BLOCK;
 use crate::format::frame::{FrameHeader, FrameKind};
 use crate::log::extent_walk::{ExtentWalk, Walked};
 use crate::log::{BLOCK_BYTES, Geometry, Lsn, SegmentNo};
@@ -129,7 +130,6 @@ impl FrameSearch {
     /// Takes the requested bytes, which are absent if the device has failed. Returns the number of frames in them.
     pub(super) fn on_read(&mut self, geometry: Geometry, bytes: Option<&[u8]>, gaps: &Gaps) -> u64 {
         let Some(current) = &mut self.current else { return 0 };
-        let Some((start, _)) = current.next_read(geometry) else { return 0 };
         let mut blind_at = None;
         let frames_count = match (current.blocks.take(), bytes) {
             (None, Some(piece)) => current.walk_piece(geometry, piece, gaps, &mut blind_at),
@@ -138,9 +138,8 @@ impl FrameSearch {
                 0
             }
             (Some(mut blocks), block) => {
-                // Zeros fail the checksum of a payload, and so cost no other frame.
-                blocks.extend_from_slice(block.unwrap_or(&[0; BLOCK_BYTES]));
-                blind_at = block.is_none().then_some(start);
+                // A block within a payload costs no other frame.
+                blocks.extend_from_slice(block.unwrap_or(&CORRUPT_BLOCK));
                 if current.next_piece(geometry).is_some_and(|(_, bytes)| blocks.len() < bytes as usize) {
                     current.blocks = Some(blocks);
                     0
