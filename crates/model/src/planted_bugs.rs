@@ -590,6 +590,9 @@ mutations! {
     OmittedRecordsEvicted, "omitted-records-evicted", "engine/src/shard/dispatch/corruption/verification.rs", "A replica evicts the only copy of records that an upload has left out";
     ChunkReportNotSent, "chunk-report-not-sent", "engine/src/shard/dispatch/corruption/verification.rs", "A follower does not tell its leader of a corrupt chunk";
     FollowerGivesUpHole, "follower-gives-up-hole", "engine/src/shard/dispatch/corruption/repair.rs", "A follower with a full log evicts the only readable copy of records that the tier lacks";
+    NewestCatalogNotExpected, "newest-catalog-not-expected", "tiering/src/inventory.rs", "A restore relies on its listing to find the newest catalog and the chunks after it";
+    RecoveryPointUnchecked, "recovery-point-unchecked", "tiering/src/recovery_point.rs", "A restore ignores the checksum of the recovery point";
+    CatalogsNotScrubbed, "catalogs-not-scrubbed", "engine/src/shard/tier/catalog.rs", "A pass of the scrubber leaves a corrupt or missing catalog as it is";
 }
 
 #[cfg(feature = "mutations")]
