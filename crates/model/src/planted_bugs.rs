@@ -198,6 +198,9 @@ macro_rules! mutations {
                         | Self::NamedBaseDeleted
                         | Self::BaseCopyIgnored
                         | Self::MissingBaseIgnored
+                        | Self::NewestCatalogNotExpected
+                        | Self::RecoveryPointUnchecked
+                        | Self::CatalogsNotScrubbed
                         | Self::IdleCatalogsKept
                         | Self::OutdatedBaseKept
                         | Self::AbandonedChunksRestored
@@ -290,12 +293,6 @@ macro_rules! mutations {
             }
         }
     };
-    /// A restore relies on its listing to find the newest catalog, and the chunks after it.
-    NewestCatalogNotExpected,
-    /// A restore ignores the checksum of the recovery point.
-    RecoveryPointUnchecked,
-    /// A pass of the scrubber leaves a corrupt or missing catalog as it is.
-    CatalogsNotScrubbed,
 }
 
 mutations! {
